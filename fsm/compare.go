@@ -7,7 +7,6 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
 )
@@ -16,8 +15,8 @@ import (
 // cross-shard transaction writes at its commit revision only when it is resolved (see twophase.go).
 //
 // For example, a replica at revision 110 has a transaction that was prepared at 100 and is unresolved. It may still write
-// at 105, so a hash at 108 could differ from that of a replica that has resolved it. AwaitRevision waits for such
-// transactions, and the digests return ErrReplicaBehind until then.
+// at 105, so a hash at 108 could differ from that of a replica that has resolved it. The digests return ErrReplicaBehind
+// until such transactions are resolved.
 
 // ReplicaDigest is used to compare the replicas of a shard while entries are applied. The replicas need not have applied
 // the same entries.
@@ -30,14 +29,13 @@ type ReplicaDigest struct {
 	Index, StateHash uint64
 }
 
-// AwaitRevision waits until all writes up to rev are applied, including the writes of prepared transactions. It returns an
-// error if ctx is done first.
+// AwaitRevision waits until the store has reached rev. It returns an error if ctx is done or the store is closed first.
 func (f *FSM) AwaitRevision(ctx context.Context, rev uint64) error {
 	for {
 		// Load the index before the revision. If an entry is applied in between, WaitApplied returns immediately.
 		index := f.store.AppliedIndex()
 		if f.store.Revision() >= rev {
-			return f.intents.AwaitConflicting(ctx, conflict.Everything(), rev)
+			return nil
 		}
 		if err := f.store.WaitApplied(ctx, index+1); err != nil {
 			return fmt.Errorf("wait for revision %d: %w", rev, err)
@@ -73,7 +71,7 @@ func (f *FSM) StateHash() (index, hash uint64) {
 }
 
 // RangeHash returns a hash of the versions that the keys in [start, end) had at rev. It is equal on all replicas that
-// return the same layout, which identifies their slots. Call AwaitRevision first.
+// return the same layout, which identifies their slots. All writes up to rev must be applied, also those of intents.
 func (f *FSM) RangeHash(ctx context.Context, rev uint64, start, end []byte) (layout, hash uint64, err error) {
 	currentLayout := func() uint64 {
 		state := f.store.State()
