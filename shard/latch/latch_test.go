@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -70,6 +71,8 @@ func (s *story) runLine(line string) string {
 			q.ID = ID{ClientLatch: numberFromName(name)}
 		case "patient":
 			q.AlwaysWaits = true
+		case "evicts":
+			q.EvictsClients = true
 		case "passes":
 			i++
 			q.OwnClientLatch = numberFromName(words[i])
@@ -106,8 +109,12 @@ func (s *story) runLine(line string) string {
 func (s *story) newlyGranted() string {
 	var names []string
 	for name := range s.waits {
+		l := s.table.latches[s.ids[name]]
+		if l == nil { // evicted
+			continue
+		}
 		select {
-		case <-s.table.latches[s.ids[name]].granted:
+		case <-l.granted:
 			names = append(names, name)
 			delete(s.waits, name)
 		default:
@@ -282,4 +289,31 @@ func TestLatchesAreBounded(t *testing.T) {
 	if !errors.Is(err, ErrFull) {
 		t.Error(err)
 	}
+}
+
+// TestEvictedWaiterQueuesAgain: a client latch that is evicted while it waits is granted after the slot move.
+func TestEvictedWaiterQueuesAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table, key := newTable(), []conflict.Access{conflict.Key([]byte("hot"), true)}
+		table.Grant(Request{ID: ID{ClientLatch: 1}, Accesses: key})
+		granted := make(chan error, 1)
+		go func() {
+			granted <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 2}, Accesses: key, AlwaysWaits: true})
+		}()
+		synctest.Wait()
+
+		move := Request{ID: ID{Txn: fsm.TxnID{Seq: 1}}, Age: YoungestAge, Accesses: conflict.Everything(), EvictsClients: true}
+		if err := table.TryAcquire(move); err != nil {
+			t.Fatalf("the move got %v, want its latch at once", err)
+		}
+		synctest.Wait()
+		if len(granted) > 0 {
+			t.Fatalf("the client got %v during the move, want it to wait", <-granted)
+		}
+
+		table.Release(move.ID)
+		if err := <-granted; err != nil {
+			t.Errorf("the client got %v after the move, want its latch", err)
+		}
+	})
 }

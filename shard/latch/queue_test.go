@@ -28,12 +28,12 @@ func TestCommitCostIsLinear(t *testing.T) {
 	// Following this link panics.
 	table.latches[ID{ClientLatch: waiters}].waiters = []*latch{nil}
 
-	// The commit also writes a key that it has not latched, and that another client holds.
+	// The commit also writes a key that it has not latched, and that a younger transaction holds.
 	other := conflict.Key([]byte("other"), true)
-	add(Request{ID: ID{ClientLatch: waiters + 1}, Accesses: []conflict.Access{other}})
+	add(Request{ID: ID{Txn: fsm.TxnID{Term: 2}}, Age: YoungestAge, Accesses: []conflict.Access{other}})
 
 	commit := ID{Txn: fsm.TxnID{Term: 1}}
-	add(Request{ID: commit, Accesses: append(hot, other), OwnClientLatch: 1, WaitsForClients: true})
+	add(Request{ID: commit, Accesses: append(hot, other), OwnClientLatch: 1})
 	if got := len(table.latches[commit].waiters); got != waiters-1 {
 		t.Errorf("got %d latches behind the commit, want %d", got, waiters-1)
 	}

@@ -23,9 +23,9 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 	return fsm.AccessesOf(part)
 }
 
-// A slot move blocks all writes while it waits for its latch, so it soon yields and tries again. On a slow network,
-// transactions overlap and outlast any short wait, which would starve the move. So each wait may last half as long again as
-// the shard's previous one, within these bounds.
+// A slot move blocks all writes while it waits for the transactions ahead of it, so it soon yields and tries again. On a slow
+// network, transactions overlap and outlast any short wait, which would starve the move. So each wait may last half as long
+// again as the shard's previous one, within these bounds.
 const (
 	minSlotsLatchWait = 200 * time.Millisecond
 	maxSlotsLatchWait = 3 * time.Second
@@ -43,7 +43,7 @@ func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch
 	defer cancel()
 
 	start := time.Now()
-	req.WaitsForClients = true
+	req.EvictsClients = true
 	err := latches.Acquire(ctx, req)
 
 	// An immediate loss to an older transaction says nothing about how long transactions take.

@@ -129,7 +129,7 @@ func TestSlotsStayMeanwhile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.Shard(1).Latches(term).Grant(latch.Request{ID: latch.ID{ClientLatch: 1}, Accesses: []conflict.Access{conflict.Range(nil, nil, true)}})
+		s.Shard(1).Latches(term).Grant(latch.Request{ID: latch.ID{Txn: fsm.TxnID{Term: 99}}, Accesses: conflict.Everything()})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if out, err := s.coordinators[1].Execute(ctx, s.handOver(func() error { return nil })); err == nil {

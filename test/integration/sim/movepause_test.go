@@ -1,0 +1,85 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/check"
+)
+
+// TestMoveDoesNotStallTransact: resharding blocks no write for more than 2.5 s (scaling.md). Four clients list eight accounts and
+// update two of them. Another client writes unrelated keys on two shards. No fault is injected.
+func TestMoveDoesNotStallTransact(t *testing.T) {
+	const allowed = 2500 * time.Millisecond
+	cfg := Config{Shards: 3, Latency: time.Millisecond, SyncDelay: 4 * time.Millisecond}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		ctx, stop := context.WithCancel(t.Context())
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer stop()
+		var mu sync.Mutex
+		slowest := map[string]time.Duration{}
+		repeat := func(what string, call func() error) {
+			wg.Go(func() {
+				for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
+					began := time.Now()
+					if err := call(); err != nil && ctx.Err() == nil {
+						t.Errorf("%s failed after %v: %v", what, time.Since(began), err)
+					}
+					mu.Lock()
+					slowest[what] = max(slowest[what], time.Since(began).Round(time.Millisecond))
+					mu.Unlock()
+				}
+			})
+		}
+		report := func(phase string) {
+			time.Sleep(2 * time.Second)
+			mu.Lock()
+			defer mu.Unlock()
+			if max(slowest["Transact"], slowest["unrelated Txn"]) > allowed {
+				t.Errorf("%s, the slowest calls took %v", phase, slowest)
+			} else {
+				t.Logf("%s, the slowest calls took %v", phase, slowest)
+			}
+			clear(slowest)
+		}
+
+		tags := []string{tagOnShard(m, 1), tagOnShard(m, 2), tagOnShard(m, 3)}
+		for i := range 4 {
+			worker := c.Connect(fmt.Sprint("worker", i), client.Config{})
+			repeat("Transact", func() error {
+				_, err := worker.Transact(ctx, func(tx *client.Tx) error {
+					for _, err := range tx.Range(client.Prefix("accounts/")) {
+						if err != nil {
+							return err
+						}
+					}
+					for _, i := range rand.Perm(8)[:2] {
+						_ = tx.Put(fmt.Sprint("accounts/", tags[i%3], i), nil)
+					}
+					return nil
+				})
+				return err
+			})
+		}
+		repeat("unrelated Txn", func() error {
+			_, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(tags[0]+"x", nil), client.OpPut(tags[1]+"y", nil)}})
+			return err
+		})
+
+		report("before resharding")
+		for _, change := range []client.ShardChange{{Add: 1}, {Remove: []uint32{4}}, {Add: 1}, {Remove: []uint32{1}}} {
+			began := time.Now()
+			_, _, err := cl.Admin().Reshard(ctx, change, false)
+			noError(t, err)
+			time.Sleep(time.Second)
+			noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
+			report(fmt.Sprintf("while %d shard was added and %d removed in %.1f s", change.Add, len(change.Remove), time.Since(began).Seconds()))
+		}
+	})
+}
