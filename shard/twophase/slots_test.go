@@ -82,6 +82,49 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 	})
 }
 
+// TestSlotsMoveUnderQueuedWrites: slots move although plain writes always wait among the client latches of a hot key. Such
+// writes inherit the age of the latch that began the queue, so they stay older than the move.
+func TestSlotsMoveUnderQueuedWrites(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		term, err := s.Shard(2).AwaitLeadership(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		latches := s.Shard(2).Latches(term)
+		hot := []conflict.Access{conflict.Key(s.KeyOnShard(2, 0), true)}
+
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		hold := func(id latch.ID, age fsm.Age) {
+			if latches.Acquire(ctx, latch.Request{ID: id, Age: age, AlwaysWaits: true, Accesses: hot}) == nil {
+				time.Sleep(10 * time.Millisecond)
+				latches.Release(id)
+			}
+		}
+		for i := range uint64(4) {
+			wg.Go(func() {
+				for n := 1 + i; ctx.Err() == nil; n += 4 {
+					hold(latch.ID{ClientLatch: n}, fsm.Age{Revision: s.Shard(2).Clock().Now()})
+				}
+			})
+			wg.Go(func() {
+				for ctx.Err() == nil {
+					hold(latches.NewWriteID(), latch.YoungestAge)
+				}
+			})
+		}
+
+		time.Sleep(time.Second)
+		moving, cancel := context.WithTimeout(ctx, 10*time.Second)
+		defer cancel()
+		if _, err := s.coordinators[1].Execute(moving, s.handOver(func() error { return nil })); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 // TestSlotsMoveUnderSlowTxns: slots move although slow transactions overlap all the time.
 func TestSlotsMoveUnderSlowTxns(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
