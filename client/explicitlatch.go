@@ -29,13 +29,12 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
-	t, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout)
-	if err != nil {
+	if _, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout); err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
 
 	l := new(Latch)
-	l.held, err = c.latchKeys(ctx, latchRequests(t, spans), latchOptions{duration: latchTime(expected), exclusive: true})
+	l.held, err = c.latchKeys(ctx, planForSpans(spans), latchOptions{duration: latchTime(expected), exclusive: true})
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}

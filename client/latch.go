@@ -38,7 +38,8 @@ const (
 // releases it on the shards that it reaches, and the client releases the rest.
 type keyLatch struct {
 	// id is 0 if there is no latch.
-	id uint64
+	id      uint64
+	options latchOptions
 	// requested records every replica that received a request, since a node may grant one whose response is lost.
 	requested map[latchTarget]cluster.ShardConn
 	// latestRevision is an upper bound on the revisions of all writes so far.
@@ -63,8 +64,16 @@ type latchOptions struct {
 	exclusive bool          // the client is going to write, so the latch also excludes readers
 }
 
-// latchKeys latches the keys in reqs. If it fails, it releases what it has latched. If others hold the keys for too long, it
-// returns neither a latch nor an error.
+// latchPlan returns the keys to latch in each shard, according to a routing table.
+type latchPlan func(*cluster.RoutingTable) map[*cluster.Shard]*kvdpb.HoldRequest
+
+// planForSpans returns the plan that latches keys at their owners.
+func planForSpans(keys []span) latchPlan {
+	return func(t *cluster.RoutingTable) map[*cluster.Shard]*kvdpb.HoldRequest { return latchRequests(t, keys) }
+}
+
+// latchKeys latches the keys of a plan. If it fails, it releases what it has latched. If others hold the keys for too long,
+// it returns neither a latch nor an error.
 //
 // Clients cannot deadlock, because they only wait for other client latches in a shard while they hold none in shards with
 // higher ids. To save round trips, latchKeys waits only for the first shard, and tries the others concurrently. For example,
@@ -74,36 +83,39 @@ type latchOptions struct {
 //  2. Try 2 to 5 without waiting. Shard 3 rejects the request.
 //  3. Keep 1 and 2, but release 4 and 5, because the holder of 3 may be waiting for them.
 //  4. Start the next round: wait for 3, then try 4 and 5.
-func (c *Client) latchKeys(ctx context.Context, reqs map[*cluster.Shard]*kvdpb.HoldRequest, o latchOptions) (keyLatch, error) {
-	latch := keyLatch{id: rand.Uint64() | 1, requested: make(map[latchTarget]cluster.ShardConn)}
-	for _, req := range reqs {
-		req.Hold = latch.id
-		req.Exclusive = o.exclusive
-		req.Since = o.since
-		req.ForMs = uint32(o.duration.Milliseconds())
-	}
+//
+// Slots may move during a wait, so each round uses the newest routing table.
+func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOptions) (keyLatch, error) {
+	latch := keyLatch{id: rand.Uint64() | 1, options: o, requested: make(map[latchTarget]cluster.ShardConn)}
+	var highestHeld uint32
+	wait := true
+	for round := 0; ; round++ {
+		t := c.cluster.RoutingTable()
+		if t == nil {
+			return latch, nil
+		}
+		reqs := requestsFor(t)
+		shards := slices.SortedFunc(maps.Keys(reqs), byID)
+		shards = slices.DeleteFunc(shards, func(sh *cluster.Shard) bool { return sh.ID <= highestHeld })
+		if len(shards) == 0 {
+			return latch, nil
+		}
 
-	remaining := slices.SortedFunc(maps.Keys(reqs), byID)
-	for round := 0; len(remaining) > 0; round++ {
-		granted, err := latch.request(ctx, c, remaining[:1], reqs)
-		if err != nil || granted == 0 {
+		if wait {
+			shards = shards[:1]
+		}
+		granted, err := latch.request(ctx, c, shards, reqs)
+		if err != nil || (granted == 0 && len(shards) == 1) {
 			latch.release(ctx)
 			return keyLatch{}, err
 		}
-		remaining = remaining[1:]
-		if len(remaining) < 2 || round >= maxConcurrentLatchRounds {
-			continue
-		}
 
-		granted, err = latch.request(ctx, c, remaining, reqs)
-		if err != nil {
-			latch.release(ctx)
-			return keyLatch{}, err
+		if granted > 0 {
+			highestHeld = shards[granted-1].ID
 		}
-		remaining = remaining[granted:]
-		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return len(remaining) > 0 && sh.ID >= remaining[0].ID })
+		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return sh.ID > highestHeld })
+		wait = granted < len(shards) || round >= 2*maxConcurrentLatchRounds
 	}
-	return latch, nil
 }
 
 // request requests the latch from the shards concurrently. It returns the index of the first shard that rejected it, or
@@ -116,6 +128,10 @@ func (h *keyLatch) request(
 	var requests errgroup.Group
 	for i, sh := range shards {
 		req := reqs[sh]
+		req.Hold = h.id
+		req.Exclusive = h.options.exclusive
+		req.Since = h.options.since
+		req.ForMs = uint32(h.options.duration.Milliseconds())
 		req.Patient = len(shards) == 1
 		requests.Go(func() error {
 			return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
@@ -143,13 +159,12 @@ func (h *keyLatch) request(
 // latchForTxn latches the keys that an attempt at a transaction has read and would write. Transactions without a latch do not
 // wait for it, but fail with errKeysLocked. If latchForTxn fails, it returns no latch. took is how long the last attempt lasted.
 func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, since uint64, took time.Duration) keyLatch {
-	t := c.cluster.RoutingTable()
-	if t == nil || ctx.Err() != nil {
+	if ctx.Err() != nil {
 		return keyLatch{}
 	}
 	// If the error persists, the next attempt at the transaction reports it.
 	opts := latchOptions{since: since, duration: latchTime(took), exclusive: writes}
-	latch, _ := c.latchKeys(ctx, latchRequests(t, keys), opts)
+	latch, _ := c.latchKeys(ctx, planForSpans(keys), opts)
 	return latch
 }
 

@@ -95,6 +95,7 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 		return res, err
 	}
 
+	began := time.Now()
 	contended := false
 	if !o.snapshot && c.cluster.BatchesReads() {
 		res, err = c.getBatched(ctx, r.Deadline, &set)
@@ -115,6 +116,7 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 		readSet:     set,
 		skipConfirm: o.snapshot,
 		contended:   contended,
+		began:       began,
 	})
 	return res, err
 }

@@ -297,6 +297,7 @@ func (s *scan) beginAtOneRevision(groups []slotGroup) error {
 		wholeSpan:   s.span,
 		skipConfirm: s.opts.snapshot,
 		contended:   s.contended,
+		began:       s.began,
 	})
 }
 

@@ -49,7 +49,8 @@ type multiShardRead struct {
 	readSet     readSet
 	wholeSpan   span // the requested span; readSet may cover only the part that is returned
 	skipConfirm bool
-	contended   bool // batched reads have used up the attempts without latches
+	contended   bool      // batched reads have used up the attempts without latches
+	began       time.Time // when the batched reads began
 }
 
 // readSet describes what a cross-shard read covers: either a span or individual keys.
@@ -135,6 +136,7 @@ func (c *Client) readAtOneRevision(ctx context.Context, deadline time.Time, rd m
 	attempt := 1
 	if rd.contended {
 		attempt += attemptsBeforeDelay
+		delayLimit = grownDelayLimit(delayLimit, time.Since(rd.began))
 	}
 	for ; ; attempt++ {
 		start := time.Now()
@@ -143,9 +145,8 @@ func (c *Client) readAtOneRevision(ctx context.Context, deadline time.Time, rd m
 			rd.readSet.span = rd.wholeSpan
 		}
 		if attempt > attemptsBeforeDelay {
-			rd.readSet.regroupKeys(c.cluster.RoutingTable())
 			var err error
-			latch, err = c.latchKeys(ctx, rd.readSet.latchRequests(), latchOptions{since: since, duration: delayLimit})
+			latch, err = c.latchKeys(ctx, rd.readSet.latchRequests, latchOptions{since: since, duration: delayLimit})
 			if err != nil {
 				return err
 			}
@@ -193,9 +194,7 @@ func (c *Client) readAtOneRevision(ctx context.Context, deadline time.Time, rd m
 			return confirmErr
 		}
 
-		if elapsed := time.Since(start); elapsed > delayLimit {
-			delayLimit = min(latchTimeFactor*elapsed, maxLatchTime)
-		}
+		delayLimit = grownDelayLimit(delayLimit, time.Since(start))
 		if ctx.Err() != nil || retry.TimeLeft() <= 0 {
 			retry.LastErr = &explainedError{
 				Kind:    ErrUnavailable,
@@ -205,6 +204,14 @@ func (c *Client) readAtOneRevision(ctx context.Context, deadline time.Time, rd m
 		}
 		rev = max(rev, present)
 	}
+}
+
+// grownDelayLimit returns the duration of the next latch, after an attempt that took the given time.
+func grownDelayLimit(limit, took time.Duration) time.Duration {
+	if took <= limit {
+		return limit
+	}
+	return min(latchTimeFactor*took, maxLatchTime)
 }
 
 // backOffAfterError records the error of an attempt and waits for the backoff. It fails if no time is left for another attempt.
@@ -225,11 +232,20 @@ func (h *keyLatch) releaseUnconfirmed(ctx context.Context, confirmed []slotGroup
 	})
 }
 
-// latchRequests returns the keys to latch in each shard. Groups on the same shard share a request.
-func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
-	reqs := make(map[*cluster.Shard]*kvdpb.HoldRequest, len(set.groups))
-	byShardID := make(map[uint32]*kvdpb.HoldRequest, len(set.groups))
-	for _, g := range set.groups {
+// latchRequests is the set's latchPlan. Groups on the same shard share a request. They may know of moves that t lacks, and t
+// may know of shards that have gained slots of a span since the last attempt.
+func (set *readSet) latchRequests(t *cluster.RoutingTable) map[*cluster.Shard]*kvdpb.HoldRequest {
+	set.regroupKeys(t)
+	groups := slices.Clip(set.groups)
+	if set.isSpan() && !set.span.oneSlot {
+		for _, sh := range t.ShardsWithSlots {
+			groups = append(groups, slotGroup{shard: sh, table: t})
+		}
+	}
+
+	reqs := make(map[*cluster.Shard]*kvdpb.HoldRequest, len(groups))
+	byShardID := make(map[uint32]*kvdpb.HoldRequest, len(groups))
+	for _, g := range groups {
 		req := byShardID[g.shard.ID]
 		if req == nil {
 			req = new(kvdpb.HoldRequest)

@@ -24,8 +24,8 @@ var clientBugs = []bug{
 			+ if sameSlots && p.state == partJoined && (BUG || p.completeUpTo() >= quiet.Since) {`}}},
 	{"write-delay-never-grows", "A cross-shard read that outlasts its delay of writes requests the same delay again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "change too often"}, []edit{{"client", `
-			- if elapsed := time.Since(start); elapsed > delayLimit {
-			+ if elapsed := time.Since(start); elapsed > delayLimit && !BUG {`}}},
+			- if took <= limit {
+			+ if took <= limit || BUG {`}}},
 	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again immediately.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWritesAlongsideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
 			  s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))

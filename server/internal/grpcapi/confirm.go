@@ -91,6 +91,7 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	}
 
 	l := &readLatch{
+		id:        req.Hold,
 		shard:     r.ID(),
 		duration:  latch.Duration,
 		readOnly:  readOnly,

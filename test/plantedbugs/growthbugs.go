@@ -1,0 +1,17 @@
+package main
+
+// growthBugs are bugs in the mechanisms that keep the cost of an operation independent of the clients and the data.
+var growthBugs = []bug{
+	{"move-waits-for-clients", "A slot move and a transaction with a client latch wait for each other.",
+		testRun{pkg: "shard/twophase", pattern: "^TestSlotsMoveUnderClientLatches$"}, []edit{{"shard/twophase", `
+			- req.EvictsClients = true
+			+ req.EvictsClients = !BUG`}}},
+	{"evicted-waiter-fails", "A client that waits for a latch during a slot move is told that the leader has changed.",
+		testRun{pkg: "shard/latch", pattern: "^TestEvictedWaiterQueuesAgain$"}, []edit{{"shard/latch", `
+			- l.evicted = true
+			+ l.evicted = !BUG`}}},
+	{"move-evicts-readers", "A slot move ends the latch of a cross-shard read, which then starves while slots move.",
+		testRun{pkg: "shard/latch", pattern: "^TestLatchStories$"}, []edit{{"shard/latch", `
+			- return other.writes()
+			+ return other.writes() || BUG`}}},
+}
