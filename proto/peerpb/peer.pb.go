@@ -1846,7 +1846,8 @@ type ReplicaReport struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Shard   uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	Number  uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
-	Bytes   uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`    // rough size of its data file
+	Bytes   uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`    // rough size of its data file; 0 if it is small
+	Filled  bool                   `protobuf:"varint,13,opt,name=filled,proto3" json:"filled,omitempty"` // it has applied entries or a snapshot
 	Term    uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`      // the term in which the replica leads; 0: it is not the leader
 	Members []*MemberReport        `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"` // the Raft configuration; only from the leader
 	// The rest comes from the leader, too.
@@ -1910,6 +1911,13 @@ func (x *ReplicaReport) GetBytes() uint64 {
 		return x.Bytes
 	}
 	return 0
+}
+
+func (x *ReplicaReport) GetFilled() bool {
+	if x != nil {
+		return x.Filled
+	}
+	return false
 }
 
 func (x *ReplicaReport) GetTerm() uint64 {
@@ -5576,11 +5584,12 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x10disk_full_reason\x18\x04 \x01(\tR\x0ediskFullReason\x12+\n" +
 	"\x11unreachable_peers\x18\x05 \x03(\tR\x10unreachablePeers\x12\x1d\n" +
 	"\n" +
-	"free_bytes\x18\x06 \x01(\x04R\tfreeBytes\"\x9a\x03\n" +
+	"free_bytes\x18\x06 \x01(\x04R\tfreeBytes\"\xb2\x03\n" +
 	"\rReplicaReport\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x12\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
+	"\x06filled\x18\r \x01(\bR\x06filled\x12\x12\n" +
 	"\x04term\x18\x04 \x01(\x04R\x04term\x123\n" +
 	"\amembers\x18\x05 \x03(\v2\x19.kvd.peer.v1.MemberReportR\amembers\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\x04R\x06layout\x12\x14\n" +

@@ -215,8 +215,10 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 
 		sinceReport := now.Sub(report.receivedAt)
 		sizes := make(map[uint32]uint64, len(report.replicas))
+		filled := make(map[uint32]bool, len(report.replicas))
 		for shard, r := range report.replicas { // any order: shards are independent
 			sizes[shard] = r.Bytes
+			filled[shard] = r.Filled
 			current := sinceReport < groupReportTTL && !s.isSuperseded(r.ReplicaReport, now)
 			if current && r.Term > terms[shard] {
 				terms[shard] = r.Term
@@ -230,6 +232,7 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 			UnreachableFor: sinceReport,
 			SeenByPeers:    seen(node.Id),
 			Replicas:       sizes,
+			Filled:         filled,
 			DiskFull:       report.diskFull,
 			FreeBytes:      report.freeBytes,
 		}

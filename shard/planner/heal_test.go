@@ -273,3 +273,16 @@ func TestCancelWithOldReport(t *testing.T) {
 		})
 	}
 }
+
+// TestSmallReplicasReserveNoSpace: a replica may be much smaller than its peers, whose files have grown and been emptied. The
+// difference is not data that is still to come, so it does not keep the node from replacing a dead one.
+func TestSmallReplicasReserveNoSpace(t *testing.T) {
+	s := newSimulation(t, 4, 4, 3)
+	s.smallFiles = "n2"
+	s.freeBytes = map[string]uint64{"n2": 2 * shardSize}
+	s.downFor["n3"] = 0
+	s.run(time.Hour)
+	if left := s.replicasOn("n3"); left > 0 {
+		t.Errorf("the dead node still has %d replicas", left)
+	}
+}

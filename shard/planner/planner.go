@@ -78,6 +78,7 @@ type Node struct {
 	UnreachableFor time.Duration     // time since the node's last report
 	SeenByPeers    bool              // another node that reports receives messages from this one
 	Replicas       map[uint32]uint64 // size of the node's replicas in bytes, by shard
+	Filled         map[uint32]bool   // the replicas that have data, even if their size is rounded to 0
 	DiskFull       string            // reason why the disk accepts no new data; empty if it does
 	FreeBytes      uint64            // estimate of the free space for data, at least NoFreeBytes; 0 if unknown
 }

@@ -29,6 +29,7 @@ type simulation struct {
 	groups          map[uint32]*Group
 	downFor         map[string]time.Duration // nodes that are down, and for how long
 	diskFull        map[string]string        // Node.DiskFull
+	smallFiles      string                   // node whose replicas have data, but a size that is rounded to 0
 	freeBytes       map[string]uint64        // Node.FreeBytes
 	capacity        map[string]uint64        // space for data; if set, it determines the two fields above
 	firstReplica    map[string]uint64        // number of the first replica on the present disk of nodes that have joined
@@ -167,6 +168,15 @@ func (s *simulation) facts() Facts {
 	for _, n := range s.clusterMap.Nodes {
 		downFor, down := s.downFor[n.Id]
 		f.Nodes[n.Id] = Node{UnreachableFor: downFor, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
+		if n.Id == s.smallFiles {
+			report := f.Nodes[n.Id]
+			report.Replicas = map[uint32]uint64{}
+			report.Filled = map[uint32]bool{}
+			for id := range sizes {
+				report.Filled[id] = true
+			}
+			f.Nodes[n.Id] = report
+		}
 		if s.capacity != nil {
 			f.Nodes[n.Id] = s.withDiskUsage(n.Id, f.Nodes[n.Id])
 		}

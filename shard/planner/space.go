@@ -15,7 +15,9 @@ func (c *cluster) reserveSpace() {
 				continue
 			}
 			// A node's report, and so its free space, may be older than the leader's report that the copy is done.
-			if stored := c.facts.Nodes[r.Node].Replicas[s.id]; stored == 0 || s.isJoining(r) {
+			report := c.facts.Nodes[r.Node]
+			stored := report.Replicas[s.id]
+			if empty := stored == 0 && !report.Filled[s.id]; empty || s.isJoining(r) {
 				c.byName[r.Node].reservedBytes += s.diskBytes - stored
 			}
 		}

@@ -98,6 +98,7 @@ func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 		Shard:  r.id,
 		Number: r.cfg.Number,
 		Bytes:  uint64(r.store.Stats().FileBytes) / reportRounding * reportRounding,
+		Filled: r.store.AppliedIndex() > 0,
 	}
 	l := r.Leadership()
 	if l == nil || !l.Leads() || !r.Recovered() {

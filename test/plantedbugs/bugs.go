@@ -413,6 +413,10 @@ var bugs = append([]bug{
 		testRun{pkg: "shard/planner", pattern: "^TestReplaceLiving$"}, []edit{{"shard/planner", `
 			- case votes && m.healthy():
 			+ case votes && (m.healthy() || BUG):`}}},
+	{"small-replica-reserves-space", "A replica whose size is rounded to 0 reserves space forever, so its node cannot replace a dead one.",
+		testRun{pkg: "shard/planner", pattern: "^TestSmallReplicasReserveNoSpace$"}, []edit{{"shard/planner", `
+			- if empty := stored == 0 && !report.Filled[s.id]; empty || s.isJoining(r) {
+			+ if empty := stored == 0 && (BUG || !report.Filled[s.id]); empty || s.isJoining(r) {`}}},
 	{"promoted-before-removal", "The replacement of a dead replica gets its vote while the dead one still has its own.",
 		testRun{pkg: "shard/planner", pattern: "^TestReplaceDead$"}, []edit{{"shard/planner", `
 			- if !m.healthy() && (surplus || len(e.ready) > 0) && e.healthyCount >= majority(e.voterCount-1) {
