@@ -73,6 +73,8 @@ func (s *story) runLine(line string) string {
 			q.AlwaysWaits = true
 		case "evicts":
 			q.EvictsClients = true
+		case "joins":
+			q.JoinsSlice = true
 		case "passes":
 			i++
 			q.OwnClientLatch = numberFromName(words[i])

@@ -29,8 +29,7 @@ type ClientLatch struct {
 	// deadlock as long as the client's other latches are all in shards with lower ids. The protocol calls it HoldRequest.Patient.
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
-	// Joins is another client latch, or 0. This one goes ahead of the requests that wait for it. Both must only read.
-	Joins uint64
+	JoinsSlice  bool          // see latch.Request
 }
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
@@ -47,11 +46,11 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 
 	id := latch.ID{ClientLatch: h.ID}
 	req := latch.Request{
-		ID:             id,
-		Age:            h.Age,
-		Accesses:       h.Accesses,
-		AlwaysWaits:    h.AlwaysWaits,
-		OwnClientLatch: h.Joins,
+		ID:          id,
+		Age:         h.Age,
+		Accesses:    h.Accesses,
+		AlwaysWaits: h.AlwaysWaits,
+		JoinsSlice:  h.JoinsSlice,
 	}
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err

@@ -14,4 +14,9 @@ var growthBugs = []bug{
 		testRun{pkg: "shard/latch", pattern: "^TestLatchStories$"}, []edit{{"shard/latch", `
 			- return other.writes()
 			+ return other.writes() || BUG`}}},
+	{"joining-read-queues", "A read that joins a time slice waits behind the writes that wait for that slice.",
+		testRun{pkg: "server/internal/grpcapi", pattern: "^TestJoiningReadOvertakesWrites$", wantMessage: "waits behind the put"},
+		[]edit{{"server/internal/grpcapi", `
+			- clientLatch.JoinsSlice = l.joins
+			+ clientLatch.JoinsSlice = l.joins && !BUG`}}},
 }

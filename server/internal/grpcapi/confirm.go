@@ -91,7 +91,6 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	}
 
 	l := &readLatch{
-		id:        req.Hold,
 		shard:     r.ID(),
 		duration:  latch.Duration,
 		readOnly:  readOnly,

@@ -50,7 +50,6 @@ const (
 
 // readLatch is a request for a read latch.
 type readLatch struct {
-	id       uint64
 	shard    uint32
 	user     uint64
 	duration time.Duration
@@ -61,7 +60,7 @@ type readLatch struct {
 	impatient bool
 
 	slice    *timeSlice // set by admit
-	joins    uint64     // set by admit: the running slice's latch that this one joins, or 0
+	joins    bool       // set by admit: the latch only reads, and its slice is already running
 	active   bool       // the latch is counted in slice.active
 	sliceEnd time.Time  // latest expiry of the latch; set only if readOnly
 }
@@ -77,7 +76,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatc
 		ctx, cancel = context.WithDeadline(ctx, l.sliceEnd)
 		defer cancel()
 	}
-	clientLatch.Joins = l.joins
+	clientLatch.JoinsSlice = l.joins
 	released, err := r.LatchKeys(ctx, clientLatch)
 	if err != nil {
 		s.timeSlices.release(l)
@@ -107,7 +106,6 @@ type timeSlices struct {
 type timeSlice struct {
 	latchesByUser map[uint64]int // latches that are held or waited for
 	active        int            // latches that keep the slice running
-	newest        uint64         // the latest of them that only reads, or 0
 	start         time.Time
 	expiry        time.Time // when the last of the active latches expires
 	// pauseEnd is the end of the pause after the previous slice. It is after start if a latch that was admitted earlier had to
@@ -136,9 +134,6 @@ func (s *timeSlice) activate(l *readLatch, now time.Time) time.Time {
 	}
 	s.active++
 	l.active = true
-	if !l.forTxn {
-		s.newest = l.id
-	}
 
 	end := now.Add(min(l.duration, replica.MaxClientLatchTime))
 	if l.readOnly {
@@ -184,9 +179,7 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 		}
 	}
 
-	if slice.active > 0 && !l.forTxn {
-		l.joins = slice.newest
-	}
+	l.joins = slice.active > 0 && !l.forTxn
 	if l.readOnly { // its wait for the latch is part of the slice
 		l.sliceEnd = slice.activate(l, time.Now())
 	}

@@ -3,11 +3,16 @@ package grpcapi
 import (
 	"context"
 	"errors"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/latch"
 )
 
 // takeReadLatch waits until a latch is admitted, grants it, and returns when it expires.
@@ -181,6 +186,132 @@ func TestConcurrentLatchSkipsClosedSlice(t *testing.T) {
 		err := slices.admit(ctx, &readLatch{duration: time.Second, impatient: true})
 		if !errors.Is(err, shard.ErrLocked) {
 			t.Errorf("the latch got %v, want ErrLocked", err)
+		}
+	})
+}
+
+// latchTest sends requests to a node with one shard, in virtual time.
+type latchTest struct {
+	t        *testing.T
+	kv       *kvService
+	latches  *latch.Table
+	requests sync.WaitGroup
+}
+
+func withLatchTest(t *testing.T, test func(*testing.T, *latchTest)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		lt := &latchTest{t: t, kv: &kvService{service: openTestService(t)}}
+		r, _ := lt.kv.shardNode.Replica(1)
+		lt.latches = r.Leadership().Latches
+		t.Cleanup(lt.requests.Wait)
+		test(t, lt)
+	})
+}
+
+// start sends a request in the background, and gives it 10 ms. The result reports whether it has succeeded by now.
+func (lt *latchTest) start(request func(context.Context) error) (succeeded func() bool) {
+	result := make(chan struct{}, 1)
+	lt.requests.Go(func() {
+		err := request(lt.t.Context())
+		if err == nil {
+			result <- struct{}{}
+		} else if lt.t.Context().Err() == nil {
+			lt.t.Error(err)
+		}
+	})
+	time.Sleep(10 * time.Millisecond)
+	return func() bool { return len(result) > 0 }
+}
+
+// holdRequest returns a request for a patient latch of 2 s. Without keys, it releases the latch.
+func holdRequest(id uint64, keys ...string) *kvdpb.HoldRequest {
+	req := &kvdpb.HoldRequest{Header: &kvdpb.Header{Shard: 1}, Hold: id, ForMs: 2000, Patient: true}
+	for _, key := range keys {
+		req.Keys = append(req.Keys, []byte(key))
+	}
+	return req
+}
+
+func (lt *latchTest) startReadLatch(id uint64, keys ...string) (granted func() bool) {
+	return lt.start(func(ctx context.Context) error {
+		_, err := lt.kv.Hold(ctx, holdRequest(id, keys...))
+		return err
+	})
+}
+
+func (lt *latchTest) release(id uint64) { lt.startReadLatch(id) }
+
+func (lt *latchTest) startPut(key string) (done func() bool) {
+	return lt.start(func(ctx context.Context) error {
+		_, err := lt.kv.Put(ctx, &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte(key)}})
+		return err
+	})
+}
+
+// TestJoiningReadOvertakesWrites: a read latch that joins a running slice is granted while a put waits for the slice. The put
+// completes once both latches are released, in either order.
+func TestJoiningReadOvertakesWrites(t *testing.T) {
+	for _, order := range [][2]uint64{{1, 2}, {2, 1}} {
+		withLatchTest(t, func(t *testing.T, lt *latchTest) {
+			lt.startReadLatch(1, "a")
+			putDone := lt.startPut("a")
+			if granted := lt.startReadLatch(2, "a"); !granted() {
+				t.Fatal("the second latch waits behind the put, want it granted")
+			}
+
+			lt.release(order[0])
+			if putDone() {
+				t.Errorf("the put completed while latch %d was held, want it to wait", order[1])
+			}
+			lt.release(order[1])
+			if !putDone() {
+				t.Error("the put still waits after both latches were released, want it completed")
+			}
+		})
+	}
+}
+
+// TestReadJoinsAfterShorterRead: a read latch overtakes the writes that wait for its slice, even if the latch that joined
+// before it is already released.
+func TestReadJoinsAfterShorterRead(t *testing.T) {
+	withLatchTest(t, func(t *testing.T, lt *latchTest) {
+		lt.startReadLatch(1, "a")
+		lt.startPut("a")
+		lt.startReadLatch(2, "a")
+		lt.release(2)
+		if granted := lt.startReadLatch(3, "a"); !granted() {
+			t.Error("the third latch waits behind the put, want it granted")
+		}
+	})
+}
+
+// TestJoiningReadDelaysOnlyItsKeys: a put does not wait for a later read latch on other keys.
+func TestJoiningReadDelaysOnlyItsKeys(t *testing.T) {
+	withLatchTest(t, func(t *testing.T, lt *latchTest) {
+		lt.startReadLatch(1, "a")
+		putDone := lt.startPut("a")
+		lt.startReadLatch(2, "b")
+		lt.release(1)
+		if !putDone() {
+			t.Error("the put waits for a latch on another key, want it completed")
+		}
+	})
+}
+
+// TestBlockedReadOvertakesNoWrite: a put gets the pause after its slice, even if a later read latch on its key waits for a
+// stalled transaction.
+func TestBlockedReadOvertakesNoWrite(t *testing.T) {
+	withLatchTest(t, func(t *testing.T, lt *latchTest) {
+		stalled := latch.ID{Txn: fsm.TxnID{Seq: 1}}
+		lt.latches.Grant(latch.Request{ID: stalled, Accesses: []conflict.Access{conflict.Key([]byte("b"), true)}})
+
+		lt.startReadLatch(1, "a")
+		putDone := lt.startPut("a")
+		lt.startReadLatch(2, "a", "b")
+		lt.release(1)
+		if !putDone() {
+			t.Error("the put still waits after the end of the slice, want it completed")
 		}
 	})
 }
