@@ -12,11 +12,16 @@ var growthBugs = []bug{
 			+ l.evicted = !BUG`}}},
 	{"move-evicts-readers", "A slot move ends the latch of a cross-shard read, which then starves while slots move.",
 		testRun{pkg: "shard/latch", pattern: "^TestLatchStories$"}, []edit{{"shard/latch", `
-			- return other.writes()
-			+ return other.writes() || BUG`}}},
+			- return waits || other.writes()
+			+ return waits || other.writes() || BUG`}}},
 	{"joining-read-queues", "A read that joins a time slice waits behind the writes that wait for that slice.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestJoiningReadOvertakesWrites$", wantMessage: "waits behind the put"},
 		[]edit{{"server/internal/grpcapi", `
 			- clientLatch.JoinsSlice = l.joins
 			+ clientLatch.JoinsSlice = l.joins && !BUG`}}},
+	{"move-dies-for-queued-reads", "A slot move starves while reads wait in the queue of a hot key.",
+		testRun{pkg: "server/internal/grpcapi", pattern: "^TestSlotMoveAmongQueuedReads$", wantMessage: "died on every attempt"},
+		[]edit{{"shard/latch", `
+			- waits := other.blockerCount > 0
+			+ waits := other.blockerCount > 0 && !BUG`}}},
 }

@@ -315,3 +315,36 @@ func TestBlockedReadOvertakesNoWrite(t *testing.T) {
 		}
 	})
 }
+
+// TestSlotMoveAmongQueuedReads: a slot move gets its latch although reads always wait among the transactions of a hot key.
+// The pause after a time slice does not remove those reads from the queue.
+func TestSlotMoveAmongQueuedReads(t *testing.T) {
+	withLatchTest(t, func(t *testing.T, lt *latchTest) {
+		const clients = 16
+		for i := range uint64(clients) {
+			lt.start(func(ctx context.Context) error {
+				for id := 1 + i; ctx.Err() == nil; id += clients {
+					req := holdRequest(id, "hot")
+					req.Exclusive = i%4 != 0
+					if _, err := lt.kv.Hold(ctx, req); err != nil {
+						return err
+					}
+					time.Sleep(20 * time.Millisecond)
+					if _, err := lt.kv.Hold(ctx, holdRequest(id)); err != nil {
+						return err
+					}
+				}
+				return nil
+			})
+		}
+		time.Sleep(time.Second)
+
+		move := latch.Request{ID: latch.ID{Txn: fsm.TxnID{Seq: 1}}, Accesses: conflict.Everything(), EvictsClients: true}
+		defer lt.latches.Release(move.ID)
+		for began := time.Now(); lt.latches.Acquire(t.Context(), move) != nil; time.Sleep(7 * time.Millisecond) {
+			if time.Since(began) > 30*time.Second {
+				t.Fatal("the move has died on every attempt for 30s, want it to get its latch")
+			}
+		}
+	})
+}
