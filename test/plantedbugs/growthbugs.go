@@ -24,4 +24,13 @@ var growthBugs = []bug{
 		[]edit{{"shard/latch", `
 			- waits := other.blockerCount > 0
 			+ waits := other.blockerCount > 0 && !BUG`}}},
+	{"latch-keeps-first-table", "The latch of a read misses a shard that gained slots while the client waited for the first shard.",
+		testRun{pkg: "test/integration/client", pattern: "^TestReadLatchCoversShardThatGainedSlots$", wantMessage: "latched shards"},
+		[]edit{{"client", `
+			- for round := 0; ; round++ {
+			- t := c.cluster.RoutingTable()
+			+ first := c.cluster.RoutingTable()
+			+ for round := 0; ; round++ {
+			+ t := c.cluster.RoutingTable()
+			+ if BUG { t = first }`}}},
 }
