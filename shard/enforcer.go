@@ -104,16 +104,26 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 		return nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, permissionsFetchTimeout)
-	defer cancel()
-	body, err := e.node.transport.Call(ctx, source, methodAccess, nil)
+	have := e.node.permissions.current().Records()
+	request, err := proto.Marshal(&peerpb.AccessFetch{Since: have.Revision})
 	if err != nil {
 		return err
 	}
 
-	records := new(peerpb.AccessRecords)
-	if err := proto.Unmarshal(body, records); err != nil {
+	ctx, cancel := context.WithTimeout(ctx, permissionsFetchTimeout)
+	defer cancel()
+	body, err := e.node.transport.Call(ctx, source, methodAccess, request)
+	if err != nil {
+		return err
+	}
+
+	update := new(peerpb.AccessRecords)
+	if err := proto.Unmarshal(body, update); err != nil {
 		return fmt.Errorf("decode the permissions of node %s: %w", source, err)
+	}
+	records, err := have.FromPeer(update)
+	if err != nil {
+		return fmt.Errorf("apply the permissions of node %s: %w", source, err)
 	}
 	if records.Revision < revision {
 		return fmt.Errorf("node %s has revision %d, not %d", source, records.Revision, revision)
@@ -124,26 +134,17 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 	if err := e.node.dir.recordPermissionsRevision(records.Revision); err != nil {
 		return err
 	}
-	e.node.permissions.update(access.Records{
-		Revision: records.Revision,
-		State:    records.State,
-		Roles:    records.Roles,
-		Users:    records.Users,
-		Tokens:   records.Tokens,
-	})
+	e.node.permissions.update(records)
 	return nil
 }
 
 // serveAccess handles methodAccess.
-func (e *enforcer) serveAccess(context.Context, string, []byte) ([]byte, error) {
-	r := e.node.permissions.current().Records()
-	return proto.Marshal(&peerpb.AccessRecords{
-		Revision: r.Revision,
-		State:    r.State,
-		Roles:    r.Roles,
-		Users:    r.Users,
-		Tokens:   r.Tokens,
-	})
+func (e *enforcer) serveAccess(_ context.Context, _ string, body []byte) ([]byte, error) {
+	req := new(peerpb.AccessFetch)
+	if err := proto.Unmarshal(body, req); err != nil {
+		return nil, fmt.Errorf("decode request: %w", err)
+	}
+	return proto.Marshal(e.node.permissions.current().Records().ForPeer(req.Since))
 }
 
 // serveAccessAwait handles methodAccessAwait.

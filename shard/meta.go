@@ -18,6 +18,7 @@ type metaFollower struct {
 	replicas    *replicas
 	clusterMap  *mapView
 	permissions *permissions
+	access      *meta.AccessReader
 	fail        func(error)
 }
 
@@ -41,7 +42,7 @@ func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err er
 	}
 	defer func() { err = errors.Join(err, st.Close()) }()
 
-	records, err := meta.ReadAccess(ctx, st)
+	records, err := new(meta.AccessReader).Read(ctx, st)
 	if err != nil {
 		return err
 	}
@@ -91,25 +92,19 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 			return err
 		}
 
-		state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0 /* rev */)
+		records, err := f.access.Read(ctx, r.Store())
 		if err != nil {
 			return err
 		}
-		var records access.Records
-		if state.ModRevision != accessRevision {
-			records, err = meta.ReadAccess(ctx, r.Store())
-			if err != nil {
-				return err
-			}
-		}
 
-		if revision != mapRevision || records.Revision > 0 {
+		newAccess := records.Revision != accessRevision
+		if revision != mapRevision || newAccess {
 			if r.Store().Checkpoint(ctx) != nil {
 				return nil //nolint:nilerr // see above
 			}
 		}
 
-		if records.Revision > 0 {
+		if newAccess {
 			accessRevision = records.Revision
 			f.permissions.update(records)
 			// Without this record, a node that has lost the meta shard's data file would start with authentication disabled.

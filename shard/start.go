@@ -89,6 +89,7 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		replicas:    &s.replicas,
 		clusterMap:  s.clusterMap,
 		permissions: &s.permissions,
+		access:      &s.clusterRecords.Access,
 		fail:        s.fail,
 	}
 	if err := s.loadStoredMap(ctx); err != nil {

@@ -153,7 +153,7 @@ func (x IntegrityReply_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use IntegrityReply_State.Descriptor instead.
 func (IntegrityReply_State) EnumDescriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{63, 0}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{64, 0}
 }
 
 // Hello is the first message on a connection, from the node that dialed.
@@ -4197,22 +4197,70 @@ func (x *AccessAwait) GetRevision() uint64 {
 	return 0
 }
 
+// AccessFetch requests AccessRecords. Releases up to 1.1 send an empty message, and ignore the one that they receive.
+type AccessFetch struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Since         uint64                 `protobuf:"varint,1,opt,name=since,proto3" json:"since,omitempty"` // the revision that the caller has
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessFetch) Reset() {
+	*x = AccessFetch{}
+	mi := &file_peerpb_peer_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessFetch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessFetch) ProtoMessage() {}
+
+func (x *AccessFetch) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessFetch.ProtoReflect.Descriptor instead.
+func (*AccessFetch) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *AccessFetch) GetSince() uint64 {
+	if x != nil {
+		return x.Since
+	}
+	return 0
+}
+
 // AccessRecords are the permissions that a node uses. It sends them to nodes that cannot read them from a local replica
 // of the meta shard.
 type AccessRecords struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	State         *kvdpb.AccessState     `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
-	Roles         []*kvdpb.Role          `protobuf:"bytes,3,rep,name=roles,proto3" json:"roles,omitempty"`
-	Users         []*kvdpb.User          `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
-	Tokens        []*kvdpb.Token         `protobuf:"bytes,5,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	State    *kvdpb.AccessState     `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	Roles    []*kvdpb.Role          `protobuf:"bytes,3,rep,name=roles,proto3" json:"roles,omitempty"`
+	Users    []*kvdpb.User          `protobuf:"bytes,4,rep,name=users,proto3" json:"users,omitempty"`
+	Tokens   []*kvdpb.Token         `protobuf:"bytes,5,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	// If not 0, the lists have only the records that have changed since this revision.
+	Since         uint64   `protobuf:"varint,6,opt,name=since,proto3" json:"since,omitempty"`
+	Deleted       []string `protobuf:"bytes,7,rep,name=deleted,proto3" json:"deleted,omitempty"` // the keys of the records that were deleted since then
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AccessRecords) Reset() {
 	*x = AccessRecords{}
-	mi := &file_peerpb_peer_proto_msgTypes[45]
+	mi := &file_peerpb_peer_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4224,7 +4272,7 @@ func (x *AccessRecords) String() string {
 func (*AccessRecords) ProtoMessage() {}
 
 func (x *AccessRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[45]
+	mi := &file_peerpb_peer_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4237,7 +4285,7 @@ func (x *AccessRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecords.ProtoReflect.Descriptor instead.
 func (*AccessRecords) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{45}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *AccessRecords) GetRevision() uint64 {
@@ -4275,6 +4323,20 @@ func (x *AccessRecords) GetTokens() []*kvdpb.Token {
 	return nil
 }
 
+func (x *AccessRecords) GetSince() uint64 {
+	if x != nil {
+		return x.Since
+	}
+	return 0
+}
+
+func (x *AccessRecords) GetDeleted() []string {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
 // LeaseRegisterSlotReply comes from the shard with the lease's owner slot.
 type LeaseRegisterSlotReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4286,7 +4348,7 @@ type LeaseRegisterSlotReply struct {
 
 func (x *LeaseRegisterSlotReply) Reset() {
 	*x = LeaseRegisterSlotReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[46]
+	mi := &file_peerpb_peer_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4298,7 +4360,7 @@ func (x *LeaseRegisterSlotReply) String() string {
 func (*LeaseRegisterSlotReply) ProtoMessage() {}
 
 func (x *LeaseRegisterSlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[46]
+	mi := &file_peerpb_peer_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4311,7 +4373,7 @@ func (x *LeaseRegisterSlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRegisterSlotReply.ProtoReflect.Descriptor instead.
 func (*LeaseRegisterSlotReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{46}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseRegisterSlotReply) GetRegistered() bool {
@@ -4337,7 +4399,7 @@ type LeaseDropReply struct {
 
 func (x *LeaseDropReply) Reset() {
 	*x = LeaseDropReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[47]
+	mi := &file_peerpb_peer_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4349,7 +4411,7 @@ func (x *LeaseDropReply) String() string {
 func (*LeaseDropReply) ProtoMessage() {}
 
 func (x *LeaseDropReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[47]
+	mi := &file_peerpb_peer_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4362,7 +4424,7 @@ func (x *LeaseDropReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDropReply.ProtoReflect.Descriptor instead.
 func (*LeaseDropReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{47}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
@@ -4385,7 +4447,7 @@ type PrepareReply struct {
 
 func (x *PrepareReply) Reset() {
 	*x = PrepareReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[48]
+	mi := &file_peerpb_peer_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4397,7 +4459,7 @@ func (x *PrepareReply) String() string {
 func (*PrepareReply) ProtoMessage() {}
 
 func (x *PrepareReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[48]
+	mi := &file_peerpb_peer_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4410,7 +4472,7 @@ func (x *PrepareReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareReply.ProtoReflect.Descriptor instead.
 func (*PrepareReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{48}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PrepareReply) GetCode() uint32 {
@@ -4458,7 +4520,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[49]
+	mi := &file_peerpb_peer_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4470,7 +4532,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[49]
+	mi := &file_peerpb_peer_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4483,7 +4545,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{49}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ResolveRequest) GetResolves() []*logpb.Resolve {
@@ -4509,7 +4571,7 @@ type ResolveReply struct {
 
 func (x *ResolveReply) Reset() {
 	*x = ResolveReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[50]
+	mi := &file_peerpb_peer_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4521,7 +4583,7 @@ func (x *ResolveReply) String() string {
 func (*ResolveReply) ProtoMessage() {}
 
 func (x *ResolveReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[50]
+	mi := &file_peerpb_peer_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4534,7 +4596,7 @@ func (x *ResolveReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReply.ProtoReflect.Descriptor instead.
 func (*ResolveReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{50}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
 }
 
 // RoundRequest carries resolves and prepares from one anchor, which the participant proposes as one group.
@@ -4549,7 +4611,7 @@ type RoundRequest struct {
 
 func (x *RoundRequest) Reset() {
 	*x = RoundRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4561,7 +4623,7 @@ func (x *RoundRequest) String() string {
 func (*RoundRequest) ProtoMessage() {}
 
 func (x *RoundRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4574,7 +4636,7 @@ func (x *RoundRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoundRequest.ProtoReflect.Descriptor instead.
 func (*RoundRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RoundRequest) GetResolve() *ResolveRequest {
@@ -4609,7 +4671,7 @@ type RoundReply struct {
 
 func (x *RoundReply) Reset() {
 	*x = RoundReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4621,7 +4683,7 @@ func (x *RoundReply) String() string {
 func (*RoundReply) ProtoMessage() {}
 
 func (x *RoundReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4634,7 +4696,7 @@ func (x *RoundReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoundReply.ProtoReflect.Descriptor instead.
 func (*RoundReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RoundReply) GetPrepares() []*PrepareReply {
@@ -4654,7 +4716,7 @@ type InquireRequest struct {
 
 func (x *InquireRequest) Reset() {
 	*x = InquireRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4666,7 +4728,7 @@ func (x *InquireRequest) String() string {
 func (*InquireRequest) ProtoMessage() {}
 
 func (x *InquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4679,7 +4741,7 @@ func (x *InquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireRequest.ProtoReflect.Descriptor instead.
 func (*InquireRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *InquireRequest) GetIds() []*logpb.TxnID {
@@ -4703,7 +4765,7 @@ type InquireReply struct {
 
 func (x *InquireReply) Reset() {
 	*x = InquireReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4715,7 +4777,7 @@ func (x *InquireReply) String() string {
 func (*InquireReply) ProtoMessage() {}
 
 func (x *InquireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4728,7 +4790,7 @@ func (x *InquireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireReply.ProtoReflect.Descriptor instead.
 func (*InquireReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *InquireReply) GetVerdicts() []*Verdict {
@@ -4774,7 +4836,7 @@ type Verdict struct {
 
 func (x *Verdict) Reset() {
 	*x = Verdict{}
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4786,7 +4848,7 @@ func (x *Verdict) String() string {
 func (*Verdict) ProtoMessage() {}
 
 func (x *Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4799,7 +4861,7 @@ func (x *Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
 func (*Verdict) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Verdict) GetRunning() bool {
@@ -4844,7 +4906,7 @@ type TxnResultsRequest struct {
 
 func (x *TxnResultsRequest) Reset() {
 	*x = TxnResultsRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4856,7 +4918,7 @@ func (x *TxnResultsRequest) String() string {
 func (*TxnResultsRequest) ProtoMessage() {}
 
 func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4869,7 +4931,7 @@ func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsRequest.ProtoReflect.Descriptor instead.
 func (*TxnResultsRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TxnResultsRequest) GetRevision() uint64 {
@@ -4910,7 +4972,7 @@ type TxnResultsReply struct {
 
 func (x *TxnResultsReply) Reset() {
 	*x = TxnResultsReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4922,7 +4984,7 @@ func (x *TxnResultsReply) String() string {
 func (*TxnResultsReply) ProtoMessage() {}
 
 func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4935,7 +4997,7 @@ func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsReply.ProtoReflect.Descriptor instead.
 func (*TxnResultsReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TxnResultsReply) GetResults() []*kvdpb.TxnResult {
@@ -4970,7 +5032,7 @@ type IntegrityRequest struct {
 
 func (x *IntegrityRequest) Reset() {
 	*x = IntegrityRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4982,7 +5044,7 @@ func (x *IntegrityRequest) String() string {
 func (*IntegrityRequest) ProtoMessage() {}
 
 func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4995,7 +5057,7 @@ func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityRequest.ProtoReflect.Descriptor instead.
 func (*IntegrityRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *IntegrityRequest) GetShard() uint32 {
@@ -5087,7 +5149,7 @@ type OpenCopy struct {
 
 func (x *OpenCopy) Reset() {
 	*x = OpenCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5099,7 +5161,7 @@ func (x *OpenCopy) String() string {
 func (*OpenCopy) ProtoMessage() {}
 
 func (x *OpenCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5112,7 +5174,7 @@ func (x *OpenCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenCopy.ProtoReflect.Descriptor instead.
 func (*OpenCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *OpenCopy) GetMinIndex() uint64 {
@@ -5140,7 +5202,7 @@ type ReadCopy struct {
 
 func (x *ReadCopy) Reset() {
 	*x = ReadCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5152,7 +5214,7 @@ func (x *ReadCopy) String() string {
 func (*ReadCopy) ProtoMessage() {}
 
 func (x *ReadCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5165,7 +5227,7 @@ func (x *ReadCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopy.ProtoReflect.Descriptor instead.
 func (*ReadCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReadCopy) GetCopy() uint64 {
@@ -5194,7 +5256,7 @@ type CompareRequest struct {
 
 func (x *CompareRequest) Reset() {
 	*x = CompareRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5206,7 +5268,7 @@ func (x *CompareRequest) String() string {
 func (*CompareRequest) ProtoMessage() {}
 
 func (x *CompareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5219,7 +5281,7 @@ func (x *CompareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareRequest.ProtoReflect.Descriptor instead.
 func (*CompareRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *CompareRequest) GetRevision() uint64 {
@@ -5254,7 +5316,7 @@ type Outvoted struct {
 
 func (x *Outvoted) Reset() {
 	*x = Outvoted{}
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5266,7 +5328,7 @@ func (x *Outvoted) String() string {
 func (*Outvoted) ProtoMessage() {}
 
 func (x *Outvoted) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5279,7 +5341,7 @@ func (x *Outvoted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outvoted.ProtoReflect.Descriptor instead.
 func (*Outvoted) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Outvoted) GetNumber() uint64 {
@@ -5318,7 +5380,7 @@ type IntegrityReply struct {
 
 func (x *IntegrityReply) Reset() {
 	*x = IntegrityReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5330,7 +5392,7 @@ func (x *IntegrityReply) String() string {
 func (*IntegrityReply) ProtoMessage() {}
 
 func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5343,7 +5405,7 @@ func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityReply.ProtoReflect.Descriptor instead.
 func (*IntegrityReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *IntegrityReply) GetState() IntegrityReply_State {
@@ -5783,13 +5845,17 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x14\n" +
 	"\x05notes\x18\x02 \x03(\tR\x05notes\")\n" +
 	"\vAccessAwait\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\x04R\brevision\"\xc5\x01\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\"#\n" +
+	"\vAccessFetch\x12\x14\n" +
+	"\x05since\x18\x01 \x01(\x04R\x05since\"\xf5\x01\n" +
 	"\rAccessRecords\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12)\n" +
 	"\x05state\x18\x02 \x01(\v2\x13.kvd.v1.AccessStateR\x05state\x12\"\n" +
 	"\x05roles\x18\x03 \x03(\v2\f.kvd.v1.RoleR\x05roles\x12\"\n" +
 	"\x05users\x18\x04 \x03(\v2\f.kvd.v1.UserR\x05users\x12%\n" +
-	"\x06tokens\x18\x05 \x03(\v2\r.kvd.v1.TokenR\x06tokens\"N\n" +
+	"\x06tokens\x18\x05 \x03(\v2\r.kvd.v1.TokenR\x06tokens\x12\x14\n" +
+	"\x05since\x18\x06 \x01(\x04R\x05since\x12\x18\n" +
+	"\adeleted\x18\a \x03(\tR\adeleted\"N\n" +
 	"\x16LeaseRegisterSlotReply\x12\x1e\n" +
 	"\n" +
 	"registered\x18\x01 \x01(\bR\n" +
@@ -5906,7 +5972,7 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
 	(IntegrityReply_State)(0),        // 1: kvd.peer.v1.IntegrityReply.State
@@ -5955,127 +6021,128 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*AccessRequest)(nil),            // 44: kvd.peer.v1.AccessRequest
 	(*AccessReply)(nil),              // 45: kvd.peer.v1.AccessReply
 	(*AccessAwait)(nil),              // 46: kvd.peer.v1.AccessAwait
-	(*AccessRecords)(nil),            // 47: kvd.peer.v1.AccessRecords
-	(*LeaseRegisterSlotReply)(nil),   // 48: kvd.peer.v1.LeaseRegisterSlotReply
-	(*LeaseDropReply)(nil),           // 49: kvd.peer.v1.LeaseDropReply
-	(*PrepareReply)(nil),             // 50: kvd.peer.v1.PrepareReply
-	(*ResolveRequest)(nil),           // 51: kvd.peer.v1.ResolveRequest
-	(*ResolveReply)(nil),             // 52: kvd.peer.v1.ResolveReply
-	(*RoundRequest)(nil),             // 53: kvd.peer.v1.RoundRequest
-	(*RoundReply)(nil),               // 54: kvd.peer.v1.RoundReply
-	(*InquireRequest)(nil),           // 55: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 56: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 57: kvd.peer.v1.Verdict
-	(*TxnResultsRequest)(nil),        // 58: kvd.peer.v1.TxnResultsRequest
-	(*TxnResultsReply)(nil),          // 59: kvd.peer.v1.TxnResultsReply
-	(*IntegrityRequest)(nil),         // 60: kvd.peer.v1.IntegrityRequest
-	(*OpenCopy)(nil),                 // 61: kvd.peer.v1.OpenCopy
-	(*ReadCopy)(nil),                 // 62: kvd.peer.v1.ReadCopy
-	(*CompareRequest)(nil),           // 63: kvd.peer.v1.CompareRequest
-	(*Outvoted)(nil),                 // 64: kvd.peer.v1.Outvoted
-	(*IntegrityReply)(nil),           // 65: kvd.peer.v1.IntegrityReply
-	(*kvdpb.Node)(nil),               // 66: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 67: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 68: kvd.log.v1.Prepare
-	(*logpb.LeaseRegisterSlot)(nil),  // 69: kvd.log.v1.LeaseRegisterSlot
-	(*logpb.LeaseDrop)(nil),          // 70: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 71: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 72: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 73: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 74: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 75: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 76: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 77: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 78: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 79: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 80: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 81: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 82: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 83: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 84: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 85: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 86: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 87: kvd.log.v1.LeaseSlot
-	(*logpb.BranchRejections)(nil),   // 88: kvd.log.v1.BranchRejections
-	(*logpb.Resolve)(nil),            // 89: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 90: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 91: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 92: kvd.v1.TxnResult
+	(*AccessFetch)(nil),              // 47: kvd.peer.v1.AccessFetch
+	(*AccessRecords)(nil),            // 48: kvd.peer.v1.AccessRecords
+	(*LeaseRegisterSlotReply)(nil),   // 49: kvd.peer.v1.LeaseRegisterSlotReply
+	(*LeaseDropReply)(nil),           // 50: kvd.peer.v1.LeaseDropReply
+	(*PrepareReply)(nil),             // 51: kvd.peer.v1.PrepareReply
+	(*ResolveRequest)(nil),           // 52: kvd.peer.v1.ResolveRequest
+	(*ResolveReply)(nil),             // 53: kvd.peer.v1.ResolveReply
+	(*RoundRequest)(nil),             // 54: kvd.peer.v1.RoundRequest
+	(*RoundReply)(nil),               // 55: kvd.peer.v1.RoundReply
+	(*InquireRequest)(nil),           // 56: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 57: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 58: kvd.peer.v1.Verdict
+	(*TxnResultsRequest)(nil),        // 59: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 60: kvd.peer.v1.TxnResultsReply
+	(*IntegrityRequest)(nil),         // 61: kvd.peer.v1.IntegrityRequest
+	(*OpenCopy)(nil),                 // 62: kvd.peer.v1.OpenCopy
+	(*ReadCopy)(nil),                 // 63: kvd.peer.v1.ReadCopy
+	(*CompareRequest)(nil),           // 64: kvd.peer.v1.CompareRequest
+	(*Outvoted)(nil),                 // 65: kvd.peer.v1.Outvoted
+	(*IntegrityReply)(nil),           // 66: kvd.peer.v1.IntegrityReply
+	(*kvdpb.Node)(nil),               // 67: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 68: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 69: kvd.log.v1.Prepare
+	(*logpb.LeaseRegisterSlot)(nil),  // 70: kvd.log.v1.LeaseRegisterSlot
+	(*logpb.LeaseDrop)(nil),          // 71: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 72: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 73: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 74: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 75: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 76: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 77: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 78: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 79: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 80: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 81: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 82: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 83: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 84: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 85: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 86: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 87: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 88: kvd.log.v1.LeaseSlot
+	(*logpb.BranchRejections)(nil),   // 89: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 90: kvd.log.v1.Resolve
+	(*logpb.TxnID)(nil),              // 91: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 92: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 93: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
 	6,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	13, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	15, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	66, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	67, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
 	21, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
 	20, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	67, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	68, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	23, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
 	27, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
 	25, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
 	26, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
 	24, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
-	68, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
-	51, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	55, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	58, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
-	69, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	70, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	69, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	52, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	56, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	59, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	70, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	71, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
 	37, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
 	35, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
-	53, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
-	50, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
-	52, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	56, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	59, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
-	48, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
-	49, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
+	54, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
+	51, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
+	53, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
+	57, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	60, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	49, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
+	50, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
 	42, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
 	36, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
 	33, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
-	54, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
+	55, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
 	34, // 32: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
-	71, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	72, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	72, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	73, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
 	22, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
 	38, // 36: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
 	41, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	66, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	73, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	67, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	74, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
 	44, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
 	40, // 41: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
-	74, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	75, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
 	39, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
-	75, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
-	76, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	76, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	77, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	78, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	67, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	76, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
+	77, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	77, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	78, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	79, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	68, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
 	45, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	79, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
-	80, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	80, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
+	81, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
 	43, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
-	81, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
-	82, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	83, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	84, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	85, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	86, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	87, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
-	88, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
-	89, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	51, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	50, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	90, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	57, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	91, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	92, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	61, // 69: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
-	62, // 70: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
-	63, // 71: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
-	64, // 72: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	82, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
+	83, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	84, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	85, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	86, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	87, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	88, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
+	89, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	90, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	52, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	51, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	91, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	58, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	92, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	93, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	62, // 69: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	63, // 70: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	64, // 71: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	65, // 72: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
 	1,  // 73: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
 	74, // [74:74] is the sub-list for method output_type
 	74, // [74:74] is the sub-list for method input_type
@@ -6128,8 +6195,8 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[56].OneofWrappers = []any{}
-	file_peerpb_peer_proto_msgTypes[58].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[57].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[59].OneofWrappers = []any{
 		(*IntegrityRequest_OpenCopy)(nil),
 		(*IntegrityRequest_ReadCopy)(nil),
 		(*IntegrityRequest_Compare)(nil),
@@ -6141,7 +6208,7 @@ func file_peerpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   64,
+			NumMessages:   65,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

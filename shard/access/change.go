@@ -44,12 +44,8 @@ func PrepareChange(current Records, change *kvdpb.AccessChange, now time.Time) (
 		return nil, nil, nil
 	}
 
-	d := &draft{now: now, updated: Records{
-		State:  state,
-		Roles:  slices.Clone(current.Roles),
-		Users:  slices.Clone(current.Users),
-		Tokens: slices.Clone(current.Tokens),
-	}}
+	d := &draft{now: now, updated: current.clone()}
+	d.updated.State = state
 	if err := d.apply(change); err != nil {
 		return nil, nil, err
 	}
@@ -74,8 +70,8 @@ func PrepareChange(current Records, change *kvdpb.AccessChange, now time.Time) (
 	return writes, d.notes, err
 }
 
-// draft collects what a change does. The lists in updated are copies, but share their elements with the current
-// records. So an element is replaced by a modified copy, never modified in place.
+// draft collects what a change does. updated is a clone that shares its records with the current ones. So a record is
+// replaced by a modified copy, never modified in place.
 type draft struct {
 	updated Records
 	now     time.Time
@@ -169,9 +165,9 @@ func (d *draft) check(before Records) error {
 		count int
 		limit int
 	}{
-		{"roles", len(d.updated.Roles), MaxRoles},
-		{"users", len(d.updated.Users), MaxUsers},
-		{"tokens", len(d.updated.Tokens), MaxTokens},
+		{"roles", d.updated.roles.Len(), MaxRoles},
+		{"users", d.updated.users.Len(), MaxUsers},
+		{"tokens", d.updated.tokens.Len(), MaxTokens},
 	}
 	for _, list := range lists {
 		if list.count > list.limit {
@@ -179,7 +175,7 @@ func (d *draft) check(before Records) error {
 		}
 	}
 
-	if size := d.updated.size(); size > MaxTotalBytes && size > before.size() {
+	if size := d.updated.bytes; size > MaxTotalBytes && size > before.bytes {
 		return fmt.Errorf("roles, users and tokens would total %d bytes, more than the limit of %d: delete some that are no longer needed",
 			size, MaxTotalBytes)
 	}
@@ -198,47 +194,30 @@ func (d *draft) check(before Records) error {
 	return nil
 }
 
-// administrators returns the names of all enabled users who have a role with the grant admin.
-func (r Records) administrators() []string {
-	adminRoles := map[string]bool{"admin": true}
-	for _, role := range r.Roles {
-		if slices.ContainsFunc(role.Grants, func(g *kvdpb.Grant) bool { return g.Kind == kvdpb.Grant_KIND_ADMIN }) {
-			adminRoles[role.Name] = true
-		}
-	}
-
+// administrators returns the sorted names of all enabled users who have a role with the grant admin.
+func (r *Records) administrators() []string {
 	var names []string
-	for _, u := range r.Users {
-		if u.Disabled || u.Name == Anonymous {
-			continue
-		}
-		if slices.ContainsFunc(u.Roles, func(role string) bool { return adminRoles[role] }) {
-			names = append(names, u.Name)
+	for _, role := range slices.AppendSeq([]string{"admin"}, r.index.find(adminRole, "")) {
+		for name := range r.index.find(userRole, role) {
+			if name != Anonymous && !r.user(name).Disabled {
+				names = append(names, name)
+			}
 		}
 	}
-	return names
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // adminHasToken reports whether an administrator can log in with a token.
-func (r Records) adminHasToken(now time.Time) bool {
-	admins := r.administrators()
-	return slices.ContainsFunc(r.Tokens, func(t *kvdpb.Token) bool {
-		return !expired(t, now) && slices.Contains(admins, t.User)
-	})
-}
-
-// size returns the encoded size of all records but State, in bytes.
-func (r Records) size() (n int) {
-	for _, record := range r.Roles {
-		n += proto.Size(record)
+func (r *Records) adminHasToken(now time.Time) bool {
+	for _, name := range r.administrators() {
+		for id := range r.index.find(tokenUser, name) {
+			if !expired(r.token(id), now) {
+				return true
+			}
+		}
 	}
-	for _, record := range r.Users {
-		n += proto.Size(record)
-	}
-	for _, record := range r.Tokens {
-		n += proto.Size(record)
-	}
-	return n
+	return false
 }
 
 func encode(key string, r proto.Message) ([]byte, error) {
@@ -253,34 +232,22 @@ func encode(key string, r proto.Message) ([]byte, error) {
 	return value, nil
 }
 
-// putRecord inserts a record into its sorted list, or replaces the one with the same name, and adds the write.
-func putRecord[T proto.Message](d *draft, key string, list *[]T, name func(T) string, r T) error {
-	value, err := encode(key, r)
+// put adds or replaces a role, user or token.
+func (d *draft) put(record proto.Message) error {
+	key := keyOf(record)
+	value, err := encode(key, record)
 	if err != nil {
 		return err
 	}
-
-	i, found := search(*list, name, name(r))
-	if found {
-		(*list)[i] = r
-	} else {
-		*list = slices.Insert(*list, i, r)
-	}
+	d.updated.put(record)
 	d.writes = append(d.writes, RecordWrite{key, value})
 	return nil
 }
 
-// search returns the index of the record with the given name in a sorted list, or where it would be inserted.
-func search[T any](list []T, name func(T) string, want string) (i int, found bool) {
-	return slices.BinarySearchFunc(list, want, func(r T, want string) int { return strings.Compare(name(r), want) })
-}
-
-// findByName returns the record with the given name from a sorted list, or nil.
-func findByName[T any](list []*T, name func(*T) string, want string) *T {
-	if i, ok := search(list, name, want); ok {
-		return list[i]
-	}
-	return nil
+// delete deletes a role, user or token.
+func (d *draft) delete(key string) {
+	d.updated.delete(key)
+	d.writes = append(d.writes, RecordWrite{Key: key})
 }
 
 // listNames joins up to five names for an error message, followed by the number of omitted ones.

@@ -3,6 +3,7 @@ package access_test
 import (
 	"fmt"
 	"maps"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -21,6 +22,9 @@ type recordStore struct {
 	t        *testing.T
 	records  map[string][]byte
 	revision uint64
+
+	applied access.Records // follows the writes, as a replica of the meta shard does
+	fetched access.Records // follows applied, as other nodes do
 }
 
 func newRecordStore(t *testing.T) *recordStore {
@@ -40,12 +44,12 @@ func load(revision uint64, records map[string][]byte) (access.Records, error) {
 	return access.DecodeRecords(revision, maps.All(records))
 }
 
-func (s *recordStore) rules() *access.Rules { return access.NewRules(s.load()) }
+func (s *recordStore) rules() *access.Rules { return access.NewRules(s.fetched) }
 
 // change applies a change, and returns its notes.
 func (s *recordStore) change(c *kvdpb.AccessChange) (string, error) {
 	s.t.Helper()
-	before := s.load()
+	before := s.applied
 	writes, notes, err := access.PrepareChange(before, c, now)
 	if reloaded := s.load(); !equal(before, reloaded) {
 		s.t.Fatalf("%v modifies the records that it is given", c)
@@ -63,13 +67,34 @@ func (s *recordStore) change(c *kvdpb.AccessChange) (string, error) {
 			delete(s.records, w.Key)
 		}
 	}
-	s.revision++
+	if len(writes) > 0 {
+		s.revision += 10
+		s.follow(writes)
+	}
 	return strings.Join(notes, "; "), nil
+}
+
+// follow updates the incremental copies, and compares them with the stored records.
+func (s *recordStore) follow(writes []access.RecordWrite) {
+	s.t.Helper()
+	var err error
+	s.applied, err = s.applied.Apply(s.revision, writes)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.fetched, err = s.fetched.FromPeer(s.applied.ForPeer(s.fetched.Revision))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+
+	if stored := s.load(); !equal(s.applied, stored) || !equal(s.fetched, stored) {
+		s.t.Fatalf("after %v, the incremental records differ from the stored ones", writes)
+	}
 }
 
 func equal(a, b access.Records) bool {
 	toMessage := func(r access.Records) proto.Message {
-		return &kvdpb.GetAccessResponse{State: r.State, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens}
+		return &kvdpb.GetAccessResponse{State: r.State, Roles: r.Roles(), Users: r.Users(), Tokens: r.Tokens()}
 	}
 	return a.Revision == b.Revision && proto.Equal(toMessage(a), toMessage(b))
 }
@@ -161,7 +186,7 @@ func TestRoles(t *testing.T) {
 	if notes := s.mustChange(grantToRole("all", grant(kindRead, ""))); !strings.Contains(notes, "applies to all keys") {
 		t.Errorf("notes %q for an empty prefix", notes)
 	}
-	if got := s.load().Roles[1].Grants; len(got) != 3 {
+	if got := s.load().Roles()[1].Grants; len(got) != 3 {
 		t.Fatalf("grants %v", got)
 	}
 
@@ -179,7 +204,7 @@ func TestRoles(t *testing.T) {
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RemoveRoles: []string{"app"}}))
 	s.mustChange(deleteRole("app"))
 	s.expectRejected(deleteRole("app"), "there is no role")
-	if len(s.load().Roles) != 1 {
+	if len(s.load().Roles()) != 1 {
 		t.Fatal("the role is still there")
 	}
 }
@@ -276,7 +301,7 @@ func TestUsersAndTokens(t *testing.T) {
 	}
 	s.expectRejected(revokeToken(id), "there is no token")
 	s.mustChange(addUser("cart"))
-	if u := s.load().Users[0]; u.Id != 2 {
+	if u := s.load().Users()[0]; u.Id != 2 {
 		t.Errorf("a user of the same name has id %d again", u.Id)
 	}
 }
@@ -288,7 +313,6 @@ func TestRepeatedChange(t *testing.T) {
 	c.Id = 7
 	s.mustChange(c)
 	before := s.load()
-	s.revision--
 	s.mustChange(c)
 	if !equal(before, s.load()) {
 		t.Fatal("a repeated change is made twice")
@@ -360,10 +384,11 @@ func TestCertificates(t *testing.T) {
 
 // TestLimits: a change that exceeds a limit is rejected.
 func TestLimits(t *testing.T) {
-	r := access.Records{Revision: 1, State: &kvdpb.AccessState{LastUser: 1}, Users: []*kvdpb.User{{Name: "cart", Id: 1}}}
+	full := &kvdpb.AccessRecords{State: &kvdpb.AccessState{LastUser: 1}, Users: []*kvdpb.User{{Name: "cart", Id: 1}}}
 	for i := range access.MaxTokens {
-		r.Tokens = append(r.Tokens, &kvdpb.Token{Id: fmt.Sprintf("%010d", i), User: "cart", UserId: 1, Hash: make([]byte, 32), Note: "the till in the shop"})
+		full.Tokens = append(full.Tokens, &kvdpb.Token{Id: fmt.Sprintf("%010d", i), User: "cart", UserId: 1, Hash: make([]byte, 32), Note: "the till in the shop"})
 	}
+	r := access.NewRecords(1, full)
 	_, id, hash := access.NewToken()
 	if _, _, err := access.PrepareChange(r, addToken("cart", id, hash), now); err == nil || !strings.Contains(err.Error(), "65536 tokens") {
 		t.Errorf("one more token: error %v", err)
@@ -371,7 +396,8 @@ func TestLimits(t *testing.T) {
 	if writes, _, err := access.PrepareChange(r, deleteUser("cart"), now); err != nil || len(writes) != access.MaxTokens+2 {
 		t.Errorf("%d records are written for a user with all tokens, error %v", len(writes), err)
 	}
-	r.Tokens = r.Tokens[1:]
+	full.Tokens = full.Tokens[1:]
+	r = access.NewRecords(1, full)
 	if _, _, err := access.PrepareChange(r, addToken("cart", id, hash), now); err != nil {
 		t.Errorf("the last token: error %v", err)
 	}
@@ -438,5 +464,95 @@ func TestNoAdministratorToken(t *testing.T) {
 
 	if notes := s.mustChange(addUser("eve")); notes != "" {
 		t.Errorf("notes %q for a later change", notes)
+	}
+}
+
+// TestChangeCostIsConstant: a change allocates about as much with ten times the users and tokens, on the leader, on a replica
+// of the meta shard and on any other node.
+func TestChangeCostIsConstant(t *testing.T) {
+	allocated := func(users int) uint64 {
+		all := &kvdpb.AccessRecords{State: &kvdpb.AccessState{LastUser: uint64(users)}}
+		for i := range users {
+			name := fmt.Sprint("user", i)
+			all.Users = append(all.Users, &kvdpb.User{Name: name, Id: uint64(i + 1)})
+			for k := range 10 {
+				all.Tokens = append(all.Tokens, &kvdpb.Token{Id: fmt.Sprintf("%010d", 10*i+k), User: name, Hash: make([]byte, 32)})
+			}
+		}
+		records := access.NewRecords(1, all)
+		_, id, hash := access.NewToken()
+
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		for _, change := range []*kvdpb.AccessChange{addToken("user7", id, hash), deleteUser("user8"), grantToRole("shop", grant(kindRead, "a/"))} {
+			writes, _, err := access.PrepareChange(records, change, now)
+			if err != nil {
+				t.Fatal(err)
+			}
+			applied, err := records.Apply(records.Revision+1, writes)
+			if err != nil {
+				t.Fatal(err)
+			}
+			records, err = records.FromPeer(applied.ForPeer(records.Revision))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if _, err := access.NewRules(records).UserByName("user7"); err != nil {
+				t.Fatal(err)
+			}
+		}
+		runtime.ReadMemStats(&after)
+		return after.TotalAlloc - before.TotalAlloc
+	}
+
+	if few, many := allocated(400), allocated(4000); many > 2*few {
+		t.Errorf("got %d bytes for changes among 40,000 tokens, want about %d as among 4,000", many, few)
+	}
+}
+
+// TestPeerWithUnknownRevision: a node whose revision the peer has never had, as after a disaster recovery, gets all records.
+// One that lags by several changes gets their sum.
+func TestPeerWithUnknownRevision(t *testing.T) {
+	s := newRecordStore(t)
+	change := func(c *kvdpb.AccessChange) {
+		if _, err := s.change(c); err != nil {
+			t.Fatal(err)
+		}
+	}
+	change(grantToRole("kept", grant(kindRead, "a/")))
+	change(grantToRole("deleted", grant(kindRead, "b/")))
+	lagging := s.applied
+	lost := access.NewRecords(lagging.Revision+1, &kvdpb.AccessRecords{Roles: []*kvdpb.Role{{Name: "lost"}}})
+	change(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "deleted"}})
+	change(grantToRole("added", grant(kindRead, "c/")))
+
+	for _, have := range []access.Records{lagging, lost, s.applied} {
+		got, err := have.FromPeer(s.applied.ForPeer(have.Revision))
+		if err != nil || !equal(got, s.applied) {
+			t.Errorf("from revision %d: got roles %v and error %v, want %v", have.Revision, got.Roles(), err, s.applied.Roles())
+		}
+	}
+}
+
+// TestRoleChangeReachesUsers: compiled permissions are shared between revisions, but each revision has its own grants.
+func TestRoleChangeReachesUsers(t *testing.T) {
+	s := newRecordStore(t)
+	mayRead := func(rules *access.Rules) bool {
+		u, err := rules.UserByName("cart")
+		return err == nil && u.MayAccess(kindRead, []byte("b/1"))
+	}
+	s.mustChange(grantToRole("shop", grant(kindRead, "a/")))
+	s.mustChange(addUser("cart", "shop"))
+	before := s.fetched
+	if mayRead(s.rules()) {
+		t.Error("the user may read before the grant")
+	}
+
+	s.mustChange(grantToRole("shop", grant(kindRead, "b/")))
+	if !mayRead(s.rules()) {
+		t.Error("the user may not read after the grant")
+	}
+	if mayRead(access.NewRules(before)) {
+		t.Error("the grant has changed an earlier revision")
 	}
 }

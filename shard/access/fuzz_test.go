@@ -15,11 +15,11 @@ import (
 // FuzzToken: only the exact token logs in, and no error message contains the secret.
 func FuzzToken(f *testing.F) {
 	text, id, hash := access.NewToken()
-	s := access.Records{
-		Revision: 1, State: &kvdpb.AccessState{LastUser: 1},
+	s := access.NewRecords(1, &kvdpb.AccessRecords{
+		State:  &kvdpb.AccessState{LastUser: 1},
 		Users:  []*kvdpb.User{{Name: "cart", Id: 1}},
 		Tokens: []*kvdpb.Token{{Id: id, User: "cart", UserId: 1, Hash: hash}},
-	}
+	})
 	b := access.NewRules(s)
 	for _, seed := range []string{"", "kvd_", text, text[1:], text + "x", strings.ToLower(text), text[:20] + "x" + text[21:]} {
 		f.Add(seed, byte(0))
@@ -71,8 +71,8 @@ func FuzzRecords(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if r.Users[0].Name != userName {
-			t.Fatalf("%q is under the key of %q", r.Users[0].Name, userName)
+		if r.Users()[0].Name != userName {
+			t.Fatalf("%q is under the key of %q", r.Users()[0].Name, userName)
 		}
 
 		u, err := access.NewRules(r).UserByName(userName)
@@ -80,7 +80,7 @@ func FuzzRecords(f *testing.F) {
 			for kind := range kvdpb.Grant_KIND_BACKUP + 9 {
 				u.DescribeGrants(kind, nil, nil)
 				if u.MayAccessRange(kind-2, nil, nil) && !u.MayAccess(kind-2, []byte("x")) {
-					t.Fatalf("%v may do %v with everything, but not with x", r.Users[0], kind-2)
+					t.Fatalf("%v may do %v with everything, but not with x", r.Users()[0], kind-2)
 				}
 			}
 		}

@@ -30,9 +30,9 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 	}
 	return &kvdpb.AccessRecords{
 		State:  state,
-		Roles:  r.Roles,
-		Users:  r.Users,
-		Tokens: r.Tokens,
+		Roles:  r.Roles(),
+		Users:  r.Users(),
+		Tokens: r.Tokens(),
 	}
 }
 
@@ -47,7 +47,7 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 		return d.adoptUsers(withInitialUsers(from, d.updated, d.now))
 	}
 
-	if len(d.updated.Users)+len(d.updated.Roles) > 0 {
+	if d.updated.users.Len()+d.updated.roles.Len() > 0 {
 		return errors.New("the cluster already has users or roles, and a restore does not replace them")
 	}
 	d.updated.State.Rights = from.GetState().GetRights()
@@ -60,14 +60,14 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Time) *kvdpb.AccessRecords {
 	merged := &kvdpb.AccessRecords{State: new(kvdpb.AccessState)}
 	proto.Merge(merged, backup)
-	for _, role := range initial.Roles {
+	for _, role := range initial.Roles() {
 		if !slices.ContainsFunc(merged.Roles, func(r *kvdpb.Role) bool { return r.Name == role.Name }) {
 			merged.Roles = append(merged.Roles, role)
 		}
 	}
 
 	userIDs := make(map[string]uint64)
-	for _, user := range initial.Users {
+	for _, user := range initial.Users() {
 		i := slices.IndexFunc(merged.Users, func(u *kvdpb.User) bool { return u.Name == user.Name })
 		if i < 0 {
 			i = len(merged.Users)
@@ -89,9 +89,9 @@ func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Tim
 	}
 
 	merged.Tokens = slices.DeleteFunc(merged.Tokens, func(t *kvdpb.Token) bool {
-		return findByName(initial.Tokens, (*kvdpb.Token).GetId, t.Id) != nil
+		return initial.token(t.Id) != nil
 	})
-	for _, token := range initial.Tokens {
+	for _, token := range initial.Tokens() {
 		token = proto.CloneOf(token)
 		token.UserId = userIDs[token.User]
 		merged.Tokens = append(merged.Tokens, token)
@@ -124,52 +124,51 @@ func (d *draft) adoptUsers(from *kvdpb.AccessRecords) error {
 	// New users must not get an id from the backup, because restored tokens and leases refer to it.
 	d.updated.State.LastUser = max(d.updated.State.LastUser, from.GetState().GetLastUser())
 	if err := cmp.Or(
-		replaceRecords(d, roleKeyPrefix, &d.updated.Roles, (*kvdpb.Role).GetName, from.GetRoles()),
-		replaceRecords(d, userKeyPrefix, &d.updated.Users, (*kvdpb.User).GetName, from.GetUsers()),
-		replaceRecords(d, tokenKeyPrefix, &d.updated.Tokens, (*kvdpb.Token).GetId, from.GetTokens()),
+		replaceRecords(d, d.updated.Roles(), from.GetRoles()),
+		replaceRecords(d, d.updated.Users(), from.GetUsers()),
+		replaceRecords(d, d.updated.Tokens(), from.GetTokens()),
 	); err != nil {
 		return err
 	}
 
 	// Decode the records once before they are written: a node that cannot read one does not start.
-	var decoded Records
+	var keys []string
 	for _, w := range d.writes {
 		if w.Value == nil {
 			continue
 		}
-		if err := decoded.add(w.Key, w.Value); err != nil {
+		if _, err := decodeRecord(w.Key, w.Value); err != nil {
 			return fmt.Errorf("the backup of users and roles is corrupt: %w", err)
 		}
+		keys = append(keys, w.Key)
 	}
-	if err := d.updated.check(); err != nil {
+	if err := d.updated.check(keys); err != nil {
 		return fmt.Errorf("the backup of users and roles is corrupt: %w", err)
 	}
 	return nil
 }
 
-// replaceRecords replaces a sorted list of records, and adds the writes for those that differ.
-func replaceRecords[T proto.Message](d *draft, keyPrefix string, list *[]T, name func(T) string, records []T) error {
-	previous := *list
-	*list = slices.Clone(records)
-	sortBy(*list, name)
-
-	for i, record := range *list {
-		key := keyPrefix + name(record)
-		isDuplicate := i > 0 && name((*list)[i-1]) == name(record)
-		if name(record) == "" || isDuplicate {
+// replaceRecords replaces all records of one type, and adds the writes for those that differ.
+func replaceRecords[T proto.Message](d *draft, previous, records []T) error {
+	kept := make(map[string]bool, len(records))
+	for _, record := range records {
+		key := keyOf(record)
+		if _, name := splitKey(key); name == "" || kept[key] {
 			return fmt.Errorf("the backup of users and roles is corrupt: record %q is unnamed or a duplicate", key)
 		}
-		if k, found := search(previous, name, name(record)); found && proto.Equal(previous[k], record) {
+		kept[key] = true
+
+		if old, found := d.updated.get(key); found && proto.Equal(old, record) {
 			continue
 		}
-		if err := putRecord(d, key, list, name, record); err != nil {
+		if err := d.put(record); err != nil {
 			return err
 		}
 	}
 
 	for _, record := range previous {
-		if _, found := search(*list, name, name(record)); !found {
-			d.writes = append(d.writes, RecordWrite{Key: keyPrefix + name(record)})
+		if key := keyOf(record); !kept[key] {
+			d.delete(key)
 		}
 	}
 	return nil

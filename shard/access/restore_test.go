@@ -34,7 +34,7 @@ func TestRestore(t *testing.T) {
 		stored[w.Key] = w.Value
 	}
 	records, err := DecodeRecords(9, maps.All(stored))
-	if err != nil || len(records.Users) != 2 || len(records.Roles) != 1 || len(records.Tokens) != 1 || records.State.LastUser != 7 {
+	if err != nil || len(records.Users()) != 2 || len(records.Roles()) != 1 || len(records.Tokens()) != 1 || records.State.LastUser != 7 {
 		t.Errorf("loaded again: %+v, %v", records, err)
 	}
 

@@ -37,7 +37,7 @@ func (d *draft) changeRole(change *kvdpb.RoleChange) error {
 	}
 
 	role := &kvdpb.Role{Name: change.Name}
-	if old := findByName(d.updated.Roles, (*kvdpb.Role).GetName, change.Name); old != nil {
+	if old := d.updated.role(change.Name); old != nil {
 		role = proto.CloneOf(old)
 	} else if len(change.Revoke) > 0 {
 		return errNoRole(change.Name)
@@ -79,35 +79,26 @@ func (d *draft) changeRole(change *kvdpb.RoleChange) error {
 		}
 	}
 
-	return putRecord(d, roleKeyPrefix+change.Name, &d.updated.Roles, (*kvdpb.Role).GetName, role)
+	return d.put(role)
 }
 
 func (d *draft) deleteRole(name string) error {
 	if err := checkRoleName(name); err != nil {
 		return err
 	}
-	i, ok := search(d.updated.Roles, (*kvdpb.Role).GetName, name)
-	if !ok {
+	if d.updated.role(name) == nil {
 		return errNoRole(name)
 	}
-
-	var users []string
-	for _, u := range d.updated.Users {
-		if slices.Contains(u.Roles, name) {
-			users = append(users, u.Name)
-		}
-	}
-	if len(users) > 0 {
+	if users := slices.Collect(d.updated.index.find(userRole, name)); len(users) > 0 {
 		return fmt.Errorf("role %s is in use: revoke it from %s first", name, listNames(users))
 	}
 
-	d.updated.Roles = slices.Delete(d.updated.Roles, i, i+1)
-	d.writes = append(d.writes, RecordWrite{Key: roleKeyPrefix + name})
+	d.delete(roleKeyPrefix + name)
 	return nil
 }
 
 func (d *draft) roleExists(name string) bool {
-	return IsBuiltInRole(name) || findByName(d.updated.Roles, (*kvdpb.Role).GetName, name) != nil
+	return IsBuiltInRole(name) || d.updated.role(name) != nil
 }
 
 func checkRoleName(name string) error {

@@ -5,8 +5,7 @@ import (
 	"crypto/subtle"
 	"fmt"
 	"math"
-	"slices"
-	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -17,48 +16,19 @@ import (
 // this name.
 const Anonymous = "anonymous"
 
-// Rules says what each user may do, at one revision of the meta shard. It is immutable.
+// Rules says what each user may do, at one revision of the meta shard. It is immutable, and safe for concurrent use.
 type Rules struct {
-	records           Records
-	users             map[string]*User
-	byCertificateName map[string]*User // maps certificates from external CAs, which name no kvd user
-	namesByID         map[uint64]string
-	anonymous         *User
-	builtIn           map[string]*User // kvdpb.ConsulNodesUser and kvdpb.ZooKeeperNodesUser, which have no records
+	records   Records
+	users     sync.Map // *User by name; filled on first use
+	anonymous *User
+	builtIn   map[string]*User // kvdpb.ConsulNodesUser and kvdpb.ZooKeeperNodesUser, which have no records
 }
 
-// NewRules returns the rules that the records define.
+// NewRules returns the rules that the records define. Its cost does not depend on their number.
 func NewRules(r Records) *Rules {
-	rules := &Rules{
-		records:           r,
-		users:             make(map[string]*User, len(r.Users)),
-		byCertificateName: make(map[string]*User),
-		namesByID:         make(map[uint64]string, len(r.Users)),
-	}
+	rules := &Rules{records: r}
 
-	// Users with the same set of roles share their compiled permissions.
-	compiled := make(map[string]*permissions)
-	for _, record := range r.Users {
-		u := &User{Name: record.Name, ID: record.Id, record: record}
-		roles := strings.Join(slices.Sorted(slices.Values(record.Roles)), "/")
-		u.permissions = compiled[roles]
-		if u.permissions == nil {
-			u.permissions = compilePermissions(r.grantsOf(record.Roles), r.State.GetReadOnly())
-			if r.State.GetDemoted() {
-				u.permissions.keysByKind[kvdpb.Grant_KIND_WRITE] = nil
-				u.permissions.keysByKind[kvdpb.Grant_KIND_LOCK] = nil
-			}
-			compiled[roles] = u.permissions
-		}
-
-		rules.users[u.Name] = u
-		rules.namesByID[u.ID] = u.Name
-		for _, name := range record.Certificates {
-			rules.byCertificateName[name] = u
-		}
-	}
-
-	rules.anonymous = rules.users[Anonymous]
+	rules.anonymous = rules.user(Anonymous)
 	if rules.anonymous == nil || rules.anonymous.record.Disabled {
 		rules.anonymous = &User{
 			Name:        Anonymous,
@@ -92,16 +62,23 @@ func NewRules(r Records) *Rules {
 	return rules
 }
 
-// grantsOf returns the grants of all the given roles.
-func (r Records) grantsOf(roles []string) (grants []*kvdpb.Grant) {
-	for _, name := range roles {
-		if kind, ok := builtInRoles[name]; ok {
-			grants = append(grants, &kvdpb.Grant{Kind: kind})
-		} else {
-			grants = append(grants, findByName(r.Roles, (*kvdpb.Role).GetName, name).GetGrants()...)
+// user returns the user with a record of this name, or nil.
+func (r *Rules) user(name string) *User {
+	found, ok := r.users.Load(name)
+	if !ok {
+		record := r.records.user(name)
+		if record == nil {
+			return nil
 		}
+		found, _ = r.users.LoadOrStore(record.Name, &User{
+			Name:        record.Name,
+			ID:          record.Id,
+			record:      record,
+			permissions: r.records.compiled.permissionsOf(&r.records, record.Roles),
+		})
 	}
-	return grants
+	u, _ := found.(*User)
+	return u
 }
 
 // Records returns the records that the rules were made from.
@@ -123,7 +100,12 @@ func (r *Rules) Demoted() bool { return r.records.State.GetDemoted() }
 func (r *Rules) AwaitingRestore() bool { return r.records.State.GetAwaitingRestore() }
 
 // UserName returns the name of the user with an ID, or "" if there is none.
-func (r *Rules) UserName(id uint64) string { return r.namesByID[id] }
+func (r *Rules) UserName(id uint64) string {
+	for name := range r.records.index.usersWithID(id) {
+		return name
+	}
+	return ""
+}
 
 // TLS returns whether nodes still accept plaintext connections.
 func (r *Rules) TLS() kvdpb.AccessState_TLS { return r.records.State.GetTls() }
@@ -141,7 +123,7 @@ func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, er
 		return nil, nil, err
 	}
 
-	t := findByName(r.records.Tokens, (*kvdpb.Token).GetId, id)
+	t := r.records.token(id)
 	hash := sha256.Sum256([]byte(text))
 	if t == nil || subtle.ConstantTimeCompare(t.Hash, hash[:]) != 1 {
 		return nil, nil, fmt.Errorf("%w: token %s is unknown: it was revoked, or belongs to another cluster", ErrLogin, id)
@@ -151,7 +133,7 @@ func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, er
 		return nil, nil, fmt.Errorf("%w: token %s expired on %s", ErrLogin, id, expiry.Format(time.DateTime))
 	}
 
-	u := r.users[t.User]
+	u := r.user(t.User)
 	if u == nil || u.ID != t.UserId {
 		return nil, nil, fmt.Errorf("%w: the owner of token %s was deleted", ErrLogin, id)
 	}
@@ -162,17 +144,15 @@ func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, er
 // UserByCertificate returns the user identified by a certificate that was issued at the given time. The error wraps
 // ErrLogin.
 func (r *Rules) UserByCertificate(identity secure.Identity, issued time.Time) (*User, error) {
-	u := r.users[identity.User]
+	u := r.user(identity.User)
 	for _, name := range identity.Names {
-		other := r.byCertificateName[name]
-		if other == nil || other == u {
-			continue
+		for owner := range r.records.index.find(userCertificate, name) {
+			if u != nil && u.Name != owner {
+				return nil, fmt.Errorf("%w: the certificate of %v is valid for two users, %s and %s: remove the certificate name from one of them",
+					ErrLogin, identity, u.Name, owner)
+			}
+			u = r.user(owner)
 		}
-		if u != nil {
-			return nil, fmt.Errorf("%w: the certificate of %v is valid for two users, %s and %s: remove the certificate name from one of them",
-				ErrLogin, identity, u.Name, other.Name)
-		}
-		u = other
 	}
 
 	switch {
@@ -194,7 +174,7 @@ func (r *Rules) UserByName(name string) (*User, error) {
 	if u := r.builtIn[name]; u != nil {
 		return u, nil
 	}
-	u := r.users[name]
+	u := r.user(name)
 	if u == nil {
 		return nil, fmt.Errorf("%w: there is no user %q", ErrLogin, name)
 	}

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 	"time"
@@ -107,7 +108,7 @@ func isTokenID(text string) bool {
 }
 
 func (d *draft) addToken(user string, token *kvdpb.Token) error {
-	owner := findByName(d.updated.Users, (*kvdpb.User).GetName, user)
+	owner := d.updated.user(user)
 	now := uint64(d.now.UnixMilli())
 	switch {
 	case owner == nil:
@@ -118,7 +119,7 @@ func (d *draft) addToken(user string, token *kvdpb.Token) error {
 		return fmt.Errorf("the token for user %s names another user", user)
 	case !isTokenID(token.Id) || len(token.Hash) != sha256.Size:
 		return errors.New("the token has no id and hash, which the node should have added")
-	case findByName(d.updated.Tokens, (*kvdpb.Token).GetId, token.Id) != nil:
+	case d.updated.token(token.Id) != nil:
 		return fmt.Errorf("token %s already exists: try again", token.Id)
 	case token.EndsMs != 0 && token.EndsMs <= now:
 		return errors.New("the token's expiry is in the past: choose a later one, and check the nodes' clocks")
@@ -135,9 +136,9 @@ func (d *draft) addToken(user string, token *kvdpb.Token) error {
 	}
 
 	// Prune expired tokens, or an application that creates a short-lived token every hour would reach MaxTokens.
-	d.deleteTokens(func(t *kvdpb.Token) bool { return t.EndsMs != 0 && t.EndsMs+expiredTokenRetentionMs < now })
+	d.deleteTokens(d.updated.index.tokensEndingBefore(now - min(now, expiredTokenRetentionMs)))
 
-	return putRecord(d, tokenKeyPrefix+token.Id, &d.updated.Tokens, (*kvdpb.Token).GetId, &kvdpb.Token{
+	return d.put(&kvdpb.Token{
 		Id:        token.Id,
 		User:      owner.Name,
 		UserId:    owner.Id,
@@ -148,17 +149,13 @@ func (d *draft) addToken(user string, token *kvdpb.Token) error {
 	})
 }
 
-// deleteTokens deletes the tokens for which del returns true, and returns their number.
-func (d *draft) deleteTokens(del func(*kvdpb.Token) bool) (n int) {
-	d.updated.Tokens = slices.DeleteFunc(d.updated.Tokens, func(t *kvdpb.Token) bool {
-		if !del(t) {
-			return false
-		}
-		d.writes = append(d.writes, RecordWrite{Key: tokenKeyPrefix + t.Id})
-		n++
-		return true
-	})
-	return n
+// deleteTokens deletes the tokens with the given ids, and returns their number.
+func (d *draft) deleteTokens(ids iter.Seq[string]) int {
+	collected := slices.Collect(ids) // deleting changes the index
+	for _, id := range collected {
+		d.delete(tokenKeyPrefix + id)
+	}
+	return len(collected)
 }
 
 func (d *draft) revokeToken(id string) error {
@@ -167,11 +164,9 @@ func (d *draft) revokeToken(id string) error {
 		return fmt.Errorf("to revoke a token, specify its ID (%d letters and digits): see `kvctl token list`", idLength)
 	}
 
-	i, ok := search(d.updated.Tokens, (*kvdpb.Token).GetId, id)
-	if !ok {
+	if d.updated.token(id) == nil {
 		return fmt.Errorf("there is no token %s: see `kvctl token list`", id)
 	}
-	d.updated.Tokens = slices.Delete(d.updated.Tokens, i, i+1)
-	d.writes = append(d.writes, RecordWrite{Key: tokenKeyPrefix + id})
+	d.delete(tokenKeyPrefix + id)
 	return nil
 }

@@ -108,7 +108,7 @@ func (d *draft) changeUser(change *kvdpb.UserChange) error {
 		d.notes = append(d.notes, "anyone who can connect to a node now has the permissions of user "+Anonymous+", without authenticating")
 	}
 
-	if err := putRecord(d, userKeyPrefix+user.Name, &d.updated.Users, (*kvdpb.User).GetName, user); err != nil {
+	if err := d.put(user); err != nil {
 		return err
 	}
 	if change.Token == nil {
@@ -124,7 +124,7 @@ func (d *draft) findOrCreateUser(c *kvdpb.UserChange) (*kvdpb.User, error) {
 		return nil, fmt.Errorf("user: %w", err)
 	}
 
-	old := findByName(d.updated.Users, (*kvdpb.User).GetName, c.Name)
+	old := d.updated.user(c.Name)
 	switch {
 	case old == nil && !c.Create:
 		return nil, errNoUser(c.Name)
@@ -157,9 +157,9 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 		if err := secure.CheckForeignName(name); err != nil {
 			return err
 		}
-		for _, other := range d.updated.Users {
-			if other.Name != u.Name && slices.Contains(other.Certificates, name) {
-				return fmt.Errorf("certificate name %s is assigned to user %s: remove it from that user first", name, other.Name)
+		for other := range d.updated.index.find(userCertificate, name) {
+			if other != u.Name {
+				return fmt.Errorf("certificate name %s is assigned to user %s: remove it from that user first", name, other)
 			}
 		}
 
@@ -172,14 +172,12 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 
 // deleteUser deletes a user and its tokens.
 func (d *draft) deleteUser(name string) error {
-	i, ok := search(d.updated.Users, (*kvdpb.User).GetName, name)
-	if !ok {
+	if d.updated.user(name) == nil {
 		return errNoUser(name)
 	}
 
-	d.updated.Users = slices.Delete(d.updated.Users, i, i+1)
-	d.writes = append(d.writes, RecordWrite{Key: userKeyPrefix + name})
-	n := d.deleteTokens(func(t *kvdpb.Token) bool { return t.User == name })
+	d.delete(userKeyPrefix + name)
+	n := d.deleteTokens(d.updated.index.find(tokenUser, name))
 	if n > 0 {
 		d.notes = append(d.notes, fmt.Sprintf("tokens revoked for %s: %d", name, n))
 	}

@@ -50,7 +50,7 @@ func (c *fakeCluster) newest() (*Map, <-chan struct{}) {
 
 // quotasNow returns the quotas that the meta shard has.
 func (c *fakeCluster) quotasNow() []*kvdpb.Quota {
-	records, err := ReadAccess(c.t.Context(), c.meta.Store())
+	records, err := new(AccessReader).Read(c.t.Context(), c.meta.Store())
 	if err != nil {
 		c.t.Error(err)
 	}
@@ -197,8 +197,8 @@ func TestRunCluster(t *testing.T) {
 		c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 			Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "ann", Create: true}}},
 		}}})
-		if records, err := ReadAccess(t.Context(), c.meta.Store()); err != nil || len(records.Users) != 1 || records.Users[0].Name != "ann" {
-			t.Errorf("the users are %v, %v", records.Users, err)
+		if records, err := new(AccessReader).Read(t.Context(), c.meta.Store()); err != nil || len(records.Users()) != 1 || records.Users()[0].Name != "ann" {
+			t.Errorf("the users are %v, %v", records.Users(), err)
 		}
 	})
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
@@ -19,48 +18,6 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// accessKeysEnd is the end of the range of keys that begin with access.KeyPrefix.
-const accessKeysEnd = "sec0"
-
-// ReadAccess returns all access records from the store of the meta shard, as of one revision.
-func ReadAccess(ctx context.Context, st *store.Store) (access.Records, error) {
-	for {
-		records, revision, err := readAccessRecords(ctx, st)
-		switch {
-		case errors.Is(err, store.ErrCompacted):
-			continue
-		case err != nil:
-			return access.Records{}, fmt.Errorf("read permissions: %w", err)
-		}
-		return access.DecodeRecords(revision, maps.All(records))
-	}
-}
-
-// readAccessRecords returns the encoded records by key, and the revision of access.StateKey. It fails with
-// store.ErrCompacted if the store drops the revision that it reads at.
-func readAccessRecords(ctx context.Context, st *store.Store) (records map[string][]byte, revision uint64, err error) {
-	records = make(map[string][]byte)
-	next := store.RangeOptions{Start: []byte(access.KeyPrefix), End: []byte(accessKeysEnd)}
-	for {
-		page, err := st.Range(ctx, next)
-		if err != nil {
-			return nil, 0, err
-		}
-		for _, v := range page.Versions {
-			records[string(v.Key)] = v.Value
-			if string(v.Key) == access.StateKey {
-				revision = v.ModRevision
-			}
-		}
-
-		if !page.More {
-			return records, revision, nil
-		}
-		next.Start = page.Next
-		next.Revision = page.Revision
-	}
-}
-
 // changeAccess changes users, roles, tokens and other access records. It implements Node.ChangeAccess of package shard.
 // All records of a change are written in one transaction, which fails if the access records or the map have changed
 // meanwhile.
@@ -71,7 +28,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 		if err != nil {
 			return err
 		}
-		records, err := ReadAccess(ctx, replica.Store())
+		records, err := c.records.Access.Read(ctx, replica.Store())
 		if err != nil {
 			return err
 		}

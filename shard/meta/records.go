@@ -33,6 +33,9 @@ var errConflict = errors.New("the cluster metadata was changed concurrently")
 // Records reads and writes the meta shard's records. All of them, including the cluster map, are ordinary keys that are
 // updated by compare-and-swap.
 type Records struct {
+	// Access is shared with the node, which follows every change. So the controller never has to read all records.
+	Access AccessReader
+
 	replica func() (Replica, error)
 }
 

@@ -118,12 +118,7 @@ func checkChangeIsSafe(change *kvdpb.AccessChange, caller *Caller, rules *access
 	}
 
 	if next := change.GetReplace(); next != nil {
-		nextRules := access.NewRules(access.Records{
-			State:  next.State,
-			Roles:  next.Roles,
-			Users:  next.Users,
-			Tokens: next.Tokens,
-		})
+		nextRules := access.NewRules(access.NewRecords(0 /* revision */, next))
 		if !caller.login.identify(nextRules).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
 			return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 				"the new users would lock out %s: use credentials that belong to an administrator in both clusters", caller.Name())

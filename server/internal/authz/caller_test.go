@@ -32,12 +32,12 @@ func newTestRules(mode kvdpb.AccessState_Rights) *testRules {
 	g := &testRules{now: time.Unix(2e9, 0)}
 	text, id, hash := access.NewToken()
 	g.token = text
-	g.rules = access.NewRules(access.Records{
-		Revision: 1, State: &kvdpb.AccessState{Rights: mode},
+	g.rules = access.NewRules(access.NewRecords(1, &kvdpb.AccessRecords{
+		State:  &kvdpb.AccessState{Rights: mode},
 		Roles:  []*kvdpb.Role{{Name: "shop", Grants: []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_WRITE, Prefix: []byte("shop/")}}}},
 		Users:  []*kvdpb.User{{Name: "alice", Id: 1, Roles: []string{"admin"}}, {Name: "cart", Id: 2, Roles: []string{"shop"}}},
 		Tokens: []*kvdpb.Token{{Id: id, User: "cart", UserId: 2, Hash: hash, EndsMs: uint64(g.now.Add(time.Hour).UnixMilli())}},
-	})
+	}))
 	g.auth = &Authenticator{rules: g, now: func() time.Time { return g.now }, callerRecords: new(callerRecords)}
 	return g
 }

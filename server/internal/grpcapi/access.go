@@ -47,6 +47,7 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 	}
 
 	records := s.shardNode.KnownAccess().Records()
+	tokens := records.Tokens()
 	resp := &kvdpb.GetAccessResponse{
 		Header: s.responseHeader(0 /* shardID */),
 		State: &kvdpb.AccessState{
@@ -55,12 +56,12 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 			Changes:  records.State.GetChanges(),
 			ReadOnly: records.State.GetReadOnly(),
 		},
-		Roles:  records.Roles,
-		Users:  records.Users,
-		Tokens: make([]*kvdpb.Token, len(records.Tokens)),
+		Roles:  records.Roles(),
+		Users:  records.Users(),
+		Tokens: make([]*kvdpb.Token, len(tokens)),
 	}
 	// Copy every token field except the hash.
-	for i, t := range records.Tokens {
+	for i, t := range tokens {
 		resp.Tokens[i] = &kvdpb.Token{
 			Id:        t.Id,
 			User:      t.User,
