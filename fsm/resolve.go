@@ -1,13 +1,13 @@
 package fsm
 
 import (
+	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
-	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
 )
 
@@ -117,24 +117,8 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 // findAllOwnedKeys returns the keys that a committed range delete deletes. It has no limit of its own: prepare has checked
 // the number of owned keys, and the intent has blocked writes to the range since.
 func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
-	found := rangeDelete{noOtherKeys: true}
-	for {
-		page, more, err := r.batch.Versions(start, end, MaxTxnKeys)
-		if err != nil {
-			return rangeDelete{}, err
-		}
-		if more {
-			lastKey := page[len(page)-1].Key
-			start = append(slices.Clip(lastKey), 0)
-		}
-
-		owned := slices.DeleteFunc(page, func(v store.Version) bool { return !r.fsm.slots.Has(slot.Of(v.Key)) })
-		found.keys = append(found.keys, owned...)
-		found.noOtherKeys = found.noOtherKeys && len(owned) == len(page)
-		if !more {
-			return found, nil
-		}
-	}
+	page, err := r.batch.OwnedVersions(r.fsm.slots, start, end, math.MaxInt)
+	return rangeDelete{keys: page.Versions, noOtherKeys: !page.SkippedKeys}, err
 }
 
 // ResolvedRevision returns the applied revision, and whether no intent conflicts with the accesses at that revision.

@@ -133,3 +133,27 @@ func TestResolveFreesPrepare(t *testing.T) {
 	}
 	m.wantValue("a", "small")
 }
+
+// TestUnownedKeysDoNotCount: from feature level 6 on, range compares and deletes ignore any number of keys in unowned slots.
+// Entries of lower levels keep their limit, because older replicas apply it.
+func TestUnownedKeysDoNotCount(t *testing.T) {
+	m := newMachineWithSlots(t, slot.SetOf(slot.Of([]byte("own"))))
+	wantCode(t, m.applyCommand(put("job/{own}", "x")), OK)
+	v := &mover{from: m, to: m, moveID: 1, slots: slot.SetOf(slot.Of([]byte("other")))}
+	for copied := 0; copied < maxUnownedKeys+2*MaxTxnKeys; {
+		piece := new(logpb.CopySlots)
+		for range 2000 {
+			key := fmt.Appendf(nil, "job/{other}%06d", copied)
+			piece.Versions = append(piece.Versions, &logpb.Version{Key: key, CreateRevision: 1, ModRevision: 1, Version: 1})
+			copied++
+		}
+		wantCode(t, v.sendPiece(piece), OK)
+	}
+
+	deleteJobs := txn(nil, writesOf(delRange("job/", "job0", 0)), nil)
+	wantCode(t, m.applyCommand(deleteJobs), TooManyKeys)
+
+	m.clockMs = 1
+	wantCode(t, m.applyCommand(deleteJobs), OK)
+	m.wantValue("job/{own}", "")
+}

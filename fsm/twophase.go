@@ -108,7 +108,7 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 		u := c.GetUnchanged()
 		isCrossShardCount := u != nil && u.Partial && u.Count != nil
 		if !isCrossShardCount {
-			held, err := ComparesHold(r.batch, r.fsm.slots.Has, []*logpb.Compare{c}, &keysLeft)
+			held, err := ComparesHold(r.view(), r.fsm.slots.Has, []*logpb.Compare{c}, &keysLeft)
 			if err != nil || keysLeft < 0 {
 				return false, err
 			}
@@ -116,7 +116,7 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 			continue
 		}
 
-		versions, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &keysLeft)
+		versions, _, err := ownedVersions(r.view(), r.fsm.slots.Has, c.Key, u.End, &keysLeft)
 		if err != nil || keysLeft < 0 {
 			return false, err
 		}

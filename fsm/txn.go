@@ -14,7 +14,8 @@ import (
 const (
 	// MaxTxnKeys limits the total number of keys that a transaction's range deletes and range compares may read on one shard.
 	MaxTxnKeys = limits.MaxTxnKeys
-	// maxUnownedKeys limits how many keys in unowned slots a range scan may skip, on top of MaxTxnKeys.
+	// maxUnownedKeys limits how many keys in unowned slots a range scan may skip, on top of MaxTxnKeys. It applies only below
+	// level.OwnedScans; see applier.view.
 	maxUnownedKeys = 10 * MaxTxnKeys
 )
 
@@ -27,6 +28,34 @@ type View interface {
 	// Versions returns up to limit live versions of [start, end), without their
 	// values, and whether there are more. An empty end is the end of the key space.
 	Versions(start, end []byte, limit int) ([]store.Version, bool, error)
+}
+
+// ownedView is a batch without the keys in unowned slots.
+type ownedView struct {
+	*store.Batch
+	slots       *slot.Set
+	skippedKeys bool // see store.BatchPage
+}
+
+func (v *ownedView) Versions(start, end []byte, limit int) ([]store.Version, bool, error) {
+	page, err := v.OwnedVersions(v.slots, start, end, limit)
+	v.skippedKeys = v.skippedKeys || page.SkippedKeys
+	return page.Versions, page.More, err
+}
+
+// view returns the state in which a command reads ranges. From level.OwnedScans on, which is the level of all entries with a
+// clock reading, it has only owned keys. Older entries count the other keys toward their limits.
+func (r *applier) view() View {
+	if r.clockMs == 0 {
+		return r.batch
+	}
+	return &ownedView{Batch: r.batch, slots: r.fsm.slots}
+}
+
+// skippedKeys reports whether a view has hidden keys from the ranges that were read from it.
+func skippedKeys(v View) bool {
+	owned, ok := v.(*ownedView)
+	return ok && owned.skippedKeys
 }
 
 // ComparesHold reports whether all compares are true for the keys in owned slots. Keys read by range compares are deducted
@@ -228,7 +257,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	}
 
 	keysLeft := MaxTxnKeys
-	held, err := ComparesHold(r.batch, r.fsm.slots.Has, op.Compares, &keysLeft)
+	held, err := ComparesHold(r.view(), r.fsm.slots.Has, op.Compares, &keysLeft)
 	if err != nil {
 		return err
 	}
@@ -346,11 +375,12 @@ func (r *applier) findRangeDeletes(writes []*logpb.Write, keysLeft *int) (delete
 		if !ok {
 			continue
 		}
-		keys, unowned, err := ownedVersions(r.batch, r.fsm.slots.Has, d.DeleteRange.Start, d.DeleteRange.End, keysLeft)
+		view := r.view()
+		keys, unowned, err := ownedVersions(view, r.fsm.slots.Has, d.DeleteRange.Start, d.DeleteRange.End, keysLeft)
 		if err != nil {
 			return nil, err
 		}
-		deletes = append(deletes, rangeDelete{keys: keys, noOtherKeys: unowned == 0})
+		deletes = append(deletes, rangeDelete{keys: keys, noOtherKeys: unowned == 0 && !skippedKeys(view)})
 	}
 	return deletes, nil
 }

@@ -63,6 +63,8 @@ type MemoryBudget struct {
 	// decays exponentially.
 	requiredFreeShare float64
 	requiredFreeAt    time.Duration // measured by clock
+	// checkpointMemoryBound is at least the estimateCheckpointMemory of every store. It spares most writes a scan of all stores.
+	checkpointMemoryBound int64
 }
 
 const (
@@ -165,7 +167,8 @@ func (b *MemoryBudget) WaitForMemory(ctx context.Context) error {
 func (b *MemoryBudget) exceeded() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.memoryUse() > b.maxMemoryUse()
+	used := b.memoryUse()
+	return used > b.limit.Load() && used > b.maxMemoryUse()
 }
 
 // While a store waits for disk space, the node admits an extra NodeBytes/deleteReserveFraction of memory, so that deletes
@@ -180,11 +183,16 @@ const minDeleteReserveBytes = 4 << 20
 // memory until a client deletes keys. So the limit is higher then, to admit these deletes. The caller holds b.mu.
 func (b *MemoryBudget) maxMemoryUse() int64 {
 	limit := b.limit.Load()
-	if slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() }) {
+	if b.anyStoreWaitsForSpace() {
 		reserve := max(b.config.NodeBytes/deleteReserveFraction, minDeleteReserveBytes)
 		limit = max(limit, b.config.FullDiskBytes, min(b.usedWhenFull, 2*b.config.NodeBytes)+reserve)
 	}
 	return limit
+}
+
+// anyStoreWaitsForSpace reports whether a checkpoint waits for free disk space. The caller holds b.mu.
+func (b *MemoryBudget) anyStoreWaitsForSpace() bool {
+	return slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() })
 }
 
 // markStoreWaiting records that a store waits for free disk space from now on.
@@ -207,7 +215,7 @@ func (b *MemoryBudget) WriteDelay() (after time.Duration, freed <-chan struct{})
 		headroom := limit - limit/4*3 // the memory above pressureThreshold
 		after = b.delayFor(float64(limit-used) / float64(headroom))
 	}
-	if used <= b.maxMemoryUse() {
+	if used <= limit || used <= b.maxMemoryUse() {
 		b.mu.Unlock()
 		return after, freed
 	}
@@ -240,16 +248,33 @@ func (b *MemoryBudget) delayFor(freeShare float64) time.Duration {
 }
 
 // memoryUse returns the memory use that NodeBytes limits: the writes in memory, or the pages that the largest
-// checkpoint will write, whichever is more. The caller holds b.mu.
+// checkpoint will write, whichever is more. Up to half of the limit, where no decision depends on it, the result may be too
+// low. The caller holds b.mu.
 func (b *MemoryBudget) memoryUse() int64 {
 	usage := b.usedBytes.Load()
+	if b.checkpointMemoryBound <= max(usage, b.limit.Load()/2) {
+		return usage
+	}
+
+	b.checkpointMemoryBound = 0
 	for _, s := range b.stores {
+		estimate := s.estimateCheckpointMemory()
+		b.checkpointMemoryBound = max(b.checkpointMemoryBound, estimate)
 		// A store that waits for disk space must not block the deletes that would free it.
 		if !s.waitsForSpace.Load() {
-			usage = max(usage, s.estimateCheckpointMemory())
+			usage = max(usage, estimate)
 		}
 	}
 	return usage
+}
+
+// reportCheckpointMemory must be called after estimateCheckpointMemory has risen.
+func (s *Store) reportCheckpointMemory() {
+	estimate := s.estimateCheckpointMemory()
+	b := s.config.Budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.checkpointMemoryBound = max(b.checkpointMemoryBound, estimate)
 }
 
 // underPressure reports whether checkpoints must run before other background work.
@@ -264,10 +289,9 @@ func (b *MemoryBudget) underPressure() bool {
 func (s *Store) AdmitsOptionalWrites() bool {
 	b := s.config.Budget
 	b.mu.Lock()
-	spare := b.memoryUse() <= b.limit.Load()/2
-	diskFull := b.lowSpace.Load() || slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() })
+	admits := b.memoryUse() <= b.limit.Load()/2 || b.lowSpace.Load() || b.anyStoreWaitsForSpace()
 	b.mu.Unlock()
-	if spare || diskFull {
+	if admits {
 		return true
 	}
 

@@ -67,6 +67,7 @@ func TestBudgetLimit(t *testing.T) {
 		},
 		"pages": func(b *MemoryBudget, s *Store) func() {
 			s.budgetUsage.dirtyPageBytes.Store(node + 1)
+			s.reportCheckpointMemory()
 			return s.resetDirtyPageBytes
 		},
 	} {

@@ -73,6 +73,7 @@ func TestCheckpointDue(t *testing.T) {
 			s.publishedState.Store(state)
 			s.durableMeta.Store(&SnapshotMeta{Size: 1 << 30})
 			s.budgetUsage.dirtyPageBytes.Store(c.pages << 20)
+			s.reportCheckpointMemory()
 			s.checkpoint.smallCheckpointAllowed.Store(c.rested)
 
 			time.Sleep(c.age)

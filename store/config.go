@@ -71,6 +71,8 @@ type Config struct {
 	maxHistoryDropTime time.Duration
 	// keysPerCountedRange is the number of keys in a new countCache range. The default is 1000.
 	keysPerCountedRange int
+	// minForeignRun is the number of consecutive foreign keys from which later scans jump over them. The default is 64.
+	minForeignRun int
 	// hintBufferBytes is the size at which buffered hints are flushed. The default is 16 KiB.
 	hintBufferBytes int
 
@@ -128,6 +130,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.keysPerCountedRange == 0 {
 		c.keysPerCountedRange = defaultKeysPerCountedRange
+	}
+	if c.minForeignRun == 0 {
+		c.minForeignRun = defaultMinForeignRun
 	}
 	if c.hintBufferBytes == 0 {
 		c.hintBufferBytes = defaultHintBufferBytes

@@ -37,6 +37,7 @@
 //
 // [Batch.CopyVersion] writes keys of slots that another shard is about to hand over. [Batch.Forget] removes keys of slots
 // that have left. Readers see only the slots that the shard owns, unless they request others (appliedState.slotFilter).
+// Scans jump over long runs of other keys (foreignruns.go).
 //
 // Copying a key costs as much as a put to a random key, or a third of that if the key has no retained history.
 //

@@ -42,6 +42,8 @@ type file struct {
 	format   atomic.Uint32
 	verified atomic.Bool // see verify.go
 
+	foreignRuns atomic.Pointer[foreignRuns]
+
 	// generation counts the calls of expireReaders, one after each commit. Pooled transactions of an earlier generation
 	// show an older state, and keep old pages from being reused.
 	generation        atomic.Uint64

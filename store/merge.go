@@ -57,12 +57,16 @@ type mergeIterator struct {
 	span   span
 	layers []layerCursor // newest first
 	file   *fileReader
+	cur    *curLayer  // is also in layers
+	filter slotFilter // keys in other slots are not live
+	runs   *runFinder // nil unless the scan jumps over runs of such keys
 
 	key    []byte // valid until the next call of next
 	result layerResult
 	err    error
 
-	memTombstones int // number of returned keys that are deleted in a memtable; a checkpoint removes them from the merge
+	memTombstones int  // number of returned keys that a checkpoint removes from the memtables: deleted or foreign ones
+	sawForeignKey bool // the filter has dropped a key
 }
 
 // layerCursor is a layer with its current key.
@@ -81,10 +85,11 @@ func newMergeIterator(v *view, r *fileReader, sp span, rev, index uint64) *merge
 		m.add(newMemLayer(v.frozen, sp, rev, index))
 	}
 
-	m.add(&curLayer{
+	m.cur = &curLayer{
 		bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord},
 		atRevision:     rev,
-	})
+	}
+	m.add(m.cur)
 	if rev < r.revision {
 		segments, err := r.segmentsFrom(segmentOf(rev))
 		m.err = err
@@ -93,6 +98,22 @@ func newMergeIterator(v *view, r *fileReader, sp span, rev, index uint64) *merge
 		}
 	}
 	return m
+}
+
+// scanOwned restricts m to the slots that the shard owns, and lets it jump over other keys; see foreignruns.go.
+func (s *Store) scanOwned(m *mergeIterator, owned slotFilter) {
+	m.filter = owned
+	if owned.slots != nil {
+		m.runs = s.newRunFinder(m.file, owned.slots, m.span.reverse)
+	}
+}
+
+// endScan makes later scans cheaper. Call it before the reader of m is released.
+func (s *Store) endScan(m *mergeIterator) {
+	s.countSkippedTombstones(m)
+	if m.runs != nil {
+		m.runs.publish()
+	}
 }
 
 func (m *mergeIterator) add(l layer) {
@@ -129,18 +150,31 @@ func (m *mergeIterator) next() bool {
 	// Consume the key in every layer. The newest layer with a visible version provides the result.
 	m.key = m.layers[best].currentKey
 	m.result = layerResult{}
+	foreign := !m.filter.has(m.key)
+	m.sawForeignKey = m.sawForeignKey || foreign
 	for i := best; i < len(m.layers); i++ {
 		l := &m.layers[i]
 		if l.currentKey == nil || !bytes.Equal(l.currentKey, m.key) {
 			continue
 		}
 		l.consumed = true
-		if !m.result.found {
+
+		_, inMemory := l.layer.(*memLayer)
+		_, inCur := l.layer.(*curLayer)
+		if inCur && m.runs != nil {
+			m.cur.jumpTo = m.runs.visit(l.currentKey, foreign)
+		}
+
+		switch {
+		case foreign:
+			if inMemory && m.runs != nil {
+				m.memTombstones++
+			}
+		case !m.result.found:
 			m.result, m.err = l.find()
 			if m.err != nil {
 				return false
 			}
-			_, inMemory := l.layer.(*memLayer)
 			deleted := m.result.found && !m.result.live
 			if inMemory && deleted {
 				m.memTombstones++
@@ -248,10 +282,17 @@ type curLayer struct {
 	bucketIterator
 	atRevision uint64
 	current    record
+	jumpTo     []byte // if set, the next key; it must exist
 }
 
 func (l *curLayer) next() (ok bool, err error) {
-	if err := l.bucketIterator.next(); err != nil {
+	if l.jumpTo != nil {
+		err = l.moveTo(l.jumpTo)
+		l.jumpTo = nil
+	} else {
+		err = l.bucketIterator.next()
+	}
+	if err != nil {
 		return false, fmt.Errorf("cur: %w", err)
 	}
 	if l.currentKey == nil {

@@ -288,7 +288,7 @@ func sameVersion(a, b Version) bool {
 }
 
 func testConfig(dir string) Config {
-	return Config{Path: filepath.Join(dir, "data.db"), MmapBytes: 1 << 30, maxHistoryDropTime: 1, keysPerCountedRange: 3}
+	return Config{Path: filepath.Join(dir, "data.db"), MmapBytes: 1 << 30, maxHistoryDropTime: 1, keysPerCountedRange: 3, minForeignRun: 2}
 }
 
 func mustOpen(t testing.TB, cfg Config) *Store {

@@ -248,7 +248,12 @@ func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedS
 	err = catchFaults(func() error {
 		sp := span{start: pager.options.Start, end: pager.options.End, reverse: pager.options.Reverse}
 		m := newMergeIterator(v, reader, sp, pager.page.Revision, state.AppliedIndex)
-		defer s.countSkippedTombstones(m)
+		if pager.options.Slots == nil {
+			s.scanOwned(m, pager.filter)
+		} else {
+			m.filter = pager.filter
+		}
+		defer s.endScan(m)
 		return pager.fill(ctx, m)
 	})
 	s.releaseReader(v.file, reader)
@@ -281,7 +286,7 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 		}
 
 		full := p.page.Count >= limit || p.bytes >= maxBytes
-		live := merged.result.live && p.filter.has(merged.key)
+		live := merged.result.live
 		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
 		endsPage := full && live
 		if endsPage || steps >= maxPageSteps {

@@ -51,7 +51,7 @@ type Records struct {
 }
 
 // RecordMessage is a protobuf message that is the value of a record.
-type RecordMessage interface{ MarshalVT() ([]byte, error) }
+type RecordMessage = interface{ MarshalVT() ([]byte, error) }
 
 func (r *Records) reset() {
 	r.messagesByKey = make(map[string]RecordMessage)
@@ -70,7 +70,7 @@ func (r *Records) Put(key string, value []byte) {
 	r.dirtyKeys[key] = true
 }
 
-// PutMessage is Put for a short-lived record. It is encoded only if it still exists at a checkpoint or digest.
+// PutMessage is Put for a record that is soon deleted or replaced. It is encoded only at a checkpoint or digest.
 func (r *Records) PutMessage(key string, m RecordMessage) {
 	r.Delete(key)
 	r.messagesByKey[key] = m

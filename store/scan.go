@@ -38,6 +38,15 @@ func (it *bucketIterator) next() error {
 	return nil
 }
 
+// moveTo moves to a key that an earlier scan of the same transaction has found. It returns ErrCorrupt if the key is missing.
+func (it *bucketIterator) moveTo(key []byte) error {
+	it.currentKey, it.currentValue = it.cursor.Seek(key)
+	if !bytes.Equal(it.currentKey, key) {
+		return fmt.Errorf("%w: a search does not find key %q", ErrCorrupt, key)
+	}
+	return nil
+}
+
 // first moves to the beginning of the span.
 func (it *bucketIterator) first() (err error) {
 	it.begun = true

@@ -141,6 +141,7 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 					s.checkpoint.requested.Store(c.wanted)
 					if c.pressed {
 						s.budgetUsage.dirtyPageBytes.Store(cfg.Budget.pressureThreshold() + 1)
+						s.reportCheckpointMemory()
 					}
 					return
 				}
@@ -196,6 +197,7 @@ func TestStoppedRewritesAreLogged(t *testing.T) {
 				attempts++
 				s.checkpoint.requested.Store(true)
 				s.budgetUsage.dirtyPageBytes.Store(cfg.Budget.pressureThreshold() + 1)
+				s.reportCheckpointMemory()
 			}
 		}
 		s = mustOpen(t, cfg)

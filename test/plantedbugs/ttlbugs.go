@@ -59,8 +59,8 @@ var ttlBugs = []bug{
 			+ if BUG { p.limit = maxExpiredKeys }`}}},
 	{"expiry-fills-memory", "Keys that are due at once are deleted until the node throttles all writes.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestExpiryLeavesMemory$", wantMessage: "expiry took"}, []edit{{"store", `
-			- if spare || diskFull {
-			+ if spare || diskFull || BUG {`}}},
+			- if admits {
+			+ if admits || BUG {`}}},
 	{"ttl-index-keeps-replaced", "A checkpoint leaves the index entries of replaced TTLs behind.",
 		testRun{pkg: "store", pattern: "^TestExpiryIndex$"}, []edit{{"store", `
 			- w.removed = append(w.removed, DueKey{DuePosition: positionOf(old)})
