@@ -29,6 +29,8 @@ import (
 const (
 	// MaxLeases bounds the leases of a shard.
 	MaxLeases = 1 << 20
+	// longSlotList is the number of slots from which a lease's record is encoded at checkpoints, and not for each new slot.
+	longSlotList = 64
 	// revisionShift fits a revision (53 bits) into the number of a lease (50 bits).
 	revisionShift = 3
 	// Below level.Succession, lease numbers are a plain counter. Quorum-loss recovery may lose the latest leases, and advances
@@ -347,10 +349,16 @@ func (l *Leases) RecordSlot(id uint64, s uint16) bool {
 		return false
 	}
 
-	if !slices.Contains(lease.pb.Slots, uint32(s)) {
-		// Clip forces a copy, because LeaseInfo shares the old slice.
-		lease.pb.Slots = append(slices.Clip(lease.pb.Slots), uint32(s))
+	if slices.Contains(lease.pb.Slots, uint32(s)) {
+		return true
+	}
+
+	// Those who share the slice see only its old length.
+	lease.pb.Slots = append(lease.pb.Slots, uint32(s))
+	if len(lease.pb.Slots) < longSlotList {
 		l.save(id, lease)
+	} else {
+		l.records.PutMessage(leaseRecordKey(id), lease.pb)
 	}
 	return true
 }
@@ -451,7 +459,7 @@ func (l *lease) info(id, clockMs uint64) LeaseInfo {
 		GrantRevision: l.pb.Revision,
 		Ending:        l.pb.Ending,
 		Expired:       l.pb.Expired,
-		Slots:         l.pb.Slots,
+		Slots:         slices.Clip(l.pb.Slots),
 		Owner:         l.pb.Owner,
 		ElapsedMs:     l.elapsedMs(clockMs),
 		Aging:         l.pb.ClockMs != 0,

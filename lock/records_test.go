@@ -19,3 +19,7 @@ func (m memoryRecords) Each(fn func(key string, value []byte) error) error {
 	}
 	return nil
 }
+
+func (m memoryRecords) PutMessage(key string, value interface{ MarshalVT() ([]byte, error) }) {
+	m[key], _ = value.MarshalVT()
+}
