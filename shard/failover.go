@@ -18,7 +18,7 @@ const (
 	// candidacies, the response has a byte for each: 1 if the node agrees.
 	methodEndorse uint8 = 3
 
-	// failoverInterval is how often a node checks its shards for lost leaders.
+	// failoverInterval is the shortest time between two checks for lost leaders.
 	failoverInterval = 25 * time.Millisecond
 )
 
@@ -77,16 +77,41 @@ type pendingCandidacy struct {
 
 // run replaces lost leaders until ctx is done.
 func (f *failover) run(ctx context.Context) {
-	tick := time.NewTicker(failoverInterval)
-	defer tick.Stop()
+	timer := time.NewTimer(failoverInterval)
+	defer timer.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
+		case <-timer.C:
 		}
+
+		refused := f.transport.ConnRefused()
+		added := f.replicas.changed()
 		f.replaceLostLeaders(ctx)
+
+		// Sleep until a leader can be lost. That saves an idle node about 40 wakeups per second.
+		if idle := f.untilLeaderLost() - failoverInterval; idle > 0 {
+			timer.Reset(idle)
+			select {
+			case <-ctx.Done():
+				return
+			case <-timer.C:
+			case <-refused:
+			case <-added:
+			}
+		}
+		timer.Reset(failoverInterval)
 	}
+}
+
+// untilLeaderLost returns the earliest time at which one of the node's replicas may lose its leader.
+func (f *failover) untilLeaderLost() time.Duration {
+	earliest := time.Hour
+	for _, r := range f.replicas.all() {
+		earliest = min(earliest, r.Group().UntilLeaderLost())
+	}
+	return earliest
 }
 
 // replaceLostLeaders requests endorsements for all shards that have lost their leaders, with one message to each node.

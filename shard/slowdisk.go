@@ -24,7 +24,7 @@ import (
 const (
 	// slowDiskInterval is how often a node checks how long its writes take.
 	slowDiskInterval = 250 * time.Millisecond
-	// longWriteInterval is how often a node checks whether a single write takes too long.
+	// longWriteInterval is how often a node checks whether a write that is already long has stalled.
 	longWriteInterval = 50 * time.Millisecond
 	// electionRequestInterval is the shortest time between two requests to stand for election in the same shard.
 	electionRequestInterval = time.Second
@@ -109,14 +109,13 @@ func (s *slowDisk) run(ctx context.Context) {
 
 	tick := time.NewTicker(slowDiskInterval)
 	defer tick.Stop()
-	stallTick := time.NewTicker(longWriteInterval)
-	defer stallTick.Stop()
+	var checkStall <-chan time.Time // nil while no write is long
 
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case due := <-stallTick.C:
+		case due := <-checkStall:
 			s.writeLatency.CPUWait.Observe(due)
 			for _, r := range s.replicas.all() {
 				if !r.Group().Leading() || !r.Group().MustStepDown() {
@@ -126,14 +125,25 @@ func (s *slowDisk) run(ctx context.Context) {
 					transfers.Go(func() { s.electSuccessor(ctx, r) })
 				}
 			}
-		case <-tick.C:
+		case due := <-tick.C:
+			s.writeLatency.CPUWait.Observe(due)
 			for r, to := range s.adaptToLatencies(time.Now()) {
 				if _, running := s.transferring.LoadOrStore(r.ID(), true); !running {
 					transfers.Go(func() { s.transfer(ctx, r, to) })
 				}
 			}
 		}
+
+		// A write stalls only after several ticks, so one of them sees it in time.
+		checkStall = nil
+		if slices.ContainsFunc(s.replicas.all(), hasLongWrite) {
+			checkStall = time.After(longWriteInterval)
+		}
 	}
+}
+
+func hasLongWrite(r *Replica) bool {
+	return r.Log().WriteElapsed() > longWriteInterval || r.Log().Stalled()
 }
 
 // adaptToLatencies adjusts the election timeouts and the probation state to the nodes' recent write latencies. It returns

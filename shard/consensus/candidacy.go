@@ -147,6 +147,16 @@ func (g *Group) RequestCampaign(node string) error {
 // lostLeader reports whether the timeout for hearing from a leader or a candidate has expired.
 func (g *Group) lostLeader(e *engine) bool { return g.lostLeaderFor(e) >= 0 }
 
+// UntilLeaderLost returns the earliest time at which Candidacy may succeed, unless the leader's host refuses a connection
+// before. It is negative if the leader is already lost.
+func (g *Group) UntilLeaderLost() time.Duration {
+	e := g.engine.Load()
+	if e.raft.State() == raft.Leader {
+		return g.cfg.Timing.Silence // counts from when it steps down
+	}
+	return -g.lostLeaderFor(e)
+}
+
 // waitsForOthers reports whether a reluctant replica is still giving the others time to campaign.
 func (g *Group) waitsForOthers(e *engine) bool { return g.lostLeaderFor(e) < g.electionTimeout()/2 }
 

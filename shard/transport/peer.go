@@ -124,6 +124,7 @@ func (p *peer) recordDial(err error) {
 		p.connRefused.Store(0)
 	case errors.Is(err, syscall.ECONNREFUSED):
 		p.connRefused.Store(int64(time.Since(p.transport.began)) + 1)
+		p.transport.connRefused.Notify()
 	}
 }
 

@@ -41,6 +41,8 @@ type Transport struct {
 	dialTunnelTarget atomic.Pointer[DialFunc] // see HandleTunnels
 	recheckTunnels   notify.Signal            // signaled by DropUnwantedPeers
 
+	connRefused notify.Signal // see ConnRefused
+
 	handshakes chan struct{} // semaphore: connections that have not finished the handshake
 }
 
@@ -151,6 +153,9 @@ func (t *Transport) LastHeard(node string) time.Time {
 func (t *Transport) LastConnRefused(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.connRefused.Load() })
 }
+
+// ConnRefused returns a channel that is closed when LastConnRefused advances for any node.
+func (t *Transport) ConnRefused() <-chan struct{} { return t.connRefused.Wait() }
 
 // CertificateProblem returns why this node cannot connect to another one because of their certificates, or nil.
 func (t *Transport) CertificateProblem(node string) error {
