@@ -134,7 +134,7 @@ func (h *keyLatch) request(
 		req.ForMs = uint32(h.options.duration.Milliseconds())
 		req.Patient = len(shards) == 1
 		requests.Go(func() error {
-			return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			return c.cluster.QueueAtLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				req.Header = leader.Header
 				resp, err := leader.KV.Hold(ctx, req)
 

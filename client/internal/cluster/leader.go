@@ -57,6 +57,16 @@ func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) er
 	return c.NewRetry(ctx).runOnLeader(0 /* slotID */, sh, rpc)
 }
 
+// QueueAtLeader is QueryLeader for an RPC that may wait its turn behind other clients. Once the leader has responded to one
+// probe, the client probes it only as often as during other waits.
+func (c *Cluster) QueueAtLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
+	c.admission.addOp()
+	defer c.admission.leave(0 /* size */)
+	r := c.NewRetry(ctx)
+	r.waitsItsTurn = true
+	return r.runOnLeader(0 /* slotID */, sh, rpc)
+}
+
 // Operation is a write, or a read-only transaction, that is sent in an RPC of its own.
 type Operation struct {
 	Key          []byte // used to resolve an unknown outcome; defaults to any key in Slot
@@ -230,6 +240,7 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 		shard:         sh,
 		link:          l,
 		attemptTiming: r.newAttemptTiming(),
+		waitsItsTurn:  r.waitsItsTurn,
 		cancel:        cancel,
 	}
 	untrack := rep.Node.trackRPC(attempt)
@@ -252,8 +263,9 @@ type rpcAttempt struct {
 	shard *Shard
 	link  *link
 	attemptTiming
-	cancel context.CancelFunc // cancels the RPC
-	failed atomic.Bool        // set when sweep cancels the RPC
+	waitsItsTurn bool               // see QueueAtLeader
+	cancel       context.CancelFunc // cancels the RPC
+	failed       atomic.Bool        // set when sweep cancels the RPC
 }
 
 // trackRPC registers an RPC so that sweep can cancel it if the attempt fails. The caller must call done when the RPC

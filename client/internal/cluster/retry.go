@@ -47,6 +47,7 @@ type Retry struct {
 
 	call          *call // nil if the operation does not use a call
 	forWholeShard bool  // the operation targets a specific shard rather than a slot's owner
+	waitsItsTurn  bool  // see QueueAtLeader
 	AllowStale    bool  // any replica may serve the read
 	// PreferReplica is set for reads at a revision. The replica that Config.ReadFrom prefers is tried before the leader.
 	PreferReplica bool

@@ -175,8 +175,7 @@ func (s *nodeSweep) checkSlowAttempt(sh *Shard, l *link, sentTick uint32) (dead 
 	if s.tick-s.node.leaderCheckedTick >= interval {
 		s.probeDue = true
 	}
-	probedAfterSend := int32(l.probedTick-sentTick) > 0 // a signed difference tolerates wraparound
-	if probedAfterSend && !l.awaitsProbe() {
+	if l.answeredProbeAfter(sentTick) {
 		s.wasOvertaken = true
 	}
 
@@ -291,12 +290,26 @@ func (s *nodeSweep) checkRPCs() {
 		if s.tick-a.beganTick < slowTicks {
 			continue
 		}
-		dead := s.checkSlowAttempt(a.shard, a.link, a.beganTick)
+		dead := false
+		if !s.isKnownToWait(a) {
+			dead = s.checkSlowAttempt(a.shard, a.link, a.beganTick)
+		}
 		if s.hasFailed(&a.attemptTiming, dead, a.shard.otherLeaderTick(s.node)) {
 			a.failed.Store(true)
 			a.cancel()
 		}
 	}
+}
+
+// isKnownToWait reports whether an RPC waits its turn at a node that has recently responded to a probe.
+func (s *nodeSweep) isKnownToWait(a *rpcAttempt) bool {
+	probedRecently := s.tick-a.link.probedTick < s.node.cluster.ticks(waitPollInterval)
+	return a.waitsItsTurn && probedRecently && a.link.answeredProbeAfter(a.beganTick)
+}
+
+// answeredProbeAfter reports whether the link's last probe began after the tick, and has been answered.
+func (l *link) answeredProbeAfter(tick uint32) bool {
+	return int32(l.probedTick-tick) > 0 && !l.awaitsProbe() // a signed difference tolerates wraparound
 }
 
 // checkQueues removes the calls that failed before they were sent, while waiting for earlier responses or for a

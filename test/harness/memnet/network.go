@@ -14,6 +14,7 @@ import (
 	"net"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -48,6 +49,8 @@ func New() *Network {
 
 // link carries the bytes from one host to another.
 type link struct {
+	sentBytes atomic.Int64
+
 	mu        sync.Mutex // guards the fields below
 	blocked   bool
 	paused    bool // one of its hosts is paused
@@ -83,6 +86,18 @@ func (l *link) delay() time.Duration {
 		return l.latency + l.lossDelay
 	}
 	return l.latency
+}
+
+// SentBytes returns how many bytes a host has sent to others.
+func (n *Network) SentBytes(host string) (sent int64) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for hosts, l := range n.links {
+		if hosts[0] == host && hosts[1] != host {
+			sent += l.sentBytes.Load()
+		}
+	}
+	return sent
 }
 
 // Host is a node's view of the network.

@@ -99,12 +99,13 @@ func awaitCompleted(t *testing.T, done *atomic.Int64, want int) {
 	}
 }
 
-// takeRequests returns the number of Take requests that the node has served.
-func takeRequests(c *Cluster) (count uint64) {
+// requestCount returns the number of requests with a method that the node has served. An empty method selects all.
+func requestCount(c *Cluster, method string) (count uint64) {
 	for _, family := range c.gather("n1") {
 		for _, m := range family.GetMetric() {
 			for _, label := range m.GetLabel() {
-				if family.GetName() == "kvd_request_duration_seconds" && label.GetValue() == "Queue.Take" {
+				selected := label.GetName() == "method" && (method == "" || label.GetValue() == method)
+				if family.GetName() == "kvd_request_duration_seconds" && selected {
 					count += m.GetHistogram().GetSampleCount()
 				}
 			}
@@ -128,7 +129,7 @@ func TestQueueCostPerMessage(t *testing.T) {
 					time.Sleep(2 * time.Second)
 
 					measure := func(phase string, rounds, messages int) {
-						commands, takes := c.Metric("n1", "kvd_fsm_commands_total", "1"), takeRequests(c)
+						commands, takes := c.Metric("n1", "kvd_fsm_commands_total", "1"), requestCount(c, "Queue.Take")
 						for range rounds {
 							want := int(done.Load()) + messages
 							var producers sync.WaitGroup
@@ -142,7 +143,7 @@ func TestQueueCostPerMessage(t *testing.T) {
 
 						total := float64(rounds * messages)
 						commandsEach := (c.Metric("n1", "kvd_fsm_commands_total", "1") - commands) / total
-						takesEach := float64(takeRequests(c)-takes) / total
+						takesEach := float64(requestCount(c, "Queue.Take")-takes) / total
 						t.Logf("%s: %.2f commands and %.2f take requests per message", phase, commandsEach, takesEach)
 						if commandsEach > 3.1 {
 							t.Errorf("%s: got %.2f log commands per message, want 3", phase, commandsEach)
@@ -237,7 +238,7 @@ func TestQueueAcrossUpgrade(t *testing.T) {
 		popJob(t, q, "expired")
 		popJob(t, q, "delayed")
 		noError(t, q.Ack(ctx, renewed.ID))
-		if takeRequests(c) == 0 {
+		if requestCount(c, "Queue.Take") == 0 {
 			t.Error("the upgraded consumer has sent no Take request")
 		}
 	})
