@@ -1,5 +1,7 @@
 package main
 
+var recipeCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestRecipeCostPerOperation$", wantMessage: "per operation"}
+
 // growthBugs are bugs in the mechanisms that keep the cost of an operation independent of the clients and the data.
 var growthBugs = []bug{
 	{"move-waits-for-clients", "A slot move and a transaction with a client latch wait for each other.",
@@ -33,4 +35,25 @@ var growthBugs = []bug{
 			+ for round := 0; ; round++ {
 			+ t := c.cluster.RoutingTable()
 			+ if BUG { t = first }`}}},
+	{"foreign-run-outlives-checkpoint", "A scan jumps over a key that was written among keys that have moved away.",
+		testRun{pkg: "store", pattern: "^TestScansJumpOverForeignKeys$"}, []edit{{"store", `
+			- if p == nil || p.txID != f.txID || p.slots != *f.slots {
+			+ if p == nil || p.txID != f.txID && !BUG || p.slots != *f.slots {`}}},
+	{"unowned-keys-count", "Keys that have moved away count toward the limit of a range.",
+		testRun{pkg: "fsm", pattern: "^TestUnownedKeysDoNotCount$"}, []edit{{"fsm", `
+			- return &ownedView{Batch: r.batch, slots: r.fsm.slots}
+			+ if BUG { return r.batch }
+			+ return &ownedView{Batch: r.batch, slots: r.fsm.slots}`}}},
+	{"peer-keeps-deleted-record", "A node without a replica of the meta shard keeps a deleted role or token.",
+		testRun{pkg: "shard/access", pattern: "^TestPeerWithUnknownRevision$"}, []edit{{"shard/access", `
+			- update.Deleted = append(update.Deleted, key)
+			+ if !BUG { update.Deleted = append(update.Deleted, key) }`}}},
+	{"compiled-role-stale", "A user keeps the permissions that its role had before a change.",
+		testRun{pkg: "shard/access", pattern: "^TestRoleChangeReachesUsers$"}, []edit{{"shard/access", `
+			- if sameMode && slices.Equal(have.roles, want.roles) {
+			+ if sameMode && (BUG || slices.Equal(have.roles, want.roles)) {`}}},
+	{"latch-waiter-keeps-probing", "A client polls for the cluster map for as long as it waits its turn for a hot key.",
+		recipeCostTest, []edit{{"client/internal/cluster", `
+			- r.waitsItsTurn = true
+			+ r.waitsItsTurn = !BUG`}}},
 }
