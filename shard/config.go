@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/dnscache"
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/shard/access"
@@ -86,6 +87,8 @@ type Config struct {
 	// OnTxnStep is a test hook. It is called at each step that this node takes in a cross-shard transaction
 	// (twophase.Steps) and in a change of replicas (MemberStep), and may block. Default: none.
 	OnTxnStep func(step TxnStep)
+	// ShrinkLimits is for tests. It reduces the sizes of pages and of background batches, which clients must not notice.
+	ShrinkLimits shrink.Divisor
 	// HandleQueryLeader serves the requests that other nodes send by Node.QueryLeader. Default: they fail.
 	HandleQueryLeader QueryLeaderHandler
 

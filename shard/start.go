@@ -200,6 +200,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 		Budget:                s.budget,
 		Retention:             n.diskLimits.retention,
 		MinFileBytesToRewrite: n.diskLimits.minFileBytesToRewrite,
+		ShrinkLimits:          n.cfg.ShrinkLimits,
 		Transport:             n.transport,
 		Backlog:               consensus.NewBacklog(n.disk.catchUpLimit),
 		Timing:                n.cfg.Timing,

@@ -46,7 +46,7 @@ type Changes struct {
 // Changes returns the changes above a revision, in the order of revisions. If some of them may be missing because of
 // a compaction, it returns a *CompactedError; see oldestChange.
 func (s *Store) Changes(ctx context.Context, o ChangesOptions) (Changes, error) {
-	p := changePager{options: o, page: Changes{Changes: o.Buffer}}
+	p := changePager{options: o, maxSteps: s.config.ShrinkLimits.Of(maxPageSteps), page: Changes{Changes: o.Buffer}}
 	if err := s.collectChanges(ctx, &p); err != nil {
 		return Changes{}, err
 	}
@@ -231,6 +231,7 @@ type changePager struct {
 	filter   slotFilter
 	limit    int
 	maxBytes int
+	maxSteps int
 
 	page         Changes
 	bytes        int
@@ -263,7 +264,7 @@ func (p *changePager) start(upTo uint64) {
 // ended.
 func (p *changePager) endBefore(c change) bool {
 	p.steps++
-	full := len(p.page.Changes) >= p.limit || p.bytes >= p.maxBytes || p.steps > maxPageSteps
+	full := len(p.page.Changes) >= p.limit || p.bytes >= p.maxBytes || p.steps > p.maxSteps
 	if full && c.rev > p.lastRevision {
 		p.page.UpToRevision = p.lastRevision
 		p.page.More = true

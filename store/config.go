@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
@@ -66,6 +67,8 @@ type Config struct {
 	RewriteMinBytes int64
 	// RewriteFreePercent is the percentage of free pages at which the file is rewritten. The default is 50.
 	RewriteFreePercent int
+	// ShrinkLimits is for tests. It reduces the steps of a page, the ranges of cached counts and the runs of foreign keys.
+	ShrinkLimits shrink.Divisor
 
 	// maxHistoryDropTime limits the time that a small checkpoint spends dropping old segments. The default is 20 ms.
 	maxHistoryDropTime time.Duration
@@ -129,10 +132,10 @@ func (c Config) withDefaults() Config {
 		c.maxHistoryDropTime = defaultMaxHistoryDropTime
 	}
 	if c.keysPerCountedRange == 0 {
-		c.keysPerCountedRange = defaultKeysPerCountedRange
+		c.keysPerCountedRange = c.ShrinkLimits.Of(defaultKeysPerCountedRange)
 	}
 	if c.minForeignRun == 0 {
-		c.minForeignRun = defaultMinForeignRun
+		c.minForeignRun = c.ShrinkLimits.Of(defaultMinForeignRun)
 	}
 	if c.hintBufferBytes == 0 {
 		c.hintBufferBytes = defaultHintBufferBytes

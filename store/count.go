@@ -194,7 +194,7 @@ func (s *Store) countMissingRange(
 		CountOnly: true,
 		Limit:     s.config.keysPerCountedRange,
 	}
-	p := newRangePager(opts, state, state.Revision)
+	p := s.newRangePager(opts, state, state.Revision)
 	applied, err := s.fillPage(ctx, &p, state, v)
 	fileIsNewer := err == nil && applied > state.AppliedIndex
 	switch {

@@ -215,7 +215,7 @@ func (s *Store) Range(ctx context.Context, opts RangeOptions) (RangePage, error)
 			return RangePage{}, &CompactedError{OldestRevision: state.CompactedRevision}
 		}
 
-		p := newRangePager(opts, state, rev)
+		p := s.newRangePager(opts, state, rev)
 		_, err := s.fillPage(ctx, &p, state, s.view.Load())
 		latestWasCompacted := opts.Revision == 0 && errors.Is(err, ErrCompacted)
 		if errors.Is(err, errFileReplaced) || latestWasCompacted {
@@ -267,6 +267,7 @@ func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedS
 type rangePager struct {
 	options      RangeOptions
 	filter       slotFilter
+	maxSteps     int
 	page         RangePage
 	bytes        int
 	countedBytes uint64 // size of all keys and values, even if they are only counted
@@ -274,8 +275,13 @@ type rangePager struct {
 	freeChunk    []byte // see clone
 }
 
-func newRangePager(o RangeOptions, state *appliedState, rev uint64) rangePager {
-	return rangePager{options: o, filter: state.slotFilter(o.Slots), page: RangePage{Revision: rev}}
+func (s *Store) newRangePager(o RangeOptions, state *appliedState, rev uint64) rangePager {
+	return rangePager{
+		options:  o,
+		filter:   state.slotFilter(o.Slots),
+		maxSteps: s.config.ShrinkLimits.Of(maxPageSteps),
+		page:     RangePage{Revision: rev},
+	}
 }
 
 func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
@@ -289,7 +295,7 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 		live := merged.result.live
 		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
 		endsPage := full && live
-		if endsPage || steps >= maxPageSteps {
+		if endsPage || steps >= p.maxSteps {
 			p.page.More = true
 			p.page.Next = p.nextFrom(merged.key)
 			return nil

@@ -202,7 +202,7 @@ func (s *Store) countMoreUsage(ctx context.Context, state *appliedState, v *view
 		CountOnly: true,
 		Limit:     usageRangesPerCall * s.config.keysPerCountedRange,
 	}
-	p := newRangePager(opts, state, max(state.Revision, state.CompactedRevision))
+	p := s.newRangePager(opts, state, max(state.Revision, state.CompactedRevision))
 	applied, err := s.fillPage(ctx, &p, state, v)
 	fileIsNewer := err == nil && applied > state.AppliedIndex
 	switch {

@@ -30,6 +30,7 @@ const (
 type cleaner struct {
 	replica Replica
 	logger  *slog.Logger
+	maxKeys int           // that one request deletes
 	wake    chan struct{} // signalled when a lease has ended, or when requests to a shard are finished
 
 	mu sync.Mutex // guards the fields below
@@ -115,7 +116,7 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, slots []*logpb.L
 // because on a shard with slow disks every retry would time out as well.
 func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, batch []*logpb.LeaseSlot) (left []*logpb.LeaseSlot, err error) {
 	reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseDrop{
-		LeaseDrop: &logpb.LeaseDrop{Slots: batch, Limit: maxCleanKeys},
+		LeaseDrop: &logpb.LeaseDrop{Slots: batch, Limit: uint32(c.maxKeys)},
 	}})
 	return reply.GetLeaseDrop().GetRemaining(), err
 }

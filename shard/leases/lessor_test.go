@@ -27,7 +27,7 @@ func withShards(t *testing.T, test func(t *testing.T, s *shards)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &shards{t: t, lessors: make(map[uint32]*Lessor)}
 		s.Cluster = noraft.New(t, 2, func(shard *noraft.Shard, c *fsm.Config) {
-			k := New(shard.ID, shard, slog.New(slog.DiscardHandler))
+			k := New(shard.ID, shard, slog.New(slog.DiscardHandler), 0 /* shrinkLimits */)
 			shard.Run, shard.Serve = k.RunAsLeader, k.Serve
 			c.OnLeaseGranted = k.OnGrant
 			c.OnLeaseEnd = k.OnEnd
@@ -295,7 +295,7 @@ func TestRevokeOnDeposedLeader(t *testing.T) {
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		lessor := New(1, deposedAfterProposal{s.Shard(1)}, slog.New(slog.DiscardHandler))
+		lessor := New(1, deposedAfterProposal{s.Shard(1)}, slog.New(slog.DiscardHandler), 0 /* shrinkLimits */)
 		_, err := lessor.Revoke(ctx, leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease)
 		if err == nil || ctx.Err() != nil {
 			t.Errorf("got %v, want an error before the deadline", err)

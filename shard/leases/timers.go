@@ -389,15 +389,15 @@ func (t *timers) timeLeft(id uint64) time.Duration {
 	return 0
 }
 
-// takeExpired returns at most maxEndsPerCommand leases that have expired. From then on they cannot be renewed, and they
+// takeExpired returns at most limit leases that have expired. From then on they cannot be renewed, and they
 // are not returned again before retryExpired is called. The result is valid only while the shard still has the
 // returned layout: after a change, a lease may have left the shard and returned after a renewal.
-func (t *timers) takeExpired() (ids []uint64, layout uint64) {
+func (t *timers) takeExpired(limit int) (ids []uint64, layout uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	now := t.now()
-	for len(t.due) > 0 && len(ids) < maxEndsPerCommand {
+	for len(t.due) > 0 && len(ids) < limit {
 		next := t.due[0]
 		if next.checkAt > now {
 			break

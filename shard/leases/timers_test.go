@@ -26,7 +26,7 @@ func newTestTimers() (k *timers, run func(time.Duration) []uint64) {
 		for end := time.Now().Add(d); time.Now().Before(end); {
 			time.Sleep(tickInterval)
 			k.advanceClock()
-			ids, _ := k.takeExpired()
+			ids, _ := k.takeExpired(maxEndsPerCommand)
 			ended = append(ended, ids...)
 		}
 		return ended

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/hlc"
@@ -28,7 +29,8 @@ type Config struct {
 	Logs                  *raftlog.Factory
 	Budget                *store.MemoryBudget
 	Retention             Retention
-	MinFileBytesToRewrite int64 // see store.Config; 0 selects the store's default
+	MinFileBytesToRewrite int64          // see store.Config; 0 selects the store's default
+	ShrinkLimits          shrink.Divisor // for tests
 
 	// Raft.
 	Transport  *transport.Transport

@@ -185,9 +185,10 @@ func (v *resolver) drain(ctx context.Context, shard uint32) {
 func (v *resolver) takeBatch(shard uint32) []*resolution {
 	q := v.queues[shard]
 	now := time.Now()
-	batch := make([]*resolution, 0, min(len(q), resolveBatch))
+	limit := v.cfg.ShrinkLimits.Of(resolveBatch)
+	batch := make([]*resolution, 0, min(len(q), limit))
 	n := 0
-	for ; n < len(q) && len(batch) < resolveBatch; n++ {
+	for ; n < len(q) && len(batch) < limit; n++ {
 		if res := q[n]; res.abortUntil.IsZero() || now.Before(res.abortUntil) {
 			batch = append(batch, res)
 		}

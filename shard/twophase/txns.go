@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -69,6 +70,8 @@ type Config struct {
 	Generation func() uint64
 	// OnStep is a test hook. It is called at each of the Steps that happens here, and may block.
 	OnStep func(step string)
+	// ShrinkLimits is for tests. It reduces the batches of decisions.
+	ShrinkLimits shrink.Divisor
 }
 
 // Txns handles one shard's cross-shard transactions: it coordinates those that the shard decides, and prepares and

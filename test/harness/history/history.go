@@ -123,6 +123,8 @@ type Recorder struct {
 	ops   []Op
 	txns  []Txn
 	calls calls
+	// checkedElsewhere counts the completed operations of workloads that keep their own history.
+	checkedElsewhere int
 }
 
 // NewRecorder returns a recorder that has been started.
@@ -142,11 +144,18 @@ func (r *Recorder) Ops() []Op {
 	return append([]Op(nil), r.ops...)
 }
 
+// CountChecked counts completed operations that a workload has checked against its own history.
+func (r *Recorder) CountChecked(operations int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.checkedElsewhere += operations
+}
+
 // CountOutcomes returns how many operations and transactions had each outcome.
 func (r *Recorder) CountOutcomes() map[Outcome]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	n := make(map[Outcome]int)
+	n := map[Outcome]int{Done: r.checkedElsewhere}
 	for _, op := range r.ops {
 		n[op.Outcome]++
 	}

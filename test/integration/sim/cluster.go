@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/wire"
@@ -91,7 +92,8 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
-	// ScrubInterval and VerifyAtStartBytes are passed to server.Config.
+	// ShrinkLimits, ScrubInterval and VerifyAtStartBytes are passed to server.Config.
+	ShrinkLimits       shrink.Divisor
 	ScrubInterval      time.Duration
 	VerifyAtStartBytes int64
 	// BootstrapLevel is the cluster's feature level until a client finishes the upgrade. The default is the newest.
@@ -273,6 +275,7 @@ func (c *Cluster) StartNode(name string) {
 		Retention:          c.cfg.Retention,
 		MemtableBytes:      c.cfg.MemtableBytes,
 		SlowCall:           c.cfg.SlowCall,
+		ShrinkLimits:       c.cfg.ShrinkLimits,
 		ScrubInterval:      c.cfg.ScrubInterval,
 		VerifyAtStartBytes: c.cfg.VerifyAtStartBytes,
 		BootstrapLevel:     c.cfg.BootstrapLevel,

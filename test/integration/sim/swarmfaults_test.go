@@ -41,7 +41,7 @@ var faultGroups = map[string][]schedule.Fault{
 }
 
 var _ = registerFeatures(
-	feature{name: noFaults, percent: 10, constant: true},
+	feature{name: noFaults, percent: 15, constant: true, background: true, configure: boundCalls, start: boundLeaseExpiry},
 	withFaults(feature{name: "network-faults", percent: 45}),
 	withFaults(feature{name: "process-faults", percent: 45}),
 	withFaults(feature{name: "clock-faults", percent: 50}),
@@ -54,7 +54,7 @@ var _ = registerFeatures(
 		needs:   []string{"five-nodes"},
 		start:   func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
 	}),
-	feature{name: "step-delays", percent: 70},
+	feature{name: "step-delays", percent: 70, excludes: []string{noFaults}},
 	feature{
 		name:       "client-partitions",
 		percent:    25,

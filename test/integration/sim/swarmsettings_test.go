@@ -1,14 +1,17 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
@@ -21,6 +24,8 @@ const (
 	maxSlowTime = 150 * time.Millisecond
 	// maxShardsAdded bounds the CPU time of a run, because a removed shard lives on until its dedupe records expire.
 	maxShardsAdded = 8
+
+	smallLimits = "small-limits"
 )
 
 // baseConfig draws the settings that every run has.
@@ -84,6 +89,12 @@ var _ = registerFeatures(
 	setting("small-batches", 25, func(s *swarm, _ *rand.Rand) {
 		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) { cfg.MaxPending = 2 + rng.IntN(8) })
 	}),
+	setting(smallLimits, 40, func(s *swarm, rng *rand.Rand) {
+		s.config.ShrinkLimits = oneOf[shrink.Divisor](rng, 100, 2000, 30_000)
+		if s.has("slot-moves") { // a move copies one page per round trip, and must outpace the writers
+			s.config.ShrinkLimits = min(s.config.ShrinkLimits, 2000)
+		}
+	}),
 	setting("follower-reads", 35, func(s *swarm, _ *rand.Rand) {
 		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) {
 			cfg.ReadFrom = oneOf(rng, client.AnyReplica, client.NearestReplica, client.ReplicasInTurn, client.RandomReplica)
@@ -95,6 +106,7 @@ var _ = registerFeatures(
 		name:       "memory-pressure",
 		percent:    15,
 		background: true,
+		excludes:   []string{noFaults},
 		configure:  func(s *swarm) { s.config.MaxMemory = memory.MinTotal },
 		start:      func(s *swarm) { s.duringFaults(s.occupyMemory) },
 	},
@@ -144,6 +156,9 @@ func (s *swarm) compact(ctx context.Context, admin *client.Admin, rng *rand.Rand
 	for sleepFor(ctx, durationBelow(rng, maxPause)) {
 		deletion := s.shared.owners.LastDeletion()
 		before := oneOf(rng, 0, s.shared.owners.LastRevision(), deletion, deletion, deletion, deletion)
+		if s.has(denseKeys) { // its checker needs every version
+			before = min(cmp.Or(before, math.MaxUint64), s.shared.dense.WatchedRevision())
+		}
 		if _, err := admin.Compact(context.WithoutCancel(ctx), client.Compaction{Before: before}); err == nil {
 			s.active("compaction")
 		}

@@ -18,8 +18,6 @@ const (
 	pathUpgradeFinish = "upgrade finished during faults"
 
 	floodPrefix = "ttl-flood/"
-	// maxExpiryDelay is how late a key may expire in a run without faults.
-	maxExpiryDelay = time.Second
 )
 
 var _ = registerFeatures(
@@ -168,14 +166,14 @@ func (f *ttlFlood) watch(ctx context.Context, cl *client.Client) {
 
 // check verifies that no key has expired early, and in a quiet cluster that none has expired late.
 func (f *ttlFlood) check() error {
-	// Other features may move slots, upgrade the cluster or slow it down.
-	quiet := f.swarm.has(noFaults) && len(f.swarm.features) == 2
+	// Until the upgrade has finished, a TTL is a lease, which a slot move restarts.
+	quiet := f.swarm.has(noFaults) && !f.swarm.has("upgrade-finish")
 	for key, l := range f.lives {
 		switch {
 		case l.deleted.IsZero():
 		case l.deleted.Before(l.earliest):
 			return fmt.Errorf("%s expired %v early", key, l.earliest.Sub(l.deleted))
-		case quiet && !l.latest.IsZero() && l.deleted.Sub(l.latest) > maxExpiryDelay:
+		case quiet && !l.latest.IsZero() && l.deleted.Sub(l.latest) > f.swarm.maxLateness():
 			return fmt.Errorf("%s expired %v late", key, l.deleted.Sub(l.latest))
 		}
 	}

@@ -22,6 +22,8 @@ const (
 	clientsPerWorkload = 2
 	// maxBackups is about how many backups a run takes. Each is compared with all earlier ones.
 	maxBackups = 60
+
+	denseKeys = "dense-keys"
 )
 
 // sharedWorkloads are the workloads that other features refer to. They exist even if the run does not start them.
@@ -31,6 +33,7 @@ type sharedWorkloads struct {
 	bank      *workload.Bank
 	rooms     *workload.Rooms
 	owners    *workload.Owners
+	dense     *workload.Dense
 }
 
 func (w *sharedWorkloads) init(s *swarm) {
@@ -46,6 +49,12 @@ func (w *sharedWorkloads) init(s *swarm) {
 	w.lists = &workload.Lists{Recorder: &s.recorder, ListsPerEpoch: 4, EpochLength: time.Minute, Pause: pause, CallTimeout: s.callTimeout()}
 	w.bank = &workload.Bank{Recorder: &s.recorder, Accounts: 6, Pause: pause, CallTimeout: s.callTimeout()}
 	w.rooms = &workload.Rooms{Recorder: &s.recorder, Rooms: 3, Pause: pause, CallTimeout: s.callTimeout()}
+	w.dense = &workload.Dense{
+		Recorder:    &s.recorder,
+		Pause:       s.scaled(oneOf(s.random(denseKeys), 100*time.Millisecond, 300*time.Millisecond, time.Second)),
+		TTL:         s.scaled(time.Second).Round(time.Second),
+		CallTimeout: s.scaled(10 * time.Second),
+	}
 	w.owners = &workload.Owners{
 		Recorder:    &s.recorder,
 		Identities:  &s.identities,
@@ -63,6 +72,8 @@ var _ = registerFeatures(
 	feature{name: "owners", percent: 450, paths: workload.OwnersPaths, start: startOwners},
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
+	// Its checker needs every version of the keys, and the outcome of every write.
+	feature{name: denseKeys, percent: 150, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
 	feature{name: "counters", percent: 30, start: startCounters},
@@ -105,6 +116,32 @@ func startOwners(s *swarm) {
 	}
 	s.atEnd(cleanupPhase, owners.Check)
 	s.files["owners"] = owners
+}
+
+func startDense(s *swarm) {
+	dense := s.shared.dense
+	if s.has(noFaults) {
+		dense.MaxCallTime = s.maxCallTime()
+	}
+	if err := dense.Start(s.deadline(recoverTimeout), s.admin); err != nil {
+		s.t.Fatal(err)
+	}
+
+	var watchers routines
+	watchers.begin(s.t.Context())
+	for i := range workload.DenseWatchers {
+		cl := s.connect(fmt.Sprint("dense-watcher", i))
+		watchers.run(func(ctx context.Context) { dense.Watch(ctx, cl, i, s.random("dense-watcher", i)) })
+	}
+	s.runClients("dense-visitor", clientsPerWorkload, dense.Visit)
+	s.runClients("dense-holder", clientsPerWorkload, dense.WriteFenced)
+	s.runClients(denseKeys, 4, dense.Run)
+
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
+		defer watchers.stop()
+		return dense.Finish(ctx, cl)
+	})
+	s.checkHistory(dense.Check)
 }
 
 func startRegisters(s *swarm) {

@@ -1,0 +1,73 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// This file has the time bounds of runs without faults. They hold during slot moves too.
+
+const (
+	// maxHandoverPause is how long the manual allows a slot move to block a call.
+	maxHandoverPause = 2500 * time.Millisecond
+	// maxExpiryDelay is how late a key or a lease may expire.
+	maxExpiryDelay = time.Second
+)
+
+func (s *swarm) maxCallTime() time.Duration { return s.scaled(maxHandoverPause) }
+
+func (s *swarm) maxLateness() time.Duration {
+	if s.has("slot-moves") {
+		return s.scaled(maxExpiryDelay + maxHandoverPause)
+	}
+	return s.scaled(maxExpiryDelay)
+}
+
+// boundCalls limits the latency of each call of the workloads' Go clients. Only lock requests may wait longer.
+func boundCalls(s *swarm) {
+	check := func(_ context.Context, call client.Trace) {
+		if call.Op != "lock" && call.Took > s.maxCallTime() {
+			s.report(fmt.Errorf("a %s took %v without any fault, want at most %v: %+v", call.Op, call.Took, s.maxCallTime(), call))
+		}
+	}
+	s.clientOptions = append(s.clientOptions, func(cfg *client.Config, _ *rand.Rand) { cfg.Trace = check })
+}
+
+// boundLeaseExpiry abandons one lease after the other, and checks that each expires in time.
+func boundLeaseExpiry(s *swarm) {
+	s.runClients("lease-expiry", 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
+		for sleepFor(ctx, durationBelow(rng, 2*time.Second)) {
+			// Another feature may have filled the memory for leases.
+			if id, err := cl.Grant(ctx, s.shortTTL()); err == nil {
+				s.report(s.awaitExpiry(ctx, cl, id))
+			}
+		}
+	})
+}
+
+// awaitExpiry fails if a lease outlives its TTL. A new leader or a slot move restarts a short TTL, and the bound with it.
+func (s *swarm) awaitExpiry(ctx context.Context, cl *client.Client, id uint64) error {
+	remaining := s.shortTTL()
+	due := time.Now().Add(remaining)
+	for sleepFor(ctx, s.scaled(250*time.Millisecond)) {
+		late := time.Since(due)
+		state, err := cl.LeaseState(ctx, id)
+		switch {
+		case errors.Is(err, client.ErrLeaseNotFound), ctx.Err() != nil:
+			return nil
+		case err != nil:
+			return fmt.Errorf("read lease %d: %w", id, err)
+		case state.Left > remaining:
+			due = time.Now().Add(state.Left)
+		case late > s.maxLateness():
+			return fmt.Errorf("lease %d still exists %v after it was due, want at most %v", id, late, s.maxLateness())
+		}
+		remaining = state.Left
+	}
+	return nil
+}
