@@ -58,7 +58,7 @@ func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) er
 }
 
 // QueueAtLeader is QueryLeader for an RPC that may wait its turn behind other clients. Once the leader has responded to one
-// probe, the client probes it only as often as during other waits.
+// probe, the client probes it only every turnProbeInterval.
 func (c *Cluster) QueueAtLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
 	c.admission.addOp()
 	defer c.admission.leave(0 /* size */)

@@ -301,9 +301,13 @@ func (s *nodeSweep) checkRPCs() {
 	}
 }
 
+// turnProbeInterval is how often an RPC that waits its turn probes its node. It bounds how long the RPC stays with a leader
+// that has become unreachable.
+const turnProbeInterval = 2 * time.Second
+
 // isKnownToWait reports whether an RPC waits its turn at a node that has recently responded to a probe.
 func (s *nodeSweep) isKnownToWait(a *rpcAttempt) bool {
-	probedRecently := s.tick-a.link.probedTick < s.node.cluster.ticks(waitPollInterval)
+	probedRecently := s.tick-a.link.probedTick < s.node.cluster.ticks(turnProbeInterval)
 	return a.waitsItsTurn && probedRecently && a.link.answeredProbeAfter(a.beganTick)
 }
 
