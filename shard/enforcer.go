@@ -19,7 +19,8 @@ import (
 
 const (
 	// methodAccessAwait makes a node enforce the permissions of a revision. The request is a peerpb.AccessAwait, the response
-	// is empty. methodAccess fetches a node's permissions. The request is empty, the response is a peerpb.AccessRecords.
+	// is empty. methodAccess fetches a node's permissions. The request is a peerpb.AccessFetch, the response is a
+	// peerpb.AccessRecords.
 	methodAccessAwait uint8 = 9
 	methodAccess      uint8 = 10
 
