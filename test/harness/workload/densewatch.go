@@ -131,12 +131,9 @@ func (d *Dense) addUpdate(w *denseWatch, u client.Update) {
 	if !u.AsOf.IsZero() {
 		w.claims = append(w.claims, asOfClaim{u.AsOf, u.Revision})
 	}
-	if w.from == 0 && w.after == 0 { // the first update shows where the watch begins
-		w.after = u.Revision
-		if len(u.Events) > 0 {
-			w.after = u.Events[0].KV.ModRevision - 1
-		}
-		w.upTo = w.after
+	if w.from == 0 && w.after == 0 { // such a watch is complete only after its first update
+		w.after, w.upTo = u.Revision, u.Revision
+		return
 	}
 
 	if u.Revision < w.upTo {
