@@ -18,6 +18,7 @@
 #   delay       extra latency of cross-shard watches, with and without clock skew (2)
 #   txn         interactive transactions with and without contention (9, 3)
 #   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)
+#   queue       separate producers and consumers, compared with NATS JetStream (7, 4)
 #   ttl         CPU time, memory and expiry of keys with a TTL, compared with etcd (15, 6)
 #   compact     put latency and reclaimed space when compacting a million keys (24)
 #   space       2, 8 and 12 GiB of 8 KiB values through the etcd API; needs 100 GB of disk
@@ -75,10 +76,14 @@ done
 
 build . kvd ./cmd/kvd
 case "${1:-compare}" in
--* | compare | fleet | etcd-api | txn | ttl | scale-out | grow) ;;
+-* | compare | fleet | etcd-api | txn | queue | ttl | scale-out | grow) ;;
 *) build . kvd-faults -tags faults ./cmd/kvd ;;
 esac
-build test/bench/etcdserver etcd go.etcd.io/etcd/server/v3
+if [ "${1:-}" = queue ]; then
+	build test/bench/natsserver nats-server github.com/nats-io/nats-server/v2
+else
+	build test/bench/etcdserver etcd go.etcd.io/etcd/server/v3
+fi
 if [ "${1:-}" = etcd-api ]; then
 	build test/bench/etcdtool etcd-benchmark go.etcd.io/etcd/v3/tools/benchmark
 fi

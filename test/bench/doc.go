@@ -2,8 +2,8 @@
 // load on both systems (cmd/kvctl/bench), and prints their ratios. Other commands measure failover times, larger
 // clusters, or kvd alone.
 //
-// It is a module of its own, so that kvd does not depend on etcd. The etcd server is built in a third module,
-// etcdserver, with exactly the dependencies of its release.
+// It is a module of its own, so that kvd does not depend on etcd. The servers of etcd and NATS are built in the
+// modules etcdserver and natsserver, with exactly the dependencies of their releases.
 //
 // The comparison is meant to be fair: both systems have default settings, with fsync, and their data on the same disk. All
 // goroutines share one client of the system's own Go library, which spreads its calls over the three servers. --etcd-clients
