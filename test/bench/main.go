@@ -159,7 +159,8 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.quick, "quick", false, "shorter measurements")
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
 	flags.StringVar(&only, "only", "", "compare, fleet, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
-	flags.IntVar(&o.rounds, "rounds", 0, "rounds (compare, fleet, etcd-api, txn, queue: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
+	flags.IntVar(&o.rounds, "rounds", 0,
+		"rounds (compare, fleet, etcd-api, txn, queue: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
 	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (load, restart and shards: default kvd)")
 	flags.IntVar(&o.shards, "shards", 4, "shards of kvd")
 	flags.IntVar(&o.etcdClients, "etcd-clients", 1, "etcd clients that share the load")

@@ -61,7 +61,8 @@ func (q httpQueue) push(ctx context.Context, value []byte) error {
 func (q httpQueue) pop(ctx context.Context) (ack func(context.Context) error, err error) {
 	var body []byte
 	for len(body) == 0 {
-		if body, err = q.send(ctx, http.MethodPost, "/pop?wait=30s", nil); err != nil {
+		body, err = q.send(ctx, http.MethodPost, "/pop?wait=30s", nil)
+		if err != nil {
 			return nil, err
 		}
 	}
