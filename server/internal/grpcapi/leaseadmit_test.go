@@ -13,9 +13,10 @@ import (
 // discardedRecords stores nothing.
 type discardedRecords struct{}
 
-func (discardedRecords) Put(string, []byte)                    {}
-func (discardedRecords) Delete(string)                         {}
-func (discardedRecords) Each(func(string, []byte) error) error { return nil }
+func (discardedRecords) Put(string, []byte)                                          {}
+func (discardedRecords) PutMessage(string, interface{ MarshalVT() ([]byte, error) }) {}
+func (discardedRecords) Delete(string)                                               {}
+func (discardedRecords) Each(func(string, []byte) error) error                       { return nil }
 
 // TestShardLimitsMatchStateMachine: admission rejects a write exactly from where the state machine would, because clients
 // retry the state machine's rejection. It names the limit.
