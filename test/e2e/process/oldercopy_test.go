@@ -49,27 +49,38 @@ func TestRestoredDataDir(t *testing.T) {
 	if err := os.CopyFS(older, os.DirFS(dir)); err != nil {
 		t.Fatal(err)
 	}
-	start()
-	forEachKey(put)
-	c.Stop(0)
-	start()
-	forEachKey(put)
-	c.Kill(0)
-
-	paths, err := filepath.Glob(filepath.Join(dir, "shard-*", "data.db.hints-*"))
-	if err != nil || len(paths) == 0 {
-		t.Fatalf("the killed node has no hint files: %v", err)
-	}
-	hints := make(map[string][]byte)
-	for _, path := range paths {
-		hints[path], err = os.ReadFile(path)
-		if err != nil {
+	restoreOlder := func() {
+		if err := errors.Join(os.RemoveAll(dir), os.CopyFS(dir, os.DirFS(older))); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := errors.Join(os.RemoveAll(dir), os.CopyFS(dir, os.DirFS(older))); err != nil {
-		t.Fatal(err)
+
+	// Hints are written in the background and deleted by checkpoints, so a killed node may have none.
+	var paths []string
+	for attempt := 1; len(paths) == 0; attempt++ {
+		if attempt > 5 {
+			t.Fatal("the killed node never had hint files")
+		}
+		restoreOlder()
+		start()
+		cl = c.Client()
+		forEachKey(put)
+		c.Stop(0)
+		start()
+		forEachKey(put)
+		c.Kill(0)
+		paths, _ = filepath.Glob(filepath.Join(dir, "shard-*", "data.db.hints-*")) // the pattern is valid
 	}
+
+	hints := make(map[string][]byte)
+	for _, path := range paths {
+		content, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		hints[path] = content
+	}
+	restoreOlder()
 	for path, content := range hints {
 		if err := os.WriteFile(path, content, 0o600); err != nil {
 			t.Fatal(err)
@@ -77,7 +88,7 @@ func TestRestoredDataDir(t *testing.T) {
 	}
 
 	start()
-	cl = c.Client() // the first client has seen revisions that are lost
+	cl = c.Client() // the earlier clients have seen revisions that are lost
 	forEachKey(func(key string) error { _, err := cl.Delete(ctx, key); return err })
 	forEachKey(put)
 	c.Kill(0)
