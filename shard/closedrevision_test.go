@@ -61,6 +61,7 @@ func TestIdleShardWritesNothing(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
 
 		r := c.leader(1)
 		before := r.Group().Status().LastIndex
@@ -278,6 +279,7 @@ func TestClosedRevisionsOfAnIdleShard(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
 		key := c.keyInShard(1, 0)
 		written := c.put(1, key, []byte("v")).Revision
 		r := c.leader(1)

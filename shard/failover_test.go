@@ -94,6 +94,7 @@ func TestPartitionedFollowerCausesNoElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
 		leader, term := c.leader(1).Leader()
 		lone := c.otherNodes(leader)[0]
 		for _, from := range [][]string{c.otherNodes(lone), {leader}} {

@@ -268,6 +268,7 @@ func TestRotation(t *testing.T) {
 		c.configure = func(cfg *Config) { configure(cfg); sources[cfg.Node] = cfg.Certificates }
 		c.start()
 		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
 
 		leader := c.leader(1)
 		ctx, cancel := context.WithCancel(t.Context())
