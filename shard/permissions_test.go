@@ -19,21 +19,22 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// putPermissions writes permission records directly, and returns their revision.
+// putPermissions writes permission records directly, in one transaction as the controller does, and returns their revision.
 func (c *cluster) putPermissions(state *kvdpb.AccessState, users ...*kvdpb.User) uint64 {
 	c.t.Helper()
-	write := func(key string, m proto.Message) *logpb.Command {
+	write := func(key string, m proto.Message) *logpb.Write {
 		value, err := proto.Marshal(m)
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		return &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: []byte(key), Value: value}}}
+		return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: []byte(key), Value: value}}}
 	}
-	group := new(logpb.Group)
+	txn := new(logpb.Txn)
 	for _, u := range users {
-		group.Commands = append(group.Commands, write(access.KeyPrefix+"user/"+u.Name, u))
+		txn.Then = append(txn.Then, write(access.KeyPrefix+"user/"+u.Name, u))
 	}
-	group.Commands = append(group.Commands, write(access.StateKey, state))
+	txn.Then = append(txn.Then, write(access.StateKey, state))
+	group := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}}
 	outcomes, err := c.leader(MetaShard).Propose(c.t.Context(), group)
 	if err != nil {
 		c.t.Fatal(err)
