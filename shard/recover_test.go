@@ -376,6 +376,7 @@ func TestRecoveryNamesAllTornTransactions(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
 		net.SetDefaultLatency(5 * time.Millisecond)
 
 		const writers, each = 20, 5
