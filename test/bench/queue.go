@@ -39,8 +39,8 @@ var queueRows = []queueRow{
 type queueSystem struct {
 	name  string
 	nodes nodes
-	// create prepares a queue. It is nil if queues need no preparation.
-	create func(ctx context.Context, queue string) error
+	// create prepares a queue, and remove frees its resources. Both are nil if queues need no preparation.
+	create, remove func(ctx context.Context, queue string) error
 	// connect returns a client with its own connections. Clients with consecutive numbers begin at different nodes.
 	connect func(ctx context.Context, queue string, number int) (queueClient, error)
 }
@@ -130,6 +130,7 @@ func (r queueRow) measure(ctx context.Context, sys queueSystem, queue string, du
 		if err := sys.create(ctx, queue); err != nil {
 			return s, err
 		}
+		defer func() { err = errors.Join(err, sys.remove(ctx, queue)) }()
 	}
 	var clients []queueClient
 	defer func() {

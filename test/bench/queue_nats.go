@@ -32,7 +32,7 @@ func startNATS(ctx context.Context, o options, dir string) (queueSystem, error) 
 	}
 
 	cluster, peers := natsCluster(addrs[:o.nodes]), addrs[o.nodes:]
-	sys := queueSystem{name: "NATS", create: cluster.create, connect: cluster.connect}
+	sys := queueSystem{name: "NATS", create: cluster.create, remove: cluster.remove, connect: cluster.connect}
 	for i, name := range nodeNames("nats", o.nodes) {
 		path := filepath.Join(dir, name)
 		config := fmt.Sprintf(natsConfig, name, cluster[i], path, peers[i], strings.Join(peers, `", "nats://`))
@@ -86,6 +86,16 @@ func (c natsCluster) create(ctx context.Context, queue string) error {
 		MaxWaiting:    queueBacklog,
 	})
 	return err
+}
+
+// remove deletes a stream and its consumer, whose idle Raft groups would slow down later measurements.
+func (c natsCluster) remove(ctx context.Context, queue string) error {
+	js, err := c.dial(0)
+	if err != nil {
+		return err
+	}
+	defer js.Conn().Close()
+	return js.DeleteStream(ctx, queue)
 }
 
 // natsQueue uses a work queue of JetStream.
