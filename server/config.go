@@ -16,7 +16,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/server/audit"
 	"github.com/kvd-io/kvd/server/internal/usersfile"
@@ -173,9 +172,8 @@ type Config struct {
 	WallClock func() time.Time
 	// FS is the file system; default: vfs.OS.
 	FS vfs.FS
-	// OnTxnStep and ShrinkLimits are for tests; see shard.Config.
-	OnTxnStep    func(step shard.TxnStep)
-	ShrinkLimits shrink.Divisor
+	// OnTxnStep is for tests; see shard.Config.
+	OnTxnStep func(step shard.TxnStep)
 	// Logger receives the node's log messages. If nil, they are discarded.
 	Logger *slog.Logger
 	// Registry collects the node's metrics, which are served at /metrics on the HTTP port. If nil, a new registry is
@@ -258,7 +256,6 @@ func (c Config) shardConfig() shard.Config {
 		DefaultUncheckpointedBytes: c.UncheckpointedDefault,
 		LogCacheBytes:              c.memoryPlan().LogCache,
 		OnTxnStep:                  c.OnTxnStep,
-		ShrinkLimits:               c.ShrinkLimits,
 		Logger:                     c.Logger,
 	}
 

@@ -17,6 +17,7 @@ func TestShardConfig(t *testing.T) {
 		"AutoShards":        "on if Shards is zero",
 		"Certificates":      "opened by the server",
 		"InitialUsers":      "read from a file by the server",
+		"ShrinkLimits":      "taken from the context of Open",
 	}
 
 	cfg := Config{FS: vfs.OS}

@@ -118,12 +118,19 @@ func editArchives(notes []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*a
 
 // Archives returns all notes on archives from the store of the meta shard, sorted by name.
 func Archives(ctx context.Context, st *store.Store) ([]*kvdpb.ArchiveNote, error) {
-	page, err := st.Range(ctx, store.RangeOptions{Start: []byte(archivePrefix), End: []byte(archivesEnd)})
-	if err != nil {
-		return nil, fmt.Errorf("read archive records: %w", err)
+	var versions []store.Version
+	opts := store.RangeOptions{Start: []byte(archivePrefix), End: []byte(archivesEnd)}
+	for more := true; more; {
+		page, err := st.Range(ctx, opts)
+		if err != nil {
+			return nil, fmt.Errorf("read archive records: %w", err)
+		}
+		versions = append(versions, page.Versions...)
+		opts.Start, opts.Revision, more = page.Next, page.Revision, page.More
 	}
-	notes := make([]*kvdpb.ArchiveNote, len(page.Versions)) // maxArchives fit into one page
-	for i, v := range page.Versions {
+
+	notes := make([]*kvdpb.ArchiveNote, len(versions))
+	for i, v := range versions {
 		notes[i] = new(kvdpb.ArchiveNote)
 		if err := proto.Unmarshal(v.Value, notes[i]); err != nil {
 			name := bytes.TrimPrefix(v.Key, []byte(archivePrefix))

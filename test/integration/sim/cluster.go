@@ -92,8 +92,9 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
-	// ShrinkLimits, ScrubInterval and VerifyAtStartBytes are passed to server.Config.
-	ShrinkLimits       shrink.Divisor
+	// ShrinkLimits lowers the fixed limits of the nodes.
+	ShrinkLimits shrink.Divisor
+	// ScrubInterval and VerifyAtStartBytes are passed to server.Config.
 	ScrubInterval      time.Duration
 	VerifyAtStartBytes int64
 	// BootstrapLevel is the cluster's feature level until a client finishes the upgrade. The default is the newest.
@@ -275,7 +276,6 @@ func (c *Cluster) StartNode(name string) {
 		Retention:          c.cfg.Retention,
 		MemtableBytes:      c.cfg.MemtableBytes,
 		SlowCall:           c.cfg.SlowCall,
-		ShrinkLimits:       c.cfg.ShrinkLimits,
 		ScrubInterval:      c.cfg.ScrubInterval,
 		VerifyAtStartBytes: c.cfg.VerifyAtStartBytes,
 		BootstrapLevel:     c.cfg.BootstrapLevel,
@@ -297,7 +297,7 @@ func (c *Cluster) StartNode(name string) {
 		c.cfg.ConfigureNode(&cfg)
 	}
 
-	n, err := openNode(c.t.Context(), cfg)
+	n, err := openNode(shrink.NewContext(c.t.Context(), c.cfg.ShrinkLimits), cfg)
 	if err != nil {
 		c.t.Fatalf("open %s: %v", name, err)
 	}
