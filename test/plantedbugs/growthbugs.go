@@ -56,4 +56,16 @@ var growthBugs = []bug{
 		recipeCostTest, []edit{{"client/internal/cluster", `
 			- r.waitsItsTurn = true
 			+ r.waitsItsTurn = !BUG`}}},
+	{"increment-drops-ttl", "An increment makes a key with a TTL permanent.",
+		narrowSwarm("dense-keys", `dense keys: \[increment .* wrote `), []edit{{"fsm", `
+			  put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}
+			+ if BUG { put.Lease = 0 }`}}},
+	{"handover-stalls-calls", "A slot move blocks calls for longer than the manual allows.",
+		narrowSwarm("dense-keys,slot-moves,no-faults", "violation: .* took .*want at most"), []edit{{"shard/twophase", `
+			  err := latches.Acquire(ctx, req)
+			+ if BUG && err == nil { time.Sleep(4 * time.Second) }`}}},
+	{"lease-expires-late", "A lease outlives its TTL by 2 s.",
+		narrowSwarm("registers,no-faults", "still exists .* after it was due"), []edit{{"shard/leases", `
+			- if next.checkAt > now {
+			+ if next.checkAt > now || BUG && next.checkAt+2*time.Second > now {`}}},
 }

@@ -18,7 +18,7 @@ import (
 // Dense puts all features of the Go client on the same few keys: TTLs, increments, fences, transactions, ranges, stale reads
 // and watches. One watch supplies the versions of the keys, against which Check replays every operation.
 //
-// The cluster must keep the history from WatchedRevision on, and the outcomes of writes until they are settled.
+// The cluster must keep the history from NeededRevision on, and the outcomes of writes until they are settled.
 type Dense struct {
 	Recorder    *history.Recorder
 	Pause       time.Duration // maximum pause between two calls of a goroutine
@@ -34,8 +34,10 @@ type Dense struct {
 	watched       [DenseWatchers]atomic.Uint64 // the revision of each watcher
 	firstErr      firstError
 
-	mu       sync.Mutex // guards the fields below
-	ops      []*denseOp // those that took effect
+	mu       sync.Mutex                // guards the fields below
+	ops      []*denseOp                // those that took effect
+	running  map[*denseOp]uint64       // the watchers' revision at the start of each call in progress
+	values   map[denseVersionID]string // as reads have returned them
 	watches  []*denseWatch
 	versions []*denseVersion // of all keys, in order
 }
@@ -79,6 +81,8 @@ func (o *denseOp) String() string {
 
 // Start must be called before the clients run.
 func (d *Dense) Start(ctx context.Context, cl *client.Client) error {
+	d.running = make(map[*denseOp]uint64)
+	d.values = make(map[denseVersionID]string)
 	for i := range 20 {
 		d.keys = append(d.keys, fmt.Sprintf("d/k%02d", i))
 	}
@@ -149,6 +153,7 @@ func (d *Dense) call(ctx context.Context, cl *client.Client, rng *rand.Rand, run
 	defer cancel()
 
 	o := &denseOp{client: cl, began: time.Now(), start: d.ticks.Add(1)}
+	defer d.keepHistoryFor(o)()
 	err := run(callCtx, o, rng)
 	if took := time.Since(o.began); d.MaxCallTime > 0 && took > d.MaxCallTime {
 		d.failf("%v took %v, want at most %v (error: %v)", o, took, d.MaxCallTime, err)
@@ -168,6 +173,30 @@ func (d *Dense) call(ctx context.Context, cl *client.Client, rng *rand.Rand, run
 	return err
 }
 
+// keepHistoryFor holds NeededRevision back during a call, because the result of a retried write comes from the history.
+func (d *Dense) keepHistoryFor(o *denseOp) (release func()) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.running[o] = d.watchedRevision()
+
+	return func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		delete(d.running, o)
+	}
+}
+
+// NeededRevision returns the oldest revision that a watcher or a running call may still need.
+func (d *Dense) NeededRevision() uint64 {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	revision := d.watchedRevision()
+	for _, started := range d.running {
+		revision = min(revision, started)
+	}
+	return revision
+}
+
 // settle reports whether a write with an unknown outcome took effect, and completes its result.
 func (d *Dense) settle(ctx context.Context, o *denseOp, unknown *client.OutcomeUnknownError) bool {
 	ctx, cancel := context.WithTimeout(ctx, denseSettleTimeout)
@@ -178,7 +207,7 @@ func (d *Dense) settle(ctx context.Context, o *denseOp, unknown *client.OutcomeU
 		d.failf("cannot settle %v: %v", o, err)
 	}
 	o.revision, o.sum = settled.Revision, settled.Sum
-	return settled.Executed && settled.Err == nil
+	return settled.Executed && (settled.Err == nil || errors.Is(settled.Err, client.ErrAnswerLost))
 }
 
 // Finish checks that the short TTLs expire, deletes the other keys, and waits for the watchers. The other clients must have stopped.
@@ -202,7 +231,7 @@ func (d *Dense) Finish(ctx context.Context, cl *client.Client) error {
 	}
 
 	return waitUntil(ctx, func() error {
-		if watched := d.WatchedRevision(); watched < d.lastRevision {
+		if watched := d.watchedRevision(); watched < d.lastRevision {
 			return fmt.Errorf("a watch of the dense keys is stuck at revision %d, below %d", watched, d.lastRevision)
 		}
 		return nil

@@ -38,6 +38,9 @@ func (d *Dense) Check() error {
 	c := &denseChecker{Dense: d, byKey: make(map[string][]*denseVersion)}
 	for _, v := range d.versions {
 		c.byKey[v.KV.Key] = append(c.byKey[v.KV.Key], v)
+		if value, ok := d.values[denseVersionID{v.KV.Key, v.KV.ModRevision}]; ok && value != string(v.KV.Value) {
+			d.failf("a read returned %q for the version %+v", value, v.KV)
+		}
 	}
 	for _, o := range d.ops {
 		c.matchWrites(o)

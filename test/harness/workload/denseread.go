@@ -16,6 +16,28 @@ type denseRead struct {
 	count int
 }
 
+// denseVersionID identifies a version of a key.
+type denseVersionID struct {
+	key         string
+	modRevision uint64
+}
+
+// observe records the value that a read has returned, and returns its mod revision. kv is zero for an absent key.
+func (d *Dense) observe(kv client.KeyValue) uint64 {
+	if kv.ModRevision == 0 {
+		return 0
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	id := denseVersionID{kv.Key, kv.ModRevision}
+	if earlier, ok := d.values[id]; ok && earlier != string(kv.Value) {
+		d.failf("reads of %+v returned both %q and %q", id, earlier, kv.Value)
+	}
+	d.values[id] = string(kv.Value)
+	return kv.ModRevision
+}
+
 // denseRange is a range, and the keys that it selects in the order of its results.
 type denseRange struct {
 	options []client.RangeOption
@@ -51,9 +73,12 @@ func (d *Dense) rangeRead(r denseRange, kvs []client.KeyValue) denseRead {
 			d.failf("a range of %q returned %q out of order", r.keys, kv.Key)
 		}
 		last = i
-		read.found[kv.Key] = kv.ModRevision
+		read.found[kv.Key] = d.observe(kv)
 	}
 
+	if r.limit > 0 && len(kvs) > r.limit {
+		d.failf("a range of %q with a limit of %d returned %d keys", r.keys, r.limit, len(kvs))
+	}
 	if r.limit > 0 && len(kvs) >= r.limit {
 		read.keys = r.keys[:last+1]
 	}
@@ -100,7 +125,7 @@ func (d *Dense) read(ctx context.Context, o *denseOp, rng *rand.Rand) error {
 func (d *Dense) get(ctx context.Context, o *denseOp, key string) error {
 	o.name = "get"
 	res, err := o.client.GetWithInfo(ctx, key)
-	o.reads = []denseRead{{keys: []string{key}, found: map[string]uint64{key: res.KV.ModRevision}}}
+	o.reads = []denseRead{{keys: []string{key}, found: map[string]uint64{key: d.observe(res.KV)}}}
 	return err
 }
 
@@ -125,7 +150,7 @@ func (d *Dense) getMany(ctx context.Context, o *denseOp, keys []string) error {
 	res, err := o.client.GetMany(ctx, keys, opts...)
 	read := denseRead{keys: keys, found: make(map[string]uint64)}
 	for key, kv := range res.KVs {
-		read.found[key] = kv.ModRevision
+		read.found[key] = d.observe(kv)
 	}
 	o.revision, o.staleness, o.reads = res.Revision, res.Staleness, []denseRead{read}
 	return err

@@ -43,8 +43,8 @@ func (w *denseWatch) selects(e *client.Event) bool {
 	return strings.HasPrefix(e.KV.Key, w.prefix) && (e.Deleted || !w.deletesOnly)
 }
 
-// WatchedRevision returns the revision that all watchers have reached.
-func (d *Dense) WatchedRevision() uint64 {
+// watchedRevision returns the revision that all watchers have reached.
+func (d *Dense) watchedRevision() uint64 {
 	revision := uint64(math.MaxUint64)
 	for i := range d.watched {
 		revision = min(revision, d.watched[i].Load())

@@ -193,7 +193,7 @@ func (d *Dense) readInTx(tx *client.Tx, o *denseOp, keys []string, selection den
 			return nil, err
 		}
 		leases[keys[i]] = kv.Lease
-		o.reads = append(o.reads, denseRead{keys: keys[i : i+1], found: map[string]uint64{keys[i]: kv.ModRevision}})
+		o.reads = append(o.reads, denseRead{keys: keys[i : i+1], found: map[string]uint64{keys[i]: d.observe(kv)}})
 	}
 }
 

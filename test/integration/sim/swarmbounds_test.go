@@ -17,6 +17,8 @@ const (
 	maxHandoverPause = 2500 * time.Millisecond
 	// maxExpiryDelay is how late a key or a lease may expire.
 	maxExpiryDelay = time.Second
+	// maxLeaseRestarts is how often leader changes may restart the TTL of one lease.
+	maxLeaseRestarts = 3
 )
 
 func (s *swarm) maxCallTime() time.Duration { return s.scaled(maxHandoverPause) }
@@ -40,6 +42,10 @@ func boundCalls(s *swarm) {
 
 // boundLeaseExpiry abandons one lease after the other, and checks that each expires in time.
 func boundLeaseExpiry(s *swarm) {
+	if s.has("upgrade-finish") && s.has("ttl-flood") {
+		return // below level 6, each TTL key is a lease, and a flood of them delays the others
+	}
+
 	s.runClients("lease-expiry", 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
 		for sleepFor(ctx, durationBelow(rng, 2*time.Second)) {
 			// Another feature may have filled the memory for leases.
@@ -51,19 +57,24 @@ func boundLeaseExpiry(s *swarm) {
 }
 
 // awaitExpiry fails if a lease outlives its TTL. A new leader or a slot move restarts a short TTL, and the bound with it.
+// Without slot moves, leaders change only a few times, when they move to their preferred nodes.
 func (s *swarm) awaitExpiry(ctx context.Context, cl *client.Client, id uint64) error {
 	remaining := s.shortTTL()
 	due := time.Now().Add(remaining)
+	restarts := 0
 	for sleepFor(ctx, s.scaled(250*time.Millisecond)) {
 		late := time.Since(due)
 		state, err := cl.LeaseState(ctx, id)
 		switch {
 		case errors.Is(err, client.ErrLeaseNotFound), ctx.Err() != nil:
-			return nil
+			return nil //nolint:nilerr // the lease has expired, or the run has ended
 		case err != nil:
 			return fmt.Errorf("read lease %d: %w", id, err)
+		case restarts > maxLeaseRestarts && !s.has("slot-moves"):
+			return fmt.Errorf("the TTL of lease %d has restarted %d times without any fault", id, restarts)
 		case state.Left > remaining:
 			due = time.Now().Add(state.Left)
+			restarts++
 		case late > s.maxLateness():
 			return fmt.Errorf("lease %d still exists %v after it was due, want at most %v", id, late, s.maxLateness())
 		}

@@ -157,7 +157,7 @@ func (s *swarm) compact(ctx context.Context, admin *client.Admin, rng *rand.Rand
 		deletion := s.shared.owners.LastDeletion()
 		before := oneOf(rng, 0, s.shared.owners.LastRevision(), deletion, deletion, deletion, deletion)
 		if s.has(denseKeys) { // its checker needs every version
-			before = min(cmp.Or(before, math.MaxUint64), s.shared.dense.WatchedRevision())
+			before = min(cmp.Or(before, math.MaxUint64), s.shared.dense.NeededRevision())
 		}
 		if _, err := admin.Compact(context.WithoutCancel(ctx), client.Compaction{Before: before}); err == nil {
 			s.active("compaction")
