@@ -15,7 +15,7 @@ import (
 // cross-shard transaction writes at its commit revision only when it is resolved (see twophase.go).
 //
 // For example, a replica at revision 110 has a transaction that was prepared at 100 and is unresolved. It may still write
-// at 105, so a hash at 108 could differ from that of a replica that has resolved it. The digests return ErrReplicaBehind
+// at 105, so a replica that has resolved it could compute a different hash at 108. The digests return ErrReplicaBehind
 // until such transactions are resolved.
 
 // ReplicaDigest is used to compare the replicas of a shard while entries are applied. The replicas need not have applied
@@ -71,7 +71,7 @@ func (f *FSM) StateHash() (index, hash uint64) {
 }
 
 // RangeHash returns a hash of the versions that the keys in [start, end) had at rev. It is equal on all replicas that
-// return the same layout, which identifies their slots. All writes up to rev must be applied, also those of intents.
+// return the same layout, which identifies their slots. All writes up to rev must be applied, and its intents resolved.
 func (f *FSM) RangeHash(ctx context.Context, rev uint64, start, end []byte) (layout, hash uint64, err error) {
 	currentLayout := func() uint64 {
 		state := f.store.State()
