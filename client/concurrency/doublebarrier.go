@@ -12,14 +12,17 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Enter writes the participant's key and lists the barrier's keys in one transaction. It then updates that count from watch
-// events until the barrier is full. Leave deletes the key, and waits in the same way for a count of zero. With two participants:
+// In the simple version of the protocol, Enter writes the participant's key and counts the barrier's keys at that revision. It
+// then updates the count from watch events until the barrier is full. Leave deletes the key, and waits in the same way for a
+// count of zero. With two participants:
 //
 //	revision 10: A enters  count 1
 //	revision 11: B enters  count 2, so the barrier opens
 //	revision 12: B leaves  count 1
 //
 // If A polled the count at revision 12, it would wait forever. Replaying the events shows it revision 11.
+//
+// That sends each participant an event for every other one, so it is only the fallback; see doublebarrierwait.go.
 //
 // The same race affects an Enter that is canceled. If A gives up before it has seen revision 11, B has already counted it. So
 // undoEnter proceeds as follows:
@@ -42,14 +45,10 @@ type DoubleBarrier struct {
 // DoubleBarrier returns the double barrier with the given name, for one of n participants. After all have left, it can
 // be used again.
 func (s *Session) DoubleBarrier(name string, n int) DoubleBarrier {
-	prefix := "barrier/{" + name + "}/"
+	b := DoubleBarrier{session: s, prefix: "barrier/{" + name + "}/", size: n}
 	owner := strings.ReplaceAll(s.owner, nestedMark, "}-")
-	return DoubleBarrier{
-		session: s,
-		prefix:  prefix,
-		key:     fmt.Sprintf("%s%s-%016x", prefix, owner, rand.Uint64()),
-		size:    n,
-	}
+	b.key = fmt.Sprintf("%s%016x-%s", b.groupPrefix(), rand.Uint64(), owner)
+	return b
 }
 
 // nestedMark is part of the keys that have a barrier's prefix, but belong to a barrier with a longer name, such as
@@ -68,6 +67,7 @@ const noRevisionLimit = math.MaxUint64
 
 // participantCount is the number of participants at a revision.
 type participantCount struct {
+	isKnown       bool // entered and keyCount are valid; see recount
 	entered       int
 	keyCount      int // all keys with the prefix, including those of nested barriers (see nestedMark)
 	revision      uint64
@@ -101,7 +101,7 @@ func (b DoubleBarrier) Enter(ctx context.Context) error {
 
 	// The value identifies this call's write even after the cluster has forgotten its outcome.
 	enterID := fmt.Appendf(nil, "%016x", rand.Uint64())
-	count, err := b.executeAndWait(ctx, client.OpPut(b.key, enterID, client.WithLease(lease)), b.isFull)
+	count, err := b.enterAndWait(ctx, enterID, lease)
 	if err != nil {
 		err = b.undoEnter(enterID, count, err)
 	}
@@ -118,7 +118,7 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 	if !ok {
 		return fmt.Errorf("barrier: %w", ErrNotEntered)
 	}
-	_, err := b.executeAndWait(ctx, client.OpDelete(key), func(entered int) bool { return entered == 0 })
+	err := b.leaveAndWait(ctx, key)
 	if err == nil {
 		b.session.recordLeft(key)
 	}
@@ -127,33 +127,14 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 
 func (b DoubleBarrier) isFull(entered int) bool { return entered >= b.size }
 
-// executeAndWait executes op, and then waits until enough returns true for the number of participants at any revision
-// since. The latest number is not sufficient, because the first participants may already have moved on. On error it
-// returns the latest count.
-func (b DoubleBarrier) executeAndWait(
-	ctx context.Context, op client.Op, enough func(entered int) bool,
-) (participantCount, error) {
-	ctx, stop := b.session.withSession(ctx)
-	defer stop()
-
-	count := participantCount{}
-	listKeys := client.OpRange(client.Prefix(b.prefix), client.KeysOnly())
-	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{op, listKeys}})
-	if err != nil {
-		return count, fmt.Errorf("barrier: %w", err)
+// countUntil waits until enough returns true for the number of participants at any revision from that of count on. The latest
+// number is not sufficient, because the first participants may already have moved on.
+func (b DoubleBarrier) countUntil(ctx context.Context, count *participantCount, enough func(entered int) bool) error {
+	if err := b.recount(ctx, count); err != nil {
+		return fmt.Errorf("barrier: %w", errors.Join(context.Cause(ctx), err))
 	}
-
-	count.revision = res.Revision
-	count.startRevision = res.Revision
-	if res.Results[1].Err != nil || res.Results[1].More {
-		return count, fmt.Errorf("barrier: %w", errors.Join(client.ErrTooManyKeys, res.Results[1].Err))
-	}
-
-	for _, kv := range res.Results[1].KVs {
-		count.add(b, kv.Key, 1)
-	}
-	_, err = b.advanceCount(ctx, &count, noRevisionLimit, enough)
-	return count, err
+	_, err := b.advanceCount(ctx, count, noRevisionLimit, enough)
+	return err
 }
 
 // add adjusts the count by n for a key that was created (1) or deleted (-1).
@@ -239,6 +220,8 @@ func (b DoubleBarrier) undoEnter(enterID []byte, count participantCount, enterEr
 		}
 		count.revision = settled.Revision
 		count.startRevision = settled.Revision
+	}
+	if !count.isKnown {
 		if err := b.recount(ctx, &count); err != nil {
 			return undoLater(err)
 		}
@@ -256,6 +239,8 @@ func (b DoubleBarrier) undoEnter(enterID []byte, count participantCount, enterEr
 
 // recount counts the participants at the revision of count.
 func (b DoubleBarrier) recount(ctx context.Context, count *participantCount) error {
+	count.entered = 0
+	count.keyCount = 0
 	keys := b.session.client.Range(ctx, client.Prefix(b.prefix), client.KeysOnly(), client.AtRevision(count.revision))
 	for kv, err := range keys {
 		if err != nil {
@@ -263,6 +248,7 @@ func (b DoubleBarrier) recount(ctx context.Context, count *participantCount) err
 		}
 		count.add(b, kv.Key, 1)
 	}
+	count.isKnown = true
 	return nil
 }
 

@@ -29,8 +29,6 @@ type scaledRecipe struct {
 	use func(ctx context.Context, r recipeRound, s *concurrency.Session) error
 	// lead, if set, starts before the clients. It calls release once they may begin.
 	lead func(ctx context.Context, r recipeRound, release func()) error
-	// seesAllPeers is set if each client receives an event for each other one, so that its bytes grow with their number.
-	seesAllPeers bool
 }
 
 func recipeJob(context.Context, uint64) error {
@@ -82,7 +80,7 @@ var scaledRecipes = []scaledRecipe{
 			return r.admin.Barrier(r.name).Release(ctx)
 		},
 	},
-	{name: "double barrier", seesAllPeers: true, use: func(ctx context.Context, r recipeRound, s *concurrency.Session) error {
+	{name: "double barrier", use: func(ctx context.Context, r recipeRound, s *concurrency.Session) error {
 		barrier := s.DoubleBarrier(r.name, r.n)
 		if err := barrier.Enter(ctx); err != nil {
 			return err
@@ -246,9 +244,7 @@ func TestRecipeCostPerOperation(t *testing.T) {
 			check("commands", got.commands, base.commands, allowance.commands)
 			check("requests", got.requests, base.requests, allowance.requests)
 			check("polls", got.polls, base.polls, allowance.polls)
-			if !recipe.seesAllPeers {
-				check("bytes", got.bytes, base.bytes, allowance.bytes)
-			}
+			check("bytes", got.bytes, base.bytes, allowance.bytes)
 		}
 	}
 }
