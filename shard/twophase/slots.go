@@ -23,13 +23,10 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 	return fsm.AccessesOf(part)
 }
 
-// A slot move blocks all writes while it waits for the transactions ahead of it, so it soon yields and tries again. On a slow
-// network, transactions overlap and outlast any short wait, which would starve the move. So each wait may last half as long
-// again as the shard's previous one, within these bounds.
-const (
-	minSlotsLatchWait = 200 * time.Millisecond
-	maxSlotsLatchWait = 3 * time.Second
-)
+// slotsLatchWait limits how long a slot move blocks a shard's writes while the transactions ahead of it finish. It never waits
+// for a client latch. After the limit it yields and tries again, because a transaction may be in doubt for much longer.
+// A much shorter limit would starve the move on a slow network, where transactions overlap all the time.
+const slotsLatchWait = time.Second
 
 // acquireLatch acquires the latch for a part. A slot move that yields gets latch.ErrDied.
 func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
@@ -37,20 +34,10 @@ func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch
 		return latches.Acquire(ctx, req)
 	}
 
-	previous := time.Duration(t.lastSlotsLatchWait.Load())
-	timeout := min(max(previous+previous/2, minSlotsLatchWait), maxSlotsLatchWait)
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, latch.ErrDied)
+	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrDied)
 	defer cancel()
-
-	start := time.Now()
 	req.EvictsClients = true
-	err := latches.Acquire(ctx, req)
-
-	// An immediate loss to an older transaction says nothing about how long transactions take.
-	if err == nil || ctx.Err() != nil {
-		t.lastSlotsLatchWait.Store(int64(time.Since(start)))
-	}
-	return err
+	return latches.Acquire(ctx, req)
 }
 
 // slotBytes returns the log encoding of s, or nil if s is nil.

@@ -160,6 +160,41 @@ func TestSlotsMoveUnderSlowTxns(t *testing.T) {
 	})
 }
 
+// TestBlockedMoveYields: a slot move that waits for a transaction in doubt blocks other writes only briefly, however often it
+// has tried.
+func TestBlockedMoveYields(t *testing.T) {
+	const allowed = 1100 * time.Millisecond
+	withShards(t, func(t *testing.T, s *shards) {
+		term, err := s.Shard(1).AwaitLeadership(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		latches := s.Shard(1).Latches(term)
+		writeOf := func(key string) []conflict.Access { return []conflict.Access{conflict.Key([]byte(key), true)} }
+		latches.Grant(latch.Request{ID: latch.ID{Txn: fsm.TxnID{Term: 99}}, Age: latch.YoungestAge, Accesses: writeOf("in doubt")})
+
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+		defer cancel()
+		wg.Go(func() { _, _ = s.coordinators[1].Execute(ctx, s.handOver(func() error { return nil })) })
+
+		var longest time.Duration
+		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
+			began := time.Now()
+			write := latch.Request{ID: latches.NewWriteID(), Age: latch.YoungestAge, AlwaysWaits: true, Accesses: writeOf("other")}
+			if err := latches.Acquire(t.Context(), write); err != nil {
+				t.Fatal(err)
+			}
+			latches.Release(write.ID)
+			longest = max(longest, time.Since(began))
+		}
+		if longest == 0 || longest > allowed {
+			t.Errorf("the longest write waited for %v, want a wait of at most %v", longest, allowed)
+		}
+	})
+}
+
 // TestSlotsStayMeanwhile: the old owner is not told to give up its slots while the new one could not take them over.
 func TestSlotsStayMeanwhile(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -83,8 +82,6 @@ type Txns struct {
 	attempts     attempts
 	resolver     *resolver
 	partPrepared chan struct{} // signalled when a part is prepared, or an ended attempt is recorded
-
-	lastSlotsLatchWait atomic.Int64 // in nanoseconds; see acquireLatch
 }
 
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.
