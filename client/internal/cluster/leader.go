@@ -57,8 +57,8 @@ func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) er
 	return c.NewRetry(ctx).runOnLeader(0 /* slotID */, sh, rpc)
 }
 
-// QueueAtLeader is QueryLeader for an RPC that may wait its turn behind other clients. Once the leader has responded to one
-// probe, the client probes it only every turnProbeInterval.
+// QueueAtLeader is QueryLeader for an RPC that may wait its turn behind other clients. While the leader responds to probes,
+// all such RPCs together probe it only every turnProbeInterval.
 func (c *Cluster) QueueAtLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
 	c.admission.addOp()
 	defer c.admission.leave(0 /* size */)

@@ -235,7 +235,9 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 		dead := false
 		otherLeader := uint32(0)
 		if slow {
-			dead = s.checkSlowAttempt(m.queue.shard, m.stream.link, m.sentTick)
+			if !m.queue.kind.hasCallsBlockedByTxn() || !s.answeredRecentProbe(m.stream.link) {
+				dead = s.checkSlowAttempt(m.queue.shard, m.stream.link, m.sentTick)
+			}
 			otherLeader = m.queue.shard.otherLeaderTick(s.node)
 			if len(m.keepAlives) > 0 && time.Duration(m.req.TimeoutMs)*time.Millisecond < urgentRenewalTimeout {
 				s.urgent = append(s.urgent, m.queue.shard)
@@ -291,7 +293,7 @@ func (s *nodeSweep) checkRPCs() {
 			continue
 		}
 		dead := false
-		if !s.isKnownToWait(a) {
+		if !a.waitsItsTurn || !s.answeredRecentProbe(a.link) {
 			dead = s.checkSlowAttempt(a.shard, a.link, a.beganTick)
 		}
 		if s.hasFailed(&a.attemptTiming, dead, a.shard.otherLeaderTick(s.node)) {
@@ -301,14 +303,15 @@ func (s *nodeSweep) checkRPCs() {
 	}
 }
 
-// turnProbeInterval is how often an RPC that waits its turn probes its node. It bounds how long the RPC stays with a leader
-// that has become unreachable.
+// turnProbeInterval is how often attempts that wait their turn for a key probe their node. It bounds how long they stay with a
+// leader that has become unreachable.
 const turnProbeInterval = 2 * time.Second
 
-// isKnownToWait reports whether an RPC waits its turn at a node that has recently responded to a probe.
-func (s *nodeSweep) isKnownToWait(a *rpcAttempt) bool {
-	probedRecently := s.tick-a.link.probedTick < s.node.cluster.ticks(turnProbeInterval)
-	return a.waitsItsTurn && probedRecently && a.link.answeredProbeAfter(a.beganTick)
+// answeredRecentProbe reports whether an attempt that waits its turn needs no probe of its link yet. The last probe may be older
+// than the attempt. Otherwise each new wait of a client's goroutines would cause another one.
+func (s *nodeSweep) answeredRecentProbe(l *link) bool {
+	probedRecently := l.probedTick != 0 && s.tick-l.probedTick < s.node.cluster.ticks(turnProbeInterval)
+	return probedRecently && !l.awaitsProbe()
 }
 
 // answeredProbeAfter reports whether the link's last probe began after the tick, and has been answered.
