@@ -29,6 +29,10 @@ var queueBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAfterLostResponse$"}, []edit{{"client", `
 			- retry = true
 			+ retry = !BUG`}}},
+	{"due-message-overwrites", "A message whose delay has ended overwrites a waiting message.",
+		testRun{pkg: "shard/queues", pattern: "^TestDueMessageKeepsWaitingMessage$", wantMessage: "taken messages"}, []edit{{"shard/queues", `
+			  waiting := []byte(q.prefix.Key(queue.Waiting, position))
+			+ if BUG { defer func() { txn.Compares = txn.Compares[:len(txn.Compares)-1] }() }`}}},
 	{"push-wakes-all", "Each push wakes all waiting consumers.",
 		queueCostTest, []edit{{"shard/queues", `
 			- case c.Bucket == "":
