@@ -1,6 +1,9 @@
 package main
 
-var recipeCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestRecipeCostPerOperation$", wantMessage: "per operation"}
+var (
+	recipeCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestRecipeCostPerOperation$", wantMessage: "per operation"}
+	hotKeyPollTest = testRun{pkg: "test/integration/sim", pattern: "^TestHotKeyPollRate$", wantMessage: "want at most"}
+)
 
 // growthBugs are bugs in the mechanisms that keep the cost of an operation independent of the clients and the data.
 var growthBugs = []bug{
@@ -53,7 +56,7 @@ var growthBugs = []bug{
 			- if sameMode && slices.Equal(have.roles, want.roles) {
 			+ if sameMode && (BUG || slices.Equal(have.roles, want.roles)) {`}}},
 	{"latch-waiter-keeps-probing", "A client polls for the cluster map for as long as it waits its turn for a hot key.",
-		recipeCostTest, []edit{{"client/internal/cluster", `
+		hotKeyPollTest, []edit{{"client/internal/cluster", `
 			- r.waitsItsTurn = true
 			+ r.waitsItsTurn = !BUG`}}},
 	{"increment-drops-ttl", "An increment makes a key with a TTL permanent.",
@@ -62,8 +65,30 @@ var growthBugs = []bug{
 			+ if BUG { put.Lease = 0 }`}}},
 	{"handover-stalls-calls", "A slot move blocks calls for longer than the manual allows.",
 		narrowSwarm("dense-keys,slot-moves,no-faults", "violation: .* took .*want at most"), []edit{{"shard/twophase", `
-			  err := latches.Acquire(ctx, req)
-			+ if BUG && err == nil { time.Sleep(4 * time.Second) }`}}},
+			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
+			+ if BUG && movesSlots { defer time.Sleep(4 * time.Second) }`}}},
+	{"move-blocks-too-long", "A slot move that waits for a transaction in doubt blocks all writes for 3 s.",
+		testRun{pkg: "shard/twophase", pattern: "^TestBlockedMoveYields$"}, []edit{{"shard/twophase", `
+			- ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrDied)
+			+ wait := slotsLatchWait
+			+ if BUG { wait *= 3 }
+			+ ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)`}}},
+	{"blocked-write-keeps-probing", "A client polls for the cluster map more often if more of its writes wait for a hot key.",
+		hotKeyPollTest, []edit{{"client/internal/cluster", `
+			- if !m.queue.kind.hasCallsBlockedByTxn() || !s.answeredRecentProbe(m.stream.link) {
+			+ if BUG || !m.queue.kind.hasCallsBlockedByTxn() || !s.answeredRecentProbe(m.stream.link) {`}}},
+	{"barrier-counts-events", "Each participant of a double barrier receives an event for every other one.",
+		recipeCostTest, []edit{{"client/concurrency", `
+			- if onlyGroup {
+			+ if onlyGroup && !BUG {`}}},
+	{"barrier-ignores-released", "A double barrier does not open if a client of release 1.1 has entered it first.",
+		testRun{pkg: "test/integration/client", pattern: "^TestBarrierWithReleasedClients$"}, []edit{{"client/concurrency", `
+			- if onlyGroup {
+			+ if onlyGroup || BUG {`}}},
+	{"leave-follows-next-use", "Leave waits for a participant that has entered the double barrier again.",
+		testRun{pkg: "test/integration/client", pattern: "^TestLeaveBeforeNextUse$"}, []edit{{"client/concurrency", `
+			- if !canFollow {
+			+ if !canFollow && !BUG {`}}},
 	{"lease-expires-late", "A lease outlives its TTL by 2 s.",
 		narrowSwarm("registers,no-faults", "still exists .* after it was due"), []edit{{"shard/leases", `
 			- if next.checkAt > now {
