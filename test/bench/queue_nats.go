@@ -103,6 +103,7 @@ type natsQueue struct {
 	js       jetstream.JetStream
 	consumer jetstream.Consumer
 	subject  string
+	messages jetstream.MessagesContext // nil before the first pop
 }
 
 func (c natsCluster) connect(ctx context.Context, queue string, number int) (queueClient, error) {
@@ -115,28 +116,35 @@ func (c natsCluster) connect(ctx context.Context, queue string, number int) (que
 		js.Conn().Close()
 		return nil, err
 	}
-	return natsQueue{js, consumer, queue}, nil
+	return &natsQueue{js: js, consumer: consumer, subject: queue}, nil
 }
 
-func (q natsQueue) push(ctx context.Context, value []byte) error {
+func (q *natsQueue) push(ctx context.Context, value []byte) error {
 	_, err := q.js.Publish(ctx, q.subject, value)
 	return err
 }
 
-// pop fetches one message, because a worker that prefetched would keep messages from idle workers.
-func (q natsQueue) pop(ctx context.Context) (func(context.Context) error, error) {
-	for {
-		m, err := q.consumer.Next(jetstream.FetchContext(ctx))
-		if err == nil {
-			return m.DoubleAck, nil
-		}
-		if !errors.Is(err, nats.ErrTimeout) || ctx.Err() != nil {
+// pop pulls one message, because a worker that prefetched would keep messages from idle workers. NATS recommends this iterator
+// for work queues: unlike Consumer.Next, it does not subscribe again for each message.
+func (q *natsQueue) pop(ctx context.Context) (ack func(context.Context) error, err error) {
+	if q.messages == nil {
+		q.messages, err = q.consumer.Messages(jetstream.PullMaxMessages(1))
+		if err != nil {
 			return nil, err
 		}
 	}
+
+	m, err := q.messages.Next(jetstream.NextContext(ctx))
+	if err != nil {
+		return nil, err
+	}
+	return m.DoubleAck, nil
 }
 
-func (q natsQueue) close() error {
+func (q *natsQueue) close() error {
+	if q.messages != nil {
+		q.messages.Stop()
+	}
 	q.js.Conn().Close()
 	return nil
 }
