@@ -52,18 +52,20 @@ func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, slotID uint16, pi
 
 // QueryLeader is RunOnLeader for one RPC of an operation that was admitted before.
 func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
-	c.admission.addOp() // keeps sweepLoop running, so that attempts time out
-	defer c.admission.leave(0 /* size */)
-	return c.NewRetry(ctx).runOnLeader(0 /* slotID */, sh, rpc)
+	return c.NewRetry(ctx).queryLeader(sh, rpc)
 }
 
 // QueueAtLeader is QueryLeader for an RPC that may wait its turn behind other clients. While the leader responds to probes,
 // all such RPCs together probe it only every turnProbeInterval.
 func (c *Cluster) QueueAtLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
-	c.admission.addOp()
-	defer c.admission.leave(0 /* size */)
 	r := c.NewRetry(ctx)
 	r.waitsItsTurn = true
+	return r.queryLeader(sh, rpc)
+}
+
+func (r *Retry) queryLeader(sh *Shard, rpc leaderCall) error {
+	r.cluster.admission.addOp() // keeps sweepLoop running, so that attempts time out
+	defer r.cluster.admission.leave(0 /* size */)
 	return r.runOnLeader(0 /* slotID */, sh, rpc)
 }
 
