@@ -411,7 +411,7 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	byShard := make(map[*cluster.Shard][]*kvdpb.KeyValue)
 	for i := range kvs {
 		kv := &kvs[i]
-		sh := t.ShardBySlot[slot.Of([]byte(kv.Key))]
+		sh := t.Owner(slot.Of([]byte(kv.Key)))
 		version := &kvdpb.KeyValue{
 			Key:            []byte(kv.Key),
 			Value:          kv.Value,

@@ -218,8 +218,8 @@ func latchRequests(t *cluster.RoutingTable, keys []span) map[*cluster.Shard]*kvd
 	reqs := make(map[*cluster.Shard]*kvdpb.HoldRequest)
 	for _, sp := range keys {
 		shards := t.ShardsWithSlots
-		if sp.oneSlot && t.ShardBySlot[sp.slot] != nil {
-			shards = []*cluster.Shard{t.ShardBySlot[sp.slot]}
+		if sp.oneSlot && t.Owner(sp.slot) != nil {
+			shards = []*cluster.Shard{t.Owner(sp.slot)}
 		}
 
 		for _, sh := range shards {

@@ -188,7 +188,7 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 
 	var shards []*cluster.Shard
 	for _, slotID := range slots {
-		if sh := t.ShardBySlot[slotID%slot.Count]; sh != nil && !slices.Contains(shards, sh) {
+		if sh := t.Owner(uint16(slotID % slot.Count)); sh != nil && !slices.Contains(shards, sh) {
 			shards = append(shards, sh)
 		}
 	}

@@ -311,7 +311,7 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 
 	// The last pages of a range may lie in a single slot. They must use the same revision as the pages that read its whole shard.
 	if t := s.client.cluster.RoutingTable(); s.span.oneSlot && t != nil {
-		if owner := t.ShardBySlot[s.span.slot]; owner != nil && owner.ID == g.shard.ID {
+		if owner := t.Owner(s.span.slot); owner != nil && owner.ID == g.shard.ID {
 			g = slotGroup{shard: owner, table: t}
 		}
 	}

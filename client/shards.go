@@ -164,10 +164,10 @@ func (c *Client) listPages(ctx context.Context, slotID *uint16, newPager func() 
 
 	shards := t.ShardsWithSlots
 	if slotID != nil {
-		if t.ShardBySlot[*slotID] == nil {
+		if t.Owner(*slotID) == nil {
 			return errNoOwner
 		}
-		shards = []*cluster.Shard{t.ShardBySlot[*slotID]}
+		shards = []*cluster.Shard{t.Owner(*slotID)}
 	}
 
 	return forEachShard(shards, func(sh *cluster.Shard, stopped func() bool) error {

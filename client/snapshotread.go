@@ -67,7 +67,7 @@ func (set *readSet) isSpan() bool { return set.keysByShard == nil }
 func newKeyReadSet(t *cluster.RoutingTable, keys iter.Seq[string]) (readSet, error) {
 	set := readSet{keysByShard: make(map[*cluster.Shard][][]byte)}
 	for key := range keys {
-		sh := t.ShardBySlot[slot.Of([]byte(key))]
+		sh := t.Owner(slot.Of([]byte(key)))
 		if sh == nil {
 			return set, errNoOwner
 		}

@@ -113,7 +113,7 @@ func (n *Node) newGRPCListener(
 ) (net.Listener, credentials.TransportCredentials) {
 	listener := socket.Listener{Listener: l}
 	if n.certificates == nil && !http1 {
-		return listener, nil
+		return grpctls.PooledListener{Listener: listener}, nil
 	}
 	if n.certificates == nil {
 		port := secure.Port{AllowsPlaintext: func() bool { return true }, DetectHTTP1: true}

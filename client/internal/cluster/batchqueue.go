@@ -40,6 +40,8 @@ const (
 	// the node until the transaction finishes.
 	queueWritesBlockedByTxn
 	queueGetsBlockedByTxn
+
+	queueKindCount = iota
 )
 
 // maxInFlightBlockedByTxn limits the in-flight messages per node whose calls are blocked by transactions. The limit is

@@ -107,7 +107,7 @@ func (m *mapNodes) checkTable(c *Cluster, epoch uint64, firstOwner uint32) {
 	}
 	want := badnet.ClusterMap(epoch).SlotOwners
 	want[0] = firstOwner
-	if got := c.table.Load().slotOwners[:]; !slices.Equal(got, want) {
+	if got := c.table.Load().ownerIDs(); !slices.Equal(got, want) {
 		m.Fatalf("epoch %d: got slot owners that begin with %v, want %v", epoch, got[:4], want[:4])
 	}
 }

@@ -70,7 +70,7 @@ func (h linkCredentials) ClientHandshake(
 		}
 		return nil, nil, err
 	}
-	return &greetingCheckConn{Conn: secured, link: h.link}, info, nil
+	return &greetingCheckConn{Conn: grpctls.WithPooledReads(secured), link: h.link}, info, nil
 }
 
 // isPrivate reports whether the connection is safe from eavesdropping on the network.

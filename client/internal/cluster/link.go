@@ -12,10 +12,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // link is a gRPC connection to one process of a node. gRPC normally reconnects transparently, but the address may since
@@ -120,7 +122,7 @@ func (l *link) setConnectErr(err error) {
 // It treats all later bytes as proof of liveness, including the flow control frames that arrive while a large message is
 // being sent.
 type greetingCheckConn struct {
-	net.Conn
+	grpctls.Conn
 	link            *link
 	greetingChecked bool // the first bytes were checked; used only by gRPC's reader goroutine
 }
@@ -128,15 +130,31 @@ type greetingCheckConn struct {
 // Read implements net.Conn.
 func (c *greetingCheckConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	gotResult := n > 0 || err != nil
+	c.observe(b[:n], err)
+	return n, err
+}
+
+// ReadOnReady is Read for a pooled buffer. Without this method, gRPC would keep ioBufferBytes for each idle connection.
+func (c *greetingCheckConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, error) {
+	buf, n, err := c.Conn.ReadOnReady(size, pool)
+	var data []byte
+	if n > 0 {
+		data = (*buf)[:n]
+	}
+	c.observe(data, err)
+	return buf, n, err
+}
+
+// observe records the result of a read.
+func (c *greetingCheckConn) observe(data []byte, err error) {
+	gotResult := len(data) > 0 || err != nil
 	if gotResult && !c.greetingChecked {
 		c.greetingChecked = true
-		c.link.checkGreeting(b[:n], err)
+		c.link.checkGreeting(data, err)
 	}
-	if n > 0 {
+	if len(data) > 0 {
 		c.link.markReceived()
 	}
-	return n, err
 }
 
 // markReceived records that the node has sent bytes.
@@ -258,7 +276,7 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	}
 
 	if req.OwnersHash != 0 && resp.OwnersHash == req.OwnersHash {
-		resp.SlotOwners = table.slotOwners[:]
+		resp.SlotOwners = table.ownerIDs()
 	}
 	return resp, nil
 }

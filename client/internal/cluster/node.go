@@ -184,25 +184,7 @@ func (n *Node) close() {
 }
 
 // newReplica returns the node's replica of a shard.
-func (n *Node) newReplica(sh *Shard) *Replica {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	s := n.senderFor(n.cluster)
-	return &Replica{
-		Node:           n,
-		writes:         s.queueFor(sh, queueWrites),
-		txns:           s.queueFor(sh, queueTxns),
-		gets:           s.queueFor(sh, queueGets),
-		staleGets:      s.queueFor(sh, queueStaleGets),
-		getsAtRevision: s.queueFor(sh, queueGetsAtRevision),
-		reads:          s.queueFor(sh, queueReads),
-		slowReads:      s.queueFor(sh, queueSlowReads),
-		keepAlive:      s.queueFor(sh, queueKeepAlive),
-
-		writesBlockedByTxn: s.queueFor(sh, queueWritesBlockedByTxn),
-		getsBlockedByTxn:   s.queueFor(sh, queueGetsBlockedByTxn),
-	}
-}
+func (n *Node) newReplica(sh *Shard) *Replica { return &Replica{Node: n, shard: sh} }
 
 // Go runs f in a goroutine that Cluster.Close waits for. It returns false, without running f, if the node is closed.
 func (n *Node) Go(f func()) bool {

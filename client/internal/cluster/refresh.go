@@ -356,15 +356,14 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		clusterHash: kvdpb.ClusterHash(m.ClusterId),
 		layoutSum:   kvdpb.SumOfLayouts(m),
 		ClusterEra:  c.era,
-		slotOwners:  (*[slot.Count]uint32)(owners),
 		shards:      make(map[uint32]*Shard, len(m.Shards)),
 		Nodes:       make(map[string]*Node, len(m.Nodes)),
-		ShardBySlot: new([slot.Count]*Shard),
+		ShardBySlot: new([slot.Count]uint16),
 	}
 
 	c.fillNodes(t, old, addr)
 	c.fillShards(t, old)
-	t.indexSlots()
+	t.indexSlots(owners)
 
 	if old != nil {
 		for id, n := range old.Nodes {
@@ -437,11 +436,19 @@ func (c *Cluster) fillShards(t, old *RoutingTable) {
 }
 
 // indexSlots builds the lookups between slots and shards, and the list of slot moves, after fillShards.
-func (t *RoutingTable) indexSlots() {
+func (t *RoutingTable) indexSlots(ownerIDs []uint32) {
 	t.SlotsByShard = make(map[*Shard]*slot.Set, len(t.shards))
-	for s, id := range t.slotOwners {
-		sh := t.shards[id]
-		t.ShardBySlot[s] = sh
+	indexes := make(map[uint32]uint16, len(t.shards))
+	for s, id := range ownerIDs {
+		index, ok := indexes[id]
+		if !ok {
+			index = uint16(len(t.owners))
+			indexes[id] = index
+			t.owners = append(t.owners, slotOwner{id, t.shards[id]})
+		}
+		t.ShardBySlot[s] = index
+
+		sh := t.owners[index].shard
 		if sh == nil {
 			continue
 		}

@@ -15,14 +15,32 @@ type RoutingTable struct {
 	clusterHash     uint64 // hash of the cluster id, for request headers
 	layoutSum       uint64 // sum of the layouts of all shards, for request headers
 	ClusterEra      uint32 // see Cluster.Era
-	slotOwners      *[slot.Count]uint32
 	ownersHash      uint64 // see kvdpb.GetMapResponse; 0 if unknown
 	shards          map[uint32]*Shard
 	Nodes           map[string]*Node
-	ShardBySlot     *[slot.Count]*Shard  // owner of each slot; nil if unknown
+	owners          []slotOwner
+	ShardBySlot     *[slot.Count]uint16  // index into owners, in a quarter of the space of a pointer; see Owner
 	ShardsWithSlots []*Shard             // shards that own slots, sorted by ID
 	SlotsByShard    map[*Shard]*slot.Set // has an entry for each of ShardsWithSlots
 	slotMoves       []slotMove
+}
+
+// slotOwner is a shard to which the map assigns slots.
+type slotOwner struct {
+	id    uint32
+	shard *Shard // nil if the map does not list it
+}
+
+// Owner returns the shard that owns a slot, or nil if it is unknown.
+func (t *RoutingTable) Owner(s uint16) *Shard { return t.owners[t.ShardBySlot[s]].shard }
+
+// ownerIDs returns the ID of each slot's owner, as in kvdpb.GetMapResponse.
+func (t *RoutingTable) ownerIDs() []uint32 {
+	ids := make([]uint32, slot.Count)
+	for s, index := range t.ShardBySlot {
+		ids[s] = t.owners[index].id
+	}
+	return ids
 }
 
 // IsMoveSource reports whether slots are moving away from a shard. If so, the map may assign it slots that arrived after
@@ -45,45 +63,37 @@ func (c *Cluster) LeaderOf(shard uint32) string {
 
 // Replica is a shard's replica on a node, with the queues of calls to it.
 type Replica struct {
-	Node      *Node
-	writes    *batchQueue
-	txns      *batchQueue
-	gets      *batchQueue
-	staleGets *batchQueue
-	keepAlive *batchQueue
-
-	getsAtRevision *batchQueue
-	reads          *batchQueue
-	slowReads      *batchQueue
-
-	writesBlockedByTxn *batchQueue
-	getsBlockedByTxn   *batchQueue
+	Node  *Node
+	shard *Shard
+	// queues caches the root Cluster's queues by kind. Each is created on first use, because most are never needed. The
+	// node's mutex guards them.
+	queues [queueKindCount]*batchQueue
 }
 
-// queueFor returns the queue to which the call belongs.
-func (s *Replica) queueFor(cl *call) *batchQueue {
+// queueKind returns the kind of queue to which the call belongs.
+func (cl *call) queueKind() queueKind {
 	switch {
 	case cl.blockedByTxn && cl.isWrite():
-		return s.writesBlockedByTxn
+		return queueWritesBlockedByTxn
 	case cl.blockedByTxn:
-		return s.getsBlockedByTxn
+		return queueGetsBlockedByTxn
 	case cl.kind == opReads:
 		if len(cl.reads) > 1 || cl.reads[0].Request.Revision != 0 {
-			return s.slowReads
+			return queueSlowReads
 		}
-		return s.reads
+		return queueReads
 	case cl.mayTakeLong:
-		return s.txns
+		return queueTxns
 	case cl.isWrite():
-		return s.writes
+		return queueWrites
 	case cl.allowStale:
-		return s.staleGets
+		return queueStaleGets
 	case cl.kind == opKeepAlive:
-		return s.keepAlive
+		return queueKeepAlive
 	case cl.get.Revision != 0:
-		return s.getsAtRevision
+		return queueGetsAtRevision
 	default:
-		return s.gets
+		return queueGets
 	}
 }
 
@@ -205,7 +215,6 @@ func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 	s.mu.Unlock()
 
 	if newer || s.leader.Load() == nil {
-		// setLeader may acquire Node.mu, which precedes s.mu in the lock order.
 		s.setLeader(n)
 	}
 	return newer

@@ -37,7 +37,7 @@ func TestApplyMap(t *testing.T) {
 		}
 
 		first := mustApply(badnet.ClusterMap(5, "a:1", "b:1", ""))
-		if len(first.Nodes) != 2 || len(first.ShardsWithSlots) != 2 || first.ShardBySlot[0].ID != 1 || first.ShardBySlot[1].ID != 2 {
+		if len(first.Nodes) != 2 || len(first.ShardsWithSlots) != 2 || first.Owner(0).ID != 1 || first.Owner(1).ID != 2 {
 			t.Fatalf("table %+v", first)
 		}
 		if mustApply(badnet.ClusterMap(4, "x:1")) != first || mustApply(badnet.ClusterMap(5, "x:1")) != first {

@@ -201,7 +201,7 @@ func (r *Retry) attemptBatched(rep *Replica) error {
 	}
 
 	cl.startAttempt(r.newAttemptTiming())
-	rep.Node.enqueue(r.cluster, rep.queueFor(cl), cl)
+	rep.enqueue(r.cluster, cl)
 	abandoned, sent := cl.wait(r.Ctx)
 
 	switch {

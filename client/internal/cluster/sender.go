@@ -38,9 +38,10 @@ func (n *Node) senderFor(owner *Cluster) *sender {
 	return s
 }
 
-// enqueue queues a call and wakes the sender if it may send. q belongs to the root Cluster; for other owners, enqueue uses
-// their corresponding queue.
-func (n *Node) enqueue(owner *Cluster, q *batchQueue, cl *call) {
+// enqueue queues a call of owner, and wakes the sender if it may send.
+func (r *Replica) enqueue(owner *Cluster, cl *call) {
+	n := r.Node
+	kind := cl.queueKind()
 	n.mu.Lock()
 	if n.closed {
 		n.mu.Unlock()
@@ -49,9 +50,15 @@ func (n *Node) enqueue(owner *Cluster, q *batchQueue, cl *call) {
 	}
 
 	s := n.senderFor(owner)
-	if owner != n.cluster {
-		q = s.queueFor(q.shard, q.kind)
+	q := r.queues[kind]
+	switch {
+	case owner != n.cluster:
+		q = s.queueFor(r.shard, kind)
+	case q == nil:
+		q = s.queueFor(r.shard, kind)
+		r.queues[kind] = q
 	}
+
 	n.idleFor = 0
 	s.used = true
 	q.push(cl)

@@ -115,7 +115,7 @@ func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
 	for _, cl := range calls {
 		rep := cl.reads[0].replica
 		cl.startAttempt(r.newAttemptTiming())
-		rep.Node.enqueue(r.cluster, rep.queueFor(cl), cl)
+		rep.enqueue(r.cluster, cl)
 	}
 	return calls, nil
 }

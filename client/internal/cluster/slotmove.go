@@ -20,14 +20,14 @@ type slotMove struct {
 // IsSlotMoving reports whether the map lists a move of the slot. The move may have completed since.
 func (t *RoutingTable) IsSlotMoving(s uint16) bool { return t.otherOwner(s) != nil }
 
-// otherOwner returns the shard that may own a moving slot instead of the one in ShardBySlot, or nil if the slot does not
+// otherOwner returns the shard that may own a moving slot instead of its Owner, or nil if the slot does not
 // move.
 func (t *RoutingTable) otherOwner(s uint16) *Shard {
 	for _, m := range t.slotMoves {
 		if !m.slots.Has(s) {
 			continue
 		}
-		if t.ShardBySlot[s] == m.to {
+		if t.Owner(s) == m.to {
 			return m.from
 		}
 		return m.to
@@ -38,7 +38,7 @@ func (t *RoutingTable) otherOwner(s uint16) *Shard {
 // NextOwner returns the shard to try for a slot after a shard has reported that it does not own it, or nil if the map has no
 // other candidate.
 func (t *RoutingTable) NextOwner(s uint16, rejectedBy uint32) *Shard {
-	if sh := t.ShardBySlot[s]; sh != nil && sh.ID != rejectedBy {
+	if sh := t.Owner(s); sh != nil && sh.ID != rejectedBy {
 		return sh
 	}
 	return t.otherOwner(s)
@@ -70,7 +70,7 @@ func (r *Retry) ShardFor(t *RoutingTable, s uint16) *Shard {
 			return sh
 		}
 	}
-	return t.ShardBySlot[s]
+	return t.Owner(s)
 }
 
 // minMisroutedPause is the shortest backoff after both shards of a moving slot have rejected an operation.

@@ -16,7 +16,7 @@ import (
 
 // A sender multiplexes calls to one node over a bidirectional Batch stream:
 //
-//  1. Node.enqueue adds a call to the batchQueue for its shard and kind. A queue is ready if it has calls and its window, the
+//  1. Replica.enqueue adds a call to the batchQueue for its shard and kind. A queue is ready if it has calls and its window, the
 //     limit on its in-flight messages, allows another message.
 //  2. sendLoop forms a message from the first ready queue, encodes it, adds it to inFlight, and sends it.
 //  3. receiveLoop finds the message by the ID in the response, since responses may arrive in any order. It frees the message's

@@ -104,7 +104,7 @@ func (c *Cluster) keyOnShard(sh *Shard) []byte {
 	t := c.table.Load()
 	for i := range slot.Count {
 		key := strconv.AppendInt(nil, int64(i), 10)
-		if owner := t.ShardBySlot[slot.Of(key)]; owner != nil && owner.ID == sh.ID {
+		if owner := t.Owner(slot.Of(key)); owner != nil && owner.ID == sh.ID {
 			return key
 		}
 	}

@@ -67,7 +67,7 @@ type client struct {
 // ClientHandshake implements credentials.TransportCredentials.
 func (c client) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	if c.configure == nil {
-		return &plainConn{Conn: conn}, InfoOf(conn), nil
+		return &plainConn{Conn: WithPooledReads(conn)}, InfoOf(conn), nil
 	}
 
 	host, _, err := net.SplitHostPort(authority)
@@ -107,7 +107,7 @@ func (s server) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, 
 	if err != nil {
 		return nil, nil, err
 	}
-	return newTLSConn(accepted), InfoOf(accepted), nil
+	return WithPooledReads(newTLSConn(accepted)), InfoOf(accepted), nil
 }
 
 func (s server) Info() credentials.ProtocolInfo {

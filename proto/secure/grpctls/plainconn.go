@@ -1,14 +1,12 @@
 package grpctls
 
 import (
-	"net"
-
 	"google.golang.org/grpc/mem"
 )
 
 // plainConn is a client connection without TLS. It inspects the first response to detect a port that requires TLS.
 type plainConn struct {
-	net.Conn
+	Conn
 	responded bool // needs no lock, because gRPC has one reader
 }
 
@@ -31,21 +29,8 @@ func (c *plainConn) checkFirstResponse(resp []byte) error {
 
 // ReadOnReady reads into a buffer from the pool: see package socket.
 func (c *plainConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, error) {
-	r, ok := c.Conn.(interface {
-		ReadOnReady(int, mem.BufferPool) (*[]byte, int, error)
-	})
-	if !ok {
-		buf := pool.Get(size)
-		n, err := c.Read(*buf)
-		if err != nil {
-			pool.Put(buf)
-			return nil, 0, err
-		}
-		return buf, n, nil
-	}
-
-	buf, n, err := r.ReadOnReady(size, pool)
-	if err != nil {
+	buf, n, err := c.Conn.ReadOnReady(size, pool)
+	if n == 0 || err != nil {
 		return buf, n, err
 	}
 	if rejection := c.checkFirstResponse((*buf)[:n]); rejection != nil {

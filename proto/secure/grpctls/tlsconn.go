@@ -11,8 +11,7 @@ import (
 // firstBytes is the size of the buffer that an idle connection reads into. It fits most small messages.
 const firstBytes = 512
 
-// tlsConn is a TLS connection with the method ReadOnReady, which gRPC uses if it exists. Otherwise, gRPC keeps a buffer of
-// 64 KiB for each connection, even while it is idle.
+// tlsConn is a TLS connection that implements Conn.
 type tlsConn struct {
 	net.Conn
 	raw   *secure.RawConn
