@@ -18,9 +18,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/schedule"
 )
 
-// effectWait is how long a fault may take until its effect shows.
-const effectWait = time.Minute
-
 // startTarget starts a cluster for one test, and waits until all nodes are ready.
 func startTarget(t *testing.T) (*faultTarget, *client.Client) {
 	t.Helper()
@@ -53,9 +50,9 @@ func (x *faultTarget) beginFault(t *testing.T, e schedule.Event) (end func()) {
 // awaitSuccess waits until cond returns nil.
 func awaitSuccess(t *testing.T, cond func(context.Context) error) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), effectWait)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
-	poll.Eventually(t, effectWait, 20*time.Millisecond, func() error { return cond(ctx) })
+	poll.Eventually(t, cluster.WaitTimeout, 20*time.Millisecond, func() error { return cond(ctx) })
 }
 
 // metric returns the value of a node's metric, or 0 if the node has no such metric.
@@ -100,7 +97,7 @@ func (x *faultTarget) leaderOfKey(t *testing.T, cl *client.Client, key string) (
 
 func put(t *testing.T, cl *client.Client, key string, bytes int) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), effectWait)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 	if _, err := cl.Put(ctx, key, make([]byte, bytes)); err != nil {
 		t.Fatalf("put %s: %v", key, err)
@@ -255,7 +252,7 @@ func TestSnapshot(t *testing.T) {
 	const absent = 2
 
 	// Leaders trim their logs in the background. If the node is back before that, it catches up without a snapshot.
-	poll.Eventually(t, 5*effectWait, 0, func() error {
+	poll.Eventually(t, cluster.WaitTimeout, 0, func() error {
 		end := x.beginFault(t, schedule.Event{Fault: schedule.LongCrash, Node: absent})
 		for i := range 3 * shardCount * logEntries {
 			put(t, cl, fmt.Sprint("key", i), 2<<10)
@@ -283,7 +280,7 @@ func TestPausedLeader(t *testing.T) {
 	const ttl = 10 * time.Second // long enough that the lease does not end before the pause, even on a busy machine
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
 	cl := c.Client()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*effectWait)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 	lease, err := cl.Grant(ctx, ttl)
 	if err != nil {

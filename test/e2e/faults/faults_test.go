@@ -35,10 +35,11 @@ const (
 	watchClients     = 3
 	etcdClients      = 2                // plus one that watches
 	burstTime        = 10 * time.Second // how long all clients work after the faults, or longer, until each was served
-	maxRecoveryTime  = 2 * time.Minute  // time for the cluster to recover after the faults
-	checkLimit       = time.Minute      // time to check one tag
+	// maxRecoveryTime limits each wait after the faults. TestFaults in test/integration/sim checks how long recovery takes.
+	maxRecoveryTime = cluster.WaitTimeout
+	checkLimit      = cluster.WaitTimeout // time to check one tag
 	// maxRoundDelay is how much longer than its planned time a round may take, because it also waits for nodes and clients.
-	maxRoundDelay   = 15 * time.Minute
+	maxRoundDelay   = 8 * maxRecoveryTime
 	maxFailedRounds = 5 // failed rounds before the test stops, because each stores its files
 )
 

@@ -223,6 +223,7 @@ func (x *faultTarget) supportedFaults() []schedule.Fault {
 func (x *faultTarget) connect(cfg client.Config) *client.Client {
 	x.t.Helper()
 	cfg.Endpoints = x.cluster.Endpoints()
+	cfg.Timeout = cluster.WaitTimeout // requests during faults have deadlines of their own
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 		proxy, ok := x.proxies[addr]
 		if !ok {

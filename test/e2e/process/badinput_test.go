@@ -25,9 +25,6 @@ const (
 	kvdStatusUsage  = 2
 )
 
-// exitTimeout is how long a node may take to notice that it cannot run.
-const exitTimeout = 20 * time.Second
-
 // wantExit runs a command, which has to end by itself with the given status and a message that contains some texts.
 func wantExit(t *testing.T, cmd *exec.Cmd, status int, texts ...string) {
 	t.Helper()
@@ -36,7 +33,7 @@ func wantExit(t *testing.T, cmd *exec.Cmd, status int, texts ...string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	timer := time.AfterFunc(exitTimeout, func() { _ = cmd.Process.Kill() })
+	timer := time.AfterFunc(cluster.WaitTimeout, func() { _ = cmd.Process.Kill() })
 	defer timer.Stop()
 	var exit *exec.ExitError
 	if err := cmd.Wait(); err != nil && !errors.As(err, &exit) {
@@ -171,7 +168,7 @@ func TestDirectoryInUse(t *testing.T) {
 	renamed := []string{"--name", "n2", "--initial-cluster", "n2=" + c.Node(0).PeerAddr}
 	wantExit(t, c.Command(0, renamed...), kvdStatusFailed, c.Node(0).DataDir, `"n1"`, `"n2"`)
 	c.StartNode(0)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 }
 
@@ -212,7 +209,7 @@ func TestDirectoryOfOtherCluster(t *testing.T) {
 	wantExit(t, c.Command(0, "--data-dir", other.Node(0).DataDir), kvdStatusFailed, other.Node(0).DataDir, "belongs to cluster")
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 	c.StartNode(0)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.runOK(t, "put", "k", "w")
 }
 
@@ -263,7 +260,7 @@ func TestChangeAllAddresses(t *testing.T) {
 
 	// A node is ready when the cluster map has its own addresses. The node that responds here may receive the others'
 	// addresses slightly later.
-	deadline := time.Now().Add(exitTimeout)
+	deadline := time.Now().Add(cluster.WaitTimeout)
 	for i := 0; i < 3; {
 		n, _ := jsonList(t, k.runJSON(t, "status")["nodes"])[i].(map[string]any)
 		if n["client_addr"] == c.Node(i).ClientAddr && n["peer_addr"] == c.Node(i).PeerAddr && n["alive"] == true {
@@ -329,7 +326,7 @@ func testCorruptFiles(t *testing.T, kind, log string, corruptions []corruption) 
 
 	copyDir(t, intact, c.Node(0).DataDir)
 	c.StartNode(0)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	cl := c.Client()
 	for key, want := range values {
 		kv, err := cl.Get(t.Context(), key)
@@ -360,7 +357,7 @@ func TestLogStore(t *testing.T) {
 	wantExit(t, c.Command(0, "--log-store", "boltdb"), kvdStatusUsage, "--log-store", dir, `"node"`, `"boltdb"`, "omit")
 
 	c.StartNode(0) // without --log-store
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 
 	// Migrate to the other log store and back. The last migration has nothing to do.
@@ -380,7 +377,7 @@ func TestLogStore(t *testing.T) {
 		}
 
 		c.StartNode(0)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 		wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 		k.runOK(t, "put", "other", kind)
 		c.Stop(0)
@@ -470,12 +467,12 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait(); cancel() }()
 
-	cl, err := client.New(client.Config{Endpoints: c.Endpoints()})
+	cl, err := client.New(client.Config{Endpoints: c.Endpoints(), Timeout: cluster.WaitTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -498,7 +495,7 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 
 	select {
 	case <-ended:
-	case <-time.After(exitTimeout):
+	case <-time.After(cluster.WaitTimeout):
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		<-ended
 	}

@@ -45,7 +45,7 @@ func TestChangeClusterKey(t *testing.T) {
 	for i := range 3 {
 		start(i, "cluster.key")
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 
 	k := newKvctl(t, c.Endpoints()...)
 	checkClients := func(step string) {
@@ -58,7 +58,7 @@ func TestChangeClusterKey(t *testing.T) {
 		for i := range 3 {
 			c.Stop(i)
 			start(i, key)
-			c.WaitHealthy(startTimeout)
+			c.WaitHealthy(cluster.WaitTimeout)
 			checkClients(key)
 		}
 	}

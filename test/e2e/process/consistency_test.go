@@ -27,7 +27,9 @@ func TestCheckConsistency(t *testing.T) {
 
 	stop := startLoad(t, c.Client())
 	for range 5 {
-		found := k.runJSON(t, "check", "consistency")
+		a := k.runCheck(t, "consistency", "-o", "json")
+		a.wantStatus(t, statusOK)
+		found := decodeObject(t, a.stdout)
 		wantEqual(t, "consistent", found["consistent"], true)
 		wantVerdicts(t, found, shards, map[string]string{"n1": "same", "n2": "same", "n3": "same"})
 	}
@@ -36,21 +38,23 @@ func TestCheckConsistency(t *testing.T) {
 	}
 	const key = "victim"
 	k.runOK(t, "put", key, "right")
-	if out := k.runOK(t, "check", "consistency"); strings.Count(out, " same\n") != 3*(shards+1) {
+	a := k.runCheck(t, "consistency")
+	a.wantStatus(t, statusOK)
+	if out := a.stdout; strings.Count(out, " same\n") != 3*(shards+1) {
 		t.Errorf("check consistency in text does not report %d replicas as the same:\n%s", 3*(shards+1), out)
 	}
 
 	c.Stop(altered)
-	a := k.run(t, "check", "consistency", "-o", "json")
+	a = k.runCheck(t, "consistency", "-o", "json")
 	a.wantStatus(t, statusFailed, "could not be compared", "kvctl status")
 	wantVerdicts(t, decodeObject(t, a.stdout), shards, map[string]string{"n1": "same", "n2": "same", "n3": "unreachable"})
 
 	shard := alterValue(t, c.Node(altered).DataDir, shards, key)
 	c.StartNode(altered)
-	c.WaitHealthy(30 * time.Second)
-	k.runOK(t, "check", "disk") // each record is valid by itself, so this check finds nothing
+	c.WaitHealthy(cluster.WaitTimeout)
+	k.runCheck(t, "disk").wantStatus(t, statusOK) // each record is valid by itself, so this check finds nothing
 
-	a = k.run(t, "check", "consistency", "-o", "json")
+	a = k.runCheck(t, "consistency", "-o", "json")
 	a.wantStatus(t, statusFailed, "replicas differ", "docs/operations/troubleshooting.md")
 	found := decodeObject(t, a.stdout)
 	wantEqual(t, "consistent", found["consistent"], false)
@@ -69,7 +73,7 @@ func TestCheckConsistency(t *testing.T) {
 		}
 	}
 
-	a = k.run(t, "check", "consistency")
+	a = k.runCheck(t, "consistency")
 	a.wantStatus(t, statusFailed, "replicas differ")
 	if want := fmt.Sprintf("shard %d on n3 is different: its data differs", shard); !strings.Contains(a.stdout, want) {
 		t.Errorf("check consistency in text does not contain %q:\n%s", want, a.stdout)

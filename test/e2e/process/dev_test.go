@@ -17,9 +17,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// startTimeout is how long nodes may take to start or stop, and the cluster to reach an expected state.
-const startTimeout = time.Minute
-
 // devProcess is a running kvd dev.
 type devProcess struct {
 	cmd   *exec.Cmd
@@ -59,7 +56,7 @@ func startDev(t *testing.T, dir string, args ...string) *devProcess {
 		if !ok {
 			t.Fatalf("kvd dev ended: %v, having printed %q", cmd.Wait(), r.lines)
 		}
-	case <-time.After(startTimeout):
+	case <-time.After(cluster.WaitTimeout):
 		t.Fatal("kvd dev was not ready in time")
 	}
 	return r
@@ -73,7 +70,7 @@ func (r *devProcess) runPrintedExample(t *testing.T, dir, verb string) string {
 		if fields := strings.Fields(line); len(fields) > 0 && strings.Contains(line, " "+verb+" hello") {
 			ctx, cancel := context.WithTimeout(t.Context(), kvctlTimeout)
 			defer cancel()
-			cmd := exec.CommandContext(ctx, fields[0], append(fields[1:], "--timeout", okTimeout.String())...)
+			cmd := exec.CommandContext(ctx, fields[0], withLongTimeout(fields[1:])...)
 			cmd.Dir = dir
 			out, err := cmd.CombinedOutput()
 			if err != nil {
@@ -92,7 +89,7 @@ func (r *devProcess) stop(t *testing.T) {
 	if err := r.cmd.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}
-	timer := time.AfterFunc(startTimeout, func() { _ = r.cmd.Process.Kill() })
+	timer := time.AfterFunc(cluster.WaitTimeout, func() { _ = r.cmd.Process.Kill() })
 	defer timer.Stop()
 	if err := r.cmd.Wait(); err != nil {
 		t.Errorf("kvd dev after Ctrl-C: %v", err)
@@ -190,7 +187,7 @@ func TestClusterScript(t *testing.T) {
 	base := cluster.FreeBase(t)
 	script := func(want int, args ...string) string {
 		t.Helper()
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(t.Context()), 2*startTimeout)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(t.Context()), 2*cluster.WaitTimeout)
 		defer cancel()
 		cmd := exec.CommandContext(ctx, filepath.Join(root, "scripts", "cluster.sh"), args...)
 		cmd.Env = append(os.Environ(), fmt.Sprint("KVD_CLUSTER_PORT=", base), "KVD_CLUSTER_DIR="+filepath.Join(root, "data"))

@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -20,6 +22,7 @@ type writeRecorder struct {
 	mu        sync.Mutex     // guards the fields below
 	lastAcked map[string]int // by key
 	lastSent  map[string]int // by key
+	ackCount  int
 }
 
 // write writes until ctx ends. No other writer uses the same keys, so each key must have its last acknowledged value or a
@@ -31,14 +34,13 @@ func (c *writeRecorder) write(ctx context.Context, cl *client.Client, writer int
 		c.lastSent[key] = i
 		c.mu.Unlock()
 		// The last write may finish after ctx has ended, so that its outcome is known.
-		writeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 20*time.Second)
-		_, err := cl.Put(writeCtx, key, []byte(strconv.Itoa(i)))
-		cancel()
+		_, err := cl.Put(context.WithoutCancel(ctx), key, []byte(strconv.Itoa(i)))
 		if err != nil {
 			continue
 		}
 		c.mu.Lock()
 		c.lastAcked[key] = i
+		c.ackCount++
 		c.mu.Unlock()
 	}
 }
@@ -46,13 +48,11 @@ func (c *writeRecorder) write(ctx context.Context, cl *client.Client, writer int
 // checkValues checks that each key has a value between its last acknowledged and its last sent one.
 func (c *writeRecorder) checkValues(t *testing.T, cl *client.Client) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
 	if len(c.lastAcked) == 0 {
 		t.Fatal("no write was acknowledged")
 	}
 	for key, acked := range c.lastAcked {
-		kv, err := cl.Get(ctx, key)
+		kv, err := cl.Get(t.Context(), key)
 		if err != nil {
 			t.Errorf("get %s, which was acknowledged with %d: %v", key, acked, err)
 			continue
@@ -65,13 +65,21 @@ func (c *writeRecorder) checkValues(t *testing.T, cl *client.Client) {
 	t.Logf("%d keys verified", len(c.lastAcked))
 }
 
-// startWriters starts n writers. stop waits until they have finished.
+// startWriters starts n writers, and returns once a write was acknowledged. stop waits until they have finished.
 func (c *writeRecorder) startWriters(t *testing.T, cl *client.Client, n int) (stop func()) {
+	acks := func() int {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.ackCount
+	}
+	before := acks()
+
 	ctx, cancel := context.WithCancel(t.Context())
 	var writers sync.WaitGroup
 	for w := range n {
 		writers.Go(func() { c.write(ctx, cl, w) })
 	}
+	eventually(t, func() bool { return acks() > before })
 	return func() { cancel(); writers.Wait() }
 }
 
@@ -93,7 +101,7 @@ func TestKillNodesUnderLoad(t *testing.T) {
 		c.Kill(victim)
 		time.Sleep(time.Duration(r.IntN(1500)) * time.Millisecond)
 		c.StartNode(victim)
-		c.WaitHealthy(30 * time.Second)
+		c.WaitHealthy(cluster.WaitTimeout)
 	}
 	stop()
 	written.checkValues(t, cl)
@@ -115,7 +123,7 @@ func TestKillWholeCluster(t *testing.T) {
 		for i := range 3 {
 			c.StartNode(i)
 		}
-		c.WaitHealthy(30 * time.Second)
+		c.WaitHealthy(cluster.WaitTimeout)
 		stop()
 		written.checkValues(t, cl)
 	}
@@ -123,7 +131,7 @@ func TestKillWholeCluster(t *testing.T) {
 }
 
 // TestRollingRestart: no write fails while one node after the other is stopped and started, because each hands over its
-// shards.
+// shards. The test of the same name in test/integration/sim checks how long the writes take.
 func TestRollingRestart(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{})
@@ -133,7 +141,7 @@ func TestRollingRestart(t *testing.T) {
 	for i := range 3 {
 		c.Stop(i)
 		c.StartNode(i)
-		c.WaitHealthy(30 * time.Second)
+		c.WaitHealthy(cluster.WaitTimeout)
 	}
 	stop()
 	for key, sent := range written.lastSent {
@@ -160,7 +168,7 @@ func TestOneNodeKeepsItsData(t *testing.T) {
 			c.Kill(0)
 		}
 		c.StartNode(0)
-		c.WaitHealthy(20 * time.Second)
+		c.WaitHealthy(cluster.WaitTimeout)
 
 		for k := range i + 1 {
 			if _, err := cl.Get(t.Context(), fmt.Sprintf("k%d", k)); err != nil {
@@ -184,11 +192,7 @@ func TestNoQuorum(t *testing.T) {
 
 	c.Kill(1)
 	c.Kill(2)
-	impatient, err := client.New(client.Config{Endpoints: c.Endpoints(), Timeout: 3 * time.Second}) // without a quorum, calls take this long
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer impatient.Close()
+	impatient := c.Connect(client.Config{Timeout: 3 * time.Second}) // without a quorum, calls take this long
 
 	if _, err := impatient.Put(t.Context(), "k", []byte("w")); !errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrOutcomeUnknown) {
 		t.Errorf("put without a quorum: %v", err)
@@ -203,7 +207,7 @@ func TestNoQuorum(t *testing.T) {
 
 	c.StartNode(1)
 	c.StartNode(2)
-	c.WaitHealthy(30 * time.Second)
+	c.WaitHealthy(cluster.WaitTimeout)
 	if _, err := cl.Put(t.Context(), "k", []byte("x")); err != nil {
 		t.Errorf("put after the quorum is back: %v", err)
 	}
@@ -231,7 +235,7 @@ func awaitReplicasCaughtUp(t *testing.T, cl *client.Client) {
 		return allApplied
 	}
 
-	for end := time.Now().Add(startTimeout); !caughtUp(); time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(cluster.WaitTimeout); !caughtUp(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatal("the replicas did not catch up")
 		}
@@ -241,16 +245,23 @@ func awaitReplicasCaughtUp(t *testing.T, cl *client.Client) {
 // checkDisk checks that all records on the disks of all nodes are valid.
 func checkDisk(t *testing.T, cl *client.Client) {
 	t.Helper()
-	reports, err := cl.Admin().CheckDisk(t.Context())
-	if err != nil {
-		t.Fatalf("check disk: %v", err)
-	}
-	if len(reports) == 0 {
-		t.Fatal("check disk returned no reports")
-	}
-	for _, r := range reports {
-		if !r.OK() {
-			t.Errorf("check disk: %+v", r)
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		reports, err := cl.Admin().CheckDisk(t.Context())
+		if err != nil {
+			t.Fatalf("check disk: %v", err)
 		}
-	}
+		if len(reports) == 0 {
+			t.Fatal("check disk returned no reports")
+		}
+
+		for _, r := range reports {
+			if r.Err != nil && strings.Contains(r.Err.Error(), noResponse) {
+				return fmt.Errorf("check disk: %+v", r)
+			}
+			if !r.OK() {
+				t.Fatalf("check disk: %+v", r)
+			}
+		}
+		return nil
+	})
 }

@@ -103,7 +103,7 @@ func TestMonitoring(t *testing.T) {
 // fetchPage returns the HTTP status and the body of a page.
 func fetchPage(t *testing.T, addr, path string) (int, string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+path, nil)
 	if err != nil {
@@ -125,7 +125,7 @@ func fetchPage(t *testing.T, addr, path string) (int, string) {
 // be without a leader.
 func fetchPageWhenReady(t *testing.T, addr, path string) (status int, body string) {
 	t.Helper()
-	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(cluster.WaitTimeout); ; time.Sleep(50 * time.Millisecond) {
 		status, body = fetchPage(t, addr, path)
 		if status != http.StatusServiceUnavailable || time.Now().After(end) {
 			return status, body
@@ -254,7 +254,7 @@ func dialGRPC(t *testing.T, addr string) *grpc.ClientConn {
 }
 
 func testGRPC(t *testing.T, addr string) {
-	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 	conn := dialGRPC(t, addr)
 	for _, service := range []string{"", "kvd.v1.KV", "kvd.v1.Cluster", "kvd.v1.Lease", "kvd.v1.Lock"} {
@@ -299,7 +299,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 	addr := c.Node(0).HTTPAddr
 	var status int
 	var reason string
-	for end := time.Now().Add(startTimeout); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(cluster.WaitTimeout); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
 		status, reason = fetchPage(t, addr, "/readyz")
 		if status != http.StatusOK {
 			break
@@ -328,7 +328,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 	if !strings.Contains(a.stdout, "n2") || !strings.Contains(a.stdout, "n3") {
 		t.Errorf("check health does not name the dead nodes: %q", a.stdout)
 	}
-	k.run(t, "check", "ready", "--endpoints", c.Endpoints()[0]).wantStatus(t, statusFailed, "1 of 1 endpoints")
+	k.run(t, "check", "ready", "--endpoints", c.Endpoints()[0], "--timeout", "5s").wantStatus(t, statusFailed, "1 of 1 endpoints")
 	if out := k.runOK(t, "status", "--timeout", "10s"); strings.Count(out, "unreachable") < 2 {
 		t.Errorf("status does not show two nodes as unreachable:\n%s", out)
 	}

@@ -74,7 +74,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if revision := jsonNumber(t, restored.runJSON(t, "put", "next", "1")["revision"]); revision <= oldRevision {
 		t.Errorf("the restored cluster has revision %d after a put, and the old one had %d", revision, oldRevision)
 	}
-	restored.runOK(t, "check", "consistency")
+	restored.runCheck(t, "consistency").wantStatus(t, statusOK)
 
 	restored.runOK(t, "etcd", "create", "events", "--shard", "1") // Kubernetes API servers need it immediately
 	if before, after := keyspaces(k), keyspaces(restored); after == before {
@@ -98,7 +98,7 @@ func TestBackupAndRestore(t *testing.T) {
 	wantEqual(t, "keys of the drill", drill["keys"], "27")
 
 	// A drill skips the keys that a restore skips.
-	session, err := old.Client().Grant(t.Context(), time.Minute)
+	session, err := old.Client().Grant(t.Context(), time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}

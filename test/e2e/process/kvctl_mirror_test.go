@@ -40,7 +40,7 @@ func startRegions(t *testing.T) *regions {
 
 		m.runOK(t, "--context", name, "role", "grant", "app", "read,write", "shop/")
 		token = m.runOK(t, "--context", name, "user", "add", "app", "--role", "app", "--token")
-		app, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: strings.TrimSpace(token), Timeout: startTimeout})
+		app, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: strings.TrimSpace(token), Timeout: cluster.WaitTimeout})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -97,13 +97,13 @@ func (m *regions) shopKeys(t *testing.T, in string) map[string]bool {
 }
 
 // awaitCopied waits until a cluster is a consistent copy of the one that it follows.
-func (m *regions) awaitCopied(t *testing.T, cluster string) {
+func (m *regions) awaitCopied(t *testing.T, name string) {
 	t.Helper()
-	for deadline := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
-		if a := m.run(t, "--context", cluster, "mirror", "status", "-o", "json"); a.status == statusOK && strings.Contains(a.stdout, `"whole":true`) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); ; time.Sleep(50 * time.Millisecond) {
+		if a := m.run(t, "--context", name, "mirror", "status", "-o", "json"); a.status == statusOK && strings.Contains(a.stdout, `"whole":true`) {
 			return
 		} else if time.Now().After(deadline) {
-			t.Fatalf("%s does not become a consistent copy: %s%s", cluster, a.stdout, a.stderr)
+			t.Fatalf("%s does not become a consistent copy: %s%s", name, a.stdout, a.stderr)
 		}
 	}
 }

@@ -27,7 +27,7 @@ type ttlMirror struct {
 func (m *regions) startTTLMirror(t *testing.T, mirrorKvctl *kvctl, from, to string) *ttlMirror {
 	t.Helper()
 	connect := func(name string) *client.Client {
-		cfg := client.Config{Endpoints: m.clusters[name].Endpoints(), TokenFile: filepath.Join(m.dir, "token"), Timeout: startTimeout}
+		cfg := client.Config{Endpoints: m.clusters[name].Endpoints(), TokenFile: filepath.Join(m.dir, "token"), Timeout: cluster.WaitTimeout}
 		c, err := client.New(cfg)
 		if err != nil {
 			t.Fatal(err)
@@ -87,12 +87,12 @@ func (x *ttlMirror) checkTTLs(t *testing.T) error {
 
 func (x *ttlMirror) awaitTTLs(t *testing.T) {
 	t.Helper()
-	poll.Eventually(t, startTimeout, 200*time.Millisecond, func() error { return x.checkTTLs(t) })
+	poll.Eventually(t, cluster.WaitTimeout, 200*time.Millisecond, func() error { return x.checkTTLs(t) })
 }
 
 func (x *ttlMirror) awaitTargetLeases(t *testing.T, want int) {
 	t.Helper()
-	poll.Eventually(t, startTimeout, 200*time.Millisecond, func() error {
+	poll.Eventually(t, cluster.WaitTimeout, 200*time.Millisecond, func() error {
 		leases, err := x.target.Leases(t.Context())
 		if err == nil && len(leases) != want {
 			return fmt.Errorf("the target has %d leases, want %d", len(leases), want)
@@ -104,7 +104,7 @@ func (x *ttlMirror) awaitTargetLeases(t *testing.T, want int) {
 // promote returns the notices of the promotion.
 func (x *ttlMirror) promote(t *testing.T) string {
 	t.Helper()
-	promoted := x.run(t, "--context", x.to, "mirror", "promote", "--timeout", okTimeout.String())
+	promoted := x.run(t, "--context", x.to, "mirror", "promote")
 	if promoted.status != statusOK {
 		t.Fatalf("promote exited with status %d: %s", promoted.status, promoted.stderr)
 	}
@@ -131,11 +131,11 @@ func (x *ttlMirror) upgrade(t *testing.T, name string, cl *client.Client) {
 	c.Stop(0)
 	c.Node(0).Program = ""
 	c.StartNode(0)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	x.put(t, "unfinalized")
 	x.awaitTTLs(t)
 
-	poll.Eventually(t, startTimeout, time.Second, func() error {
+	poll.Eventually(t, cluster.WaitTimeout, time.Second, func() error {
 		got, err := cl.Admin().FinishUpgrade(t.Context())
 		if err == nil && got < level.StoredTTL {
 			return fmt.Errorf("got feature level %d, want at least %d", got, level.StoredTTL)

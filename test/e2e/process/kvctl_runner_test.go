@@ -31,12 +31,15 @@ const (
 	statusNotFound        = 4
 )
 
-// kvctlTimeout is how long a process of kvctl may run in tests.
-const kvctlTimeout = 2 * time.Minute
+// kvctlTimeout is how long a process of kvctl may run in tests. It is longer than the --timeout of withLongTimeout, so that
+// kvctl can still report why it has failed, and shorter than the 600 s for which commands in the tests sleep.
+const kvctlTimeout = cluster.WaitTimeout + 20*time.Second
 
-// okTimeout is the --timeout of calls that have to succeed. The default of 5 s can be too short on a busy host, or after
-// the death of a node. It is shorter than kvctlTimeout, so that kvctl can still report why it has failed.
-const okTimeout = kvctlTimeout - 20*time.Second
+// withLongTimeout replaces the default --timeout of 5 s, which can be too short on a busy host. A --timeout in args takes
+// precedence, and a command that is expected to time out needs one.
+func withLongTimeout(args []string) []string {
+	return append([]string{"--timeout", cluster.WaitTimeout.String()}, args...)
+}
 
 // kvctl runs the kvctl program with some environment variables.
 type kvctl struct {
@@ -68,12 +71,12 @@ func (k *kvctl) run(t testing.TB, args ...string) kvctlResult {
 	return k.runWithStdin(t, nil, args...)
 }
 
-// runWithStdin runs kvctl.
+// runWithStdin runs kvctl with a long timeout.
 func (k *kvctl) runWithStdin(t testing.TB, stdin io.Reader, args ...string) kvctlResult {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), kvctlTimeout)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, k.binary, args...)
+	cmd := exec.CommandContext(ctx, k.binary, withLongTimeout(args)...)
 	cmd.Env = append(os.Environ(), k.env...)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdin = stdin
@@ -162,7 +165,7 @@ func adminSocket(c *cluster.Cluster) string {
 // leader, or a node may not respond in time.
 func (k *kvctl) runUntilOK(t testing.TB, args ...string) string {
 	t.Helper()
-	for deadline := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); ; time.Sleep(50 * time.Millisecond) {
 		a := k.run(t, args...)
 		if a.status == statusOK || time.Now().After(deadline) {
 			a.wantStatus(t, statusOK)
@@ -171,10 +174,27 @@ func (k *kvctl) runUntilOK(t testing.TB, args ...string) string {
 	}
 }
 
+// noResponse is how checks report a node that was silent for a few seconds, as on a busy host.
+const noResponse = "did not respond in time"
+
+// runCheck runs a subcommand of 'kvctl check', and repeats it until all running nodes have responded.
+func (k *kvctl) runCheck(t testing.TB, args ...string) kvctlResult {
+	t.Helper()
+	var result kvctlResult
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		result = k.run(t, append([]string{"check"}, args...)...)
+		if strings.Contains(result.stdout+result.stderr, noResponse) {
+			return fmt.Errorf("a node did not respond: %+v", result)
+		}
+		return nil
+	})
+	return result
+}
+
 // runOK runs kvctl, which has to succeed, and returns its stdout.
 func (k *kvctl) runOK(t testing.TB, args ...string) string {
 	t.Helper()
-	a := k.run(t, append([]string{"--timeout", okTimeout.String()}, args...)...) // a --timeout in args takes precedence
+	a := k.run(t, args...)
 	a.wantStatus(t, statusOK)
 	return a.stdout
 }
@@ -305,5 +325,5 @@ func wantEqual(t testing.TB, label string, got any, want any) {
 // eventually waits until a condition is true.
 func eventually(t testing.TB, condition func() bool) {
 	t.Helper()
-	poll.Eventually(t, startTimeout, 50*time.Millisecond, poll.True("the condition", condition))
+	poll.Eventually(t, cluster.WaitTimeout, 50*time.Millisecond, poll.True("the condition", condition))
 }

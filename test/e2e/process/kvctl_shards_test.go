@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/cluster"
@@ -60,6 +59,6 @@ func TestAddAndRemoveShards(t *testing.T) {
 
 	c.Stop(0)
 	c.StartNode(0)
-	c.WaitHealthy(time.Minute)
+	c.WaitHealthy(cluster.WaitTimeout)
 	check("1:leaving 2:in 3:in 4:in ")
 }

@@ -18,7 +18,7 @@ func startSeededRegions(t *testing.T, eastProgram string) *regions {
 		c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 2})
 		c.Node(0).Program = program
 		c.StartNode(0)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 		m.clusters[name] = c
 	}
 
@@ -45,7 +45,7 @@ func (m *regions) switchOver(t *testing.T, from, to string) kvctlResult {
 	m.runOK(t, "--context", from, "put", from, "new", "--ttl", "30d")
 	m.runOK(t, "--context", from, "quota", "set", from+"/", "--keys", "5")
 
-	promoted := m.run(t, "--context", to, "mirror", "promote", "--timeout", okTimeout.String())
+	promoted := m.run(t, "--context", to, "mirror", "promote")
 	if promoted.status != statusOK {
 		t.Fatalf("promote exited with status %d: %s", promoted.status, promoted.stderr)
 	}

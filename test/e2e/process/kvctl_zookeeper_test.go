@@ -15,11 +15,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
 	addr := c.Node(0).ZooKeeperAddr
-	trees, _, err := zk.Connect([]string{addr}, time.Minute, zk.WithLogInfo(false))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(trees.Close)
+	trees := dialZooKeeper(t, c)
 
 	create := func(path string) {
 		t.Helper()
@@ -67,17 +63,30 @@ func TestCopyZnodesAgain(t *testing.T) {
 	}
 }
 
+// TestCopyZnodesFromSlowServer: 'kvctl zookeeper copy' waits longer for a connection than the 1 s of its client library.
+func TestCopyZnodesFromSlowServer(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, TLS: true, ZooKeeper: true})
+	createZnodes(t, dialZooKeeper(t, c), "/old", "/old/a")
+	addr := "tls:" + c.Node(0).ZooKeeperAddr
+
+	c.Pause(0) // delays the TLS handshake
+	copying := newTLSKvctl(t, c).start(t, "zookeeper", "copy", addr+"/old", addr+"/new")
+	time.Sleep(3 * time.Second)
+	c.Resume(0)
+
+	result := copying.awaitEnd(t)
+	result.wantStatus(t, statusOK)
+	wantEqual(t, "output", result.stdout, "copied 2 znodes\n")
+}
+
 // TestCopyZnodeCounters: 'kvctl zookeeper copy' to kvd preserves versions and sequence counters of any size without replaying
 // them, also when it runs again. It reports a counter that is already higher in the target.
 func TestCopyZnodeCounters(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
 	addr := c.Node(0).ZooKeeperAddr
-	trees, _, err := zk.Connect([]string{addr}, time.Minute, zk.WithLogInfo(false))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(trees.Close)
+	trees := dialZooKeeper(t, c)
 
 	for _, path := range []string{"/old", "/old/ids", "/old/ids/child", "/old/wrapped", "/old/final"} {
 		if _, err := trees.Create(path, []byte(path), zk.FlagPersistent, zk.WorldACL(zk.PermAll)); err != nil {

@@ -84,7 +84,7 @@ func testTokenRotation(t *testing.T, k *kvctl, config, tokenFile string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cl, err := client.New(client.Config{Endpoints: cart.Endpoints, TLSDir: cart.CA, TokenFile: cart.TokenFile})
+	cl, err := client.New(client.Config{Endpoints: cart.Endpoints, TLSDir: cart.CA, TokenFile: cart.TokenFile, Timeout: cluster.WaitTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -37,9 +37,9 @@ func TestLogWithoutReader(t *testing.T) {
 			if err := cmd.Start(); err != nil {
 				t.Fatal(err)
 			}
-			defer time.AfterFunc(2*startTimeout, func() { _ = cmd.Process.Kill() }).Stop()
+			defer time.AfterFunc(2*cluster.WaitTimeout, func() { _ = cmd.Process.Kill() }).Stop()
 
-			ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+			ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 			defer cancel()
 			if _, err := c.Client().Put(ctx, "k", []byte("v")); err != nil {
 				t.Errorf("put: %v", err)

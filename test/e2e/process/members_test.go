@@ -12,9 +12,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// moveTimeout is how long the cluster may take to move all replicas of a node, which have hardly any data.
-const moveTimeout = 90 * time.Second
-
 // initialClusterFlag returns the flag --initial-cluster for the nodes with the given indexes.
 func initialClusterFlag(c *cluster.Cluster, nodes ...int) []string {
 	var list []string
@@ -44,13 +41,13 @@ func (k *kvctl) awaitNodes(t *testing.T, nodes ...string) {
 	for _, n := range nodes {
 		want[n] = "in"
 	}
-	for deadline := time.Now().Add(moveTimeout); ; time.Sleep(200 * time.Millisecond) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); ; time.Sleep(200 * time.Millisecond) {
 		states, open := k.nodeStates(t), jsonList(t, k.runJSON(t, "plan")["open"])
 		if fmt.Sprint(states) == fmt.Sprint(want) && len(open) == 0 {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("after %v the nodes are %v, want %v; open work: %v", moveTimeout, states, want, open)
+			t.Fatalf("after %v the nodes are %v, want %v; open work: %v", cluster.WaitTimeout, states, want, open)
 		}
 	}
 }
@@ -61,11 +58,11 @@ func TestGrowFromOneNode(t *testing.T) {
 	c := cluster.New(t, cluster.Options{Nodes: 3})
 	k := newKvctl(t, c.Endpoints()...)
 	c.StartNode(0, initialClusterFlag(c, 0)...)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.runOK(t, "put", "k", "v")
 	c.StartNode(1, initialClusterFlag(c, 0)...)       // the flag omits the new node
 	c.StartNode(2, initialClusterFlag(c, 0, 1, 2)...) // the flag lists the new node
-	c.WaitHealthy(moveTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3")
 	for _, s := range jsonList(t, k.runJSON(t, "status")["shards"]) {
 		if replicas := jsonList(t, s.(map[string]any)["replicas"]); len(replicas) != 3 {
@@ -85,7 +82,7 @@ func TestReplaceNode(t *testing.T) {
 	for i := range 3 {
 		c.StartNode(i, initialClusterFlag(c, 0, 1, 2)...)
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.runOK(t, "put", "k", "v")
 
 	// The cluster rejects the removal, because 3 replicas need 3 nodes, and changes nothing.
@@ -94,12 +91,12 @@ func TestReplaceNode(t *testing.T) {
 	k.awaitNodes(t, "n1", "n2", "n3")
 
 	c.StartNode(3, initialClusterFlag(c, 0, 1, 2)...)
-	c.WaitHealthy(moveTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
 	if out := k.runOK(t, "node", "remove", "n2", "--dry-run"); !strings.Contains(out, "n2 -> n") || !strings.Contains(out, "nothing was changed") {
 		t.Errorf("the dry run does not name the nodes that get the replicas of n2:\n%s", out)
 	}
-	k.runOK(t, "node", "remove", "n2", "--wait", "--timeout", moveTimeout.String())
+	k.runOK(t, "node", "remove", "n2", "--wait", "--timeout", cluster.WaitTimeout.String())
 	k.runOK(t, "node", "remove", "n2", "--wait") // scripts can repeat it
 	if states := k.nodeStates(t); states["n2"] != "" || len(states) != 3 {
 		t.Errorf("after the removal of n2 the nodes are %v", states)
@@ -114,7 +111,7 @@ func TestReplaceNode(t *testing.T) {
 		c.StartNode(1, initialClusterFlag(c, 0, 1, 2)...)
 	}
 	k.runOK(t, "node", "keep", "n2")
-	c.WaitHealthy(moveTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
 }
 
@@ -141,7 +138,7 @@ func TestReplaceDeadNode(t *testing.T) {
 	}
 	await := func(condition func() bool) {
 		t.Helper()
-		for deadline := time.Now().Add(moveTimeout); !condition(); time.Sleep(100 * time.Millisecond) {
+		for deadline := time.Now().Add(cluster.WaitTimeout); !condition(); time.Sleep(100 * time.Millisecond) {
 			if time.Now().After(deadline) {
 				t.Fatalf("the condition does not become true:\n%s%s", k.runOK(t, "node", "list"), k.runOK(t, "plan"))
 			}
@@ -159,14 +156,14 @@ func TestReplaceDeadNode(t *testing.T) {
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 
 	c.StartNode(1)
-	c.WaitHealthy(moveTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
 }
 
 // awaitNotReady waits until a node reports that it is not ready, with a reason that contains all texts.
 func awaitNotReady(t *testing.T, c *cluster.Cluster, node int, texts ...string) {
 	t.Helper()
-	for deadline := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); ; time.Sleep(50 * time.Millisecond) {
 		err := c.CheckReady(t.Context(), node)
 		if err != nil && !slices.ContainsFunc(texts, func(s string) bool { return !strings.Contains(err.Error(), s) }) {
 			return
@@ -188,7 +185,7 @@ func TestWipedNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.StartNode(2)
-	c.WaitHealthy(moveTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3")
 	c.Kill(0) // now the new replicas are needed for a majority
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
@@ -206,7 +203,7 @@ func TestUpgradeFinish(t *testing.T) {
 		c.Node(i).Program = released
 		c.StartNode(i)
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	k.runOK(t, "put", "k", "v")
 	k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "upgrade them first")
 
@@ -214,7 +211,7 @@ func TestUpgradeFinish(t *testing.T) {
 		c.Stop(i)
 		c.Node(i).Program = ""
 		c.StartNode(i)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 
 		var status map[string]any
 		eventually(t, func() bool { // the responding node may not have the new map yet
@@ -240,7 +237,7 @@ func TestUpgradeFinish(t *testing.T) {
 
 	k.runOK(t, "upgrade", "finish")
 	awaitUnfinalized(t, c, k, false)
-	for deadline := time.Now().Add(startTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) { // the responding node may not have the new map yet
 			t.Fatal("the cluster still uses level 0 after the upgrade was finished")
 		}
@@ -257,6 +254,6 @@ func TestUpgradeFinish(t *testing.T) {
 	c.Kill(2)
 	c.Node(2).Program = ""
 	c.StartNode(2)
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 }

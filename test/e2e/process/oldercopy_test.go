@@ -1,7 +1,6 @@
 package process
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -21,13 +20,10 @@ func TestRestoredDataDir(t *testing.T) {
 	cl, dir := c.Client(), c.Node(0).DataDir
 	start := func() {
 		c.StartNode(0)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 	}
 
-	// Without a deadline, the client's default timeout would apply, which a busy disk can exceed.
-	ctx, cancel := context.WithTimeout(t.Context(), 10*startTimeout)
-	defer cancel()
-
+	ctx := t.Context()
 	const keys = 2000
 	forEachKey := func(do func(key string) error) {
 		t.Helper()

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
@@ -37,12 +38,12 @@ func TestManyConnections(t *testing.T) {
 	}
 	defer func() { _ = node.Process.Kill() }() // fails if it has ended
 
-	writer := c.Client()
+	// A client closes a connection that is silent for AttemptTimeout, as on a busy host. One of the others would then take
+	// its place for good, because they all come from one host. TestConnectionsPerHost covers clients on other hosts.
+	writer := c.Connect(client.Config{Timeout: cluster.WaitTimeout, AttemptTimeout: cluster.WaitTimeout})
 	put := func(value []byte) {
 		t.Helper()
-		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
-		defer cancel()
-		if _, err := writer.Put(ctx, "k", value); err != nil {
+		if _, err := writer.Put(t.Context(), "k", value); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -53,6 +54,7 @@ func TestManyConnections(t *testing.T) {
 		}
 		return string(text)
 	}
+	eventually(t, func() bool { return c.CheckReady(t.Context(), 0) == nil })
 	put(nil)
 
 	const clients, enough = 300, 30
@@ -75,7 +77,7 @@ func TestManyConnections(t *testing.T) {
 			}
 		})
 	}
-	poll.Eventually(t, 3*startTimeout, 10*time.Millisecond, func() error {
+	poll.Eventually(t, cluster.WaitTimeout, 10*time.Millisecond, func() error {
 		if n := served.Load(); n < enough {
 			return fmt.Errorf("with a limit of 150 files, the node has served %d of %d clients, want %d", n, clients, enough)
 		}

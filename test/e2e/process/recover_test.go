@@ -23,14 +23,14 @@ func TestRecover(t *testing.T) {
 		t.Errorf("for a healthy cluster, recover prints:\n%s", out)
 	}
 
-	loadArgs := []string{"bench", "mixed", "--load", "--keys", "100", "--clients", "8", "--rate", "100", "--duration", "5s", "--timeout", "2m", "-o", "json"}
+	loadArgs := []string{"bench", "mixed", "--load", "--keys", "100", "--clients", "8", "--rate", "100", "--duration", "5s", "--timeout", cluster.WaitTimeout.String(), "-o", "json"}
 	clients := []*kvctlProcess{k.start(t, loadArgs...), (&kvctl{binary: released, env: k.env}).start(t, loadArgs...)}
 	time.Sleep(2 * time.Second)
 	for _, node := range []int{1, 2, 0} {
 		c.Kill(node)
 	}
 	c.StartNode(0)
-	for deadline := time.Now().Add(startTimeout); k.run(t, "recover").status != statusOK; time.Sleep(200 * time.Millisecond) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); k.run(t, "recover").status != statusOK; time.Sleep(200 * time.Millisecond) {
 		if time.Now().After(deadline) { // the survivor first has to notice that the others are dead
 			t.Fatal("kvctl recover finds nothing to recover")
 		}

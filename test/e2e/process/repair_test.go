@@ -90,7 +90,7 @@ func TestRepairUnderLoad(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		poll.Eventually(t, startTimeout, 100*time.Millisecond, func() error {
+		poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
 			if after, err := corrupt.Read(path); err != nil || len(after.ChangedSince(before)) < 10 {
 				return errors.Join(errors.New("no checkpoint was written"), err)
 			}
@@ -102,7 +102,7 @@ func TestRepairUnderLoad(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.StartNode(i)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 
 		if !strings.Contains(c.Log(i), "repaired a corrupt replica") {
 			t.Errorf("got no log line for the repair on %s", c.Node(i).Name)

@@ -47,8 +47,7 @@ var scriptCommands = map[string]func(ts *testscript.TestScript, neg bool, args [
 		if neg {
 			ts.Fatalf("kvctl has an exact exit status: use status N kvctl")
 		}
-		withTimeout := append([]string{"--timeout", okTimeout.String()}, args...) // a --timeout in args takes precedence
-		runKvctl(ts, withTimeout).wantStatus(scriptOf(ts).t, statusOK)
+		runKvctl(ts, args).wantStatus(scriptOf(ts).t, statusOK)
 	},
 	// status N kvctl ARGS... runs kvctl, which has to fail with exit status N and a single line with advice.
 	"status": func(ts *testscript.TestScript, _ bool, args []string) {
@@ -98,7 +97,11 @@ var scriptCommands = map[string]func(ts *testscript.TestScript, neg bool, args [
 		s := scriptOf(ts)
 		k := newKvctl(s.t, ts.Getenv("KVCTL_ENDPOINTS"))
 		k.env, k.dir = append(k.env, "PATH="+ts.Getenv("PATH")), ts.MkAbs(".")
-		s.started[args[0]] = k.start(s.t, args[2:]...)
+		name, args := args[0], args[2:]
+		if args[0] != "watch" { // a watch has no timeout by default
+			args = withLongTimeout(args)
+		}
+		s.started[name] = k.start(s.t, args...)
 	},
 	// line NAME waits for the next line that a kvctl in the background prints. Stdout is then this line.
 	"line": func(ts *testscript.TestScript, _ bool, args []string) {
@@ -148,9 +151,9 @@ type scriptKey struct{}
 
 func scriptOf(ts *testscript.TestScript) *scriptState { return ts.Value(scriptKey{}).(*scriptState) }
 
-// runKvctl runs kvctl with the environment, directory and stdin of the script.
+// runKvctl runs kvctl with a long timeout, and with the environment, directory and stdin of the script.
 func runKvctl(ts *testscript.TestScript, args []string) kvctlResult {
-	err, status := ts.Exec("kvctl", args...), statusOK
+	err, status := ts.Exec("kvctl", withLongTimeout(args)...), statusOK
 	if exit, failed := errors.AsType[*exec.ExitError](err); failed {
 		status = exit.ExitCode()
 	} else {

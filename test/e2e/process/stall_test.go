@@ -15,12 +15,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/disk"
 )
 
-// maxWatchDelay is how long a watch may wait for the next leader when a disk stalls, even on a slow host. It is far less
-// than the timeout of requests to the stalled leader.
-const maxWatchDelay = 20 * time.Second
-
 // TestStallingDisk: if the disk of a leader stalls, another node has to take over, although the leader still sends
 // heartbeats. Watches continue with the new leader. When the disk works again, the node is healthy, and no write is lost.
+// TestHungLeader in test/integration/sim checks how soon writes and watches continue.
 func TestStallingDisk(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -45,10 +42,10 @@ func TestStallingDisk(t *testing.T) {
 		c.Node(i).DataDir = filepath.Join(d.Dir(), "data")
 		c.StartNode(i)
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 
 	cl := c.Client()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), 2*cluster.WaitTimeout)
 	defer cancel()
 	const key = "key"
 	put := func(value string) client.PutResult {
@@ -104,17 +101,13 @@ func TestStallingDisk(t *testing.T) {
 	})
 	// While the disk is frozen, the process cannot end, and the disk cannot be unmounted.
 	defer thaw()
-	defer time.AfterFunc(3*startTimeout, thaw).Stop()
+	defer time.AfterFunc(3*cluster.WaitTimeout, thaw).Stop()
 
 	began := time.Now()
 	put("while it stalls")
 	t.Logf("a write took %v after the leader's disk stalled", time.Since(began))
 	wantWatched("while it stalls")
-	delay := time.Since(began)
-	t.Logf("a watch received the write %v after the leader's disk stalled", delay)
-	if delay > maxWatchDelay {
-		t.Errorf("a watch received the write only %v after the leader's disk stalled", delay)
-	}
+	t.Logf("a watch received the write %v after the leader's disk stalled", time.Since(began))
 
 	if kv, err := cl.Get(ctx, key); err != nil || string(kv.Value) != "while it stalls" {
 		t.Errorf("get: %+v, %v", kv, err)
@@ -124,7 +117,7 @@ func TestStallingDisk(t *testing.T) {
 	}
 
 	thaw()
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	put("after")
 	wantWatched("after")
 	if kv, err := cl.Get(ctx, key); err != nil || string(kv.Value) != "after" {

@@ -14,6 +14,8 @@ import (
 	"testing"
 	"time"
 	"unsafe"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
 // Requests to pseudo terminals: see pty(7) and ioctl_tty(2).
@@ -178,11 +180,11 @@ func testInterruptCommand(t *testing.T, k *kvctl) {
 // testLoseLock: when the lock is released by force, all processes that the command has started end, although on a terminal
 // they are in the process group of kvctl.
 func testLoseLock(t *testing.T, k *kvctl) {
-	const script = `sh -c "trap '' TERM HUP; echo began; sleep 60; sleep 60"; sleep 60`
+	const script = `sh -c "trap '' TERM HUP; echo began; sleep 600; sleep 600"; sleep 600`
 	began := time.Now()
 	release := func(io.Writer) { k.runOK(t, "lock", "release", "tty/lost", "--force") }
 	wantEqual(t, "status", k.runWithLock(t, "tty/lost", script, terminalStep{"began", release}), statusFailed)
-	if elapsed := time.Since(began); elapsed > 30*time.Second {
+	if elapsed := time.Since(began); elapsed > cluster.WaitTimeout {
 		t.Errorf("the processes of the command ended only after %v", elapsed)
 	}
 }
@@ -222,7 +224,7 @@ func TestTerminalCloses(t *testing.T) {
 		if err != nil {
 			t.Errorf("the node ended with %v:\n%s", err, c.Log(0))
 		}
-	case <-time.After(exitTimeout):
+	case <-time.After(cluster.WaitTimeout):
 		_ = cmd.Process.Kill()
 		t.Errorf("the node still runs without its terminal: %v\n%s", <-ended, c.Log(0))
 	}

@@ -151,7 +151,7 @@ func testStopUnderLoad(t *testing.T, c *cluster.Cluster, cl *client.Client) {
 
 	c.Stop(1)
 	c.StartNode(1)
-	c.WaitHealthy(30 * time.Second)
+	c.WaitHealthy(cluster.WaitTimeout)
 	cancel()
 	if err := <-failed; err != nil {
 		t.Errorf("a write failed: %v", err)
@@ -172,7 +172,7 @@ func TestClusterKey(t *testing.T) {
 	k := newTLSKvctl(t, c)
 	k.runOK(t, "put", "k", "v")
 	out := k.runUntilOK(t, "check", "health")
-	for deadline := time.Now().Add(startTimeout); strings.Contains(out, "warning") && time.Now().Before(deadline); time.Sleep(time.Second) {
+	for deadline := time.Now().Add(cluster.WaitTimeout); strings.Contains(out, "warning") && time.Now().Before(deadline); time.Sleep(time.Second) {
 		out = k.runUntilOK(t, "check", "health") // calls may have been slow during the start
 	}
 	if strings.Contains(out, "warning") {

@@ -25,13 +25,13 @@ func TestSwitchToTLS(t *testing.T) {
 		c.Node(i).Program = program
 		c.StartNode(i)
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	restart := func(i int, certificates string) {
 		t.Helper()
 		c.Stop(i)
 		c.Node(i).Program, c.Node(i).TLSDir = "", certificates
 		c.StartNode(i)
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 	}
 
 	stop := startWrites(t, client.Config{Endpoints: c.Endpoints()})
@@ -60,9 +60,11 @@ func TestSwitchToTLS(t *testing.T) {
 	wantEqual(t, "value", plain.runOK(t, "get", "k"), "n3")
 }
 
-// startWrites writes continuously until stop is called. No write may fail.
+// startWrites writes continuously until stop is called. No write may fail. TestHandOverOnClose in package shard checks
+// that a restart delays writes by less than an election.
 func startWrites(t *testing.T, cfg client.Config) (stop func()) {
 	t.Helper()
+	cfg.Timeout = cluster.WaitTimeout
 	cl, err := client.New(cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -2,6 +2,7 @@ package process
 
 import (
 	"context"
+	"fmt"
 	"runtime"
 	"strings"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // requireProc skips the test on systems without /proc, which shows whether a process is paused.
@@ -39,7 +41,7 @@ func TestPausedInTxn(t *testing.T) {
 			cl := c.Client()
 			pauseInTxn(t, c, cl, victim, step)
 
-			ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
+			ctx, cancel := context.WithTimeout(t.Context(), 2*cluster.WaitTimeout)
 			defer cancel()
 			if err := check.Replicas(ctx, cl); err != nil {
 				t.Error(err)
@@ -48,7 +50,8 @@ func TestPausedInTxn(t *testing.T) {
 	}
 }
 
-// lastStepTimeout is how long after the response to the client a node may take to reach the last steps of a transaction.
+// lastStepTimeout is how long after the response to the client a test waits for the last steps of a transaction, before it
+// tries another one.
 const lastStepTimeout = 5 * time.Second
 
 // pausedTxn is a transaction during which a node is paused.
@@ -62,7 +65,7 @@ type pausedTxn struct {
 // pauseInTxn pauses a node at a step of a transaction, and checks the outcome before and after the node is resumed.
 func pauseInTxn(t *testing.T, c *cluster.Cluster, cl *client.Client, victim int, step string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 3*startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*cluster.WaitTimeout)
 	defer cancel()
 	var x *pausedTxn
 	for x == nil || !x.awaitPause(ctx, t, c, victim) { // the victim no longer led the shard
@@ -83,7 +86,7 @@ func pauseInTxn(t *testing.T, c *cluster.Cluster, cl *client.Client, victim int,
 		if _, err := check.TxnEffect(ctx, cl, x.keys, "0", "1", x.res, x.err); err != nil {
 			t.Errorf("%s: %v", step, err)
 		}
-		c.WaitHealthy(startTimeout)
+		c.WaitHealthy(cluster.WaitTimeout)
 	}
 }
 
@@ -113,8 +116,11 @@ func startTxn(ctx context.Context, t *testing.T, c *cluster.Cluster, cl *client.
 // was not involved in the step.
 func (x *pausedTxn) awaitPause(ctx context.Context, t *testing.T, c *cluster.Cluster, victim int) bool {
 	t.Helper()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	var late <-chan time.Time
 	done := x.done
+	canceled := make(chan error, 1)
 	for {
 		paused, err := c.IsPaused(victim)
 		switch {
@@ -128,7 +134,12 @@ func (x *pausedTxn) awaitPause(ctx context.Context, t *testing.T, c *cluster.Clu
 		case <-time.After(time.Millisecond):
 		case <-done:
 			done, late = nil, time.After(lastStepTimeout)
-		case <-late:
+		case <-late: // the node may still pause until it has confirmed the cancellation
+			go func() { canceled <- c.CancelPause(ctx, victim) }()
+		case err := <-canceled:
+			if err != nil {
+				t.Fatal(err)
+			}
 			return false
 		case <-ctx.Done():
 			t.Fatalf("%s does not pause", c.Node(victim).Name)
@@ -143,7 +154,7 @@ func TestTxnInDoubt(t *testing.T) {
 	requireProc(t)
 	c := cluster.Start(t, cluster.Options{Nodes: 4, Faults: &cluster.Faults{}})
 	cl, k := c.Client(), newKvctl(t, c.Endpoints()...)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*startTimeout)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*cluster.WaitTimeout)
 	defer cancel()
 	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
@@ -158,36 +169,28 @@ func TestTxnInDoubt(t *testing.T) {
 		x = startTxn(ctx, t, c, cl, keys, 0, twophase.StepDecide)
 	}
 
-	resolving := k.start(t, "txn", "resolve", "-o", "json") // waits as long for shard 1 as the list
-	listed := k.run(t, "txn", "list", "-o", "json")
-	listed.wantStatus(t, statusFailed, "shard 1")
-	txns := jsonList(t, decodeObject(t, listed.stdout)["txns"])
-	if len(txns) != 1 {
-		t.Fatalf("txn list shows %v", txns)
-	}
-	txn := wantFields(t, txns[0], "id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
+	txn := wantFields(t, awaitTxnInDoubt(t, k, "list"), "id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
 	wantEqual(t, "state", txn["state"], any("prepared"))
 	wantEqual(t, "anchor", txn["anchor"], any(1))
 	wantEqual(t, "key", jsonList(t, txn["keys"])[0], any(keys[1]))
 
 	// Only the leader reports the age of a transaction. A follower may not have applied the end of the transaction yet.
-	ages := 0
-	for _, node := range []int{1, 3} {
-		metrics, err := c.Metrics(ctx, node)
-		if err != nil {
-			t.Fatal(err)
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error { // there may be an election
+		ages := 0
+		for _, node := range []int{1, 3} {
+			metrics, err := c.Metrics(ctx, node)
+			if err != nil {
+				return err
+			}
+			ages += strings.Count(metrics, "\nkvd_txn_in_doubt_seconds{shard=\"2\"} ")
 		}
-		ages += strings.Count(metrics, "\nkvd_txn_in_doubt_seconds{shard=\"2\"} ")
-	}
-	wantEqual(t, "replicas that report the age", ages, 1)
+		if ages != 1 {
+			return fmt.Errorf("%d replicas report the age of the transaction, want 1", ages)
+		}
+		return nil
+	})
 
-	result := resolving.awaitEnd(t)
-	result.wantStatus(t, statusFailed, "shard 1")
-	txns = jsonList(t, decodeObject(t, result.stdout)["txns"])
-	if len(txns) != 1 {
-		t.Fatalf("txn resolve shows %v", txns)
-	}
-	resolved := wantFields(t, txns[0], "id:string", "shard:number", "outcome:string", "revision:number")
+	resolved := wantFields(t, awaitTxnInDoubt(t, k, "resolve"), "id:string", "shard:number", "outcome:string", "revision:number")
 	wantEqual(t, "id", resolved["id"], txn["id"])
 	wantEqual(t, "outcome", resolved["outcome"], any("silent"))
 
@@ -199,4 +202,25 @@ func TestTxnInDoubt(t *testing.T) {
 	if _, err := check.TxnEffect(ctx, cl, keys, "0", "1", x.res, x.err); err != nil {
 		t.Error(err)
 	}
+}
+
+// awaitTxnInDoubt runs a subcommand of 'kvctl txn', which must time out on shard 1, and returns the one transaction that it
+// shows. It retries while there is none, because on a busy host the other shard can miss the timeout, too.
+func awaitTxnInDoubt(t *testing.T, k *kvctl, command string) any {
+	t.Helper()
+	var result kvctlResult
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		result = k.run(t, "txn", command, "--timeout", "5s", "-o", "json")
+		if !strings.Contains(result.stdout, `"id"`) {
+			return fmt.Errorf("txn %s shows no transaction: %+v", command, result)
+		}
+		return nil
+	})
+
+	result.wantStatus(t, statusFailed, "shard 1")
+	txns := jsonList(t, decodeObject(t, result.stdout)["txns"])
+	if len(txns) != 1 {
+		t.Fatalf("txn %s shows %v, want one transaction", command, txns)
+	}
+	return txns[0]
 }

@@ -15,7 +15,7 @@ import (
 // awaitUnfinalized waits until both the health check and the metrics report an unfinalized upgrade, or neither does.
 func awaitUnfinalized(t *testing.T, c *cluster.Cluster, k *kvctl, want bool) {
 	t.Helper()
-	poll.Eventually(t, time.Minute, 100*time.Millisecond, func() error {
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
 		_, metrics := fetchPage(t, c.Node(0).HTTPAddr, "/metrics")
 		warned := strings.Contains(k.run(t, "check", "health").stdout, "not finalized")
 		if exported := strings.Contains(metrics, "\nkvd_upgrade_unfinalized 1"); warned != want || exported != want {

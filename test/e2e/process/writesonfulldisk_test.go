@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // mountSmallDisk mounts an empty file system of the given size, and returns its directory.
@@ -48,7 +49,7 @@ func startOnSmallDisks(t *testing.T, nodes int) (*cluster.Cluster, []string) {
 	for i, disk := range disks {
 		c.StartNode(i, "--data-dir", filepath.Join(disk, "data"))
 	}
-	c.WaitHealthy(startTimeout)
+	c.WaitHealthy(cluster.WaitTimeout)
 	return c, disks
 }
 
@@ -81,45 +82,74 @@ const putTimeout = 10 * time.Second
 
 // putSettled puts a key. If the cluster still rejects the put after putTimeout, putSettled returns the error. If the
 // outcome is unknown, because an attempt was in flight, it checks whether the attempt was executed. If not, it retries.
+// It also retries if the time has run out without a rejection, as on a busy host.
 func putSettled(t *testing.T, cl *client.Client, key string) error {
 	t.Helper()
-	for end := time.Now().Add(startTimeout); ; {
+	for end := time.Now().Add(cluster.WaitTimeout); ; {
 		ctx, cancel := context.WithTimeout(t.Context(), putTimeout)
 		_, err := cl.Put(ctx, key, halfMebibyte)
 		cancel()
-		var unknown *client.OutcomeUnknownError
-		if !errors.As(err, &unknown) || time.Now().After(end) {
+		if time.Now().After(end) {
 			return err
 		}
-		settled, settleErr := unknown.Settle(t.Context())
-		if settleErr != nil || settled.Executed {
-			return errors.Join(settleErr, settled.Err)
+
+		if unknown, ok := errors.AsType[*client.OutcomeUnknownError](err); ok {
+			settled, settleErr := unknown.Settle(t.Context())
+			if settleErr != nil || settled.Executed {
+				return errors.Join(settleErr, settled.Err)
+			}
+			continue
+		}
+		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, client.ErrOverloaded) {
+			return err
 		}
 	}
 }
 
-// mustPutWithin puts a key, which has to succeed within the limit.
-func mustPutWithin(t *testing.T, cl *client.Client, limit time.Duration) {
+// mustPut puts a key, and waits for free disk space if necessary.
+func mustPut(t *testing.T, cl *client.Client) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
-	defer cancel()
-	if _, err := cl.Put(ctx, "again", halfMebibyte); err != nil {
+	if _, err := cl.Put(t.Context(), "again", halfMebibyte); err != nil {
 		t.Fatalf("put: %v", err)
 	}
 }
 
-// awaitReadyWithin checks that node i is ready within the limit.
-func awaitReadyWithin(t *testing.T, c *cluster.Cluster, i int, limit time.Duration) {
+// awaitFullDiskHealth waits until the cluster reports that it is available, but unhealthy because of full disks. On a busy
+// host, a node may miss a health check.
+func awaitFullDiskHealth(t *testing.T, cl *client.Client) {
 	t.Helper()
-	for start := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		err := c.CheckReady(t.Context(), i)
-		if err == nil {
-			return
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		h, err := cl.Admin().Health(t.Context())
+		if err != nil {
+			return err
 		}
-		if time.Since(start) > limit {
-			t.Fatal(err)
+		if !strings.Contains(fmt.Sprint(h.Problems), "nearly full") {
+			fillDisks(t, cl, func() bool { return false }) // a checkpoint may have freed space in the meantime
+		} else if h.Serving && !h.Healthy {
+			return nil
 		}
-	}
+		return fmt.Errorf("health on full disks: %+v", h)
+	})
+}
+
+// awaitReadyOnFullDisks waits until the nodes are ready, because a full disk only prevents puts. The exception is a minority
+// that fell behind on a busy host, and has no space for the snapshot that it needs: see TestOneSmallDisk in test/integration/sim.
+func awaitReadyOnFullDisks(t *testing.T, c *cluster.Cluster, nodes int) {
+	t.Helper()
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		lagging := 0
+		for i := range nodes {
+			err := c.CheckReady(t.Context(), i)
+			if err == nil {
+				continue
+			}
+			lagging++
+			if lagging > nodes/2 || !strings.Contains(err.Error(), "has no space for") {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 // TestFullDisk: a cluster with full disks rejects puts, and serves everything else. After keys were deleted, it accepts
@@ -145,21 +175,17 @@ func testFullDisk(t *testing.T, nodes int) {
 		if n := fillDisks(t, cl, func() bool { return false }); n < 20 {
 			t.Fatalf("disks of 100 MiB are full after %d values of 512 KiB", n)
 		}
-		if h, err := cl.Admin().Health(t.Context()); err != nil || h.Healthy || !h.Serving || !strings.Contains(fmt.Sprint(h.Problems), "nearly full") {
-			t.Errorf("health on full disks: %+v, %v", h, err)
-		}
-		for i := range nodes {
-			awaitReadyWithin(t, c, i, time.Minute) // a full disk only prevents puts
-		}
+		awaitFullDiskHealth(t, cl)
+		awaitReadyOnFullDisks(t, c, nodes)
 
 		if _, err := cl.DeletePrefix(t.Context(), "k"); err != nil {
 			t.Fatalf("delete on full disks: %v", err)
 		}
-		mustPutWithin(t, cl, time.Minute)
+		mustPut(t, cl)
 	}
 
+	c.WaitHealthy(cluster.WaitTimeout)
 	for i := range nodes {
-		awaitReadyWithin(t, c, i, time.Minute)
 		if ended, err := c.Exited(i); ended {
 			t.Errorf("node %d has ended: %v:\n%s", i, err, c.Log(i))
 		}
@@ -174,7 +200,7 @@ func TestDiskFilledByOthers(t *testing.T) {
 	t.Parallel()
 	c, disks := startOnSmallDisks(t, 1)
 	cl := c.Client()
-	mustPutWithin(t, cl, startTimeout)
+	mustPut(t, cl)
 
 	ballast, err := os.Create(filepath.Join(disks[0], "ballast"))
 	if err != nil {
@@ -200,7 +226,7 @@ func TestDiskFilledByOthers(t *testing.T) {
 		c.StartNode(0, "--data-dir", filepath.Join(disks[0], "data"))
 	}
 
-	mustPutWithin(t, cl, startTimeout)
+	mustPut(t, cl)
 	for i := range acked {
 		if kv, err := cl.Get(t.Context(), fmt.Sprintf("k%04d", i)); err != nil || !bytes.Equal(kv.Value, halfMebibyte) {
 			t.Fatalf("key %d of %d acknowledged: %d bytes, %v", i, acked, len(kv.Value), err)

@@ -20,28 +20,23 @@ import (
 // dialZooKeeper opens a session at the first node, over TLS if the cluster has certificates.
 func dialZooKeeper(t *testing.T, c *cluster.Cluster) *zk.Conn {
 	t.Helper()
-	dial := net.DialTimeout
-	if c.CA != nil {
+	dial := func(network, addr string, _ time.Duration) (net.Conn, error) {
+		dialer := &net.Dialer{Timeout: cluster.WaitTimeout} // the library's timeout is only 1 s
+		if c.CA == nil {
+			return dialer.DialContext(t.Context(), network, addr)
+		}
 		roots := x509.NewCertPool()
 		roots.AddCert(c.CA.SigningCertificate())
-		dial = func(network, addr string, timeout time.Duration) (net.Conn, error) {
-			return tls.DialWithDialer(&net.Dialer{Timeout: max(timeout, time.Minute)}, network, addr, &tls.Config{RootCAs: roots})
-		}
+		return (&tls.Dialer{NetDialer: dialer, Config: &tls.Config{RootCAs: roots}}).DialContext(t.Context(), network, addr)
 	}
 
-	conn, events, err := zk.Connect([]string{c.Node(0).ZooKeeperAddr}, time.Minute, zk.WithLogInfo(false), zk.WithDialer(dial))
+	conn, _, err := zk.Connect([]string{c.Node(0).ZooKeeperAddr}, time.Minute, zk.WithLogInfo(false), zk.WithDialer(dial))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(conn.Close)
 
-	for timeout := time.After(time.Minute); conn.State() != zk.StateHasSession; {
-		select {
-		case <-events:
-		case <-timeout:
-			t.Fatal("no ZooKeeper session within a minute")
-		}
-	}
+	eventually(t, func() bool { return conn.State() == zk.StateHasSession })
 	return conn
 }
 
@@ -88,7 +83,7 @@ func TestZooKeeperSubtreeGrant(t *testing.T) {
 
 	for _, line := range []string{`"alice".*"getData".*n/app/a/b".*"ok"`, `"alice".*"getData".*n/app-billing".*"denied"`} {
 		var log []byte
-		for deadline, want := time.Now().Add(time.Minute), regexp.MustCompile(line); !want.Match(log); time.Sleep(20 * time.Millisecond) {
+		for deadline, want := time.Now().Add(cluster.WaitTimeout), regexp.MustCompile(line); !want.Match(log); time.Sleep(20 * time.Millisecond) {
 			if time.Now().After(deadline) {
 				t.Fatalf("the audit log has no line %s:\n%s", line, log)
 			}

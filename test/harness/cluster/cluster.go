@@ -26,11 +26,10 @@ import (
 	"github.com/kvd-io/kvd/test/harness/slowdisk"
 )
 
-// stopWait is how long a node may take to end.
-const stopWait = time.Minute
-
-// startWait is how long Start waits until the cluster serves.
-const startWait = time.Minute
+// WaitTimeout limits each wait for something that must happen: a start, an exit, a response or a state of the cluster.
+// It only turns a hang into a failure. On a busy host a single start can take over a minute, so time bounds are checked
+// in virtual time instead.
+const WaitTimeout = 5 * time.Minute
 
 // Options describe a cluster. The zero value has three nodes and two shards.
 type Options struct {
@@ -108,7 +107,7 @@ func Start(t testing.TB, o Options) *Cluster {
 	for i := range len(c.nodes) - o.Joiners {
 		c.StartNode(i)
 	}
-	c.WaitHealthy(startWait)
+	c.WaitHealthy(WaitTimeout)
 	return c
 }
 
@@ -207,10 +206,18 @@ func (c *Cluster) ZooKeeperEndpoints() []string {
 	return addrs
 }
 
-// Client returns a client of the cluster, which is closed when the test ends.
+// Client returns a client of the cluster, which is closed when the test ends. Its requests wait for up to WaitTimeout.
 func (c *Cluster) Client() *client.Client {
 	c.t.Helper()
-	cl, err := client.New(client.Config{Endpoints: c.Endpoints(), TLSDir: c.TLSDir})
+	return c.Connect(client.Config{Timeout: WaitTimeout})
+}
+
+// Connect is like Client, but with the given configuration. It sets the endpoints and the certificates.
+func (c *Cluster) Connect(cfg client.Config) *client.Client {
+	c.t.Helper()
+	cfg.Endpoints = c.Endpoints()
+	cfg.TLSDir = c.TLSDir
+	cl, err := client.New(cfg)
 	if err != nil {
 		c.t.Fatalf("new client: %v", err)
 	}
@@ -445,8 +452,8 @@ func (c *Cluster) waitForExit(i int) error {
 	case err := <-n.exitResult():
 		n.markExited()
 		return err
-	case <-time.After(stopWait):
-		c.t.Fatalf("%s did not end within %v", n.Name, stopWait)
+	case <-time.After(WaitTimeout):
+		c.t.Fatalf("%s did not end within %v", n.Name, WaitTimeout)
 		return nil
 	}
 }

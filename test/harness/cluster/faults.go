@@ -22,9 +22,6 @@ const (
 	envControl    = "FAULTS_CONTROL"
 )
 
-// commandTimeout is longer than any timeout inside of a node.
-const commandTimeout = 30 * time.Second
-
 // Faults makes the nodes run a kvd with support for fault injection.
 type Faults struct {
 	// LogEntries is how many log entries a shard keeps for followers that were down; 0: the default.
@@ -97,6 +94,11 @@ func (c *Cluster) PauseAtStep(ctx context.Context, i int, step string) error {
 	return c.nodes[i].sendCommand(ctx, "stand-still-at "+step)
 }
 
+// CancelPause withdraws PauseAtStep. If the node has already paused, it blocks until the node is resumed or ctx is done.
+func (c *Cluster) CancelPause(ctx context.Context, i int) error {
+	return c.PauseAtStep(ctx, i, "none") // replaces the step with one that no transaction reaches
+}
+
 // IsPaused reports whether the process of node i is paused.
 func (c *Cluster) IsPaused(i int) (bool, error) {
 	n := c.nodes[i]
@@ -113,7 +115,7 @@ func (c *Cluster) IsPaused(i int) (bool, error) {
 // AwaitCommands waits until node i, which was just started, accepts commands. Only then does the node handle signals,
 // so an earlier signal would kill it.
 func (c *Cluster) AwaitCommands(ctx context.Context, i int) error {
-	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	ctx, cancel := context.WithTimeout(ctx, WaitTimeout)
 	defer cancel()
 	conn, err := c.nodes[i].dialControl(ctx)
 	if err != nil {
@@ -127,7 +129,7 @@ var errNoResponse = errors.New("the connection was closed without an answer")
 
 // sendCommand sends a command to a node, and waits until it is executed.
 func (n *Node) sendCommand(ctx context.Context, line string) error {
-	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	ctx, cancel := context.WithTimeout(ctx, WaitTimeout)
 	defer cancel()
 	conn, err := n.dialControl(ctx)
 	if err != nil {

@@ -138,7 +138,7 @@ func (w *Queues) pop(ctx context.Context, q *concurrency.Queue, rng *rand.Rand) 
 	case rng.IntN(16) == 0:
 		w.workSlowly(runCtx, q, rng, got, m, call)
 	case rng.IntN(4) > 0:
-		w.acknowledge(ctx, q, got, m, call)
+		_ = w.acknowledge(ctx, q, got, m, call) // if this fails, the visibility timeout ends
 	case rng.IntN(2) == 0:
 		w.mu.Lock()
 		m.mayBeReturned = true
@@ -218,7 +218,7 @@ func (w *Queues) workSlowly(ctx context.Context, q *concurrency.Queue, rng *rand
 	}
 
 	if rng.IntN(4) > 0 {
-		w.acknowledge(ctx, q, got, m, call)
+		_ = w.acknowledge(ctx, q, got, m, call) // if this fails, the visibility timeout ends
 	}
 }
 
@@ -266,7 +266,7 @@ func (w *Queues) processDead(ctx context.Context, q *concurrency.Queue, drop fun
 }
 
 // acknowledge acknowledges a message. call is the last call that has delivered or renewed it.
-func (w *Queues) acknowledge(ctx context.Context, q *concurrency.Queue, got concurrency.Message, m *message, call callTimes) {
+func (w *Queues) acknowledge(ctx context.Context, q *concurrency.Queue, got concurrency.Message, m *message, call callTimes) error {
 	err := q.Ack(ctx, got.ID)
 	now := w.Recorder.Elapsed()
 	w.mu.Lock()
@@ -277,6 +277,7 @@ func (w *Queues) acknowledge(ctx context.Context, q *concurrency.Queue, got conc
 	case errors.Is(err, concurrency.ErrNotTaken) && now-call.began < w.Visibility:
 		w.failf("message %s was taken at %v, but could not be acknowledged at %v", got.Value, call, now)
 	}
+	return err
 }
 
 // failf records a broken promise, if it is the first one. The caller holds mu.
@@ -358,8 +359,12 @@ func (w *Queues) takeWaiting(ctx context.Context, q *concurrency.Queue) error {
 			return err
 		}
 		call.ended = w.Recorder.Elapsed()
-		w.checkDelivery(got, call, queueState{})
-		if err := q.Ack(ctx, got.ID); err != nil {
+		m := w.checkDelivery(got, call, queueState{})
+		if m == nil {
+			return fmt.Errorf("message %s was never pushed", got.Value)
+		}
+		// After the visibility timeout, the message is delivered again. acknowledge records a rejection before that.
+		if err := w.acknowledge(ctx, q, got, m, call); err != nil && !errors.Is(err, concurrency.ErrNotTaken) {
 			return err
 		}
 	}

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
@@ -72,7 +74,25 @@ func (w *Recipes) Stop() {
 
 // Check returns the errors of the whole run, after Stop. It writes to the cluster, too.
 func (w *Recipes) Check(ctx context.Context, cl *client.Client) error {
-	return errors.Join(w.queues.Check(ctx, cl), w.locks.Check(ctx, cl), w.leases.Check(ctx, cl), w.bank.Check(ctx, cl), w.rooms.Check(ctx, cl))
+	w.awaitExpiry(ctx, cl)
+	queuesErr := w.queues.Check(ctx, cl)
+	for errors.Is(queuesErr, concurrency.ErrNotTaken) && ctx.Err() == nil {
+		// The check of a release fails if a busy host delays its acknowledgement beyond the visibility timeout.
+		queuesErr = w.queues.Check(ctx, cl)
+	}
+	return errors.Join(queuesErr, w.locks.Check(ctx, cl), w.leases.Check(ctx, cl), w.bank.Check(ctx, cl), w.rooms.Check(ctx, cl))
+}
+
+// awaitExpiry waits until the leases of the stopped clients have expired, or until ctx is done. The checks allow that only a
+// few seconds, which holds in virtual time. But a busy host causes elections, and each one restarts the TTLs.
+func (w *Recipes) awaitExpiry(ctx context.Context, cl *client.Client) {
+	isShort := func(l client.LeaseInfo) bool { return l.TTL <= 2*w.queues.Visibility }
+	for ctx.Err() == nil {
+		if leases, err := cl.Leases(ctx); err == nil && !slices.ContainsFunc(leases, isShort) {
+			return
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
 }
 
 func (w *Recipes) String() string {

@@ -139,7 +139,10 @@ func TestHungLeader(t *testing.T) {
 	for name, others := range map[string]time.Duration{"only its disk is slow": 0, "all disks are slow": 1100 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			withOneShardCluster(t, func(t *testing.T, c *Cluster, app *client.Client, leader string) {
-				const maxDelay = time.Minute // several elections may fail on slow disks
+				maxDelay := 20 * time.Second
+				if others > 0 {
+					maxDelay = time.Minute // several elections may fail on slow disks
+				}
 				for _, name := range c.Names() {
 					c.Disk(name).SetSyncDelay(others)
 				}

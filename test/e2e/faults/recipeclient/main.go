@@ -24,8 +24,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
 
-// checkLimit is how long the final wait and the checks may take.
-const checkLimit = time.Minute
+// checkLimit is how long the final wait and the checks may take. It equals cluster.WaitTimeout, which releases lack.
+const checkLimit = 5 * time.Minute
 
 func main() {
 	if err := run(os.Args[1:]); err != nil {
