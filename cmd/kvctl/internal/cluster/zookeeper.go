@@ -139,7 +139,12 @@ func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree,
 	servers, root, _ := strings.Cut(address, "/")
 	tree := &zkTree{root: strings.TrimSuffix("/"+root, "/")}
 
-	dial := net.DialTimeout
+	// The library allows a connection only 1 s, and fails requests once it has tried each server. Like ZooKeeper's own
+	// client, give each server its share of the session timeout.
+	netDialer := &net.Dialer{Timeout: sessionTimeout / time.Duration(1+strings.Count(servers, ","))}
+	dial := func(network, addr string, _ time.Duration) (net.Conn, error) {
+		return netDialer.DialContext(ctx, network, addr)
+	}
 	closeTLS := func() {}
 	if plain, withTLS := strings.CutPrefix(servers, "tls:"); withTLS {
 		certificates, err := secure.Open(secure.Config{Read: secure.DirReader(a.TLSDir + a.CA)})
@@ -148,11 +153,11 @@ func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree,
 		}
 		servers = plain
 		closeTLS = certificates.Close
-		dial = func(network, addr string, timeout time.Duration) (net.Conn, error) {
+		dial = func(network, addr string, _ time.Duration) (net.Conn, error) {
 			host, _, _ := net.SplitHostPort(addr) // the library has added a port if there was none
 			cfg := certificates.ConfigToServer(host)
 			cfg.NextProtos = nil
-			dialer := &tls.Dialer{NetDialer: &net.Dialer{Timeout: timeout}, Config: cfg}
+			dialer := &tls.Dialer{NetDialer: netDialer, Config: cfg}
 			return dialer.DialContext(ctx, network, addr)
 		}
 	}
