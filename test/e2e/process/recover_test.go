@@ -23,7 +23,7 @@ func TestRecover(t *testing.T) {
 		t.Errorf("for a healthy cluster, recover prints:\n%s", out)
 	}
 
-	loadArgs := []string{"bench", "mixed", "--load", "--keys", "100", "--clients", "8", "--rate", "100", "--duration", "5s", "--timeout", cluster.WaitTimeout.String(), "-o", "json"}
+	loadArgs := withLongTimeout([]string{"bench", "mixed", "--load", "--keys", "100", "--clients", "8", "--rate", "100", "--duration", "5s", "-o", "json"})
 	clients := []*kvctlProcess{k.start(t, loadArgs...), (&kvctl{binary: released, env: k.env}).start(t, loadArgs...)}
 	time.Sleep(2 * time.Second)
 	for _, node := range []int{1, 2, 0} {

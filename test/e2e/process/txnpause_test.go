@@ -169,7 +169,8 @@ func TestTxnInDoubt(t *testing.T) {
 		x = startTxn(ctx, t, c, cl, keys, 0, twophase.StepDecide)
 	}
 
-	txn := wantFields(t, awaitTxnInDoubt(t, k, "list"), "id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
+	txn := wantFields(t, awaitTxnInDoubt(t, k, "list"),
+		"id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
 	wantEqual(t, "state", txn["state"], any("prepared"))
 	wantEqual(t, "anchor", txn["anchor"], any(1))
 	wantEqual(t, "key", jsonList(t, txn["keys"])[0], any(keys[1]))
