@@ -81,6 +81,12 @@ func passTogether(t *testing.T, what string, participants []barrierParticipant, 
 		go func() { results <- call(p, timeoutContext(t, 5*time.Second)) }()
 		time.Sleep(100 * time.Millisecond)
 	}
+
+	// An Enter that times out also succeeds if the barrier was full, so its result alone proves nothing.
+	time.Sleep(time.Second)
+	if len(results) < len(participants) {
+		t.Errorf("%s: %d of %d participants have passed after a second, want all", what, len(results), len(participants))
+	}
 	for range participants {
 		if err := <-results; err != nil {
 			t.Fatalf("%s: %v", what, err)
