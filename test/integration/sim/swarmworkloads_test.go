@@ -73,7 +73,7 @@ var _ = registerFeatures(
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	// Its checker needs every version of the keys, and the outcome of every write.
-	feature{name: denseKeys, percent: 250, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
+	feature{name: denseKeys, percent: 150, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
 	feature{name: "counters", percent: 30, start: startCounters},
