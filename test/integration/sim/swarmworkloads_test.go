@@ -51,7 +51,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 	w.rooms = &workload.Rooms{Recorder: &s.recorder, Rooms: 3, Pause: pause, CallTimeout: s.callTimeout()}
 	w.dense = &workload.Dense{
 		Recorder:    &s.recorder,
-		Pause:       s.scaled(oneOf[time.Duration](s.random(denseKeys), 100, 100, 100, 100, 300, 1000) * time.Millisecond),
+		Pause:       s.scaled(time.Duration(oneOf(s.random(denseKeys), 100, 100, 100, 100, 300, 1000)) * time.Millisecond),
 		TTL:         s.scaled(time.Second).Round(time.Second),
 		CallTimeout: s.scaled(10 * time.Second),
 	}
