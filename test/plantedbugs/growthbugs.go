@@ -42,6 +42,10 @@ var growthBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestScansJumpOverForeignKeys$"}, []edit{{"store", `
 			- if p == nil || p.txID != f.txID || p.slots != *f.slots {
 			+ if p == nil || p.txID != f.txID && !BUG || p.slots != *f.slots {`}}},
+	{"empty-range-hides-put", "A batch skips a key that was written among deleted keys.",
+		testRun{pkg: "store", pattern: "^TestBatchSkipsEmptyRange$"}, []edit{{"store", `
+			- b.view.active.emptyRanges.exclude(key)
+			+ if !BUG { b.view.active.emptyRanges.exclude(key) }`}}},
 	{"unowned-keys-count", "Keys that have moved away count toward the limit of a range.",
 		testRun{pkg: "fsm", pattern: "^TestUnownedKeysDoNotCount$"}, []edit{{"fsm", `
 			- return &ownedView{Batch: r.batch, slots: r.fsm.slots}
