@@ -67,7 +67,8 @@ type Config struct {
 	RewriteMinBytes int64
 	// RewriteFreePercent is the percentage of free pages at which the file is rewritten. The default is 50.
 	RewriteFreePercent int
-	// ShrinkLimits is for tests. It reduces the steps of a page, the ranges of cached counts and the runs of foreign keys.
+	// ShrinkLimits is for tests. It reduces the steps of a page, the ranges of cached counts, and the runs of foreign or
+	// deleted keys that scans skip.
 	ShrinkLimits shrink.Divisor
 
 	// maxHistoryDropTime limits the time that a small checkpoint spends dropping old segments. The default is 20 ms.
@@ -76,6 +77,8 @@ type Config struct {
 	keysPerCountedRange int
 	// minForeignRun is the number of consecutive foreign keys from which later scans jump over them. The default is 64.
 	minForeignRun int
+	// minEmptyRange is the number of tombstones at the start of a range from which later batches skip them. The default is 32.
+	minEmptyRange int
 	// hintBufferBytes is the size at which buffered hints are flushed. The default is 16 KiB.
 	hintBufferBytes int
 
@@ -136,6 +139,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.minForeignRun == 0 {
 		c.minForeignRun = c.ShrinkLimits.Of(defaultMinForeignRun)
+	}
+	if c.minEmptyRange == 0 {
+		c.minEmptyRange = c.ShrinkLimits.Of(defaultMinEmptyRange)
 	}
 	if c.hintBufferBytes == 0 {
 		c.hintBufferBytes = defaultHintBufferBytes

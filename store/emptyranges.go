@@ -9,8 +9,8 @@ import (
 // the last checkpoint. So a scan records where it has found its first live key, and the next scan from the same start
 // begins there. This never changes a result: each put that falls into such a range shortens it.
 const (
-	// minEmptyRangeTombstones is the number of tombstones from which a range is worth recording.
-	minEmptyRangeTombstones = 32
+	// defaultMinEmptyRange is the default of Config.minEmptyRange.
+	defaultMinEmptyRange = 32
 	// maxEmptyRanges limits the work per put.
 	maxEmptyRanges = 16
 )

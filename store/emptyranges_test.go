@@ -14,7 +14,9 @@ func TestBatchSkipsEmptyRange(t *testing.T) {
 	const keys = 4 * minSlowScanTombstones
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) { // no time passes, so the store is never idle
-		s := mustOpen(t, testConfig(dir))
+		cfg := testConfig(dir)
+		cfg.minEmptyRange = 0
+		s := mustOpen(t, cfg)
 		defer s.Close()
 
 		live := make(map[string]bool)

@@ -164,6 +164,29 @@ func (w *randomWriter) applyEntry(t testing.TB, s *Store) {
 	}
 }
 
+// checkBatchScans compares a batch's scans of a range with its live versions. The filtered scan comes first, because what it
+// records must not hide the keys of other slots from the second one.
+func checkBatchScans(t testing.TB, b *Batch, start, end []byte, limit int, live []Version) {
+	t.Helper()
+	check := func(name string, got BatchPage, err error, want []Version) {
+		t.Helper()
+		sameWithoutValue := func(got, want Version) bool {
+			want.Value = nil
+			return sameVersion(got, want)
+		}
+		first := want[:min(limit, len(want))]
+		if err != nil || got.More != (len(want) > limit) || !slices.EqualFunc(got.Versions, first, sameWithoutValue) {
+			t.Fatalf("%s(%x, %x, %d) = %+v, %v; want %v of %d versions", name, start, end, limit, got, err, first, len(want))
+		}
+	}
+
+	page, err := b.OwnedVersions(&fixedSlots, start, end, limit)
+	check("OwnedVersions", page, err, slices.DeleteFunc(slices.Clone(live), func(v Version) bool { return isMovingKey(v.Key) }))
+
+	versions, more, err := b.Versions(start, end, limit)
+	check("Versions", BatchPage{Versions: versions, More: more}, err, live)
+}
+
 func (w *randomWriter) applyOperation(t testing.TB, b *Batch, rev uint64) {
 	t.Helper()
 	m, rng := w.model, w.rng
@@ -175,17 +198,7 @@ func (w *randomWriter) applyOperation(t testing.TB, b *Batch, rev uint64) {
 		want := m.liveVersions(key, end, latestRevision, false)
 		n := min(limit, len(want))
 		if b != nil {
-			versions, more, err := b.Versions(key, end, limit)
-			if err != nil || len(versions) != n || more != (len(want) > limit) {
-				t.Fatalf("Versions(%x, %x, %d) = %v, %v, %v; want %v", key, end, limit, versions, more, err, want)
-			}
-			for i, got := range versions {
-				without := want[i]
-				without.Value = nil
-				if !sameVersion(got, without) {
-					t.Fatalf("Versions(%x, %x, %d)[%d] = %v, want %v", key, end, limit, i, got, without)
-				}
-			}
+			checkBatchScans(t, b, key, end, limit, want)
 		}
 
 		for _, v := range want[:n] {
@@ -288,7 +301,14 @@ func sameVersion(a, b Version) bool {
 }
 
 func testConfig(dir string) Config {
-	return Config{Path: filepath.Join(dir, "data.db"), MmapBytes: 1 << 30, maxHistoryDropTime: 1, keysPerCountedRange: 3, minForeignRun: 2}
+	return Config{
+		Path:                filepath.Join(dir, "data.db"),
+		MmapBytes:           1 << 30,
+		maxHistoryDropTime:  1,
+		keysPerCountedRange: 3,
+		minForeignRun:       2,
+		minEmptyRange:       1,
+	}
 }
 
 func mustOpen(t testing.TB, cfg Config) *Store {
