@@ -127,7 +127,7 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 
 func (b DoubleBarrier) isFull(entered int) bool { return entered >= b.size }
 
-// countUntil waits until enough returns true for the number of participants at any revision from that of count on. The latest
+// countUntil waits until enough returns true for the number of participants at count.revision or later. The latest
 // number is not sufficient, because the first participants may already have moved on.
 func (b DoubleBarrier) countUntil(ctx context.Context, count *participantCount, enough func(entered int) bool) error {
 	if err := b.recount(ctx, count); err != nil {

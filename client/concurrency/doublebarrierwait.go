@@ -63,7 +63,7 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 	group, quiet, others := res.Results[1], res.Results[2], res.Results[3]
 	if quiet.Count > group.Count {
 		// Make the other groups count events, because they do not see this one. Enter must not return the error of this write,
-		// which undoEnter would take for that of the participant's key.
+		// which undoEnter would attribute to the participant's key.
 		_, _ = b.session.client.Put(ctx, b.signalKey(), nil /* value */, client.WithLease(lease))
 	}
 	if group.Count >= uint64(b.size) {
