@@ -131,7 +131,7 @@ func TestKillWholeCluster(t *testing.T) {
 }
 
 // TestRollingRestart: no write fails while one node after the other is stopped and started, because each hands over its
-// shards. The test of the same name in test/integration/sim checks how long the writes take.
+// shards. TestHandOverOnClose checks in virtual time how long the writes take.
 func TestRollingRestart(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{})
