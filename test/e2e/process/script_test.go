@@ -63,6 +63,16 @@ var scriptCommands = map[string]func(ts *testscript.TestScript, neg bool, args [
 			return pattern.MatchString(a.stdout) || pattern.MatchString(a.stderr)
 		})
 	},
+	// while REGEXP kvctl ARGS... runs kvctl repeatedly as long as its stdout matches. The last run must succeed.
+	"while": func(ts *testscript.TestScript, _ bool, args []string) {
+		pattern := regexp.MustCompile("(?m)" + args[0])
+		var last kvctlResult
+		eventually(scriptOf(ts).t, func() bool {
+			last = runKvctl(ts, args[2:])
+			return !pattern.MatchString(last.stdout)
+		})
+		last.wantStatus(scriptOf(ts).t, statusOK)
+	},
 	// prints TEXT checks that stdout is exactly TEXT, which may contain escapes such as \n and \xff.
 	"prints": func(ts *testscript.TestScript, _ bool, args []string) {
 		want, err := strconv.Unquote(`"` + strings.ReplaceAll(args[0], `"`, `\"`) + `"`)

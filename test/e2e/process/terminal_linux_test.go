@@ -178,7 +178,7 @@ func testInterruptCommand(t *testing.T, k *kvctl) {
 }
 
 // testLoseLock: when the lock is released by force, all processes that the command has started end, although on a terminal
-// they are in the process group of kvctl.
+// they are in the process group of kvctl. TestForcedRelease and TestKillAfterGrace check how soon, in virtual time.
 func testLoseLock(t *testing.T, k *kvctl) {
 	const script = `sh -c "trap '' TERM HUP; echo began; sleep 600; sleep 600"; sleep 600`
 	began := time.Now()

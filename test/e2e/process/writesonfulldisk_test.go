@@ -134,6 +134,7 @@ func awaitFullDiskHealth(t *testing.T, cl *client.Client) {
 
 // awaitReadyOnFullDisks waits until the nodes are ready, because a full disk only prevents puts. The exception is a minority
 // that fell behind on a busy host, and has no space for the snapshot that it needs: see TestOneSmallDisk in test/integration/sim.
+// There, onFullDisks requires every node to stay ready.
 func awaitReadyOnFullDisks(t *testing.T, c *cluster.Cluster, nodes int) {
 	t.Helper()
 	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {

@@ -37,6 +37,7 @@ func onFullDisks(t *testing.T, cfg Config, test func(t *testing.T, c *Cluster, f
 					time.Sleep(2 * time.Second)
 					_, err := c.Connect("probe", client.Config{}).Put(timeoutContext(t, time.Second), "probe", nil)
 					checkRejectedAsFull(t, "a put", err)
+					c.WaitReady(time.Second, c.Names()...) // a full disk only prevents puts
 				})
 			})
 		})

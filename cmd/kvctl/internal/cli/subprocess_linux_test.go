@@ -12,6 +12,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -219,6 +220,34 @@ func TestLockLostWhileWaiting(t *testing.T) {
 	j.write("lost", "")
 	j.await("released", "exit status 143")
 	j.eventually("the worker's exit", func() bool { return !j.workerRuns() })
+}
+
+// TestKillAfterGrace: a job that ignores SIGTERM is killed as soon as the grace period is over, in virtual time.
+func TestKillAfterGrace(t *testing.T) {
+	const grace = 3 * time.Second
+	cmd := exec.Command("sh", "-c", "trap '' TERM; echo began; read line")
+	_, stdinErr := cmd.StdinPipe()
+	stdout, stdoutErr := cmd.StdoutPipe()
+	j := &job{tree: NewProcessTree(cmd, false /* ownGroup */), grace: grace}
+	untrack, err := j.tree.start()
+	if err := errors.Join(stdinErr, stdoutErr, err); err != nil {
+		t.Fatal(err)
+	}
+	defer untrack()
+	if _, err := stdout.Read(make([]byte, 1)); err != nil {
+		t.Fatal(err)
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		j.terminate()
+		if took := time.Since(began); took < grace || took > grace+ExitCheckInterval {
+			t.Errorf("the job was killed after %v, want %v", took, grace)
+		}
+	})
+	if s, _ := fatalSignal(cmd.Wait()); s != syscall.SIGKILL {
+		t.Errorf("the job has ended with %v, want SIGKILL", cmd.ProcessState)
+	}
 }
 
 // TestBackgroundProcessesSurvive: kvctl neither awaits nor kills a daemon, or what a job leaves behind without a signal.
