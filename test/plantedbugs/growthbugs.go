@@ -63,6 +63,10 @@ var growthBugs = []bug{
 		hotKeyPollTest, []edit{{"client/internal/cluster", `
 			- r.waitsItsTurn = true
 			+ r.waitsItsTurn = !BUG`}}},
+	{"old-map-txn-starves", "A transaction that spans more shards than its client knows retries without ever taking a latch.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxnWithOldMapTakesItsTurn$"}, []edit{{"client/internal/cluster", `
+			- cl.failIfLocked = req.Impatient
+			+ cl.failIfLocked = req.Impatient && (mayWait || !BUG)`}}},
 	{"increment-drops-ttl", "An increment makes a key with a TTL permanent.",
 		narrowSwarm("dense-keys", `dense keys: \[increment .* wrote `), []edit{{"fsm", `
 			  put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}

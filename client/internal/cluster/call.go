@@ -57,7 +57,7 @@ type call struct {
 	blockedByTxn bool
 	// mayTakeLong routes the call to a queue for slow calls, such as transactions and puts whose lease is on another shard.
 	mayTakeLong bool
-	// failIfLocked makes the call fail instead of waiting for a transaction that holds its keys.
+	// failIfLocked makes the call fail instead of being retried while a transaction holds its keys.
 	failIfLocked bool
 	slot         uint16
 	shard        *Shard // if set, the target shard regardless of slot ownership

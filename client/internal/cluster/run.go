@@ -66,7 +66,7 @@ func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.T
 	cl := c.newCall(opTxn)
 	cl.clusterEra = era
 	cl.mayTakeLong = mayWait
-	cl.failIfLocked = mayWait && req.Impatient
+	cl.failIfLocked = req.Impatient
 	if err := cl.setTxn(home, req); err != nil {
 		c.freeCall(cl)
 		return Result{}, err
@@ -181,8 +181,9 @@ func (r *Retry) shouldBlockOnTxn() bool {
 	if r.call.blockedByTxn || r.PreferReplica {
 		return false
 	}
-	// A write that may have been executed has to learn its outcome, even with failIfLocked.
-	return !r.call.failIfLocked || r.maybeExecuted
+	// A write that may have been executed has to learn its outcome, even with failIfLocked. A call in a queue for fast calls
+	// was rejected without any wait.
+	return !r.call.failIfLocked || r.maybeExecuted || !r.call.mayTakeLong
 }
 
 // attemptBatched returns these errors if the context is done before the attempt completes. The node then owns the call.
