@@ -123,6 +123,12 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 	})
 }
 
+// HoldsLatch reports whether the client latch with the given number is granted.
+func (r *Replica) HoldsLatch(number uint64) bool {
+	l := r.Leadership()
+	return l != nil && l.Latches.IsGranted(latch.ID{ClientLatch: number})
+}
+
 // ReleaseLatch releases the client latch with the given number. It is a no-op for number 0.
 func (r *Replica) ReleaseLatch(number uint64) {
 	if l := r.Leadership(); l != nil && number != 0 {

@@ -24,6 +24,11 @@ var growthBugs = []bug{
 		[]edit{{"server/internal/grpcapi", `
 			- clientLatch.JoinsSlice = l.joins
 			+ clientLatch.JoinsSlice = l.joins && !BUG`}}},
+	{"read-latch-awaits-itself", "A repeated request for a read latch waits for its own time slice, and writers with it.",
+		testRun{pkg: "server/internal/grpcapi", pattern: "^TestRepeatedReadLatch$", wantMessage: "waits for its own latch"},
+		[]edit{{"server/internal/grpcapi", `
+			- if r.HoldsLatch(clientLatch.ID) {
+			+ if !BUG && r.HoldsLatch(clientLatch.ID) {`}}},
 	{"move-dies-for-queued-reads", "A slot move starves while reads wait in the queue of a hot key.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestSlotMoveAmongQueuedReads$", wantMessage: "died on every attempt"},
 		[]edit{{"shard/latch", `

@@ -67,6 +67,12 @@ type readLatch struct {
 
 // latchForRead takes a read latch in the shard's next time slice.
 func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatch replica.ClientLatch, l *readLatch) error {
+	// A request is executed again if its response was lost, or if permissions have changed meanwhile. It must not wait for
+	// the end of its own slice.
+	if r.HoldsLatch(clientLatch.ID) {
+		return nil
+	}
+
 	if err := s.timeSlices.admit(ctx, l); err != nil {
 		return err
 	}

@@ -272,6 +272,17 @@ func TestJoiningReadOvertakesWrites(t *testing.T) {
 	}
 }
 
+// TestRepeatedReadLatch: a request for a latch that is already granted returns at once, although the slice admits no more.
+func TestRepeatedReadLatch(t *testing.T) {
+	withLatchTest(t, func(t *testing.T, lt *latchTest) {
+		lt.startReadLatch(1, "a")
+		time.Sleep(readTimeSlice - time.Millisecond)
+		if granted := lt.startReadLatch(1, "a"); !granted() {
+			t.Error("the repeated request waits for its own latch, want it granted")
+		}
+	})
+}
+
 // TestReadJoinsAfterShorterRead: a read latch overtakes the writes that wait for its slice, even if the latch that joined
 // before it is already released.
 func TestReadJoinsAfterShorterRead(t *testing.T) {
