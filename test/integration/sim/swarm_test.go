@@ -115,9 +115,10 @@ func (s *swarm) random(purpose ...any) *rand.Rand { return randomStream(s.seed, 
 
 // scaled stretches a duration that suits commits of up to 40 ms to the round trips and syncs of this run.
 func (s *swarm) scaled(d time.Duration) time.Duration {
-	commit := 2*s.config.Latency + 2*s.config.SyncDelay
-	return max(d, time.Duration(float64(d)*float64(commit)/float64(2*maxLatency)))
+	return max(d, time.Duration(float64(d)*float64(s.commitTime())/float64(2*maxLatency)))
 }
+
+func (s *swarm) commitTime() time.Duration { return 2*s.config.Latency + 2*s.config.SyncDelay }
 
 // paced shortens a workload's pause between requests if the run has few workloads.
 func (s *swarm) paced(pause time.Duration) time.Duration {

@@ -19,9 +19,22 @@ const (
 	maxExpiryDelay = time.Second
 	// maxLeaseRestarts is how often leader changes may restart the TTL of one lease.
 	maxLeaseRestarts = 3
+	// commitsPerTurn is how long a Transact with several reads holds its latches, in the time of one commit.
+	commitsPerTurn = 12
 )
 
-func (s *swarm) maxCallTime() time.Duration { return s.scaled(maxHandoverPause) }
+// maxCallTime allows for one slot move, and for the queue of the dense keys.
+func (s *swarm) maxCallTime() time.Duration {
+	if s.has(denseKeys) {
+		return max(s.scaled(maxHandoverPause), maxHandoverPause+s.denseQueueTime())
+	}
+	return s.scaled(maxHandoverPause)
+}
+
+// denseQueueTime is how long a call on the dense keys waits if every other writer has its turn first.
+func (s *swarm) denseQueueTime() time.Duration {
+	return (denseClients + clientsPerWorkload - 1) * commitsPerTurn * s.commitTime()
+}
 
 func (s *swarm) maxLateness() time.Duration {
 	if s.has("slot-moves") {

@@ -23,7 +23,8 @@ const (
 	// maxBackups is about how many backups a run takes. Each is compared with all earlier ones.
 	maxBackups = 60
 
-	denseKeys = "dense-keys"
+	denseKeys    = "dense-keys"
+	denseClients = 4
 )
 
 // sharedWorkloads are the workloads that other features refer to. They exist even if the run does not start them.
@@ -122,6 +123,7 @@ func startDense(s *swarm) {
 	dense := s.shared.dense
 	if s.has(noFaults) {
 		dense.MaxCallTime = s.maxCallTime()
+		dense.Pause = max(dense.Pause, s.denseQueueTime()) // latency has no bound on keys that are always latched
 	}
 	if err := dense.Start(s.deadline(recoverTimeout), s.admin); err != nil {
 		s.t.Fatal(err)
@@ -135,7 +137,7 @@ func startDense(s *swarm) {
 	}
 	s.runClients("dense-visitor", clientsPerWorkload, dense.Visit)
 	s.runClients("dense-holder", clientsPerWorkload, dense.WriteFenced)
-	s.runClients(denseKeys, 4, dense.Run)
+	s.runClients(denseKeys, denseClients, dense.Run)
 
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
 		defer watchers.stop()
