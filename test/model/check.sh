@@ -8,8 +8,8 @@ cp "$(dirname "$0")"/*.pml "$dir"
 cd "$dir"
 
 status=0
-check() { # MUTATION HANDOVER WANT: WANT is the violated property, or "safe"
-	spin -DMUTATION="$1" -DHANDOVER="$2" -a "$model.pml"
+check() { # MUTATION OPTION WANT: OPTION is a macro that selects a variant of the model, and WANT the violated property, or "safe"
+	spin -DMUTATION="$1" -D"$2" -a "$model.pml"
 	# Only the exhaustive searches take longer than compiling.
 	"${CC:-gcc}" "$([ "$3" = safe ] && echo -O1 || echo -O0)" -w -DSAFETY -o pan pan.c
 	./pan -n -m100000 -w22 >out
@@ -20,7 +20,7 @@ check() { # MUTATION HANDOVER WANT: WANT is the violated property, or "safe"
 		got=safe
 	fi
 
-	printf '%-8s %-23s handover=%-5s %9s states: %s\n' "$model" "$1" "$2" "$(awk '/states, stored/ {print $1}' out)" "$got"
+	printf '%-8s %-23s %-14s %9s states: %s\n' "$model" "$1" "$2" "$(awk '/states, stored/ {print $1}' out)" "$got"
 	if [ "$got" != "$3" ]; then
 		echo "got \"$got\", want \"$3\":"
 		cat out
@@ -29,29 +29,47 @@ check() { # MUTATION HANDOVER WANT: WANT is the violated property, or "safe"
 }
 
 model=twophase
-check None false safe
-check None true safe
+check None HANDOVER=false safe
+check None HANDOVER=true safe
 
-check FloorAborts false atomicity
-check FloorAborts true oneOwner
-check DecideInLaterTerm false atomicity
-check EndUndecided false atomicity
-check DecisionBeforeLiveness false atomicity
-check ForgetEarly false atomicity
-check PrepareAfterEnd false exactlyOnce
-check CommitBelowPrepare false repeatableRead
-check ReadIgnoresIntent false repeatableRead
-check CloseInMemory false repeatableRead
-check HandoverIgnoresIntent true writtenByOwner
-check PrepareIgnoresOwner true writtenByOwner
+check FloorAborts HANDOVER=false atomicity
+check FloorAborts HANDOVER=true oneOwner
+check DecideInLaterTerm HANDOVER=false atomicity
+check EndUndecided HANDOVER=false atomicity
+check DecisionBeforeLiveness HANDOVER=false atomicity
+check ForgetEarly HANDOVER=false atomicity
+check ConfirmWhenQueued HANDOVER=false atomicity
+check LateCountsAsPrepared HANDOVER=false repeatableRead
+check PrepareAfterEnd HANDOVER=false exactlyOnce
+check CommitBelowPrepare HANDOVER=false repeatableRead
+check ReadIgnoresIntent HANDOVER=false repeatableRead
+check CloseInMemory HANDOVER=false repeatableRead
+check HandoverIgnoresIntent HANDOVER=true writtenByOwner
+check PrepareIgnoresOwner HANDOVER=true writtenByOwner
 
 model=reads
-check None true safe
-check SinceRevision true linearizable
-check MarkDuringRound true linearizable
-check MarkIgnoresIntent true linearizable
-check OnlyEarlierIntents true linearizable
-check NoProof true linearizable
-check TenureIgnored true linearizable
-check NoClose true repeatableRead
+check None ROUND safe
+check SinceRevision ROUND linearizable
+check MarkDuringRound ROUND linearizable
+check MarkIgnoresIntent ROUND linearizable
+check OnlyEarlierIntents ROUND linearizable
+check NoProof ROUND linearizable
+check TenureIgnored ROUND linearizable
+check NoClose ROUND repeatableRead
+
+check None TRANSACT safe
+check SinceRevision TRANSACT linearizable
+check SinceMark TRANSACT linearizable
+check MarkDuringRound TRANSACT linearizable
+check TenureIgnored TRANSACT linearizable
+
+model=ordered
+check None ORDERED safe
+check OrdersShare ORDERED serializable
+check RevisionFromShards ORDERED serializable
+check RevisionOfOtherOrder ORDERED serializable
+check RevisionBeforePrepare ORDERED aboveEarlierWrites
+check ApplyOnArrival ORDERED ascendingVersions
+check IgnoreUndecided ORDERED ascendingVersions
+check AbortAfterCommit ORDERED atomicity
 exit $status

@@ -3,9 +3,11 @@
  * Write 0 is a put on shard 0, write 1 a put on shard 1, and write TXN a transaction on shard 1 or both. They come in any order from
  * separate clients, and each picks any revision that its shard allows, which covers all clock skew. The marks are from any
  * earlier time, so the round stands for both the first one and a retry. A closed revision survives a failover: twophase.pml
- * checks that. */
+ * checks that.
+ *
+ * With TRANSACT, the reader is a transaction instead, whose first read chooses the revision (Tx.readKey). */
 
-mtype = { None, SinceRevision, MarkDuringRound, MarkIgnoresIntent, OnlyEarlierIntents, NoClose, NoProof, TenureIgnored };
+mtype = { None, SinceRevision, SinceMark, MarkDuringRound, MarkIgnoresIntent, OnlyEarlierIntents, NoClose, NoProof, TenureIgnored };
 
 #define BUG(name) (MUTATION == name)
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
@@ -24,11 +26,12 @@ byte committed, states, writtenAt[3];
 byte applied[2], revision[2], closed[2], preparedAt[2];
 bool intent[2], newTenure[2];
 byte mark[2], result[2], readAt, validated;
+bool began;
 
 inline commit(w, rev) {
 	writtenAt[w] = rev;
 	committed = committed | (1 << w);
-	states = (readAt -> states | (1 << committed) : 0)
+	states = (began -> states | (1 << committed) : 0)
 }
 
 inline put(s, rev) {
@@ -62,12 +65,15 @@ end:
 
 	/* Replica.CompleteRevision, in the response to an earlier read */
 	:: d_step {
-		!readAt || (BUG(MarkDuringRound) && revision[_pid] <= readAt) ->
+		!began || (BUG(MarkDuringRound) && revision[_pid] <= readAt) ->
 		mark[_pid] = (intent[_pid] && !BUG(MarkIgnoresIntent) -> preparedAt[_pid] : revision[_pid]);
 		newTenure[_pid] = false
 	}
 	od
 }
+
+/* A transaction's revision can be lower than a mark. */
+#define SINCE(s) (BUG(SinceRevision) || (readAt < mark[s] && !BUG(SinceMark)) -> readAt : mark[s])
 
 proctype read(byte s) {
 	/* shardReader.chooseRevisions */
@@ -77,7 +83,7 @@ proctype read(byte s) {
 	/* shardReader.validate. A round that fails ends here. */
 end:
 	if
-	:: !ABOVE(applied[s], s, (BUG(SinceRevision) -> readAt : mark[s])) && (!newTenure[s] || BUG(TenureIgnored))
+	:: !ABOVE(applied[s], s, SINCE(s)) && (!newTenure[s] || BUG(TenureIgnored))
 	:: BUG(NoProof) && !ABOVE(applied[s] & ~(1 << s), s, mark[s]) && !newTenure[s] /* a deposed leader lacks the put */
 	fi;
 
@@ -86,7 +92,19 @@ end:
 }
 
 init {
+#ifdef TRANSACT
+	d_step { began = true; states = 1 << committed }
+
+	/* service.prepareGets and getAtCurrentRevision. The first read must not choose revision 0, which no shard has. */
+	!intent[0];
+end_revision:
+	d_step { revision[0] -> readAt = revision[0]; closed[0] = readAt }
+	!intent[0] || preparedAt[0] > readAt;
+	atomic { result[0] = applied[0] & ~ABOVE(applied[0], 0, readAt); validated++; run read(1) }
+#else
 	atomic {
+		began = true;
+
 		/* The client may have seen a higher revision elsewhere. */
 		if
 		:: readAt = MAX(MAX(mark[0], mark[1]), 1)
@@ -96,6 +114,7 @@ init {
 		run read(0);
 		run read(1)
 	}
+#endif
 
 end:
 	d_step {

@@ -3,14 +3,15 @@
  *
  * A shard is one atomic state machine plus the memory of its leader. Raft, latches, branches and the cluster map are not
  * modeled, and only safety is checked. Prepare and Resolve messages are never consumed, so each can be lost, delayed,
- * reordered or duplicated.
+ * reordered or duplicated. That also covers a wave, whose coordinator only relays them.
  *
  * Attempt 1 writes key k on P. Attempt 2 writes another key on P or, with HANDOVER, moves the slot of k from P to A.
  * A reader reads k at revision READ_AT. check.sh sets HANDOVER and MUTATION. */
 
 mtype = {
 	None, FloorAborts, DecideInLaterTerm, EndUndecided, DecisionBeforeLiveness, ForgetEarly, PrepareAfterEnd,
-	CommitBelowPrepare, ReadIgnoresIntent, CloseInMemory, HandoverIgnoresIntent, PrepareIgnoresOwner
+	CommitBelowPrepare, ReadIgnoresIntent, CloseInMemory, HandoverIgnoresIntent, PrepareIgnoresOwner, ConfirmWhenQueued,
+	LateCountsAsPrepared
 };
 
 #define BUG(name) (MUTATION == name)
@@ -30,9 +31,9 @@ hidden byte atomicity, exactlyOnce, oneOwner, writtenByOwner, repeatableRead;
 byte term = 1, lastSeq, revisionA, termOf[3], floorOf[3], committedAt[3];
 bool live[3], proposed[3], decision[3], abortSent[3], ownedByA, writtenOnA;
 
-/* The participant. Only assignedP is lost in a failover. */
+/* The participant. Only assignedP and the lazy resolves in its queue are lost in a failover. */
 byte revisionP, assignedP, closedP, knownTerm, knownFloor, preparedAt[3];
-bool intent[3], applied[3], finished[3], ownedByP = true, wasRead;
+bool intent[3], queued[3], applied[3], finished[3], ownedByP = true, wasRead;
 
 hidden byte admitted;
 
@@ -79,7 +80,8 @@ inline resolve(id, commit, newFloor) {
 	:: intent[id] && !commit -> ownedByP = ownedByP || MOVES(id)
 	:: else
 	fi;
-	intent[id] = false
+	intent[id] = false;
+	queued[id] = false
 }
 
 proctype attempt(byte seq) {
@@ -96,7 +98,7 @@ proctype attempt(byte seq) {
 	:: d_step { !intent[seq] -> prepare(seq) }
 
 	/* Txns.decide proposes, and fsm.applier.applyTxn commits. */
-	:: d_step { live[seq] && preparedAt[seq] -> proposed[seq] = true }
+	:: d_step { live[seq] && (preparedAt[seq] || BUG(LateCountsAsPrepared)) -> proposed[seq] = true }
 	:: d_step {
 		proposed[seq] && !committedAt[seq] && (termOf[seq] == term || BUG(DecideInLaterTerm)) ->
 		revisionA = (BUG(CommitBelowPrepare) -> revisionA : MAX(revisionA, preparedAt[seq])) + 1;
@@ -115,7 +117,11 @@ proctype attempt(byte seq) {
 	/* resolver.sendBatch and forgetDecisions */
 	:: d_step { abortSent[seq] -> resolve(seq, false, FLOOR(termOf[seq])) }
 	:: d_step { committedAt[seq] -> resolve(seq, true, FLOOR(termOf[seq])) }
-	:: d_step { decision[seq] && (!intent[seq] || BUG(ForgetEarly)) -> decision[seq] = false }
+	:: d_step { committedAt[seq] && intent[seq] -> queued[seq] = true }
+	:: d_step {
+		decision[seq] && (!intent[seq] || BUG(ForgetEarly) || (BUG(ConfirmWhenQueued) && queued[seq])) ->
+		decision[seq] = false
+	}
 
 	:: d_step {
 		CHECK(oneOwner, !(ownedByA && ownedByP));
@@ -170,7 +176,7 @@ init {
 	do
 	/* Failovers of A and P */
 	:: d_step { term < MAX_TERM -> term++; live[1] = false; live[2] = false }
-	:: assignedP = closedP
+	:: d_step { assignedP = closedP; queued[1] = false; queued[2] = false }
 
 	/* proposer.closeRevision, the log entry that replicates it, and the read */
 	:: assignedP = READ_AT
