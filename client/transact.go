@@ -119,7 +119,7 @@ type nextTx struct {
 
 // newAttempt returns the Tx for the next attempt.
 func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
-	return &Tx{
+	tx := &Tx{
 		client:          n.client,
 		ctx:             ctx,
 		clusterEra:      n.clusterEra,
@@ -132,6 +132,10 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 		writes:          make(map[string]Op),
 		readKeys:        make(map[string]KeyValue),
 	}
+	if !tx.readsMayBeOld && !tx.skipLeaderProof {
+		tx.marks = newTxMarks(n.client.cluster.RoutingTable())
+	}
+	return tx
 }
 
 // prepareRetry chooses the protection and the revision for the next attempt after tx, which ran for took, has hit a conflict.

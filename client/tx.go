@@ -26,10 +26,9 @@ import (
 // If there are no writes, or the function has failed, there is no commit to validate the reads, but they may be stale.
 // readRevision can miss a write that was acknowledged before the call: one on another shard, or a committed cross-shard
 // transaction that the same shard has only prepared so far. So checkReads queries the shards for changes since readRevision.
-// Without fences, three cases need no such check:
+// Without fences, two cases need no such check:
 //
-//   - There was only one read, and it came with a leadership proof: the node made sure that it still led the shard.
-//   - All reads are in the slot of such a first read, and its shard had no prepared writes (currentSlot).
+//   - The first read came with a leadership proof, and all later ones have validated themselves; see txmarks.go.
 //   - A txSnapshot covers all reads.
 
 // Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
@@ -41,7 +40,7 @@ type Tx struct {
 	clusterEra uint32
 
 	readRevision    uint64 // revision at which the attempt reads, or 0 before the first read
-	readsMayBeOld   bool   // readRevision lacks a leadership proof, so reads may predate the call
+	readsMayBeOld   bool   // the reads are not known to have been current at one point in time after the call
 	skipLeaderProof bool   // reads do not prove leadership, because the commit does
 	hasConflict     bool   // readRevision is compacted, or something that was read has changed since
 	readsChanged    bool   // checkReads has found the conflict
@@ -56,6 +55,7 @@ type Tx struct {
 	fences      []Fence
 	snapshot    *txSnapshot // covers reads that need no validation; may be nil
 	currentSlot *uint16     // slot of the first read, if reads in it need no validation
+	marks       txMarks     // from before the first read; empty if that read proves nothing
 }
 
 // txRange is a range that was read, with the number of its keys.
@@ -183,6 +183,19 @@ func (op Op) resultingKeyValue() (KeyValue, error) {
 // readKey reads a key at the transaction's revision, which the first read chooses.
 func (tx *Tx) readKey(key string) (KeyValue, error) {
 	first := tx.readRevision == 0
+	keySlot := slot.Of([]byte(key))
+	isCurrent := first || tx.isCurrentSlot(keySlot)
+	if !isCurrent {
+		switch res, err := tx.readSinceMark(key, keySlot); {
+		case err != nil:
+			return KeyValue{}, err
+		case len(res.GetKvs()) > 0:
+			return newKeyValue(res.Kvs[0], key), nil
+		case res != nil:
+			return KeyValue{}, nil
+		}
+	}
+
 	o := cluster.ReadOptions{AtRevision: tx.readRevision, Instant: first, SkipLeaderProof: first && tx.skipLeaderProof}
 	res, err := tx.client.cluster.Get(tx.ctx, key, &o)
 	if err != nil {
@@ -191,15 +204,30 @@ func (tx *Tx) readKey(key string) (KeyValue, error) {
 
 	if first {
 		tx.readRevision = res.Revision
-		tx.readsMayBeOld = tx.skipLeaderProof
-		if res.Resolved && !tx.skipLeaderProof {
-			tx.currentSlot = new(slot.Of([]byte(key)))
-		}
 	}
+	if !isCurrent || o.SkipLeaderProof {
+		tx.readsMayBeOld = true
+	}
+	if first && res.Resolved && !tx.skipLeaderProof {
+		tx.currentSlot = &keySlot
+	}
+
 	if res.KV == nil {
 		return KeyValue{}, nil
 	}
 	return newKeyValue(res.KV, key), nil
+}
+
+// isCurrentSlot reports whether the first read was in a slot, and has found no prepared writes on its shard.
+func (tx *Tx) isCurrentSlot(s uint16) bool { return tx.currentSlot != nil && *tx.currentSlot == s }
+
+// addReadRange records a range that was read at a revision, which is 0 if the range has chosen it.
+func (tx *Tx) addReadRange(r txRange, atRevision uint64) {
+	tx.readRanges = append(tx.readRanges, r)
+	inCurrentSlot := r.span.oneSlot && tx.isCurrentSlot(r.span.slot)
+	if atRevision != 0 && !inCurrentSlot {
+		tx.readsMayBeOld = true
+	}
 }
 
 // checkReadError sets hasConflict if the transaction's revision is compacted. It returns err.
@@ -287,7 +315,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		kv, err := s.next()
 		if err != nil {
 			if m.lastKey != "" { // fn may ignore the error, and the keys that it has seen must not change
-				tx.readRanges = append(tx.readRanges, m.readPart(false /* complete */))
+				tx.addReadRange(m.readPart(false /* complete */), base.AtRevision)
 			}
 			return tx.checkReadError(err)
 		}
@@ -303,7 +331,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	if complete {
 		complete = m.yieldRemainingOwnKeys() && !m.reachedLimit()
 	}
-	tx.readRanges = append(tx.readRanges, m.readPart(complete))
+	tx.addReadRange(m.readPart(complete), base.AtRevision)
 	return nil
 }
 
@@ -462,17 +490,8 @@ func (tx *Tx) checkReads() error {
 
 // needsValidation reports whether the reads may be stale. With fences, they must always be valid now: see commit.
 func (tx *Tx) needsValidation() bool {
-	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
-	isCurrent := singleRead || tx.readsOnlyCurrentSlot() || tx.snapshot.covers(tx)
+	isCurrent := !tx.readsMayBeOld || tx.snapshot.covers(tx)
 	return len(tx.fences) > 0 || !isCurrent
-}
-
-func (tx *Tx) readsOnlyCurrentSlot() bool {
-	if tx.currentSlot == nil {
-		return false
-	}
-	outsideSlot := func(sp span) bool { return !sp.oneSlot || sp.slot != *tx.currentSlot }
-	return !slices.ContainsFunc(tx.spans(), outsideSlot)
 }
 
 func (tx *Tx) readCount() int { return len(tx.readKeys) + len(tx.readRanges) }

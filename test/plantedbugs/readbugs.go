@@ -36,6 +36,14 @@ var readBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxRangeIgnoresWritesInLoop$"}, []edit{{"client", `
 			  m.ownWrites[key] = tx.writes[key]
 			+ if BUG { m.ownWrites = tx.writes }`}}},
+	{"mark-after-first-read", "A later read of a Transact is validated against a mark that is newer than the first read.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactReadOrder$", wantMessage: "first write"}, []edit{{"client", `
+			+ if BUG { return sh, sh.ReadMark() }
+			  return sh, m.marks[slices.Index(m.table.ShardsWithSlots, sh)]`}}},
+	{"mark-above-read", "A later read of a Transact ignores the changes between its revision and the mark.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactBelowMark$", wantMessage: "acknowledged keys"}, []edit{{"client", `
+			+ if BUG { read.Request.Since = &mark.Revision }
+			  err := c.ReadShards(tx.ctx, c.Deadline(tx.ctx), []*cluster.ShardRead{read})`}}},
 	{"gone-lease-returns", "A lease is reported gone before its expiry commits.",
 		testRun{pkg: "shard/leases", pattern: "^TestRenewalBeforeExpiryCommits$"}, []edit{{"shard/leases", `
 			  if l := t.leases[id]; l != nil && l.expiring {

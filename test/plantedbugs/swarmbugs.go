@@ -32,6 +32,7 @@ var (
 var swarmBugs = []string{
 	"floor-update-aborts",
 	"one-shard-not-validated",
+	"mark-above-read",
 	"read-below-commit",
 	"range-slot-not-checked",
 	"rejected-branch-commits",

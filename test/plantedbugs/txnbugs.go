@@ -8,7 +8,7 @@ var txnBugs = []bug{
 			  return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term}.PB(), Floor: floor}`}}},
 	{"one-shard-not-validated", "A read-only Transact is not validated if all its keys are on one shard.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
-			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.readsMayBeOld { return nil }
+			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.skipLeaderProof { return nil }
 			  sets := []readSet{keys}`}}},
 	{"read-below-commit", "A read of one shard chooses its revision while its keys have an intent.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSingleShardReadOrder$", wantMessage: "first write"}, []edit{{"server/internal/grpcapi", `

@@ -89,7 +89,7 @@ func wantKeys(t *testing.T, cl *client.Client, want []string, prefix string, opt
 	}
 }
 
-// TestShortReadMessages: a short read takes one message per node, and so does the validation of a Transact.
+// TestShortReadMessages: a short read takes one message per node, and a Transact one per read.
 func TestShortReadMessages(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 6}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		keys, tagged := putNumbered(t, cl, "k/", 30, ""), putNumbered(t, cl, "{t}", 2, "")
@@ -123,7 +123,7 @@ func TestShortReadMessages(t *testing.T) {
 					t.Errorf("got %d keys (%v), want 30", len(res.KVs), err)
 				}
 			}},
-			{"transact", 30 + 3, func() { transact(keys) }},
+			{"transact", 30, func() { transact(keys) }},
 			{"tagged transact", 2, func() { transact(tagged) }},
 		} {
 			if got := requestsDuring(t, c, tc.read, "Batch", "Range", "Confirm", "Hold"); got != tc.want {

@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -108,6 +109,72 @@ func TestTransactHidesUnvalidatedError(t *testing.T) {
 		}
 		if err == nil || errors.Is(err, client.ErrNotFound) {
 			t.Errorf("got %v, want the failure of the validation", err)
+		}
+	})
+}
+
+// readInTransact returns the keys that exist. It calls between after the first read of the first attempt.
+func readInTransact(t *testing.T, cl *client.Client, between func(), keys ...string) (found []string) {
+	t.Helper()
+	between = sync.OnceFunc(between)
+	_, err := cl.Transact(timeoutContext(t, time.Minute), func(tx *client.Tx) error {
+		found = nil
+		for _, key := range keys {
+			_, err := tx.Get(key)
+			if err == nil {
+				found = append(found, key)
+			} else if !errors.Is(err, client.ErrNotFound) {
+				return err
+			}
+			between()
+		}
+		return nil
+	})
+	noError(t, err)
+	return found
+}
+
+// TestTransactReadOrder: a Transact that sees a write also sees an earlier one on another shard, even if both happen between its
+// reads, only the later one is below its revision, and the client gets a newer mark meanwhile.
+func TestTransactReadOrder(t *testing.T) {
+	withSettledCluster(t, Config{Shards: 3}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		keys := check.KeyPerShard(m, "k/")
+		reader, second := c.Connect("reader", client.Config{}), c.Connect("second", client.Config{})
+		put(t, second, tagOnShard(m, 2), "")
+		wantKeys(t, reader, nil, "k/")
+
+		behind := c.leaderOfShard(2)
+		for _, host := range c.NamesExcept(behind) {
+			c.Net.SetLatency(host, behind, 80*time.Millisecond)
+		}
+		time.Sleep(time.Second)
+		c.JumpClock(c.leaderOfShard(1), time.Second)
+		put(t, cl, tagOnShard(m, 1), "")
+
+		got := readInTransact(t, reader, func() {
+			put(t, cl, keys[1], "")
+			put(t, second, keys[2], "")
+			wantKeys(t, reader, nil, "other/")
+		}, keys[1], keys[2])
+		if slices.Equal(got, []string{keys[2]}) {
+			t.Errorf("got %q, want the first write along with the second", got)
+		}
+	})
+}
+
+// TestTransactBelowMark: a Transact sees an acknowledged write that the client's mark covers, but that is above the revision of
+// its first read.
+func TestTransactBelowMark(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, _ *Cluster, cl *client.Client, m *client.Map) {
+		keys := check.KeyPerShard(m, "k/")
+		put(t, cl, keys[1], "")
+		time.Sleep(time.Second)
+		put(t, cl, keys[2], "")
+		wantKeys(t, cl, nil, "other/")
+
+		want := []string{keys[1], keys[2]}
+		if got := readInTransact(t, cl, func() {}, want...); !slices.Equal(got, want) {
+			t.Errorf("got %q, want the acknowledged keys %q", got, want)
 		}
 	})
 }
