@@ -24,7 +24,8 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 	intents := &r.fsm.intents
 	id := TxnIDOf(op.Id)
 	in := intents.intentsByID[id]
-	if in != nil && in.resolved {
+	// A committed intent that waits for others must ignore an abort, which is how an anchor reports a forgotten decision.
+	if in != nil && (in.resolved || in.commitRevision != 0) {
 		in = nil
 	}
 
@@ -60,16 +61,25 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 	switch {
 	case in.slots != nil:
 		r.resolveSlots(in, op)
+	case op.Committed && in.pb.Prepare.Order != 0:
+		intents.commitOrdered(in, op.Revision)
+		return nil
 	case op.Committed:
 		if err := r.commitPart(in, op); err != nil {
 			return err
 		}
 	}
 
+	r.markResolved(in)
+	return nil
+}
+
+// markResolved ends an intent whose part was executed or dropped.
+func (r *applier) markResolved(in *intent) {
+	intents := &r.fsm.intents
 	in.resolved = true
 	intents.newlyResolved = append(intents.newlyResolved, in)
-	r.fsm.store.Records(store.Intents).Delete(id.recordKey(intentKeyPrefix))
-	return nil
+	r.fsm.store.Records(store.Intents).Delete(in.id.recordKey(intentKeyPrefix))
 }
 
 // commitPart executes the branch of a prepared part that the anchor has chosen.

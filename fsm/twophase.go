@@ -20,6 +20,8 @@ import (
 //     was aborted, it only deletes the intent.
 //  4. Once all participants have resolved their parts, the anchor deletes the decision (forget).
 //
+// Transactions that only write can also take these steps while they share keys; see ordered.go.
+//
 // A TxnID identifies one attempt at these steps. A prepare that arrives after its attempt was resolved is rejected.
 //
 // Keys are hashed to slots, and slots move between shards by the same protocol. The old owner is a participant that
@@ -53,7 +55,10 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		// The key's slot has just left the anchor, so the client must send the transaction here.
 		o.Code = WrongShard
 		return nil
-	case intents.blocks(op.Txn):
+	case op.Order != 0 && !IsBlind(op.Txn):
+		o.Code = Invalid
+		return nil
+	case intents.blocksPrepare(op, r.rev):
 		// An earlier attempt of the same transaction may be the one that conflicts, and may still be executed. So check
 		// this before anything that rejects the transaction permanently.
 		o.Code = Blocked
@@ -153,7 +158,7 @@ func (in *intent) outcome() Outcome {
 }
 
 // recordDecision records that a transaction was executed, until all participants have resolved their parts.
-func (r *applier) recordDecision(d *logpb.Decide, code Code) {
+func (r *applier) recordDecision(d *logpb.Decide, code Code, rev uint64) {
 	if len(d.Participants) == 0 {
 		return
 	}
@@ -161,7 +166,7 @@ func (r *applier) recordDecision(d *logpb.Decide, code Code) {
 	pb := &logpb.Decision{
 		Id:           d.Id,
 		Otherwise:    code == ElseExecuted,
-		Revision:     r.rev,
+		Revision:     rev,
 		Participants: d.Participants,
 	}
 	r.fsm.store.Records(store.Decisions).PutMessage(id.recordKey(decisionKeyPrefix), pb)

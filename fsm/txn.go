@@ -242,6 +242,9 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	case !validWrites(op.Then) || !validWrites(op.Otherwise):
 		o.Code = Invalid
 		return nil
+	case op.Decide.GetRevision() != 0 && !r.isValidOrderedDecision(op):
+		o.Code = Invalid
+		return nil
 	case op.Decide != nil && op.Decide.Id.Term != r.term:
 		o.Code = AttemptEnded
 		return nil
@@ -301,8 +304,9 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		return nil
 	}
 
+	commitRevision := cmp.Or(op.Decide.GetRevision(), r.rev)
 	if op.Decide != nil {
-		r.recordDecision(op.Decide, code)
+		r.recordDecision(op.Decide, code, commitRevision)
 	}
 	if op.Take != nil {
 		if err := r.takeSlots(op.Take); err != nil {
@@ -312,7 +316,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 
 	r.fsm.metrics.countTxn(held)
 	o.Code = code
-	o.Revision = r.rev
+	o.Revision = commitRevision
 	return nil
 }
 

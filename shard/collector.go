@@ -98,7 +98,7 @@ func newCollector(n *Node) *collector {
 		queueGroups: desc("kvd_shard_queue_groups", "Command groups waiting to be proposed."),
 		queueBytes:  desc("kvd_shard_queue_bytes", "Bytes of commands waiting to be proposed."),
 		staleness:   desc("kvd_shard_staleness_seconds", "Upper bound on the staleness of the replica's data."),
-		prepared:    desc("kvd_txn_prepared", "Prepared intents of transactions coordinated by other shards."),
+		prepared:    desc("kvd_txn_prepared", "Prepared intents of cross-shard transactions."),
 		inDoubt: desc("kvd_txn_in_doubt_seconds",
 			"Age of the oldest prepared intent, or 0 if there is none. Reported by the shard's leader."),
 		decided: desc("kvd_txn_decided",

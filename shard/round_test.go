@@ -33,7 +33,8 @@ func TestRoundDuringRecovery(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		done := make(chan twophase.Result, 1)
-		go func() { done <- r.Txns().ExecuteBatch(ctx, 3, []*twophase.Txn{txn})[0] }()
+		key := r.Txns().BatchKeyOf(txn.Parts, false /* mayBeOrdered */)
+		go func() { done <- r.Txns().ExecuteBatch(ctx, key, []*twophase.Txn{txn})[0] }()
 		net.SetDefaultLatency(100 * time.Millisecond) // prolongs the recovery
 		c.recoverWith(left...)
 		net.SetDefaultLatency(100 * time.Microsecond)

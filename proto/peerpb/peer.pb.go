@@ -153,7 +153,7 @@ func (x IntegrityReply_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use IntegrityReply_State.Descriptor instead.
 func (IntegrityReply_State) EnumDescriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{64, 0}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{66, 0}
 }
 
 // Hello is the first message on a connection, from the node that dialed.
@@ -2507,6 +2507,7 @@ type ShardRequest struct {
 	//	*ShardRequest_Copy
 	//	*ShardRequest_Slots
 	//	*ShardRequest_Round
+	//	*ShardRequest_Wave
 	Op            isShardRequest_Op `protobuf_oneof:"op"`
 	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own latch
 	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
@@ -2664,6 +2665,15 @@ func (x *ShardRequest) GetRound() *RoundRequest {
 	return nil
 }
 
+func (x *ShardRequest) GetWave() *WaveRequest {
+	if x != nil {
+		if x, ok := x.Op.(*ShardRequest_Wave); ok {
+			return x.Wave
+		}
+	}
+	return nil
+}
+
 func (x *ShardRequest) GetClientLatch() uint64 {
 	if x != nil {
 		return x.ClientLatch
@@ -2726,6 +2736,10 @@ type ShardRequest_Round struct {
 	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"` // requires feature level 4
 }
 
+type ShardRequest_Wave struct {
+	Wave *WaveRequest `protobuf:"bytes,16,opt,name=wave,proto3,oneof"` // requires feature level 6
+}
+
 func (*ShardRequest_Prepare) isShardRequest_Op() {}
 
 func (*ShardRequest_Resolve) isShardRequest_Op() {}
@@ -2748,6 +2762,8 @@ func (*ShardRequest_Slots) isShardRequest_Op() {}
 
 func (*ShardRequest_Round) isShardRequest_Op() {}
 
+func (*ShardRequest_Wave) isShardRequest_Op() {}
+
 type ShardReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The receiver does not lead the shard, and did nothing. leader is the node that leads it, as
@@ -2769,6 +2785,7 @@ type ShardReply struct {
 	//	*ShardReply_Copy
 	//	*ShardReply_Slots
 	//	*ShardReply_Round
+	//	*ShardReply_Wave
 	Result        isShardReply_Result `protobuf_oneof:"result"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2929,6 +2946,15 @@ func (x *ShardReply) GetRound() *RoundReply {
 	return nil
 }
 
+func (x *ShardReply) GetWave() *WaveReply {
+	if x != nil {
+		if x, ok := x.Result.(*ShardReply_Wave); ok {
+			return x.Wave
+		}
+	}
+	return nil
+}
+
 type isShardReply_Result interface {
 	isShardReply_Result()
 }
@@ -2973,6 +2999,10 @@ type ShardReply_Round struct {
 	Round *RoundReply `protobuf:"bytes,15,opt,name=round,proto3,oneof"`
 }
 
+type ShardReply_Wave struct {
+	Wave *WaveReply `protobuf:"bytes,16,opt,name=wave,proto3,oneof"`
+}
+
 func (*ShardReply_Prepare) isShardReply_Result() {}
 
 func (*ShardReply_Resolve) isShardReply_Result() {}
@@ -2992,6 +3022,8 @@ func (*ShardReply_Copy) isShardReply_Result() {}
 func (*ShardReply_Slots) isShardReply_Result() {}
 
 func (*ShardReply_Round) isShardReply_Result() {}
+
+func (*ShardReply_Wave) isShardReply_Result() {}
 
 // SlotsReply says which slots a shard has.
 type SlotsReply struct {
@@ -4514,6 +4546,7 @@ type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Resolves      []*logpb.Resolve       `protobuf:"bytes,1,rep,name=resolves,proto3" json:"resolves,omitempty"`
 	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // latches to release afterwards
+	Lazy          bool                   `protobuf:"varint,3,opt,name=lazy,proto3" json:"lazy,omitempty"`                                                // the resolves may wait for a log entry that is needed anyway; older nodes ignore this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4562,6 +4595,13 @@ func (x *ResolveRequest) GetClientLatches() []uint64 {
 	return nil
 }
 
+func (x *ResolveRequest) GetLazy() bool {
+	if x != nil {
+		return x.Lazy
+	}
+	return false
+}
+
 // ResolveReply confirms that all intents are resolved.
 type ResolveReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4599,7 +4639,7 @@ func (*ResolveReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
 }
 
-// RoundRequest carries resolves and prepares from one anchor, which the participant proposes as one group.
+// RoundRequest carries resolves and prepares, which the participant proposes as one group.
 type RoundRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Resolve        *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`
@@ -4706,6 +4746,169 @@ func (x *RoundReply) GetPrepares() []*PrepareReply {
 	return nil
 }
 
+// WaveRequest asks a sequencer to merge an anchor's rounds with those of other anchors, and to send them.
+type WaveRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Anchor        uint32                 `protobuf:"varint,1,opt,name=anchor,proto3" json:"anchor,omitempty"`
+	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"`
+	Rounds        []*RoundRequest        `protobuf:"bytes,3,rep,name=rounds,proto3" json:"rounds,omitempty"`        // one for each participant
+	Revisions     uint32                 `protobuf:"varint,4,opt,name=revisions,proto3" json:"revisions,omitempty"` // how many commit revisions the anchor needs; see kvd.log.v1.Prepare.order
+	Probe         bool                   `protobuf:"varint,5,opt,name=probe,proto3" json:"probe,omitempty"`         // only asks for the order, and does not wait for a wave
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WaveRequest) Reset() {
+	*x = WaveRequest{}
+	mi := &file_peerpb_peer_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaveRequest) ProtoMessage() {}
+
+func (x *WaveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaveRequest.ProtoReflect.Descriptor instead.
+func (*WaveRequest) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *WaveRequest) GetAnchor() uint32 {
+	if x != nil {
+		return x.Anchor
+	}
+	return 0
+}
+
+func (x *WaveRequest) GetParticipants() []uint32 {
+	if x != nil {
+		return x.Participants
+	}
+	return nil
+}
+
+func (x *WaveRequest) GetRounds() []*RoundRequest {
+	if x != nil {
+		return x.Rounds
+	}
+	return nil
+}
+
+func (x *WaveRequest) GetRevisions() uint32 {
+	if x != nil {
+		return x.Revisions
+	}
+	return 0
+}
+
+func (x *WaveRequest) GetProbe() bool {
+	if x != nil {
+		return x.Probe
+	}
+	return false
+}
+
+// WaveReply has the participants' replies to a WaveRequest.
+type WaveReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Order         uint64                 `protobuf:"fixed64,1,opt,name=order,proto3" json:"order,omitempty"`                                     // identifies the sequencer for as long as it leads its shard
+	Rounds        []*RoundReply          `protobuf:"bytes,2,rep,name=rounds,proto3" json:"rounds,omitempty"`                                     // one for each round of the request
+	Answered      []bool                 `protobuf:"varint,3,rep,packed,name=answered,proto3" json:"answered,omitempty"`                         // for each round; if not, the participant may or may not execute it
+	FirstRevision uint64                 `protobuf:"varint,4,opt,name=first_revision,json=firstRevision,proto3" json:"first_revision,omitempty"` // of the consecutive commit revisions
+	// The wave was large, and had prepares of this anchor. The next one waits for another request, even one without rounds.
+	ExpectsRequest bool  `protobuf:"varint,5,opt,name=expects_request,json=expectsRequest,proto3" json:"expects_request,omitempty"`
+	HeldNs         int64 `protobuf:"varint,6,opt,name=held_ns,json=heldNs,proto3" json:"held_ns,omitempty"` // how long the request has waited for its wave
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *WaveReply) Reset() {
+	*x = WaveReply{}
+	mi := &file_peerpb_peer_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaveReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaveReply) ProtoMessage() {}
+
+func (x *WaveReply) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaveReply.ProtoReflect.Descriptor instead.
+func (*WaveReply) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *WaveReply) GetOrder() uint64 {
+	if x != nil {
+		return x.Order
+	}
+	return 0
+}
+
+func (x *WaveReply) GetRounds() []*RoundReply {
+	if x != nil {
+		return x.Rounds
+	}
+	return nil
+}
+
+func (x *WaveReply) GetAnswered() []bool {
+	if x != nil {
+		return x.Answered
+	}
+	return nil
+}
+
+func (x *WaveReply) GetFirstRevision() uint64 {
+	if x != nil {
+		return x.FirstRevision
+	}
+	return 0
+}
+
+func (x *WaveReply) GetExpectsRequest() bool {
+	if x != nil {
+		return x.ExpectsRequest
+	}
+	return false
+}
+
+func (x *WaveReply) GetHeldNs() int64 {
+	if x != nil {
+		return x.HeldNs
+	}
+	return 0
+}
+
 // InquireRequest queries the anchor for the outcome of attempts.
 type InquireRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4716,7 +4919,7 @@ type InquireRequest struct {
 
 func (x *InquireRequest) Reset() {
 	*x = InquireRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4728,7 +4931,7 @@ func (x *InquireRequest) String() string {
 func (*InquireRequest) ProtoMessage() {}
 
 func (x *InquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4741,7 +4944,7 @@ func (x *InquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireRequest.ProtoReflect.Descriptor instead.
 func (*InquireRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *InquireRequest) GetIds() []*logpb.TxnID {
@@ -4765,7 +4968,7 @@ type InquireReply struct {
 
 func (x *InquireReply) Reset() {
 	*x = InquireReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4777,7 +4980,7 @@ func (x *InquireReply) String() string {
 func (*InquireReply) ProtoMessage() {}
 
 func (x *InquireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4790,7 +4993,7 @@ func (x *InquireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireReply.ProtoReflect.Descriptor instead.
 func (*InquireReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *InquireReply) GetVerdicts() []*Verdict {
@@ -4836,7 +5039,7 @@ type Verdict struct {
 
 func (x *Verdict) Reset() {
 	*x = Verdict{}
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4848,7 +5051,7 @@ func (x *Verdict) String() string {
 func (*Verdict) ProtoMessage() {}
 
 func (x *Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4861,7 +5064,7 @@ func (x *Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
 func (*Verdict) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Verdict) GetRunning() bool {
@@ -4906,7 +5109,7 @@ type TxnResultsRequest struct {
 
 func (x *TxnResultsRequest) Reset() {
 	*x = TxnResultsRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4918,7 +5121,7 @@ func (x *TxnResultsRequest) String() string {
 func (*TxnResultsRequest) ProtoMessage() {}
 
 func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4931,7 +5134,7 @@ func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsRequest.ProtoReflect.Descriptor instead.
 func (*TxnResultsRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *TxnResultsRequest) GetRevision() uint64 {
@@ -4972,7 +5175,7 @@ type TxnResultsReply struct {
 
 func (x *TxnResultsReply) Reset() {
 	*x = TxnResultsReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4984,7 +5187,7 @@ func (x *TxnResultsReply) String() string {
 func (*TxnResultsReply) ProtoMessage() {}
 
 func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4997,7 +5200,7 @@ func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsReply.ProtoReflect.Descriptor instead.
 func (*TxnResultsReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TxnResultsReply) GetResults() []*kvdpb.TxnResult {
@@ -5032,7 +5235,7 @@ type IntegrityRequest struct {
 
 func (x *IntegrityRequest) Reset() {
 	*x = IntegrityRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5044,7 +5247,7 @@ func (x *IntegrityRequest) String() string {
 func (*IntegrityRequest) ProtoMessage() {}
 
 func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5057,7 +5260,7 @@ func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityRequest.ProtoReflect.Descriptor instead.
 func (*IntegrityRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *IntegrityRequest) GetShard() uint32 {
@@ -5149,7 +5352,7 @@ type OpenCopy struct {
 
 func (x *OpenCopy) Reset() {
 	*x = OpenCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5161,7 +5364,7 @@ func (x *OpenCopy) String() string {
 func (*OpenCopy) ProtoMessage() {}
 
 func (x *OpenCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5174,7 +5377,7 @@ func (x *OpenCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenCopy.ProtoReflect.Descriptor instead.
 func (*OpenCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *OpenCopy) GetMinIndex() uint64 {
@@ -5202,7 +5405,7 @@ type ReadCopy struct {
 
 func (x *ReadCopy) Reset() {
 	*x = ReadCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5214,7 +5417,7 @@ func (x *ReadCopy) String() string {
 func (*ReadCopy) ProtoMessage() {}
 
 func (x *ReadCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5227,7 +5430,7 @@ func (x *ReadCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopy.ProtoReflect.Descriptor instead.
 func (*ReadCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ReadCopy) GetCopy() uint64 {
@@ -5256,7 +5459,7 @@ type CompareRequest struct {
 
 func (x *CompareRequest) Reset() {
 	*x = CompareRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5268,7 +5471,7 @@ func (x *CompareRequest) String() string {
 func (*CompareRequest) ProtoMessage() {}
 
 func (x *CompareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5281,7 +5484,7 @@ func (x *CompareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareRequest.ProtoReflect.Descriptor instead.
 func (*CompareRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CompareRequest) GetRevision() uint64 {
@@ -5316,7 +5519,7 @@ type Outvoted struct {
 
 func (x *Outvoted) Reset() {
 	*x = Outvoted{}
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5328,7 +5531,7 @@ func (x *Outvoted) String() string {
 func (*Outvoted) ProtoMessage() {}
 
 func (x *Outvoted) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5341,7 +5544,7 @@ func (x *Outvoted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outvoted.ProtoReflect.Descriptor instead.
 func (*Outvoted) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Outvoted) GetNumber() uint64 {
@@ -5380,7 +5583,7 @@ type IntegrityReply struct {
 
 func (x *IntegrityReply) Reset() {
 	*x = IntegrityReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5392,7 +5595,7 @@ func (x *IntegrityReply) String() string {
 func (*IntegrityReply) ProtoMessage() {}
 
 func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5405,7 +5608,7 @@ func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityReply.ProtoReflect.Descriptor instead.
 func (*IntegrityReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *IntegrityReply) GetState() IntegrityReply_State {
@@ -5703,7 +5906,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xba\x05\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xea\x05\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -5721,10 +5924,11 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"leaseOwner\x12.\n" +
 	"\x04copy\x18\f \x01(\v2\x18.kvd.peer.v1.CopyRequestH\x00R\x04copy\x12\x16\n" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
-	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12!\n" +
+	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12.\n" +
+	"\x04wave\x18\x10 \x01(\v2\x18.kvd.peer.v1.WaveRequestH\x00R\x04wave\x12!\n" +
 	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x12\n" +
 	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
-	"\x02op\"\xc3\x05\n" +
+	"\x02op\"\xf1\x05\n" +
 	"\n" +
 	"ShardReply\x12\x1d\n" +
 	"\n" +
@@ -5745,7 +5949,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	" \x01(\v2\x16.kvd.peer.v1.MetaReplyH\x00R\x04meta\x12,\n" +
 	"\x04copy\x18\r \x01(\v2\x16.kvd.peer.v1.CopyReplyH\x00R\x04copy\x12/\n" +
 	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slots\x12/\n" +
-	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05roundB\b\n" +
+	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05round\x12,\n" +
+	"\x04wave\x18\x10 \x01(\v2\x16.kvd.peer.v1.WaveReplyH\x00R\x04waveB\b\n" +
 	"\x06result\"\xfe\x01\n" +
 	"\n" +
 	"SlotsReply\x12\x14\n" +
@@ -5870,10 +6075,11 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\rlost_conflict\x18\x04 \x01(\bR\flostConflict\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
-	"rejections\"h\n" +
+	"rejections\"|\n" +
 	"\x0eResolveRequest\x12/\n" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12%\n" +
-	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\"\x0e\n" +
+	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\x12\x12\n" +
+	"\x04lazy\x18\x03 \x01(\bR\x04lazy\"\x0e\n" +
 	"\fResolveReply\"\x8a\x01\n" +
 	"\fRoundRequest\x125\n" +
 	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
@@ -5881,7 +6087,20 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"C\n" +
 	"\n" +
 	"RoundReply\x125\n" +
-	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\"5\n" +
+	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\"\xb0\x01\n" +
+	"\vWaveRequest\x12\x16\n" +
+	"\x06anchor\x18\x01 \x01(\rR\x06anchor\x12\"\n" +
+	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x121\n" +
+	"\x06rounds\x18\x03 \x03(\v2\x19.kvd.peer.v1.RoundRequestR\x06rounds\x12\x1c\n" +
+	"\trevisions\x18\x04 \x01(\rR\trevisions\x12\x14\n" +
+	"\x05probe\x18\x05 \x01(\bR\x05probe\"\xd7\x01\n" +
+	"\tWaveReply\x12\x14\n" +
+	"\x05order\x18\x01 \x01(\x06R\x05order\x12/\n" +
+	"\x06rounds\x18\x02 \x03(\v2\x17.kvd.peer.v1.RoundReplyR\x06rounds\x12\x1a\n" +
+	"\banswered\x18\x03 \x03(\bR\banswered\x12%\n" +
+	"\x0efirst_revision\x18\x04 \x01(\x04R\rfirstRevision\x12'\n" +
+	"\x0fexpects_request\x18\x05 \x01(\bR\x0eexpectsRequest\x12\x17\n" +
+	"\aheld_ns\x18\x06 \x01(\x03R\x06heldNs\"5\n" +
 	"\x0eInquireRequest\x12#\n" +
 	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\x8a\x01\n" +
 	"\fInquireReply\x120\n" +
@@ -5972,7 +6191,7 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
 	(IntegrityReply_State)(0),        // 1: kvd.peer.v1.IntegrityReply.State
@@ -6030,125 +6249,131 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*ResolveReply)(nil),             // 53: kvd.peer.v1.ResolveReply
 	(*RoundRequest)(nil),             // 54: kvd.peer.v1.RoundRequest
 	(*RoundReply)(nil),               // 55: kvd.peer.v1.RoundReply
-	(*InquireRequest)(nil),           // 56: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 57: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 58: kvd.peer.v1.Verdict
-	(*TxnResultsRequest)(nil),        // 59: kvd.peer.v1.TxnResultsRequest
-	(*TxnResultsReply)(nil),          // 60: kvd.peer.v1.TxnResultsReply
-	(*IntegrityRequest)(nil),         // 61: kvd.peer.v1.IntegrityRequest
-	(*OpenCopy)(nil),                 // 62: kvd.peer.v1.OpenCopy
-	(*ReadCopy)(nil),                 // 63: kvd.peer.v1.ReadCopy
-	(*CompareRequest)(nil),           // 64: kvd.peer.v1.CompareRequest
-	(*Outvoted)(nil),                 // 65: kvd.peer.v1.Outvoted
-	(*IntegrityReply)(nil),           // 66: kvd.peer.v1.IntegrityReply
-	(*kvdpb.Node)(nil),               // 67: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 68: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 69: kvd.log.v1.Prepare
-	(*logpb.LeaseRegisterSlot)(nil),  // 70: kvd.log.v1.LeaseRegisterSlot
-	(*logpb.LeaseDrop)(nil),          // 71: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 72: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 73: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 74: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 75: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 76: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 77: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 78: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 79: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 80: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 81: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 82: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 83: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 84: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 85: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 86: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 87: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 88: kvd.log.v1.LeaseSlot
-	(*logpb.BranchRejections)(nil),   // 89: kvd.log.v1.BranchRejections
-	(*logpb.Resolve)(nil),            // 90: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 91: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 92: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 93: kvd.v1.TxnResult
+	(*WaveRequest)(nil),              // 56: kvd.peer.v1.WaveRequest
+	(*WaveReply)(nil),                // 57: kvd.peer.v1.WaveReply
+	(*InquireRequest)(nil),           // 58: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 59: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 60: kvd.peer.v1.Verdict
+	(*TxnResultsRequest)(nil),        // 61: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 62: kvd.peer.v1.TxnResultsReply
+	(*IntegrityRequest)(nil),         // 63: kvd.peer.v1.IntegrityRequest
+	(*OpenCopy)(nil),                 // 64: kvd.peer.v1.OpenCopy
+	(*ReadCopy)(nil),                 // 65: kvd.peer.v1.ReadCopy
+	(*CompareRequest)(nil),           // 66: kvd.peer.v1.CompareRequest
+	(*Outvoted)(nil),                 // 67: kvd.peer.v1.Outvoted
+	(*IntegrityReply)(nil),           // 68: kvd.peer.v1.IntegrityReply
+	(*kvdpb.Node)(nil),               // 69: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 70: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 71: kvd.log.v1.Prepare
+	(*logpb.LeaseRegisterSlot)(nil),  // 72: kvd.log.v1.LeaseRegisterSlot
+	(*logpb.LeaseDrop)(nil),          // 73: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 74: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 75: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 76: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 77: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 78: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 79: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 80: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 81: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 82: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 83: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 84: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 85: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 86: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 87: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 88: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 89: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 90: kvd.log.v1.LeaseSlot
+	(*logpb.BranchRejections)(nil),   // 91: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 92: kvd.log.v1.Resolve
+	(*logpb.TxnID)(nil),              // 93: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 94: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 95: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
 	6,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	13, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	15, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	67, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	69, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
 	21, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
 	20, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	68, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	70, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	23, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
 	27, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
 	25, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
 	26, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
 	24, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
-	69, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	71, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
 	52, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	56, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	59, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
-	70, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	71, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	58, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	61, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	72, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	73, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
 	37, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
 	35, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
 	54, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
-	51, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
-	53, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	57, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	60, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
-	49, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
-	50, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
-	42, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
-	36, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
-	33, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
-	55, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
-	34, // 32: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
-	72, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	73, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
-	22, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
-	38, // 36: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
-	41, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	67, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	74, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
-	44, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	40, // 41: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
-	75, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
-	39, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
-	76, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
-	77, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	77, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	78, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	79, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	68, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
-	45, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	80, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
-	81, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
-	43, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
-	82, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
-	83, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	84, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	85, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	86, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	87, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	88, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
-	89, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
-	90, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	52, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	51, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	91, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	58, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	92, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	93, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	62, // 69: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
-	63, // 70: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
-	64, // 71: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
-	65, // 72: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
-	1,  // 73: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
-	74, // [74:74] is the sub-list for method output_type
-	74, // [74:74] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	56, // 22: kvd.peer.v1.ShardRequest.wave:type_name -> kvd.peer.v1.WaveRequest
+	51, // 23: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
+	53, // 24: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
+	59, // 25: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	62, // 26: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	49, // 27: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
+	50, // 28: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
+	42, // 29: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
+	36, // 30: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
+	33, // 31: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
+	55, // 32: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
+	57, // 33: kvd.peer.v1.ShardReply.wave:type_name -> kvd.peer.v1.WaveReply
+	34, // 34: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
+	74, // 35: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	75, // 36: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	22, // 37: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
+	38, // 38: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
+	41, // 39: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
+	69, // 40: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	76, // 41: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	44, // 42: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
+	40, // 43: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
+	77, // 44: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	39, // 45: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
+	78, // 46: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
+	79, // 47: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	79, // 48: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	80, // 49: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	81, // 50: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	70, // 51: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	45, // 52: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
+	82, // 53: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
+	83, // 54: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	43, // 55: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
+	84, // 56: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
+	85, // 57: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	86, // 58: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	87, // 59: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	88, // 60: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	89, // 61: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	90, // 62: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
+	91, // 63: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	92, // 64: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	52, // 65: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	51, // 66: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	54, // 67: kvd.peer.v1.WaveRequest.rounds:type_name -> kvd.peer.v1.RoundRequest
+	55, // 68: kvd.peer.v1.WaveReply.rounds:type_name -> kvd.peer.v1.RoundReply
+	93, // 69: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	60, // 70: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	94, // 71: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	95, // 72: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	64, // 73: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	65, // 74: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	66, // 75: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	67, // 76: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	1,  // 77: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
+	78, // [78:78] is the sub-list for method output_type
+	78, // [78:78] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }
@@ -6168,6 +6393,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardRequest_Copy)(nil),
 		(*ShardRequest_Slots)(nil),
 		(*ShardRequest_Round)(nil),
+		(*ShardRequest_Wave)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[30].OneofWrappers = []any{
 		(*ShardReply_Prepare)(nil),
@@ -6180,6 +6406,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardReply_Copy)(nil),
 		(*ShardReply_Slots)(nil),
 		(*ShardReply_Round)(nil),
+		(*ShardReply_Wave)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[35].OneofWrappers = []any{
 		(*MetaRequest_Members)(nil),
@@ -6195,8 +6422,8 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[57].OneofWrappers = []any{}
-	file_peerpb_peer_proto_msgTypes[59].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[59].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[61].OneofWrappers = []any{
 		(*IntegrityRequest_OpenCopy)(nil),
 		(*IntegrityRequest_ReadCopy)(nil),
 		(*IntegrityRequest_Compare)(nil),
@@ -6208,7 +6435,7 @@ func file_peerpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   65,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -220,7 +220,8 @@ func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-ch
 
 	// Read the intents after limit is chosen: those that are prepared later write above limit.
 	limit := max(d.shard.Store().Revision(), closed)
-	if frontier, _ := d.shard.CompleteRevision(limit); frontier < limit || blocked {
+	// One that was prepared at limit hides nothing yet, but a watch that needs it must hurry its resolve.
+	if frontier, _ := d.shard.CompleteRevision(limit + 1); frontier <= limit || blocked {
 		var unresolved []fsm.IntentInfo
 		unresolved, resolved = d.shard.Unresolved()
 		d.updateIntents(unresolved)

@@ -35,6 +35,8 @@ type Shard interface {
 	AwaitIntents(ctx context.Context, accesses []conflict.Access, upTo uint64) error
 	// HasConflict reports whether AwaitIntents would have to wait.
 	HasConflict(upTo uint64, accesses ...conflict.Access) bool
+	// HurryIntents makes the shard resolve the prepared transactions as soon as they are decided.
+	HurryIntents()
 
 	// AdvanceClock advances the node's clock to a revision that a client has seen. It fails if the revision is too far ahead.
 	AdvanceClock(rev uint64) error

@@ -56,6 +56,7 @@ func (in *unresolvedIntent) blockFeedOf(w *watch) {
 	in.blockedFeeds[w.feed] = struct{}{}
 	in.blocksMultiShardWatch = in.blocksMultiShardWatch || w.spansShards
 	w.feed.progress.blockAbove(in.Revision)
+	w.feed.shard.HurryIntents()
 }
 
 // blockAbove blocks the feed above rev, unless it is already blocked at a lower revision.
@@ -107,12 +108,14 @@ func (d *dispatcher) updateIntents(unresolved []fsm.IntentInfo) {
 	d.intents = make(unresolvedIntents, len(unresolved))
 	for _, info := range unresolved {
 		intent := before[info.ID]
-		if intent == nil {
+		if intent != nil && len(intent.Accesses) == len(info.Accesses) {
+			delete(before, info.ID)
+		} else {
+			// An intent that has written some of its keys counts as resolved, and the rest as a new one.
 			intent = &unresolvedIntent{IntentInfo: info, blockedFeeds: make(map[*feed]struct{})}
 			d.blockFeeds(intent)
 		}
 		d.intents[info.ID] = intent
-		delete(before, info.ID)
 	}
 
 	// The intents that remain in before have been resolved.

@@ -12,7 +12,7 @@ import (
 func TestCancelledWatchUnblocksFeed(t *testing.T) {
 	d := &dispatcher{syncedWatches: newWatchIndex(), unsyncedWatches: newWatchIndex(), cursor: 200, readUpTo: 200}
 	s := &sender{
-		feed:            &feed{dispatcher: d, inbox: inbox{wake: make(chan struct{}, 1)}},
+		feed:            &feed{shard: new(preparedShard), dispatcher: d, inbox: inbox{wake: make(chan struct{}, 1)}},
 		syncedWatches:   newWatchIndex(),
 		unsyncedWatches: newWatchIndex(),
 		cursor:          10,

@@ -46,6 +46,7 @@ func (*preparedShard) AwaitLeadership(context.Context) (<-chan struct{}, error) 
 func (*preparedShard) Linearize(context.Context) error                          { return nil }
 func (*preparedShard) AdvanceClock(uint64) error                                { return nil }
 func (*preparedShard) CheckLayout(*kvdpb.Header, *kvdpb.WatchCreate) error      { return nil }
+func (*preparedShard) HurryIntents()                                            {}
 func (*preparedShard) Header() *kvdpb.ResponseHeader                            { return nil }
 func (*preparedShard) APIError(error) *kvdpb.Error                              { return new(kvdpb.Error) }
 

@@ -64,6 +64,13 @@ func (s *story) runLine(line string) string {
 		return s.newlyGranted()
 	}
 
+	if words[1] == "resolves" {
+		if s.table.MarkResolving(s.ids[name]) {
+			return "awaited"
+		}
+		return ""
+	}
+
 	q := Request{ID: ID{Txn: fsm.TxnID{Seq: numberFromName(name)}}, Age: YoungestAge}
 	for i := 1; i < len(words); i++ {
 		switch words[i] {
@@ -75,6 +82,9 @@ func (s *story) runLine(line string) string {
 			q.EvictsClients = true
 		case "joins":
 			q.JoinsSlice = true
+		case "order":
+			i++
+			q.Order = numberFromName(words[i])
 		case "passes":
 			i++
 			q.OwnClientLatch = numberFromName(words[i])

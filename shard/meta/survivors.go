@@ -139,7 +139,9 @@ func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
 	plan.Executed = newest.Executed
 	for _, t := range newest.Txns {
 		// Without participants, another shard decides the transaction. Only inspections for a plan have revisions.
-		if len(t.Participants) == 0 && t.Revision > 0 {
+		// The anchor of an ordered transaction has an intent too, which is safe if it also has the decision.
+		isDecision := func(other *kvdpb.OpenTxn) bool { return other.Id == t.Id && len(other.Participants) > 0 }
+		if t.Revision > 0 && !slices.ContainsFunc(newest.Txns, isDecision) {
 			plan.Prepared = append(plan.Prepared, &kvdpb.OpenTxn{Id: t.Id, Revision: t.Revision})
 		}
 	}

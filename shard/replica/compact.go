@@ -16,6 +16,7 @@ func (r *Replica) Compact(ctx context.Context, below uint64) (oldest uint64, err
 		return 0, err
 	}
 
+	r.FlushIntents(ctx)
 	p := r.proposer
 	below = r.compactionLimit(min(below, r.store.Revision()))
 	p.compactSoon(below)

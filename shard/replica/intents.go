@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/shard/latch"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 // onResolved releases the latch of a transaction whose part was resolved here. The transaction may have moved slots.
@@ -46,9 +47,24 @@ func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, 
 }
 
 // HasConflict reports whether a transaction prepared at or below revision upTo (at any revision if upTo is 0) conflicts
-// with accesses.
+// with accesses. If so, it calls HurryIntents, because the caller is going to wait.
 func (r *Replica) HasConflict(upTo uint64, accesses ...conflict.Access) bool {
-	return r.fsm.Intents().HasConflict(accesses, upTo)
+	conflicts := r.fsm.Intents().HasConflict(accesses, upTo)
+	if conflicts {
+		r.HurryIntents()
+	}
+	return conflicts
+}
+
+// HurryIntents resolves the current intents as soon as they are decided. Otherwise that waits for an entry that is needed anyway.
+func (r *Replica) HurryIntents() { r.txns.Hurry() }
+
+// FlushIntents gives the current intents a short time to be resolved. It is for operations that tolerate a transaction in doubt, but
+// should see those that were acknowledged.
+func (r *Replica) FlushIntents(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, twophase.MaxLazyDelay)
+	defer cancel()
+	_ = r.AwaitIntents(ctx, conflict.Everything(), 0 /* upTo */)
 }
 
 // Unresolved returns the prepared transactions, and a channel that is closed when one of them is resolved and its

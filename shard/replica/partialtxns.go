@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -37,7 +38,10 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	}
 
 	applied := r.store.Revision() // read first: transactions that end from now on have higher revisions
-	for _, t := range r.txns.Pending() {
+	// Decisions come first, because the anchor's own intents must not crowd them out. A committed intent depends on no other shard.
+	pending := slices.DeleteFunc(r.txns.Pending(), func(t twophase.Status) bool { return t.IsCommittedIntent })
+	slices.SortStableFunc(pending, func(a, b twophase.Status) int { return cmp.Compare(b.State, a.State) })
+	for _, t := range pending {
 		if len(out.Txns) == meta.MaxOpenTxns {
 			break
 		}
@@ -84,7 +88,8 @@ type partialTxns struct {
 	// The log may end with unapplied entries. They will be applied if the shard is recovered from this replica.
 	appliedRevision uint64             // last applied revision
 	lastRevision    uint64             // revision of the last log entry
-	endedInLog      map[fsm.TxnID]bool // transactions that the unapplied entries finish
+	resolvedInLog   map[fsm.TxnID]bool // intents that the unapplied entries end
+	forgottenInLog  map[fsm.TxnID]bool // decisions that they remove
 	openedInLog     []*kvdpb.OpenTxn   // transactions that the unapplied entries begin
 }
 
@@ -99,7 +104,8 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 		wanted:          make(map[fsm.TxnID]*kvdpb.OpenTxn),
 		appliedRevision: applied,
 		lastRevision:    applied,
-		endedInLog:      make(map[fsm.TxnID]bool),
+		resolvedInLog:   make(map[fsm.TxnID]bool),
+		forgottenInLog:  make(map[fsm.TxnID]bool),
 	}
 
 	for _, lost := range plan.Shards {
@@ -136,7 +142,10 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 
 	stillOpen := slices.DeleteFunc(out.Txns, func(t *kvdpb.OpenTxn) bool {
 		id, err := fsm.ParseTxnID(t.Id)
-		return err == nil && search.endedInLog[id]
+		if isDecision := len(t.Participants) > 0; isDecision {
+			return err == nil && search.forgottenInLog[id]
+		}
+		return err == nil && search.resolvedInLog[id]
 	})
 	out.Txns = append(search.openedInLog, stillOpen...)
 	out.Executed = search.lastRevision
@@ -161,18 +170,18 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 			for _, pb := range op.Forget.Ids {
 				id := fsm.TxnIDOf(pb)
 				s.wanted[id] = new(kvdpb.OpenTxn)
-				s.endedInLog[id] = notApplied
+				s.forgottenInLog[id] = notApplied
 			}
 
 		case *logpb.Command_Resolve:
 			id := fsm.TxnIDOf(op.Resolve.Id)
-			s.endedInLog[id] = s.endedInLog[id] || notApplied
+			s.resolvedInLog[id] = s.resolvedInLog[id] || notApplied
 			if op.Resolve.Committed && s.lostPart(id.AnchorShard, id, op.Resolve.Revision) {
 				s.wanted[id] = new(kvdpb.OpenTxn)
 			}
 
 		case *logpb.Command_Prepare:
-			if id := fsm.TxnIDOf(op.Prepare.Id); notApplied && !s.endedInLog[id] {
+			if id := fsm.TxnIDOf(op.Prepare.Id); notApplied && !s.resolvedInLog[id] {
 				s.addOpen(&kvdpb.OpenTxn{
 					Id:       id.String(),
 					Anchor:   id.AnchorShard,
@@ -188,7 +197,7 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 				continue
 			}
 			id := fsm.TxnIDOf(decide.Id)
-			if notApplied && !s.endedInLog[id] {
+			if notApplied && !s.forgottenInLog[id] {
 				s.addOpen(&kvdpb.OpenTxn{
 					Id:           id.String(),
 					Anchor:       id.AnchorShard,
@@ -197,7 +206,12 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 					Keys:         twophase.FirstKeys(op.Txn),
 				})
 			}
-			lost := slices.ContainsFunc(decide.Participants, func(shard uint32) bool { return s.lostPart(shard, id, revision) })
+			commitRevision := cmp.Or(decide.Revision, revision)
+			lost := slices.ContainsFunc(decide.Participants, func(shard uint32) bool { return s.lostPart(shard, id, commitRevision) })
+			isOrdered, isOpen := decide.Revision != 0, s.wanted[id].GetId() != ""
+			if isOrdered && (lost || isOpen) {
+				continue // the anchor's keys are in its Prepare
+			}
 			s.addPart(decide.Id, op.Txn, lost)
 		}
 	}

@@ -6,12 +6,14 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/consensus"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 // States of a proposal. The goroutine that moves it out of stateQueued owns the fields outcomes and err.
@@ -42,14 +44,16 @@ type proposal struct {
 	// uncancellable proposals wait for the outcome once they are in an entry, even after their context has ended. For them,
 	// consensus.ErrOutcomeUnknown means that leadership has ended.
 	uncancellable bool
-	state         atomic.Uint32
-	done          chan struct{} // receives once, after outcomes and err are set
+	// hurry makes the proposal lazy: it is no reason for an entry until this channel is closed, or twophase.MaxLazyDelay has passed.
+	hurry <-chan struct{}
+	state atomic.Uint32
+	done  chan struct{} // receives once, after outcomes and err are set
 
 	outcomes []fsm.Outcome
 	err      error
 }
 
-// newProposal returns a proposal of g. The caller may set aboveRevision and uncancellable before it is queued.
+// newProposal returns a proposal of g. The caller may set aboveRevision, uncancellable and hurry before it is queued.
 func newProposal(g *logpb.Group) *proposal {
 	return &proposal{
 		group: g,
@@ -100,15 +104,34 @@ func (p *proposal) wait(ctx context.Context, stopped <-chan struct{}) ([]fsm.Out
 	return nil, fmt.Errorf("propose: %w: %w", consensus.ErrOutcomeUnknown, cause)
 }
 
+// waitLazily waits until a lazy proposal has its outcomes, which wait then returns, or until it needs an entry of its own.
+func (q *queue) waitLazily(ctx context.Context, p *proposal) {
+	timer := time.NewTimer(twophase.MaxLazyDelay)
+	defer timer.Stop()
+	select {
+	case <-p.done:
+		p.done <- struct{}{}
+		return
+	case <-p.hurry:
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+
+	if p.state.Load() == stateQueued {
+		q.endLaziness()
+	}
+}
+
 // queue holds the groups that wait for the proposer. It limits their count and size, in total and per user.
 type queue struct {
 	maxCount   int
 	maxBytes   int
 	batchBytes int           // size of a full batch
-	wake       chan struct{} // signalled when the first group arrives, and when a full batch waits
+	wake       chan struct{} // signalled when an entry becomes due, and when a full batch waits
 
 	mu     sync.Mutex // guards what follows
 	groups fairQueue
+	due    bool  // not all groups are lazy; undefined if there are none
 	err    error // set by close; returned to all groups
 }
 
@@ -135,16 +158,25 @@ func (q *queue) push(p *proposal) error {
 		return ErrOverloaded
 	}
 
-	wasEmpty := q.groups.count == 0
+	wasDue := q.due && q.groups.count > 0
 	wasFull := q.hasFullBatch()
 	q.groups.add(p)
-	shouldWake := wasEmpty || q.hasFullBatch() != wasFull
+	q.due = wasDue || p.hurry == nil
+	shouldWake := q.due != wasDue || q.hasFullBatch() != wasFull
 	q.mu.Unlock()
 
 	if shouldWake {
 		notify.Wake(q.wake)
 	}
 	return nil
+}
+
+// endLaziness makes the waiting groups a reason for an entry.
+func (q *queue) endLaziness() {
+	q.mu.Lock()
+	q.due = true
+	q.mu.Unlock()
+	notify.Wake(q.wake)
 }
 
 // accepts reports whether p fits into the queue, and into the fair share of its user. The caller holds mu.
@@ -206,6 +238,7 @@ func (q *queue) putBack(batch []*proposal) {
 		return
 	}
 	q.groups.putBack(requeued)
+	q.due = true
 	q.mu.Unlock()
 	notify.Wake(q.wake)
 }
@@ -239,12 +272,20 @@ func (q *queue) close(err error) {
 	q.respondToAll(err)
 }
 
-// waiting describes the groups in the queue: nonEmpty is set if there are any, full if they fill a batch, and shared if
-// they belong to several users.
-func (q *queue) waiting() (nonEmpty, full, shared bool) {
+// queueState describes the groups in a queue.
+type queueState struct {
+	nonEmpty bool
+	due      bool // they need an entry now
+	full     bool // they fill a batch
+	shared   bool // they belong to several users
+}
+
+func (q *queue) state() queueState {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.groups.count > 0, q.hasFullBatch(), len(q.groups.users) > 1
+	s := queueState{nonEmpty: q.groups.count > 0, full: q.hasFullBatch(), shared: len(q.groups.users) > 1}
+	s.due = s.full || (s.nonEmpty && q.due)
+	return s
 }
 
 // proposals returns all waiting groups, in no order.

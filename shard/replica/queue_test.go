@@ -35,15 +35,15 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 			t.Errorf("push %d: woken %v, want %v", i, !want, want)
 		}
 	}
-	if nonEmpty, full, _ := q.waiting(); !nonEmpty || !full {
-		t.Errorf("waiting: %v, full: %v, want both", nonEmpty, full)
+	if s := q.state(); !s.due || !s.full {
+		t.Errorf("got %+v, want a full batch that is due", s)
 	}
 
 	if n := len(q.takeBatch(0)); n != 3 {
 		t.Errorf("a batch of %d groups, want 3", n)
 	}
-	if nonEmpty, full, _ := q.waiting(); !nonEmpty || full {
-		t.Errorf("waiting: %v, full: %v, want a group and no batch", nonEmpty, full)
+	if s := q.state(); !s.due || s.full {
+		t.Errorf("got %+v, want a group that is due, and no batch", s)
 	}
 	if n := len(q.takeBatch(0)); n != 1 {
 		t.Errorf("a batch of %d groups, want the last one", n)
@@ -52,5 +52,34 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 	push()
 	if !takeWakeup(q) {
 		t.Error("the first group after the queue was empty caused no wakeup")
+	}
+}
+
+// TestLazyGroups: a lazy group is no reason for an entry, but joins the next one.
+func TestLazyGroups(t *testing.T) {
+	q := newQueue(10, 1000, 1000)
+	push := func(hurry <-chan struct{}, wantDue bool) {
+		t.Helper()
+		p := newProposal(new(logpb.Group))
+		p.hurry = hurry
+		if err := q.push(p); err != nil {
+			t.Fatal(err)
+		}
+		if woken, due := takeWakeup(q), q.state().due; woken != wantDue || due != wantDue {
+			t.Errorf("got a wakeup: %v, an entry is due: %v, want both to be %v", woken, due, wantDue)
+		}
+	}
+
+	hurry := make(chan struct{})
+	push(hurry, false)
+	push(nil, true)
+	if n := len(q.takeBatch(0)); n != 2 {
+		t.Errorf("got a batch of %d groups, want 2", n)
+	}
+
+	push(hurry, false)
+	q.endLaziness()
+	if !takeWakeup(q) || !q.state().due {
+		t.Error("no entry is due after the laziness has ended")
 	}
 }

@@ -94,6 +94,13 @@ func (a *attempts) isLive(id fsm.TxnID) bool {
 	return ok && id.Term == a.term
 }
 
+// count returns the number of live attempts.
+func (a *attempts) count() int {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return len(a.live)
+}
+
 // liveIn returns the live attempts of a term, oldest first.
 func (a *attempts) liveIn(term uint64) (result []*attempt) {
 	a.mu.Lock()

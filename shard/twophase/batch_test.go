@@ -23,12 +23,16 @@ import (
 // testReplica adds an older feature level and a full disk to a shard.
 type testReplica struct {
 	*noraft.Shard
-	beforeRounds, diskFull atomic.Bool
+	beforeRounds, beforeWaves, diskFull atomic.Bool
+	losesLazyResolves                   atomic.Bool // as if its leader failed while they wait
 }
 
 func (r *testReplica) FeatureLevel() uint32 {
 	if r.beforeRounds.Load() {
 		return level.TxnRounds - 1
+	}
+	if r.beforeWaves.Load() {
+		return level.TxnWaves - 1
 	}
 	return level.Newest
 }
@@ -41,6 +45,13 @@ func (r *testReplica) ProposeToCompletion(ctx context.Context, g *logpb.Group, a
 		}
 	}
 	return r.Shard.ProposeToCompletion(ctx, g, above)
+}
+
+func (r *testReplica) ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, _ <-chan struct{}) ([]fsm.Outcome, error) {
+	if r.losesLazyResolves.Load() && g.Commands[0].GetResolve() != nil {
+		return nil, r.NotLeader()
+	}
+	return r.ProposeToCompletion(ctx, g, above)
 }
 
 func (s *shards) replica(id uint32) *testReplica {
@@ -60,7 +71,8 @@ func (s *shards) txnOn(i int) *Txn {
 func (s *shards) executeBatch(t *testing.T, txns ...*Txn) []Result {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	return s.coordinators[1].ExecuteBatch(ctx, 2, txns)
+	anchor := s.coordinators[1]
+	return anchor.ExecuteBatch(ctx, anchor.BatchKeyOf(txns[0].Parts, false /* mayBeOrdered */), txns)
 }
 
 // shareRounds makes all later batches use shared rounds, as if another batch were in flight.
@@ -117,24 +129,29 @@ func (s *shards) expectValues(t *testing.T, want ...string) {
 	}
 }
 
-// Rounds require their feature level, and exclude ranges, leases and further participants.
-func TestRoundParticipant(t *testing.T) {
+// Rounds require their feature level, and exclude ranges and leases. Only plain writes are blind.
+func TestBatchKey(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
+		both := []uint32{1, 2}
 		for _, c := range []struct {
 			name   string
 			change func(x *Txn)
-			want   uint32
+			want   BatchKey
 		}{
-			{"two puts", func(*Txn) {}, 2},
-			{"three shards", func(x *Txn) { x.Parts[3] = &logpb.Txn{} }, 0},
-			{"range", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Range: &logpb.Range{}}} }, 0},
-			{"lease", func(x *Txn) { x.Parts[1].Then[0].GetPut().Lease = 1 }, 0},
-			{"older feature level", func(*Txn) { s.replica(1).beforeRounds.Store(true) }, 0},
+			{"two puts", func(*Txn) {}, BatchKey{both, true}},
+			{"three shards", func(x *Txn) { x.Parts[3] = &logpb.Txn{} }, BatchKey{[]uint32{1, 2, 3}, true}},
+			{"one shard", func(x *Txn) { delete(x.Parts, 2) }, BatchKey{}},
+			{"compare", func(x *Txn) { x.Parts[2].Compares = []*logpb.Compare{{Key: []byte("k")}} }, BatchKey{both, false}},
+			{"get", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Key: []byte("k")}} }, BatchKey{both, false}},
+			{"TTL", func(x *Txn) { x.Parts[2].Then[0].GetPut().Ttl = &logpb.KeyTTL{} }, BatchKey{both, false}},
+			{"range", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Range: &logpb.Range{}}} }, BatchKey{}},
+			{"lease", func(x *Txn) { x.Parts[1].Then[0].GetPut().Lease = 1 }, BatchKey{}},
+			{"older feature level", func(*Txn) { s.replica(1).beforeRounds.Store(true) }, BatchKey{}},
 		} {
 			x := s.txn()
 			c.change(x)
-			if got := s.coordinators[1].RoundParticipant(x.Parts); got != c.want {
-				t.Errorf("%s: got participant %d, want %d", c.name, got, c.want)
+			if got := s.coordinators[1].BatchKeyOf(x.Parts, true /* mayBeOrdered */); !got.Equal(c.want) {
+				t.Errorf("%s: got the key %v, want %v", c.name, got, c.want)
 			}
 		}
 
@@ -304,8 +321,10 @@ func TestRoundOnFullDisk(t *testing.T) {
 		for id, part := range deleting.Parts {
 			part.Then[0].Op = &logpb.Write_Delete{Delete: &logpb.Delete{Key: s.KeyOnShard(id, 0)}}
 		}
-		// The resolve of the first transaction is in flight while the second one is decided.
-		go s.executeBatch(t, s.txnOn(0))
+		// The resolve of the first transaction is in flight while the second one is decided. It is not lazy, because of the client's latch.
+		first := s.txnOn(0)
+		first.ClientLatch = 9
+		go s.executeBatch(t, first)
 		s.shareRounds()
 		large := s.txnOn(1)
 		large.Parts[2].Otherwise = []*logpb.Write{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 1), Value: make([]byte, maxSharedRoundBytes)}}}}

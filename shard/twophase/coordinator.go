@@ -60,6 +60,8 @@ var (
 	errDied = fmt.Errorf("%w: %w", errRetry, latch.ErrDied)
 	// errRetryAlone is errRetry without backoff, for a transaction that a round could not prepare.
 	errRetryAlone = fmt.Errorf("%w individually", errRetry)
+	// errBlocked is errRetryAlone for a transaction that would have had to wait for a latch.
+	errBlocked = fmt.Errorf("%w: its keys are locked", errRetryAlone)
 )
 
 // tookEffect reports whether a part was prepared or a transaction was executed, in either branch.
@@ -182,7 +184,7 @@ func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Out
 	}
 
 	t.attempts.end(id)
-	res := newResolution(id.PB(), out, txn.ClientLatch)
+	res := newResolution(id.PB(), out, txn)
 	if res.pb.Committed {
 		t.cfg.OnStep(StepDecided)
 	}
@@ -365,7 +367,7 @@ func (t *Txns) decide(
 		}
 	}
 
-	outcomes, err := t.proposeDecisions(ctx, txn.Group, []*logpb.Command{command}, prepared.maxRevision)
+	outcomes, err := t.proposeDecisions(ctx, txn.Group, []*logpb.Command{command}, prepared.maxRevision, nil /* hurry */)
 	if err != nil {
 		return nil, err
 	}
@@ -375,6 +377,9 @@ func (t *Txns) decide(
 // decideCommand returns the command that decides an attempt and executes this shard's part.
 func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
 	local := txn.Parts[t.cfg.Shard]
+	if d.Revision != 0 {
+		local = &logpb.Txn{Slot: local.Slot} // the part is prepared, like the others
+	}
 	return &logpb.Command{Seq: txn.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
 		Compares:  local.Compares,
 		Then:      local.Then,
@@ -389,8 +394,9 @@ func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
 }
 
 // proposeDecisions proposes the decisions of one client. above is the highest revision at which their parts were prepared.
+// hurry is passed to ProposeLazily.
 func (t *Txns) proposeDecisions(
-	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64,
+	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64, hurry <-chan struct{},
 ) ([]fsm.Outcome, error) {
 	t.cfg.Clock.ObserveIssued(above)
 	t.cfg.OnStep(StepDecide)
@@ -402,7 +408,7 @@ func (t *Txns) proposeDecisions(
 		FirstRev: client.FirstRev,
 		Commands: commands,
 	}
-	return t.cfg.Replica.ProposeToCompletion(ctx, group, above)
+	return t.cfg.Replica.ProposeLazily(ctx, group, above, hurry)
 }
 
 // decisionResult returns the outcome of a decision if it is final, and otherwise errRetry.

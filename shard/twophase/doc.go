@@ -16,16 +16,24 @@
 //     parts were prepared. The client now gets its outcome.
 //  4. Resolve. The resolver sends the decision to the participants until all have confirmed it. There, Txns.resolve
 //     proposes an entry that executes the prepared branch at the transaction's revision, and unlocks the keys.
-//  5. Forget. One more entry at the anchor removes the decision.
+//  5. Forget. One more command at the anchor removes the decision.
+//
+// Resolve and Forget wait for entries that are needed anyway; see lazy.go.
 //
 // A participant that has waited for 0.2 s queries the anchor for the decision: its sweep sends a request, which
 // Txns.inquire serves on the anchor. So Resolve messages save time, but correctness does not depend on them.
 //
-// # Rounds
+// # Rounds and waves
 //
-// [Txns.ExecuteBatch] takes the same steps for several transactions at a time. Their prepares travel in one message, a
-// round, which the participant proposes as one group. If another batch is already waiting for that participant, they join
-// the resolver's next message instead: a shared round. Rounds never wait for latches, and carry only first attempts.
+// [Txns.ExecuteBatch] takes the same steps for several transactions at a time (batch.go). Their prepares travel in one message
+// per participant, a round, which it proposes as one group. Rounds never wait for latches. They take one of three routes:
+//
+//   - A batch that is alone sends its own round.
+//   - If another batch is already waiting for that participant, they join the resolver's next message: a shared round
+//     (round.go).
+//   - A busy anchor sends all its rounds to a sequencer, which merges those of all anchors into a wave (waves.go and
+//     sequencer.go). The sequencer can also order transactions that only write, so that they share their keys
+//     (fsm/ordered.go). selection.go decides when an anchor uses waves.
 //
 // # Invariants
 //
@@ -37,7 +45,8 @@
 //     live, the floor. The participant rejects all attempts below the floor, and remembers those above it that are
 //     over.
 //   - While a part is prepared, no other request writes the keys that it has read or compared, or reads or writes the
-//     keys that it may write. A new leader has these parts from the log.
+//     keys that it may write, apart from ordered writes of the same sequencer. A new leader has these
+//     parts from the log.
 //
 // # Failures
 //
@@ -47,6 +56,7 @@
 //     client's retry gets the stored outcome.
 //   - The leader of a participant fails: its next leader either has the intent and queries the anchor immediately, or
 //     receives the prepare again.
+//   - A sequencer fails: the anchors send their rounds directly, and abort the attempts that it was to order.
 //   - The anchor has no quorum: its participants wait with their keys locked, because no other shard can decide.
 //
 // This package is not a stable API; see docs/internals/formats.md.

@@ -36,7 +36,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, []string{"shard", "phase"}),
 		prepares: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_prepares_total",
-			Help: "Prepares sent by this shard, by message type: individual, round (one client's batch) or shared_round.",
+			Help: "Prepares sent by this shard, by message type: individual, round (one client's batch), shared_round," +
+				" wave, or ordered (in a wave, with shared keys).",
 		}, []string{"shard", "via"}),
 		settled: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_settled_total",
@@ -90,6 +91,8 @@ const (
 	viaIndividual  = "individual"
 	viaRound       = "round"
 	viaSharedRound = "shared_round"
+	viaWave        = "wave"
+	viaOrdered     = "ordered"
 )
 
 func (m *shardMetrics) countPrepares(via string, n int) {

@@ -18,11 +18,14 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
 	case *peerpb.ShardRequest_Resolve:
-		err := t.resolve(ctx, op.Resolve.Resolves, op.Resolve.ClientLatches)
+		err := t.resolve(ctx, op.Resolve)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
 	case *peerpb.ShardRequest_Round:
 		reply, err := t.serveRound(ctx, op.Round)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: reply}}, err
+	case *peerpb.ShardRequest_Wave:
+		reply, err := t.serveWave(ctx, op.Wave)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Wave{Wave: reply}}, err
 	case *peerpb.ShardRequest_Inquire:
 		reply, err := t.inquire(ctx, op.Inquire.Ids)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
@@ -90,7 +93,8 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 }
 
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.
-func (t *Txns) resolve(ctx context.Context, resolves []*logpb.Resolve, clientLatches []uint64) error {
+func (t *Txns) resolve(ctx context.Context, req *peerpb.ResolveRequest) error {
+	resolves := req.GetResolves()
 	if len(resolves) == 0 {
 		return nil
 	}
@@ -102,13 +106,22 @@ func (t *Txns) resolve(ctx context.Context, resolves []*logpb.Resolve, clientLat
 	latches := t.cfg.Replica.Latches(term)
 	group, above := t.resolveGroup(resolves)
 	t.cfg.OnStep(StepResolve)
-	outcomes, err := t.cfg.Replica.Propose(ctx, group, above)
+	hurry := t.laziness.hurried.Wait()
+	awaited := t.markResolving(latches, resolves)
+
+	var outcomes []fsm.Outcome
+	if req.Lazy && !awaited {
+		// The keys must not stay locked because the anchor fails during the wait.
+		outcomes, err = t.cfg.Replica.ProposeLazily(context.WithoutCancel(ctx), group, above, hurry)
+	} else {
+		outcomes, err = t.cfg.Replica.Propose(ctx, group, above)
+	}
 	if err != nil {
 		return err
 	}
 
 	t.cfg.OnStep(StepResolved)
-	return t.releaseResolved(latches, resolves, outcomes, clientLatches)
+	return t.releaseResolved(latches, resolves, outcomes, req.ClientLatches)
 }
 
 // resolveGroup returns the commands for resolves, and the revision above which they must be proposed. It advances the

@@ -2,6 +2,7 @@ package twophase
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -21,8 +22,8 @@ const (
 	// dropped. A participant that misses an abort queries the anchor.
 	abortTimeout = 2 * time.Second
 	maxAborts    = 1024
-	// forgetPause is how long fully executed decisions are batched before one log entry removes them.
-	forgetPause = 100 * time.Millisecond
+	// maxLazyRequests limits the requests to a participant that its queue does not wait for.
+	maxLazyRequests = 4
 )
 
 // resolver sends the decisions of this shard to the participants until they have executed them, and then removes the
@@ -32,6 +33,7 @@ const (
 //
 //  1. enqueue adds it to decisions, and to the queue of each participant.
 //  2. One goroutine per participant, drain, sends its queue in batches, and retries until they are confirmed.
+//     A wave can take the queue's place; see waves.enqueue.
 //  3. After the last participant's confirmation, the id is added to executed.
 //  4. forgetDecisions removes the decision from the replicated state.
 //
@@ -53,14 +55,16 @@ type resolver struct {
 	executed   []*logpb.TxnID            // decisions to remove, because all participants have executed them
 	forgetIdle bool                      // forgetDecisions is not running
 
-	activeCalls map[uint32]int            // by participant: batches whose prepares are queued or in flight
-	queuedCalls map[uint32][]*prepareCall // by participant: prepares for the next shared round
+	lazyRequests map[uint32]int            // by participant: see sendLazily
+	activeCalls  map[uint32]int            // by participant: batches whose prepares are queued or in flight
+	queuedCalls  map[uint32][]*prepareCall // by participant: prepares for the next shared round
 }
 
 // resolution is the outcome of a transaction, which participants have to receive.
 type resolution struct {
 	pb          *logpb.Resolve
 	clientLatch uint64    // the client's latch, which is released with the transaction, or 0
+	lazy        bool      // the participants may wait for a log entry that is needed anyway
 	remaining   int       // participants that have not executed it yet
 	abortUntil  time.Time // when to stop sending an abort
 	decidedAt   time.Time // when it was decided, or found by a new leader
@@ -94,21 +98,22 @@ func (v *resolver) run(ctx context.Context) {
 	v.working.Wait()
 }
 
-// newResolution returns the resolution of a finished attempt; out is nil if it failed. A deduplicated outcome belongs to
-// an earlier attempt, so this attempt aborts. A commit also releases clientLatch, unless it is 0.
-func newResolution(id *logpb.TxnID, out *fsm.Outcome, clientLatch uint64) *resolution {
+// newResolution returns the resolution of a finished attempt at txn; out is nil if it failed. A deduplicated outcome belongs
+// to an earlier attempt, so this attempt aborts. A commit also releases the client's latch.
+func newResolution(id *logpb.TxnID, out *fsm.Outcome, txn *Txn) *resolution {
+	// Others are known to wait for a transaction that needs a client latch or moves slots.
+	res := &resolution{pb: &logpb.Resolve{Id: id}, lazy: txn.ClientLatch == 0 && txn.Slots == nil}
 	committed := out != nil && !out.Repeated && tookEffect(out.Code)
 	if !committed {
-		return &resolution{pb: &logpb.Resolve{Id: id}, abortUntil: time.Now().Add(abortTimeout)}
+		res.abortUntil = time.Now().Add(abortTimeout)
+		return res
 	}
 
-	commit := &logpb.Resolve{
-		Id:        id,
-		Committed: true,
-		Otherwise: out.Code == fsm.ElseExecuted,
-		Revision:  out.Revision,
-	}
-	return &resolution{pb: commit, clientLatch: clientLatch}
+	res.pb.Committed = true
+	res.pb.Otherwise = out.Code == fsm.ElseExecuted
+	res.pb.Revision = out.Revision
+	res.clientLatch = txn.ClientLatch
+	return res
 }
 
 // enqueue queues resolutions that have the same participants.
@@ -119,26 +124,37 @@ func (v *resolver) enqueue(participants []uint32, resolutions ...*resolution) {
 		return // the next leader resends all decisions
 	}
 
+	resolutions = v.track(len(participants), resolutions)
+	for _, shard := range participants {
+		v.addToQueue(shard, resolutions)
+	}
+}
+
+// track starts counting the confirmations of resolutions. It returns those that are new. The caller holds mu, and ctx is set.
+func (v *resolver) track(participants int, resolutions []*resolution) []*resolution {
 	now := time.Now()
-	for _, res := range resolutions {
+	return slices.DeleteFunc(resolutions, func(res *resolution) (isKnown bool) {
 		id := fsm.TxnIDOf(res.pb.Id)
 		if v.decisions[id] != nil {
-			continue
+			return true
 		}
-
 		res.decidedAt = now
-		res.remaining = len(participants)
+		res.remaining = participants
 		if res.pb.Committed {
 			v.decisions[id] = res
 		}
+		return false
+	})
+}
 
-		for _, shard := range participants {
-			if !res.pb.Committed && len(v.queues[shard]) >= maxAborts {
-				continue // the participant queries the anchor if necessary
-			}
-			v.startDrain(shard)
-			v.queues[shard] = append(v.queues[shard], res)
+// addToQueue queues tracked resolutions for a participant. The caller holds mu, and ctx is set.
+func (v *resolver) addToQueue(shard uint32, resolutions []*resolution) {
+	for _, res := range resolutions {
+		if !res.pb.Committed && len(v.queues[shard]) >= maxAborts {
+			continue // the participant queries the anchor if necessary
 		}
+		v.startDrain(shard)
+		v.queues[shard] = append(v.queues[shard], res)
 	}
 }
 
@@ -170,13 +186,40 @@ func (v *resolver) drain(ctx context.Context, shard uint32) {
 		batch := v.takeBatch(shard)
 		v.mu.Unlock()
 
-		if len(batch)+len(calls) == 0 {
-			continue
+		switch {
+		case len(batch)+len(calls) == 0:
+		case len(calls) == 0 && v.sendLazily(ctx, shard, batch):
+		default:
+			v.sendOrRequeue(ctx, shard, batch, calls, false /* lazy */)
 		}
-		if ok := v.sendBatch(ctx, shard, batch, calls); !ok {
-			v.requeue(ctx, shard, batch)
-			_ = notify.Pause(ctx, resolvePause)
-		}
+	}
+}
+
+// sendLazily starts sending resolutions in the background, unless one of them is urgent or too many requests are pending. The next
+// round must not wait for this request, because it is that round's entry which completes it.
+func (v *resolver) sendLazily(ctx context.Context, shard uint32, batch []*resolution) (started bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	isUrgent := func(res *resolution) bool { return !res.lazy }
+	if v.lazyRequests[shard] >= maxLazyRequests || slices.ContainsFunc(batch, isUrgent) {
+		return false
+	}
+
+	v.lazyRequests[shard]++
+	v.working.Go(func() {
+		v.sendOrRequeue(ctx, shard, batch, nil /* calls */, true /* lazy */)
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		v.lazyRequests[shard]--
+	})
+	return true
+}
+
+// sendOrRequeue is sendBatch, but queues the resolutions again after a failure.
+func (v *resolver) sendOrRequeue(ctx context.Context, shard uint32, batch []*resolution, calls []*prepareCall, lazy bool) {
+	if ok := v.sendBatch(ctx, shard, batch, calls, lazy); !ok {
+		_ = notify.Pause(ctx, resolvePause)
+		v.requeue(ctx, shard, batch)
 	}
 }
 
@@ -199,22 +242,9 @@ func (v *resolver) takeBatch(shard uint32) []*resolution {
 
 // sendBatch sends resolutions and prepares to a participant. It returns false if the participant may not have executed all
 // resolutions. Without prepares it sends no round, so it works at every feature level.
-func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolution, calls []*prepareCall) bool {
-	req := &peerpb.ResolveRequest{Resolves: make([]*logpb.Resolve, len(batch))}
-	for i, res := range batch {
-		pb := res.pb
-		req.Resolves[i] = &logpb.Resolve{
-			Id:        pb.Id,
-			Floor:     v.floor(pb.Id.Term),
-			Committed: pb.Committed,
-			Otherwise: pb.Otherwise,
-			Revision:  pb.Revision,
-		}
-		if res.clientLatch != 0 {
-			req.ClientLatches = append(req.ClientLatches, res.clientLatch)
-		}
-	}
-
+func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolution, calls []*prepareCall, lazy bool) bool {
+	req := v.resolveRequest(batch)
+	req.Lazy = lazy
 	if len(batch) > 0 {
 		v.cfg.OnStep(StepSendDecision)
 	}
@@ -229,11 +259,35 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 		v.cfg.Logger.Debug("transaction participant is unreachable", "participant", shard, "transactions", len(batch), "error", err)
 		return false
 	}
+	v.confirm(ctx, batch)
+	return true
+}
 
+// resolveRequest returns the message for resolutions.
+func (v *resolver) resolveRequest(batch []*resolution) *peerpb.ResolveRequest {
+	req := &peerpb.ResolveRequest{Resolves: make([]*logpb.Resolve, len(batch))}
+	for i, res := range batch {
+		pb := res.pb
+		req.Resolves[i] = &logpb.Resolve{
+			Id:        pb.Id,
+			Floor:     v.floor(pb.Id.Term),
+			Committed: pb.Committed,
+			Otherwise: pb.Otherwise,
+			Revision:  pb.Revision,
+		}
+		if res.clientLatch != 0 {
+			req.ClientLatches = append(req.ClientLatches, res.clientLatch)
+		}
+	}
+	return req
+}
+
+// confirm records that one participant has resolutions in its log.
+func (v *resolver) confirm(ctx context.Context, batch []*resolution) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.ctx != ctx {
-		return true
+		return
 	}
 
 	phase := v.metrics.phase(phaseResolve)
@@ -250,7 +304,6 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 		v.forgetIdle = false
 		v.working.Go(func() { v.forgetDecisions(ctx) })
 	}
-	return true
 }
 
 // requeue returns a batch to the queue of a participant.
@@ -260,16 +313,13 @@ func (v *resolver) requeue(ctx context.Context, shard uint32, batch []*resolutio
 	if v.ctx != ctx {
 		return
 	}
-	v.queues[shard] = append(v.queues[shard], batch...)
+	v.addToQueue(shard, batch)
 }
 
 // forgetDecisions removes decisions that all participants have executed, until there are none.
 func (v *resolver) forgetDecisions(ctx context.Context) {
+	neverHurried := make(chan struct{})
 	for {
-		if notify.Pause(ctx, forgetPause) != nil {
-			return
-		}
-
 		v.mu.Lock()
 		if v.ctx != ctx {
 			v.mu.Unlock()
@@ -287,9 +337,12 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 		command := &logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: ids}}}
 		group := &logpb.Group{Commands: []*logpb.Command{command}}
 		v.cfg.OnStep(StepForget)
-		_, err := v.cfg.Replica.Propose(ctx, group, 0 /* above */)
+		_, err := v.cfg.Replica.ProposeLazily(ctx, group, 0 /* above */, neverHurried)
 		v.finishForget(ctx, ids, err)
 		v.cfg.OnStep(StepForgotten)
+		if err != nil && notify.Pause(ctx, resolvePause) != nil {
+			return
+		}
 	}
 }
 

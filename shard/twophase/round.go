@@ -33,27 +33,33 @@ type prepareCall struct {
 	replies chan []*peerpb.PrepareReply
 }
 
-// prepare sends prepares to a participant in a round, and returns a reply for each. After an error, the participant may
-// have prepared any of them.
-func (v *resolver) prepare(
-	ctx context.Context, shard uint32, commands []*logpb.Command, clientLatches []uint64,
-) ([]*peerpb.PrepareReply, error) {
+// newPrepareCall encodes the prepares of a batch for one participant.
+func newPrepareCall(commands []*logpb.Command, clientLatches []uint64) (*prepareCall, error) {
 	group, err := (&logpb.Group{Commands: commands}).MarshalVT()
 	if err != nil {
 		return nil, fmt.Errorf("encode prepares: %w", err)
 	}
+	return &prepareCall{group: group, clientLatches: clientLatches}, nil
+}
 
-	call := &prepareCall{group: group, clientLatches: clientLatches}
+// addTo adds the call's prepares to a round.
+func (c *prepareCall) addTo(req *peerpb.RoundRequest) {
+	req.Prepares = append(req.Prepares, c.group...)
+	req.PrepareLatches = append(req.PrepareLatches, c.clientLatches...)
+}
+
+// prepare sends prepares to a participant in a round, and returns a reply for each. After an error, the participant may
+// have prepared any of them.
+func (v *resolver) prepare(ctx context.Context, shard uint32, call *prepareCall) (replies []*peerpb.PrepareReply, err error) {
 	shared := v.addCall(shard, call)
 	defer v.removeCall(shard, call)
 
-	var replies []*peerpb.PrepareReply
 	if shared {
-		v.metrics.countPrepares(viaSharedRound, len(commands))
+		v.metrics.countPrepares(viaSharedRound, len(call.clientLatches))
 		replies = v.awaitSharedRound(ctx, call)
 	} else {
-		v.metrics.countPrepares(viaRound, len(commands))
-		replies, err = v.callRound(ctx, shard, &peerpb.RoundRequest{Prepares: group, PrepareLatches: clientLatches})
+		v.metrics.countPrepares(viaRound, len(call.clientLatches))
+		replies, err = callRound(ctx, v.cfg.Replica, shard, &peerpb.RoundRequest{Prepares: call.group, PrepareLatches: call.clientLatches})
 	}
 
 	if err == nil && len(replies) == 0 {
@@ -113,11 +119,10 @@ func (v *resolver) awaitSharedRound(ctx context.Context, call *prepareCall) []*p
 func (v *resolver) sendSharedRound(ctx context.Context, shard uint32, resolve *peerpb.ResolveRequest, calls []*prepareCall) error {
 	req := &peerpb.RoundRequest{Resolve: resolve}
 	for _, c := range calls {
-		req.Prepares = append(req.Prepares, c.group...)
-		req.PrepareLatches = append(req.PrepareLatches, c.clientLatches...)
+		c.addTo(req)
 	}
 
-	replies, err := v.callRound(ctx, shard, req)
+	replies, err := callRound(ctx, v.cfg.Replica, shard, req)
 	if len(replies) == 0 {
 		failCalls(calls)
 		return err
@@ -137,8 +142,8 @@ func failCalls(calls []*prepareCall) {
 }
 
 // callRound sends a round. It returns a reply for each prepare, or none if the participant declined them all.
-func (v *resolver) callRound(ctx context.Context, shard uint32, req *peerpb.RoundRequest) ([]*peerpb.PrepareReply, error) {
-	reply, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: req}})
+func callRound(ctx context.Context, r Replica, shard uint32, req *peerpb.RoundRequest) ([]*peerpb.PrepareReply, error) {
+	reply, err := r.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: req}})
 	if err != nil {
 		return nil, err
 	}

@@ -32,9 +32,10 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	latches := t.cfg.Replica.Latches(term)
 	resolves := req.Resolve.GetResolves()
 	clientLatches := req.Resolve.GetClientLatches()
+	t.markResolving(latches, resolves)
 	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
-		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, resolves, clientLatches)
+		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, req.Resolve)
 	}
 
 	group, above := t.resolveGroup(resolves)
@@ -67,7 +68,7 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		}
 		// A full disk rejects the whole group if any prepare has a put. That must not block resolves or deletes, so decline
 		// the prepares, which the coordinator then sends individually.
-		return &peerpb.RoundReply{}, t.resolve(ctx, resolves, clientLatches)
+		return &peerpb.RoundReply{}, t.resolve(ctx, req.Resolve)
 	}
 
 	if len(resolves) > 0 {
@@ -106,6 +107,7 @@ func tryLatches(
 			Age:            fsm.AgeOf(p.Age),
 			Accesses:       fsm.AccessesOf(p.Txn),
 			OwnClientLatch: clientLatches[i],
+			Order:          p.Order,
 		})
 		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
 		if err == nil {

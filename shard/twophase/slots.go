@@ -37,6 +37,7 @@ func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch
 	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrDied)
 	defer cancel()
 	req.EvictsClients = true
+	t.Hurry()
 	return latches.Acquire(ctx, req)
 }
 

@@ -36,6 +36,8 @@ type Status struct {
 	Revision uint64        // revision at which it was prepared or decided
 	Age      time.Duration // about how long it has been in this state
 	Keys     [][]byte      // first keys that it accesses here
+	// IsCommittedIntent is fsm.IntentInfo.Committed.
+	IsCommittedIntent bool
 }
 
 // List returns the cross-shard transactions in which this shard takes part. It fails with a
@@ -66,11 +68,12 @@ func (t *Txns) List(ctx context.Context) ([]Status, error) {
 func (t *Txns) Pending() (statuses []Status) {
 	for _, p := range t.cfg.Replica.Intents().All() {
 		statuses = append(statuses, Status{
-			ID:       p.ID,
-			State:    Prepared,
-			Revision: p.Revision,
-			Age:      t.cfg.Clock.Since(p.Revision),
-			Keys:     firstKeys(p.Accesses),
+			ID:                p.ID,
+			State:             Prepared,
+			Revision:          p.Revision,
+			Age:               t.cfg.Clock.Since(p.Revision),
+			Keys:              firstKeys(p.Accesses),
+			IsCommittedIntent: p.Committed,
 		})
 	}
 
@@ -123,7 +126,8 @@ func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, erro
 
 	byAnchor := make(map[uint32][]*logpb.TxnID)
 	for _, p := range t.cfg.Replica.Intents().All() {
-		if len(ids) == 0 || slices.Contains(ids, p.ID) {
+		isSelected := len(ids) == 0 || slices.Contains(ids, p.ID)
+		if isSelected && !p.Committed {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}

@@ -67,7 +67,7 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 			s.preparedSince[p.ID] = now
 			since = now
 		}
-		if now.Sub(since) >= overdueAfter {
+		if now.Sub(since) >= overdueAfter && !p.Committed {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
@@ -170,7 +170,7 @@ func (t *Txns) queryAnchor(
 	if floorAdvanced || len(resolves) > 0 {
 		resolves = append(resolves, floorUpdate(anchor, resp.Term, resp.Floor))
 	}
-	return verdicts, t.resolve(ctx, resolves, nil /* clientLatches */)
+	return verdicts, t.resolve(ctx, &peerpb.ResolveRequest{Resolves: resolves})
 }
 
 // floorUpdate returns the command that raises an anchor's floor without resolving an intent. It is a Resolve, because

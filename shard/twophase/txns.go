@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -49,7 +50,12 @@ type Replica interface {
 	// ProposeToCompletion is like Propose, but once the commands are in the log it ignores ctx, and waits until the outcome is
 	// known or leadership is lost.
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
+	// ProposeLazily is like ProposeToCompletion, but waits for an entry that is needed anyway, until hurry is closed or for
+	// MaxLazyDelay. With a nil channel it does not wait.
+	ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, hurry <-chan struct{}) ([]fsm.Outcome, error)
 
+	// Shards returns the shards that own slots, in order. The result must not be modified.
+	Shards() []uint32
 	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader responds.
 	Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
 	// TracePrepare records that the request of ctx waits for a participant until end is called. Call does this itself.
@@ -81,7 +87,10 @@ type Txns struct {
 	metrics      *shardMetrics
 	attempts     attempts
 	resolver     *resolver
-	partPrepared chan struct{} // signalled when a part is prepared, or an ended attempt is recorded
+	laziness     laziness
+	waves        atomic.Pointer[waves]     // nil on followers
+	sequencer    atomic.Pointer[sequencer] // nil on followers
+	partPrepared chan struct{}             // signalled when a part is prepared, or an ended attempt is recorded
 }
 
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.
@@ -93,20 +102,23 @@ func New(cfg Config) *Txns {
 		partPrepared: make(chan struct{}, 1),
 	}
 	t.resolver = &resolver{
-		cfg:         &t.cfg,
-		metrics:     t.metrics,
-		floor:       t.attempts.floor,
-		activeCalls: make(map[uint32]int),
-		queuedCalls: make(map[uint32][]*prepareCall),
+		cfg:          &t.cfg,
+		metrics:      t.metrics,
+		floor:        t.attempts.floor,
+		lazyRequests: make(map[uint32]int),
+		activeCalls:  make(map[uint32]int),
+		queuedCalls:  make(map[uint32][]*prepareCall),
 	}
 	return t
 }
 
-// RunAsLeader sends decisions to participants and queries anchors about overdue parts until ctx is done. ctx must not
+// RunAsLeader sends decisions and waves, and queries anchors about overdue parts, until ctx is done. ctx must not
 // outlive the replica's term as leader.
 func (t *Txns) RunAsLeader(ctx context.Context, _ uint64) {
 	var wg sync.WaitGroup
 	wg.Go(func() { t.resolver.run(ctx) })
+	wg.Go(func() { t.runWaves(ctx) })
+	wg.Go(func() { t.runSequencer(ctx) })
 	wg.Go(func() { t.sweep(ctx) })
 	wg.Wait()
 }

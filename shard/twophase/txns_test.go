@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/noraft"
 )
 
-// shards are two shards without Raft, each with its transactions.
+// shards are shards without Raft, each with its transactions.
 type shards struct {
 	*noraft.Cluster
 	coordinators map[uint32]*Txns
@@ -27,11 +27,13 @@ type shards struct {
 }
 
 // withShards runs a test in virtual time with two shards that have leaders.
-func withShards(t *testing.T, test func(t *testing.T, s *shards)) {
+func withShards(t *testing.T, test func(t *testing.T, s *shards)) { withShardCount(t, 2, test) }
+
+func withShardCount(t *testing.T, count int, test func(t *testing.T, s *shards)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &shards{coordinators: make(map[uint32]*Txns), onStep: func(uint32, string) {}}
 		metrics := NewMetrics(prometheus.NewRegistry())
-		s.Cluster = noraft.New(t, 2, func(shard *noraft.Shard, c *fsm.Config) {
+		s.Cluster = noraft.New(t, count, func(shard *noraft.Shard, c *fsm.Config) {
 			txns := New(Config{
 				Shard:      shard.ID,
 				Replica:    &testReplica{Shard: shard},
@@ -229,4 +231,18 @@ func TestLeaseMovesMeanwhile(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestLazyResolveIsConfirmedFromLog: the anchor keeps its decision until the resolve is in the participant's log.
+func TestLazyResolveIsConfirmedFromLog(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		s.replica(2).losesLazyResolves.Store(true)
+		if out, err := s.coordinators[1].Execute(t.Context(), s.txn()); err != nil || out.Code != fsm.OK {
+			t.Fatal(out, err)
+		}
+		time.Sleep(time.Second)
+		s.replica(2).losesLazyResolves.Store(false)
+		time.Sleep(time.Second)
+		s.expectDone(t, true)
+	})
 }

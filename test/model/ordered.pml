@@ -39,7 +39,7 @@ byte follows[3];
 #define CYCLE(i, j, k) (FOLLOWS(i, j) && (FOLLOWS(j, i) || (FOLLOWS(j, k) && FOLLOWS(k, i))))
 #define ACYCLIC (!CYCLE(0, 1, 2) && !CYCLE(0, 2, 1) && !CYCLE(1, 2, 0))
 
-/* Intents.mayBeOvertaken */
+/* Intents.mayBeOvertaken, which applies to each key separately */
 #define MAY_PRECEDE(r, p) (commitRevision[r] -> commitRevision[r] < commitRevision[p] : \
 	(preparedAt[r] < commitRevision[p] && !BUG(IgnoreUndecided)))
 #define MUST_WAIT(p) (intent[RIVAL(p)] && MAY_PRECEDE(RIVAL(p), p) && !BUG(ApplyOnArrival))

@@ -545,6 +545,6 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
-	txnBugs, readBugs, roundBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
+	txnBugs, readBugs, roundBugs, waveBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs,
 )...)

@@ -10,22 +10,22 @@ var roundBugs = []bug{
 			  replies = replies[len(c.clientLatches):]`}}},
 	{"round-ignores-compare", "A batched transaction succeeds although a compare failed on its participant.",
 		sharedRoundTest.withMessage("want ElseExecuted"), []edit{{"shard/twophase", `
-			  txn.compareFailed = fsm.Code(replies[i].Code) == fsm.ElseExecuted
-			+ if BUG { txn.compareFailed = false }`}}},
+			  txn.decision.CompareFailed = txn.decision.CompareFailed || fsm.Code(reply.Code) == fsm.ElseExecuted
+			+ if BUG { txn.decision.CompareFailed = false }`}}},
 	{"round-aborts-unknown", "A batch is aborted although its decisions may still commit.",
 		testRun{pkg: "shard/twophase", pattern: "^TestUnknownBatchStaysLive$", wantMessage: "intents, want 2"}, []edit{{"shard/twophase", `
 			- if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 			+ if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) && !BUG {`}}},
 	{"round-loses-resolves", "A participant with a full disk confirms resolves that it has not executed.",
 		testRun{pkg: "shard/twophase", pattern: "^TestRoundOnFullDisk$", wantMessage: "key 1 of shard 2"}, []edit{{"shard/twophase", `
-			+ if BUG { resolves = nil }
-			  return &peerpb.RoundReply{}, t.resolve(ctx, resolves, clientLatches)`}}},
+			+ if BUG { req.Resolve = nil }
+			  return &peerpb.RoundReply{}, t.resolve(ctx, req.Resolve)`}}},
 	{"round-during-recovery", "A shard that has lost its data prepares a round before it knows which slots it owns.",
 		testRun{pkg: "shard", pattern: "^TestRoundDuringRecovery$", wantMessage: "to one shard and"}, []edit{{"shard", `
 			+ if BUG { break }
 			  op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}`}}},
 	{"round-to-older-node", "Rounds are sent before all nodes support them.",
-		testRun{pkg: "shard/twophase", pattern: "^TestRoundParticipant$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
-			- if len(parts) != 2 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
-			+ if len(parts) != 2 || parts[t.cfg.Shard] == nil || (t.cfg.Replica.FeatureLevel() < level.TxnRounds && !BUG) {`}}},
+		testRun{pkg: "shard/twophase", pattern: "^TestBatchKey$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
+			- if own == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
+			+ if own == nil || (t.cfg.Replica.FeatureLevel() < level.TxnRounds && !BUG) {`}}},
 }

@@ -113,6 +113,7 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	if err := s.linearize(ctx, r); err != nil {
 		return nil, s.statusError(err, r)
 	}
+	r.FlushIntents(ctx)
 
 	// Validate before proposing: the log entry would advance the clocks of all shards to the revision even if the state
 	// machine rejected it. A shard that is already closed owns no slots.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -270,6 +271,9 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	}
 
 	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
+	if err := awaitLeaseIntents(ctx, r, id); err != nil {
+		return nil, s.statusError(err, r)
+	}
 	_, key, _, err := r.Lessor().Find(ctx, id)
 	keys, more := [][]byte{key}, false
 	if key == nil {
@@ -280,6 +284,24 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	}
 	n := countFitting(keys)
 	return &kvdpb.LeaseKeysResponse{Header: s.responseHeader(r.ID()), Keys: keys[:n], More: more || n < len(keys)}, nil
+}
+
+// awaitLeaseIntents waits for the prepared transactions that attach keys to a lease, or write those that it has. They may have been
+// acknowledged already.
+func awaitLeaseIntents(ctx context.Context, r *shard.Replica, id uint64) error {
+	if r.FSM().Intents().Count() == 0 {
+		return nil
+	}
+
+	accesses := []conflict.Access{conflict.Lease(id, true /* write */)}
+	keys, _ := r.Leases().Keys(id, maxLeaseKeys)
+	for _, key := range keys {
+		accesses = append(accesses, conflict.Key(key, false /* write */))
+	}
+
+	ctx, cancel := withRequestTimeout(ctx)
+	defer cancel()
+	return r.AwaitIntents(ctx, accesses, 0 /* upTo */)
 }
 
 // countFitting returns how many of the first names fit into a response.

@@ -22,7 +22,7 @@ import (
 // validates it, and splitTxn divides it into one part per shard. It then takes one of three paths:
 //
 //   - A read-only transaction on one shard is evaluated against a snapshot, without a log entry: see executeReadOnlyTxn.
-//   - Any other transaction on one shard is a single log command.
+//   - Any other transaction on one shard is a single log command, unless it joins the ordered writes to its keys.
 //   - A cross-shard transaction uses two-phase commit, which this node coordinates: see package shard/twophase.
 //
 // The outcome of the last two says which branch ran and at which revision, but has no values except an increment's sum.
@@ -146,7 +146,10 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 	if len(t.partByShard) > 1 && t.singleShardOnly {
 		return errSingleShardOnly
 	}
-	t.roundParticipant = r.Txns().RoundParticipant(t.partByShard)
+
+	// An ordered write gets its revision from another shard, like a part of a cross-shard transaction.
+	mayBeOrdered := !t.singleShardOnly && (t.req.Hold == 0 || len(t.partByShard) > 1)
+	t.batchKey = r.Txns().BatchKeyOf(t.partByShard, mayBeOrdered)
 	return nil
 }
 
@@ -180,22 +183,15 @@ func (s *service) executeTxn(
 	}
 
 	switch {
-	case len(t.partByShard) == 1:
-		layout := r.Store().LayoutRevision()
-		if err := r.Lessor().EnsureAttachments(ctx, t.command); err != nil {
-			return nil, err
-		}
-		g.Commands = []*logpb.Command{{Seq: seq, Op: &logpb.Command_Txn{Txn: t.command}}}
-		out, err = r.ProposeInTurn(ctx, g, t.req.Hold)
-		if err == nil {
-			out.CorrectForLayout(layout, r.Store().LayoutRevision())
-		}
-
-	case t.roundParticipant != 0:
+	case t.batchKey.IsSet():
 		batch := []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)}
-		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, batch)[0]
+		res := r.Txns().ExecuteBatch(ctx, t.batchKey, batch)[0]
 		out, err = res.Outcome, res.Err
-
+		if err == nil && out.Code == fsm.Blocked {
+			out, err = proposeTxnInTurn(ctx, r, g, seq, t)
+		}
+	case len(t.partByShard) == 1:
+		out, err = proposeTxnInTurn(ctx, r, g, seq, t)
 	default:
 		out, err = r.Txns().Execute(ctx, t.forCoordinator(r.ID(), g, seq))
 	}
@@ -215,6 +211,25 @@ func (s *service) executeTxn(
 		return s.makeRejectionFinal(ctx, r, settle, out)
 	}
 	return out, nil
+}
+
+// proposeTxnInTurn executes a single-shard transaction as one command, and waits while others have its keys.
+func proposeTxnInTurn(ctx context.Context, r *shard.Replica, g *logpb.Group, seq uint64, t *txn) (*fsm.Outcome, error) {
+	layout := r.Store().LayoutRevision()
+	if err := r.Lessor().EnsureAttachments(ctx, t.command); err != nil {
+		return nil, err
+	}
+
+	out, err := r.ProposeInTurn(ctx, &logpb.Group{
+		ClientId: g.ClientId,
+		Acked:    g.Acked,
+		FirstRev: g.FirstRev,
+		Commands: []*logpb.Command{{Seq: seq, Op: &logpb.Command_Txn{Txn: t.command}}},
+	}, t.req.Hold)
+	if err == nil {
+		out.CorrectForLayout(layout, r.Store().LayoutRevision())
+	}
+	return out, err
 }
 
 // makeRejectionFinal voids a transaction whose chosen branch was rejected, because a delayed duplicate could still execute

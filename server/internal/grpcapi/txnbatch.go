@@ -4,27 +4,28 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
-// txnBatch holds transactions of one message that span the same two shards.
+// txnBatch holds transactions of one message that span the same shards.
 type txnBatch struct {
-	participant uint32
-	txns        []*txn // parallel to writeGroup.writeIndexes
-	sizeBytes   int    // at most maxGroupBytes, unless there is only one transaction
+	key       twophase.BatchKey
+	txns      []*txn // parallel to writeGroup.writeIndexes
+	sizeBytes int    // at most maxGroupBytes, unless there is only one transaction
 }
 
-// addToTxnBatch adds t, the message's write at index, to a batch for its participant.
+// addToTxnBatch adds t, the message's write at index, to a batch for its shards.
 func (m *message) addToTxnBatch(batches []writeGroup, index int, t *txn) []writeGroup {
 	i := slices.IndexFunc(batches, func(g writeGroup) bool {
-		return g.batch.participant == t.roundParticipant && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
+		return g.batch.key.Equal(t.batchKey) && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
 	})
 	if i < 0 {
 		i = len(batches)
 		batches = append(batches, writeGroup{
 			logGroup: m.attempt.newGroup(),
-			batch:    &txnBatch{participant: t.roundParticipant},
+			batch:    &txnBatch{key: t.batchKey},
 		})
 	}
 
@@ -43,8 +44,8 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 		txns[k] = g.batch.txns[k].forCoordinator(r.ID(), g.logGroup, ops[i].Seq)
 	}
 
-	var readers sync.WaitGroup
-	outcomes := r.Txns().ExecuteBatch(m.ctx, g.batch.participant, txns)
+	var waiting sync.WaitGroup
+	outcomes := r.Txns().ExecuteBatch(m.ctx, g.batch.key, txns)
 	for k, res := range outcomes {
 		t := g.batch.txns[k]
 		result := new(kvdpb.WriteResult)
@@ -52,14 +53,23 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 		switch {
 		case res.Err != nil:
 			result.Error = m.apiErrorOf(res.Err, r.ID())
+		case res.Outcome.Code == fsm.Blocked:
+			waiting.Go(func() {
+				out, err := proposeTxnInTurn(m.ctx, r, g.logGroup, txns[k].Seq, t)
+				if err != nil {
+					result.Error = m.apiErrorOf(err, r.ID())
+					return
+				}
+				m.fillTxnResult(m.ctx, r, t, out, result, m.responseLimit)
+			})
 		case t.mayReturnResults():
 			// Reading the results may take a request to the participant.
-			readers.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })
+			waiting.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })
 		default:
 			m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit)
 		}
 	}
-	readers.Wait()
+	waiting.Wait()
 }
 
 // mayReturnResults reports whether the response to a transaction may include results of its operations.

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 // newTxn converts a TxnRequest to a log command. Along the way, the convert methods validate each element, and record its
@@ -44,7 +45,7 @@ type txn struct {
 	featureLevel      uint32                   // the cluster's feature level
 	copiedOwners      map[*logpb.KeyTTL]string // see setTTLOwner
 	partByShard       map[uint32]*logpb.Txn    // set by splitTxn
-	roundParticipant  uint32                   // see twophase.Txns.RoundParticipant; set by splitTxn
+	batchKey          twophase.BatchKey        // set by splitTxn
 }
 
 // newTxn checks and authorizes a transaction, and converts it for the log.

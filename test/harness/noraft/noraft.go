@@ -144,7 +144,7 @@ func (s *Shard) Elect() {
 	s.term++
 	s.latches = latch.New(func(time.Duration) {})
 	for _, p := range s.fsm.Intents().All() {
-		s.latches.Grant(latch.Request{ID: latch.ID{Txn: p.ID}, Age: p.Age, Accesses: p.Accesses})
+		s.latches.Grant(latch.Request{ID: latch.ID{Txn: p.ID}, Age: p.Age, Accesses: p.Accesses, Order: p.Order})
 	}
 	ctx, end := context.WithCancel(context.Background())
 	s.endTerm = end

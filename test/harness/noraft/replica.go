@@ -118,6 +118,19 @@ func (s *Shard) ProposeToCompletion(ctx context.Context, g *logpb.Group, above u
 	return s.Propose(ctx, g, above)
 }
 
+// ProposeLazily is the same as Propose, because there are no other entries to wait for.
+func (s *Shard) ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, _ <-chan struct{}) ([]fsm.Outcome, error) {
+	return s.Propose(ctx, g, above)
+}
+
+// Shards returns the IDs of all shards, in order.
+func (s *Shard) Shards() (ids []uint32) {
+	for _, shard := range s.cluster.shards {
+		ids = append(ids, shard.ID)
+	}
+	return ids
+}
+
 // HasConflict reports whether a prepared transaction conflicts with one of the accesses.
 func (s *Shard) HasConflict(accesses ...conflict.Access) bool {
 	return len(s.fsm.Intents().Conflicting(accesses, 0)) > 0

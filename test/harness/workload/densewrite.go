@@ -1,15 +1,18 @@
 package workload
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // denseWrite is the write of one key: a put, a delete or an increment.
@@ -222,4 +225,55 @@ func (d *Dense) writeInTx(tx *client.Tx, o *denseOp, rng *rand.Rand, read []stri
 		}
 	}
 	return nil
+}
+
+// hotDenseKeys is the number of keys that WriteBlind contends for.
+const hotDenseKeys = 5
+
+// WriteBlind is the work of one client until ctx ends. In bursts, it runs concurrent transactions that only put and delete a few
+// keys, so that they are ordered and travel in waves. Now and then it reads those keys.
+func (d *Dense) WriteBlind(ctx context.Context, cl *client.Client, number int, rng *rand.Rand, bursts *Registers) {
+	for bursts.awaitNextCall(ctx, rng) {
+		var calls sync.WaitGroup
+		for range 1 + rng.IntN(2) {
+			rng := rand.New(rand.NewPCG(rng.Uint64(), 0))
+			calls.Go(func() {
+				err := d.call(ctx, cl, rng, drawFrom(rng, d.blindTxn, d.blindTxn, d.blindTxn, d.blindTxn, d.getHotKey))
+				d.Recorder.RecordCall("blind-bursts", number, history.CallTxn, err)
+			})
+		}
+		calls.Wait()
+	}
+}
+
+func (d *Dense) getHotKey(ctx context.Context, o *denseOp, rng *rand.Rand) error {
+	return d.get(ctx, o, d.keys[rng.IntN(hotDenseKeys)])
+}
+
+// blindTxn writes up to three hot keys, and sometimes gets their previous versions.
+func (d *Dense) blindTxn(ctx context.Context, o *denseOp, rng *rand.Rand) error {
+	o.name = "blind txn"
+	withPrev := rng.IntN(4) == 0
+	var txn client.Txn
+	for _, i := range rng.Perm(hotDenseKeys)[:1+rng.IntN(3)] {
+		w := d.drawWrite(rng, d.keys[i])
+		w.ttl = 0
+		o.writes = append(o.writes, w)
+		if withPrev && !w.deletes {
+			txn.Then = append(txn.Then, client.OpPut(w.key, []byte(w.value), client.WithPrev()))
+		} else {
+			txn.Then = append(txn.Then, w.op())
+		}
+	}
+
+	res, err := o.client.Txn(ctx, txn)
+	o.revision = res.Revision
+	for i, result := range res.Results {
+		if w := o.writes[i]; withPrev && !w.deletes && result.Err == nil {
+			prev := *cmp.Or(result.KV, new(client.KeyValue))
+			prev.Key = w.key
+			o.reads = append(o.reads, denseRead{keys: []string{w.key}, found: map[string]uint64{w.key: d.observe(prev)}})
+		}
+	}
+	return err
 }

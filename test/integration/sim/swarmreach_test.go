@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/shard"
 )
 
@@ -39,6 +40,8 @@ var rareMetrics = map[string][2]string{
 	"transaction deduplicated":            {"kvd_txn_attempts_total", "repeated"},
 	"transaction yielded to an older one": {"kvd_txn_attempts_total", "died"},
 	"prepares in a shared round":          {"kvd_txn_prepares_total", "shared_round"},
+	"prepares in a wave":                  {"kvd_txn_prepares_total", "wave"},
+	"ordered prepares":                    {"kvd_txn_prepares_total", "ordered"},
 	"void log entry":                      {"kvd_fsm_void_entries_total", ""},
 	"log read from disk":                  {"kvd_log_reads_total", "disk"},
 	"rejection for lack of memory":        {"kvd_memory_rejected_total", ""},
@@ -48,6 +51,7 @@ var rareMetrics = map[string][2]string{
 const (
 	pathLeftovers       = "copy over leftovers"
 	pathLeaseCheckpoint = "lease checkpoint"
+	pathWaitingCommit   = "committed intent waits for another"
 )
 
 // uncoveredPaths are reported if they run, but not required, because no feature makes them likely. The testing page lists them.
@@ -64,6 +68,9 @@ var pathConditions = map[string][]string{
 	"released a history hold because it was not renewed": {"mirror", "process-faults"},
 	"rejection for lack of memory":                       {"dense-requests"},
 	"prepares in a shared round":                         {"pairs"},
+	"prepares in a wave":                                 {blindBursts, smallLimits},
+	"ordered prepares":                                   {blindBursts},
+	pathWaitingCommit:                                    {blindBursts, "step-delays"},
 	"dedupe record expired":                              {"short-dedupe", "lost-responses"},
 	"write over quota":                                   {"quotas"},
 	"watch overflowed its buffer":                        {"small-pages"},
@@ -80,6 +87,9 @@ func (s *swarm) noteRareStates(leader *shard.Replica) {
 		if foreign.Leftovers {
 			s.reached(pathLeftovers)
 		}
+	}
+	if slices.ContainsFunc(leader.FSM().Intents().All(), func(in fsm.IntentInfo) bool { return in.Committed }) {
+		s.reached(pathWaitingCommit)
 	}
 	if leader.Leases().Clock() > 0 {
 		s.reached(pathLeaseCheckpoint)
@@ -147,7 +157,7 @@ type reach struct {
 
 func newReach() *reach {
 	r := &reach{pairs: make(map[string]int), paths: make(map[string]int)}
-	paths := slices.Concat(rareMessages, slices.Collect(maps.Keys(rareMetrics)), []string{pathLeftovers, pathLeaseCheckpoint})
+	paths := slices.Concat(rareMessages, slices.Collect(maps.Keys(rareMetrics)), []string{pathLeftovers, pathLeaseCheckpoint, pathWaitingCommit})
 	for a, f := range features {
 		paths = append(paths, f.paths...)
 		for b := range features {

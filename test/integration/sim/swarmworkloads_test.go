@@ -25,6 +25,7 @@ const (
 
 	denseKeys    = "dense-keys"
 	denseClients = 4
+	blindBursts  = "blind-bursts"
 )
 
 // sharedWorkloads are the workloads that other features refer to. They exist even if the run does not start them.
@@ -75,6 +76,7 @@ var _ = registerFeatures(
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	// Its checker needs every version of the keys, and the outcome of every write.
 	feature{name: denseKeys, percent: 150, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
+	feature{name: blindBursts, percent: 60, needs: []string{denseKeys}, excludes: []string{"slow-network"}, configure: useNearbyNodes, start: startBlindBursts},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
 	feature{name: "counters", percent: 30, start: startCounters},
@@ -144,6 +146,22 @@ func startDense(s *swarm) {
 		return dense.Finish(ctx, cl)
 	})
 	s.checkHistory(dense.Check)
+}
+
+// useNearbyNodes shortens round trips to those at which anchors use a sequencer.
+func useNearbyNodes(s *swarm) { s.config.Latency = min(s.config.Latency, 2*time.Millisecond) }
+
+// startBlindBursts lets its clients begin with the faults, because the dense workload must have started first.
+func startBlindBursts(s *swarm) {
+	started := make(chan struct{})
+	s.duringFaults(func(context.Context) { close(started) })
+	s.runClients(blindBursts, 3, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		select {
+		case <-started:
+			s.shared.dense.WriteBlind(ctx, cl, number, rng, s.shared.registers)
+		case <-ctx.Done():
+		}
+	})
 }
 
 func startRegisters(s *swarm) {

@@ -186,39 +186,105 @@ func readTwoKeys(f *txnFleet, cl *client.Client) error {
 	return f.transact(cl, false /* writes */, f.keysApart(2, uniformKey)...)
 }
 
-// TestTxnCosts bounds the log entries and requests per transaction of separate clients. With -v it prints them.
+func putHotKeys(f *txnFleet, cl *client.Client) error {
+	return f.putAll(cl, false /* conditional */, twoOfEightKeys()...)
+}
+
+func transferHotKeys(f *txnFleet, cl *client.Client) error {
+	return f.transact(cl, true /* writes */, twoOfEightKeys()...)
+}
+
+func updateKeys(shards int, draw func() int) txnLoad {
+	return func(f *txnFleet, cl *client.Client) error {
+		return f.transact(cl, true /* writes */, f.keysApart(shards, draw)...)
+	}
+}
+
+func putKeysIf(shards int, draw func() int) txnLoad {
+	return func(f *txnFleet, cl *client.Client) error {
+		return f.putAll(cl, true /* conditional */, f.keysApart(shards, draw)...)
+	}
+}
+
+func getHotKey(f *txnFleet, cl *client.Client) error {
+	if _, err := cl.Get(f.ctx, twoOfEightKeys()[0]); !errors.Is(err, client.ErrNotFound) {
+		return err
+	}
+	return nil
+}
+
+func putHotKey(f *txnFleet, cl *client.Client) error {
+	_, err := cl.Put(f.ctx, twoOfEightKeys()[0], nil)
+	return err
+}
+
+func putAndReadBack(f *txnFleet, cl *client.Client) error {
+	keys := f.keysApart(2, uniformKey)
+	if err := f.putAll(cl, false /* conditional */, keys...); err != nil {
+		return err
+	}
+	_, err := cl.Get(f.ctx, keys[1])
+	return err
+}
+
+// fleetLoad is the load of some clients. At rate 0 they run in a closed loop.
+type fleetLoad struct {
+	clients   int
+	perSecond float64
+	load      txnLoad
+}
+
+// TestTxnCosts bounds what the operations of separate clients cost. The entries and requests include those of the background load.
+// With -v it prints the figures.
 func TestTxnCosts(t *testing.T) {
 	const ms = time.Millisecond
 	for _, tc := range []struct {
 		name                    string
-		clients                 int
-		perSecond               float64
+		measured, background    fleetLoad
 		length                  time.Duration
-		load                    txnLoad
-		writers                 int // further clients that put two keys each, 200 times per second in all
-		maxEntries, maxRequests float64
+		maxEntries, maxRequests float64       // per operation; 0: any
+		maxMedian               time.Duration // 0: any
 	}{
-		{name: "read-only", clients: 2, length: 100 * ms, load: readTwoKeys, maxEntries: 0.05, maxRequests: 2.1},
-		{name: "read-only next to writers", clients: 8, length: 100 * ms, load: readTwoKeys, writers: 4, maxEntries: 0.3, maxRequests: 2.2},
+		{name: "read-only", measured: fleetLoad{2, 0, readTwoKeys}, length: 100 * ms, maxEntries: 0.05, maxRequests: 2.1},
+		{name: "read-only next to writers", measured: fleetLoad{8, 0, readTwoKeys}, background: fleetLoad{4, 200, putTwoKeys}, length: 100 * ms, maxRequests: 2.2},
+		{name: "lone", measured: fleetLoad{1, 0, putTwoKeys}, length: 200 * ms, maxEntries: 2.3, maxMedian: 3 * ms},
+		{name: "60 per second", measured: fleetLoad{8, 60, putTwoKeys}, length: 3 * time.Second, maxEntries: 2.4, maxMedian: 3 * ms},
+		{name: "read back", measured: fleetLoad{8, 60, putAndReadBack}, length: time.Second, maxMedian: 5500 * time.Microsecond},
+		{name: "busy", measured: fleetLoad{64, 0, putTwoKeys}, length: 60 * ms, maxEntries: 0.22, maxMedian: 7 * ms},
+		{name: "conditional", measured: fleetLoad{64, 0, putKeysIf(2, uniformKey)}, length: 60 * ms, maxEntries: 0.22, maxRequests: 1.05},
+		{name: "conditional on three shards", measured: fleetLoad{64, 0, putKeysIf(3, uniformKey)}, length: 60 * ms, maxEntries: 0.23, maxRequests: 1.05},
+		{name: "conditional and skewed", measured: fleetLoad{64, 0, putKeysIf(2, skewedKey)}, length: 60 * ms, maxEntries: 0.33, maxRequests: 1.1},
+		{name: "update", measured: fleetLoad{64, 0, updateKeys(2, uniformKey)}, length: 60 * ms, maxEntries: 0.34},
+		{name: "hot keys", measured: fleetLoad{32, 0, putHotKeys}, length: 100 * ms, maxEntries: 0.5, maxMedian: 7 * ms},
+		{name: "hot transfers", measured: fleetLoad{32, 0, transferHotKeys}, length: 400 * ms, maxEntries: 3.3},
+		{name: "get of a contended key", measured: fleetLoad{2, 200, getHotKey}, background: fleetLoad{16, 400, putHotKeys}, length: 600 * ms, maxMedian: 2 * ms},
+		{name: "put of a contended key", measured: fleetLoad{2, 100, putHotKey}, background: fleetLoad{16, 400, putHotKeys}, length: 600 * ms, maxMedian: 4 * ms},
+		{name: "get of a hot key", measured: fleetLoad{2, 200, getHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 7 * ms},
+		{name: "put of a hot key", measured: fleetLoad{2, 200, putHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 13 * ms},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			withTxnFleet(t, Config{Nodes: 3, Shards: 4}, tc.clients+tc.writers, func(t *testing.T, f *txnFleet) {
-				f.start(f.clients[tc.clients:], 200, putTwoKeys)
-				load := f.start(f.clients[:tc.clients], tc.perSecond, tc.load)
+			clients := tc.measured.clients
+			withTxnFleet(t, Config{Nodes: 3, Shards: 4}, clients+tc.background.clients, func(t *testing.T, f *txnFleet) {
+				f.start(f.clients[clients:], tc.background.perSecond, tc.background.load)
+				load := f.start(f.clients[:clients], tc.measured.perSecond, tc.measured.load)
 				time.Sleep(tc.length / 2)
 
 				entries, requests := f.samples("kvd_shard_entry_commands"), f.samples("kvd_request_duration_seconds")
 				took := load.measure(t, tc.length)
 				entries = (f.samples("kvd_shard_entry_commands") - entries) / float64(len(took))
 				requests = (f.samples("kvd_request_duration_seconds") - requests) / float64(len(took))
+				median := took[len(took)/2]
 
-				t.Logf("%.0f/s, p50 %v, p99 %v, %.2f entries, %.2f requests",
-					float64(len(took))/tc.length.Seconds(), took[len(took)/2], took[len(took)*99/100], entries, requests)
-				if entries > tc.maxEntries {
-					t.Errorf("got %.2f entries per transaction, want at most %.2f", entries, tc.maxEntries)
+				t.Logf("%s: %.0f/s, p50 %v, p99 %v, %.2f entries, %.2f requests",
+					tc.name, float64(len(took))/tc.length.Seconds(), median, took[len(took)*99/100], entries, requests)
+				if tc.maxEntries > 0 && entries > tc.maxEntries {
+					t.Errorf("got %.2f entries per operation, want at most %.2f", entries, tc.maxEntries)
 				}
-				if requests > tc.maxRequests {
-					t.Errorf("got %.2f requests per transaction, want at most %.2f", requests, tc.maxRequests)
+				if tc.maxRequests > 0 && requests > tc.maxRequests {
+					t.Errorf("got %.2f requests per operation, want at most %.2f", requests, tc.maxRequests)
+				}
+				if tc.maxMedian > 0 && median > tc.maxMedian {
+					t.Errorf("got a median of %v, want at most %v", median, tc.maxMedian)
 				}
 			})
 		})

@@ -1,0 +1,213 @@
+package twophase
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/peerpb"
+)
+
+// A wave saves log entries, but takes a round trip longer than a round. So an anchor uses waves only in two cases:
+//
+//   - It is busy, both as an anchor and as a participant. Then there are rounds of other anchors to merge with.
+//   - Its blind transactions conflict, which they do not if a sequencer orders them.
+//
+// All anchors try the shards in the same order, and so agree on a sequencer without talking to each other. If they disagree, waves
+// are smaller and blind transactions conflict, but nothing is wrong. An anchor probes a sequencer before it sends it
+// transactions, and gives it up as soon as it is slow.
+
+const (
+	// An anchor is busy for busyTime after it has had busyAttempts live attempts, and half as many intents.
+	busyAttempts = 8
+	busyTime     = 100 * time.Millisecond
+	// orderedTime is how long blind transactions are ordered after one has conflicted.
+	orderedTime = time.Second
+
+	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
+	maxWaveTries = 5
+	// maxBlindTries replaces it while blind transactions are queued; see allowsTry. They take about half a second.
+	maxBlindTries = 16
+	// latchedTime is how long a transaction with a client latch suggests that more of its kind are queued.
+	latchedTime = 200 * time.Millisecond
+
+	// probeInterval is the time between two selections, while an anchor wants waves.
+	probeInterval = time.Second
+	// maxRoundTrip excludes a sequencer that is too slow or too far away. It gets probeTries, because this node may be the slow one.
+	maxRoundTrip = 5 * time.Millisecond
+	probeTries   = 3
+	// maxLostTime is how long consecutive slow round trips may take in all, before an anchor gives up its sequencer.
+	maxLostTime = 60 * time.Millisecond
+	// maxCandidates is the number of shards that an anchor tries.
+	maxCandidates = 4
+	// attemptsPerSequencer is the number of concurrent attempts in the cluster for which anchors use one more sequencer.
+	attemptsPerSequencer = 1024
+)
+
+// sequencerSelection tracks whether an anchor wants waves, and from which sequencer.
+type sequencerSelection struct {
+	busyUntil         deadline
+	orderedUntil      deadline
+	blindLatchesUntil deadline
+	otherLatchesUntil deadline
+	wanted            chan struct{}
+	givenUp           chan struct{}
+	chosen            atomic.Pointer[chosenSequencer] // nil if none is known to respond
+	searchFailed      atomic.Bool                     // the last search has found none
+	lostTime          time.Duration                   // see isTooSlow; only the sending goroutine uses it
+}
+
+type chosenSequencer struct {
+	shard uint32
+	order uint64
+}
+
+// deadline is a point in time that is safe for concurrent use. The zero value has passed.
+type deadline struct{ at atomic.Pointer[time.Time] }
+
+// extend moves the deadline to slightly more than d from now, so that most calls write nothing.
+func (dl *deadline) extend(d time.Duration) {
+	if at := dl.at.Load(); at == nil || time.Until(*at) < d {
+		dl.at.Store(new(time.Now().Add(d + d/4)))
+	}
+}
+
+func (dl *deadline) hasPassed() bool {
+	at := dl.at.Load()
+	return at == nil || time.Until(*at) <= 0
+}
+
+// noteBlindConflict makes the next blind transactions ordered.
+func (w *waves) noteBlindConflict() { w.selection.orderedUntil.extend(orderedTime) }
+
+// noteClientLatch is called for a transaction whose client has queued for its keys.
+func (w *waves) noteClientLatch(blind bool) {
+	if blind {
+		w.selection.blindLatchesUntil.extend(latchedTime)
+	} else {
+		w.selection.otherLatchesUntil.extend(latchedTime)
+	}
+}
+
+// allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
+// a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
+//
+// These would then queue too, so a queue of blind transactions would never end. If there seems to be one, they give it time to end.
+func (w *waves) allowsTry(try int, blind bool) bool {
+	s := &w.selection
+	onlyBlindLatches := !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed()
+	limit := maxWaveTries
+	if blind && onlyBlindLatches && s.chosen.Load() != nil {
+		limit = maxBlindTries
+	}
+	return try <= limit && w.requestWaves(blind) && !s.searchFailed.Load()
+}
+
+// chooseRoute returns the route for a batch.
+func (w *waves) chooseRoute(blind bool) route {
+	s := &w.selection
+	limit := w.cfg.ShrinkLimits.Of(busyAttempts)
+	if w.attempts.count() >= limit && w.cfg.Replica.Intents().Count() >= limit/2 {
+		s.busyUntil.extend(busyTime)
+	}
+
+	switch chosen := s.chosen.Load(); {
+	case !w.requestWaves(blind) || chosen == nil:
+		return route{}
+	case blind && !s.orderedUntil.hasPassed():
+		return route{waves: w, order: chosen.order}
+	}
+	return route{waves: w}
+}
+
+// requestWaves reports whether a transaction should use waves. If so, it makes the anchor look for a sequencer.
+func (w *waves) requestWaves(blind bool) bool {
+	s := &w.selection
+	isUseful := !s.busyUntil.hasPassed() || (blind && !s.orderedUntil.hasPassed())
+	if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
+		return false
+	}
+	notify.Wake(s.wanted)
+	return true
+}
+
+// isTooSlow records the round trip of a request, apart from the time for which the sequencer has held it. It reports whether the
+// anchor should give up the sequencer. A round trip that is short compared with the wave only shows that the CPUs are busy.
+func (s *sequencerSelection) isTooSlow(roundTrip, held time.Duration) bool {
+	if roundTrip <= max(maxRoundTrip, held/3) {
+		s.lostTime = 0
+		return false
+	}
+
+	s.lostTime += roundTrip
+	if s.lostTime < maxLostTime {
+		return false
+	}
+	s.lostTime = 0
+	return true
+}
+
+// selectSequencers keeps the choice current while waves are wanted, until the leadership ends.
+func (w *waves) selectSequencers() {
+	s := &w.selection
+	for {
+		select {
+		case <-s.wanted:
+		default:
+			s.chosen.Store(nil) // it would be out of date by the time that it is used
+			select {
+			case <-s.wanted:
+			case <-w.ctx.Done():
+				return
+			}
+		}
+
+		previous := s.chosen.Load()
+		found := w.findSequencer(previous)
+		s.chosen.CompareAndSwap(previous, found) // unless a wave has changed it meanwhile
+		s.searchFailed.Store(found == nil)
+		select {
+		case <-time.After(probeInterval):
+		case <-s.givenUp:
+		case <-w.ctx.Done():
+			return
+		}
+	}
+}
+
+// giveUp makes the anchor send its rounds directly, until it has found a sequencer again.
+func (s *sequencerSelection) giveUp(chosen *chosenSequencer) {
+	if s.chosen.CompareAndSwap(chosen, nil) {
+		notify.Wake(s.givenUp)
+	}
+}
+
+// findSequencer returns the first candidate that responds quickly, or nil. current may be nil.
+func (w *waves) findSequencer(current *chosenSequencer) *chosenSequencer {
+	shards := w.cfg.Replica.Shards()
+	first := w.firstCandidate(len(shards))
+	for i := range min(len(shards), maxCandidates) {
+		shard := shards[(first+i)%len(shards)]
+		if current != nil && current.shard == shard {
+			return current // its waves show whether it is still fast
+		}
+		for range probeTries {
+			reply, err := w.callSequencer(shard, &peerpb.WaveRequest{Anchor: w.cfg.Shard, Probe: true}, maxRoundTrip)
+			if err == nil {
+				return &chosenSequencer{shard: shard, order: reply.Order}
+			}
+		}
+	}
+	return nil
+}
+
+// firstCandidate spreads the anchors over more sequencers as the load grows, which it estimates from its own. Ordered transactions
+// can share keys only under the same one.
+func (w *waves) firstCandidate(shards int) int {
+	if !w.selection.orderedUntil.hasPassed() {
+		return 0
+	}
+	sequencers := 1 + w.attempts.count()*shards/attemptsPerSequencer
+	return int(w.cfg.Shard) % sequencers
+}

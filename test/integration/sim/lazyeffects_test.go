@@ -1,0 +1,143 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// The keys of a lease include those that an acknowledged cross-shard transaction has attached.
+func TestLeaseKeysAfterTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		keys := f.keysApart(2, uniformKey)
+		lease, err := cl.Grant(f.ctx, time.Minute)
+		noError(t, err)
+		_, err = cl.Txn(f.ctx, client.Txn{Then: []client.Op{
+			client.OpPut(keys[0], nil, client.WithLease(lease)),
+			client.OpPut(keys[1], nil, client.WithLease(lease)),
+		}})
+		noError(t, err)
+
+		time.Sleep(50 * time.Millisecond)
+		info, err := cl.Lease(f.ctx, lease)
+		noError(t, err)
+		if slices.Sort(keys); !slices.Equal(info.Keys, keys) {
+			t.Errorf("50ms after the commit, the lease has the keys %q, want %q", info.Keys, keys)
+		}
+	})
+}
+
+// A waiting consumer gets a message as soon as the cross-shard transaction that pushes it has committed.
+func TestConsumerWakesAfterTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 2, func(t *testing.T, f *txnFleet) {
+		producer, consumer := openSession(t, f.clients[0]), openSession(t, f.clients[1])
+		defer producer.Close(f.ctx)
+		defer consumer.Close(f.ctx)
+		popped := make(chan error, 1)
+		f.running.Go(func() {
+			_, err := consumer.Queue("jobs").Pop(f.ctx)
+			popped <- err
+		})
+		time.Sleep(200 * time.Millisecond)
+
+		push, err := producer.Queue("jobs").PushOps(f.ctx, []byte("job"))
+		noError(t, err)
+		order := f.keysApart(1, uniformKey, f.shardOf("queue/{jobs}/"))[0]
+		_, err = f.clients[0].Txn(f.ctx, client.Txn{Then: append([]client.Op{client.OpPut(order, nil)}, push...)})
+		noError(t, err)
+
+		committed := time.Now()
+		noError(t, <-popped)
+		if took := time.Since(committed); took > 10*time.Millisecond {
+			t.Errorf("the consumer got the message %v after the commit, want at most 10ms", took)
+		}
+	})
+}
+
+// Compact drops the versions that an acknowledged cross-shard transaction has replaced.
+func TestCompactAfterTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		keys := f.keysApart(2, uniformKey)
+		_, err := cl.Put(f.ctx, keys[1], []byte("old"))
+		noError(t, err)
+		res, err := cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpPut(keys[0], nil), client.OpPut(keys[1], nil)}})
+		noError(t, err)
+
+		time.Sleep(50 * time.Millisecond)
+		oldest, err := cl.Admin().Compact(f.ctx, client.Compaction{Before: res.Revision})
+		noError(t, err)
+		time.Sleep(time.Second)
+		if kv, err := cl.Get(f.ctx, keys[1], client.AtRevision(oldest-1)); !errors.Is(err, client.ErrCompacted) {
+			t.Errorf("below the oldest revision that Compact has returned, got %q (%v), want %v", kv.Value, err, client.ErrCompacted)
+		}
+	})
+}
+
+// A key stays available while a transaction that does not have it is in doubt.
+func TestDoubtSparesOtherKeys(t *testing.T) {
+	for _, ordered := range []bool{false, true} {
+		t.Run(fmt.Sprint("ordered=", ordered), func(t *testing.T) {
+			withWriteInDoubt(t, ordered, func(t *testing.T, f *txnFleet, key func(int) string) {
+				both := client.Txn{Then: []client.Op{client.OpPut(key(0), nil), client.OpPut(key(1), nil)}}
+				_, _ = f.clients[1].Txn(timeoutContext(t, 100*time.Millisecond), both)
+				time.Sleep(300 * time.Millisecond)
+
+				began := time.Now()
+				noError(t, f.putAll(f.clients[2], false /* conditional */, key(1), key(2)))
+				if took := time.Since(began); took > 250*time.Millisecond {
+					t.Errorf("a transaction without a key of the one in doubt took %v, want at most 250ms", took)
+				}
+			})
+		})
+	}
+}
+
+// A transaction in doubt does not slow down the blind writes of unrelated hot keys.
+func TestDoubtSparesHotKeys(t *testing.T) {
+	for _, hasFollower := range []bool{false, true} {
+		t.Run(fmt.Sprint("follower=", hasFollower), func(t *testing.T) {
+			withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
+				if hasFollower {
+					noError(t, f.putAll(f.clients[1], false /* conditional */, key(0)))
+				}
+				time.Sleep(300 * time.Millisecond)
+
+				hotKeys := []string{key(100), f.keysApart(1, uniformKey, 2, 3)[0]}
+				ctx, stop := context.WithCancel(f.ctx)
+				load := &txnFleet{Cluster: f.Cluster, ctx: ctx, owners: f.owners}
+				defer load.running.Wait()
+				defer stop()
+				hot := load.start(slices.Repeat(f.clients[2:], 4), 0, func(f *txnFleet, cl *client.Client) error {
+					return f.putAll(cl, false /* conditional */, hotKeys...)
+				})
+				time.Sleep(100 * time.Millisecond)
+				took := hot.measure(t, 600*time.Millisecond)
+				t.Logf("%d transactions, median %v, slowest %v", len(took), took[len(took)/2], took[len(took)-1])
+				if slowest := took[len(took)-1]; slowest > 250*time.Millisecond {
+					t.Errorf("a transaction on unrelated keys took %v, want at most 250ms", slowest)
+				}
+			})
+		})
+	}
+}
+
+// A cluster is empty for a restore once an acknowledged cross-shard transaction has deleted its last keys.
+func TestRestoreAfterTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		keys := f.keysApart(2, uniformKey)
+		noError(t, f.putAll(cl, false /* conditional */, keys...))
+		_, err := cl.Transact(f.ctx, func(tx *client.Tx) error { return errors.Join(tx.Delete(keys[0]), tx.Delete(keys[1])) })
+		noError(t, err)
+
+		time.Sleep(50 * time.Millisecond)
+		noError(t, cl.Admin().BeginRestore(f.ctx, 1 /* above */))
+	})
+}

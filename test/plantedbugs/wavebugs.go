@@ -1,0 +1,77 @@
+package main
+
+var (
+	orderedRevisionTest = testRun{pkg: "shard/twophase", pattern: "^TestOrderedRevisionIsFromItsWave$", wantMessage: "unusable"}
+	orderedCommitTest   = testRun{pkg: "fsm", pattern: "^TestOrderedCommitWaits$"}
+	lazyResolveTest     = testRun{pkg: "test/integration/sim", pattern: "^TestLazyResolveEndsWhenNeeded$"}
+	slowShardTest       = testRun{pkg: "shard/twophase", pattern: "^TestOtherShardIsSlow$"}
+)
+
+// waveBugs are bugs in lazy cleanup, waves and ordered writes.
+var waveBugs = []bug{
+	// Lazy cleanup
+	{"lazy-resolve-confirmed", "A participant confirms a lazy resolve before it is in the log.",
+		testRun{pkg: "shard/twophase", pattern: "^TestLazyResolveIsConfirmedFromLog$"}, []edit{{"shard/twophase", `
+			  if req.Lazy && !awaited {
+			+ if BUG { go t.cfg.Replica.ProposeLazily(context.WithoutCancel(ctx), group, above, hurry); return nil }`}}},
+	{"read-waits-lazily", "A read that meets an intent does not end the laziness of its resolve.",
+		lazyResolveTest.withMessage("a get took"), []edit{{"shard/replica", `
+			- if conflicts {
+			+ if conflicts && !BUG {`}}},
+	{"watch-waits-lazily", "A resolve is lazy although a watch has met the intent before.",
+		lazyResolveTest.withMessage("the event took"), []edit{{"shard/twophase", `
+			  hurriedUpTo := t.laziness.hurriedUpTo.Load()
+			+ if BUG { hurriedUpTo = 0 }`}}},
+
+	// Waves
+	{"wave-to-older-node", "Waves are sent before all nodes support them.",
+		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
+			- if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
+			+ if !isUseful || (w.cfg.Replica.FeatureLevel() < level.TxnWaves && !BUG) {`}}},
+	{"wave-waits-for-sequencer", "Transactions stall while their sequencer is down.",
+		slowShardTest.withMessage("slowest transaction"), []edit{{"shard/twophase", `
+			+ if BUG && !req.Probe { timeout = time.Minute }
+			  ctx, cancel := context.WithTimeout(w.ctx, timeout)`}}},
+	{"wave-waits-for-participant", "A slow participant delays every wave.",
+		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
+			- if p.rounds >= maxSlowRounds {
+			+ if p.rounds >= maxSlowRounds && !BUG {`}}},
+	{"wave-replies-mixed-up", "Every anchor in a wave gets the replies of the first one.",
+		testRun{pkg: "shard/twophase", pattern: "^TestWaveRepliesMatch$"}, []edit{{"shard/twophase", `
+			+ if BUG { continue }
+			  replies = replies[count:]`}}},
+
+	// Ordered writes
+	{"orders-share-keys", "Ordered intents of different sequencers share a key.",
+		testRun{pkg: "fsm", pattern: "^TestOrderedIntentsShareKeys$"}, []edit{{"fsm", `
+			  shares := in.pb.Prepare.Order == op.Order && rev-in.pb.Revision <= maxSharingAge
+			+ if BUG && in.pb.Prepare.Order != 0 { shares = true }`}, {"shard/latch", `
+			- case req.Order != 0 && req.Order == other.Order:
+			+ case req.Order != 0 && (req.Order == other.Order || (BUG && other.Order != 0)):`}}},
+	{"ordered-applied-early", "An ordered write is applied although an undecided one may precede it.",
+		orderedCommitTest, []edit{{"fsm", `
+			+ if BUG && other.commitRevision == 0 { return true }
+			  lowestRevision := cmp.Or(other.commitRevision, other.pb.Revision+1)`}}},
+	{"ordered-commit-aborted", "A committed intent that waits for another one obeys a later abort.",
+		orderedCommitTest, []edit{{"fsm", `
+			- if in != nil && (in.resolved || in.commitRevision != 0) {
+			+ if in != nil && (in.resolved || (in.commitRevision != 0 && !BUG)) {`}, {"shard/twophase", `
+			- if now.Sub(since) >= overdueAfter && !p.Committed {
+			+ if now.Sub(since) >= overdueAfter && (!p.Committed || BUG) {`}}},
+	{"ordered-commit-not-stored", "A restart loses the revision of a committed intent that waits for another one.",
+		orderedCommitTest, []edit{{"fsm", `
+			- r.fsm.store.Records(store.Intents).PutMessage(in.id.recordKey(intentKeyPrefix), in.narrowed)
+			+ if !BUG { r.fsm.store.Records(store.Intents).PutMessage(in.id.recordKey(intentKeyPrefix), in.narrowed) }`}}},
+	{"ordered-revisions-fall", "A sequencer assigns revisions that are above only the prepares of their wave.",
+		testRun{pkg: "shard/twophase", pattern: "^TestSequencerRevisionsRise$"}, []edit{{"shard/twophase", `
+			+ if BUG { s.lastRevision = 0 }
+			  s.lastRevision = max(s.lastRevision, maxPrepareRevision)`}}},
+	{"revision-of-other-sequencer", "An ordered transaction commits at a revision from another sequencer.",
+		orderedRevisionTest, []edit{{"shard/twophase", `
+			- if batch.order != reply.GetOrder() {
+			+ if batch.order != reply.GetOrder() && !BUG {`}}},
+	{"ordered-results-too-early", "An ordered transaction reads its results before its anchor has applied its own part.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestOrderedResults$"}, []edit{{"server/internal/grpcapi", `
+			- if fsm.IsBlind(t.command) {
+			+ if fsm.IsBlind(t.command) && !BUG {`}}},
+}
