@@ -43,10 +43,15 @@ func IsBlind(op *logpb.Txn) bool {
 		if put == nil {
 			return w.GetDelete() == nil
 		}
-		return put.Lease != 0 || put.Ttl != nil || put.Add != nil || put.Version != 0 || put.KeepTtl || put.KeepValue
+		return !isPlainPut(put)
 	}
 	onlyWrites := len(op.Compares)+len(op.Fences)+len(op.Reads)+len(op.Otherwise) == 0
 	return onlyWrites && !slices.ContainsFunc(op.Then, dependsOnState)
+}
+
+// isPlainPut reports whether a put of a transaction has only a key and a value.
+func isPlainPut(put *logpb.Put) bool {
+	return put.Lease == 0 && put.Ttl == nil && put.Add == nil && put.Version == 0 && !put.KeepTtl && !put.KeepValue
 }
 
 // blocksPrepare reports whether an intent conflicts with a part that is to be prepared at a revision.
@@ -105,7 +110,7 @@ func (r *applier) applyOrdered() error {
 			if x.mayBeOvertaken(writtenKey(w), in.commitRevision) {
 				waiting = append(waiting, w)
 			} else {
-				ready = append(ready, proto.CloneOf(w)) // see commitPart
+				ready = append(ready, copyWrite(w))
 			}
 		}
 		if err := r.executeWrites(ready, nil /* ranges */, in.commitRevision); err != nil {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"math"
 	"slices"
 
@@ -94,11 +95,9 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 		return nil
 	}
 
-	// The store retains keys and values. Without a copy, they would pin the whole Prepare message, which the memory
-	// budget does not count.
 	writes = slices.Clone(writes)
 	for i, w := range writes {
-		writes[i] = proto.CloneOf(w)
+		writes[i] = copyWrite(w)
 	}
 
 	if !in.pb.Prepare.PerBranch {
@@ -122,6 +121,16 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 		}
 	}
 	return r.executeWrites(writes, ranges, op.Revision)
+}
+
+// copyWrite copies a write of an intent. The store retains keys and values, which would otherwise pin the whole log entry of the
+// prepare, and the memory budget does not count that.
+func copyWrite(w *logpb.Write) *logpb.Write {
+	put := w.GetPut()
+	if put == nil || !isPlainPut(put) {
+		return proto.CloneOf(w) // several times slower
+	}
+	return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: bytes.Clone(put.Key), Value: bytes.Clone(put.Value)}}}
 }
 
 // findAllOwnedKeys returns the keys that a committed range delete deletes. It has no limit of its own: prepare has checked
