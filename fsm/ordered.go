@@ -33,7 +33,7 @@ import (
 // test/model/ordered.pml checks these rules.
 
 // maxSharingAge limits how much older an intent may be than one that shares its keys. Otherwise a transaction in doubt would
-// collect followers, which all wait for it, until the shard reaches MaxIntents.
+// keep collecting followers, whose clients assume that their writes are readable.
 var maxSharingAge = revision.FromDuration(250 * time.Millisecond)
 
 // IsBlind reports whether a part only writes single keys, with results that do not depend on the shard's state or clock.
@@ -60,9 +60,11 @@ func (x *Intents) blocksPrepare(op *logpb.Prepare, rev uint64) bool {
 		return x.blocks(op.Txn)
 	}
 
+	// The followers of a transaction in doubt must leave room for those on other keys.
+	hasRoom := len(x.intentsByID) < MaxIntents/2 && x.intentBytes < MaxIntentBytes/2
 	isHarmless := func(in *intent) bool {
 		shares := in.pb.Prepare.Order == op.Order && rev-in.pb.Revision <= maxSharingAge
-		return shares || in.resolved
+		return (shares && hasRoom) || in.resolved
 	}
 	return slices.ContainsFunc(op.Txn.Then, func(w *logpb.Write) bool {
 		return !x.accesses.Conflicts(conflict.Key(writtenKey(w), true /* write */), isHarmless)

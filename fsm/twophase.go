@@ -32,7 +32,7 @@ import (
 func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	intents := &r.fsm.intents
 	id := TxnIDOf(op.Id)
-	if in := intents.intentsByID[id]; in != nil && !in.resolved {
+	if in := intents.intentsByID[id]; in != nil && !in.resolved && in.commitRevision == 0 {
 		*o = in.outcome()
 		o.Repeated = true
 		return nil

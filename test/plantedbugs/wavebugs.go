@@ -70,8 +70,16 @@ var waveBugs = []bug{
 		orderedRevisionTest, []edit{{"shard/twophase", `
 			- if batch.order != reply.GetOrder() {
 			+ if batch.order != reply.GetOrder() && !BUG {`}}},
-	{"ordered-results-too-early", "An ordered transaction reads its results before its anchor has applied its own part.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestOrderedResults$"}, []edit{{"server/internal/grpcapi", `
-			- if fsm.IsBlind(t.command) {
-			+ if fsm.IsBlind(t.command) && !BUG {`}}},
+	{"results-are-ordered", "A transaction with results is ordered, and reads them before earlier writes are applied.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestResultsAmongOrderedWrites$"}, []edit{{"server/internal/grpcapi", `
+			- mayBeOrdered := !t.singleShardOnly && !t.mayReturnResults() && (t.req.Hold == 0 || len(t.partByShard) > 1)
+			+ mayBeOrdered := !t.singleShardOnly && (BUG || !t.mayReturnResults()) && (t.req.Hold == 0 || len(t.partByShard) > 1)`}}},
+	{"followers-fill-shard", "The transactions that follow one in doubt use up the intents of their shard.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFollowersLeaveRoom$"}, []edit{{"fsm", `
+			- return (shares && hasRoom) || in.resolved
+			+ return (shares && (hasRoom || BUG)) || in.resolved`}}},
+	{"waiting-commit-latched", "A new leader latches keys that a waiting commit goes on to release.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestNewLeaderLatchesNoWaitingCommit$"}, []edit{{"shard/replica", `
+			- if !p.Committed {
+			+ if !p.Committed || BUG {`}}},
 }

@@ -147,8 +147,9 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 		return errSingleShardOnly
 	}
 
-	// An ordered write gets its revision from another shard, like a part of a cross-shard transaction.
-	mayBeOrdered := !t.singleShardOnly && (t.req.Hold == 0 || len(t.partByShard) > 1)
+	// An ordered write gets its revision from another shard, like a part of a cross-shard transaction. Its results would have to
+	// wait for earlier writes that may be in doubt, and the rest of the client's message with them.
+	mayBeOrdered := !t.singleShardOnly && !t.mayReturnResults() && (t.req.Hold == 0 || len(t.partByShard) > 1)
 	t.batchKey = r.Txns().BatchKeyOf(t.partByShard, mayBeOrdered)
 	return nil
 }

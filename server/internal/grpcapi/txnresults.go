@@ -52,13 +52,6 @@ func (s *service) readTxnResponse(
 		return nil, errResponseFull
 	}
 
-	// The anchor's part of an ordered transaction is still an intent when it commits.
-	if fsm.IsBlind(t.command) {
-		if err := r.AwaitIntents(ctx, opAccesses(ops), out.Revision); err != nil {
-			return nil, err
-		}
-	}
-
 	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 		return &kvdpb.TxnResponse{

@@ -42,6 +42,13 @@ func (w denseWrite) op() client.Op {
 	return client.OpPut(w.key, []byte(w.value), w.options()...)
 }
 
+func (w denseWrite) addTo(tx *client.Tx) error {
+	if w.deletes {
+		return tx.Delete(w.key)
+	}
+	return tx.Put(w.key, []byte(w.value), w.options()...)
+}
+
 // drawWrite returns a put or a delete. Values are numbers, and so far apart that increments do not reach the next.
 func (d *Dense) drawWrite(rng *rand.Rand, key string) denseWrite {
 	w := denseWrite{key: key, value: fmt.Sprint(d.lastValue.Add(1) * 1_000_000)}
@@ -213,14 +220,7 @@ func (d *Dense) writeInTx(tx *client.Tx, o *denseOp, rng *rand.Rand, read []stri
 			w.ttl, w.lease = 0, leases[key] // keeps the TTL
 		}
 		o.writes = append(o.writes, w)
-
-		var err error
-		if w.deletes {
-			err = tx.Delete(key)
-		} else {
-			err = tx.Put(key, []byte(w.value), w.options()...)
-		}
-		if err != nil {
+		if err := w.addTo(tx); err != nil {
 			return err
 		}
 	}
@@ -250,30 +250,27 @@ func (d *Dense) getHotKey(ctx context.Context, o *denseOp, rng *rand.Rand) error
 	return d.get(ctx, o, d.keys[rng.IntN(hotDenseKeys)])
 }
 
-// blindTxn writes up to three hot keys, and sometimes gets their previous versions.
-func (d *Dense) blindTxn(ctx context.Context, o *denseOp, rng *rand.Rand) error {
+// blindTxn writes up to three hot keys. A delete in a Txn has a result, so deletes use Transact.
+func (d *Dense) blindTxn(ctx context.Context, o *denseOp, rng *rand.Rand) (err error) {
 	o.name = "blind txn"
-	withPrev := rng.IntN(4) == 0
 	var txn client.Txn
 	for _, i := range rng.Perm(hotDenseKeys)[:1+rng.IntN(3)] {
 		w := d.drawWrite(rng, d.keys[i])
 		w.ttl = 0
 		o.writes = append(o.writes, w)
-		if withPrev && !w.deletes {
-			txn.Then = append(txn.Then, client.OpPut(w.key, []byte(w.value), client.WithPrev()))
-		} else {
-			txn.Then = append(txn.Then, w.op())
-		}
+		txn.Then = append(txn.Then, w.op())
 	}
 
-	res, err := o.client.Txn(ctx, txn)
-	o.revision = res.Revision
-	for i, result := range res.Results {
-		if w := o.writes[i]; withPrev && !w.deletes && result.Err == nil {
-			prev := *cmp.Or(result.KV, new(client.KeyValue))
-			prev.Key = w.key
-			o.reads = append(o.reads, denseRead{keys: []string{w.key}, found: map[string]uint64{w.key: d.observe(prev)}})
-		}
+	if !slices.ContainsFunc(o.writes, func(w denseWrite) bool { return w.deletes }) {
+		res, err := o.client.Txn(ctx, txn)
+		o.revision = res.Revision
+		return err
 	}
+	o.revision, err = o.client.Transact(ctx, func(tx *client.Tx) (err error) {
+		for _, w := range o.writes {
+			err = cmp.Or(err, w.addTo(tx))
+		}
+		return err
+	})
 	return err
 }

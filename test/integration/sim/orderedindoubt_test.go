@@ -14,6 +14,24 @@ import (
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
+// contend lets all clients write two keys, so that the shards of both order their next blind transactions.
+func contend(t *testing.T, f *txnFleet, a, b string) {
+	var load sync.WaitGroup
+	for _, cl := range f.clients {
+		load.Go(func() {
+			keys := []string{a, b}
+			for range 20 {
+				slices.Reverse(keys)
+				if err := f.putAll(cl, false /* conditional */, keys...); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	load.Wait()
+	time.Sleep(300 * time.Millisecond)
+}
+
 // withWriteInDoubt runs a test while a blind transaction of shard 3 is in doubt for 5 s. Its only key on shard 2 is key(0), and
 // all other key(i) are on shard 2 too. If it is ordered, a short contended load has preceded it.
 func withWriteInDoubt(t *testing.T, ordered bool, test func(t *testing.T, f *txnFleet, key func(int) string)) {
@@ -28,21 +46,11 @@ func withWriteInDoubt(t *testing.T, ordered bool, test func(t *testing.T, f *txn
 		tag := f.keysApart(1, uniformKey, 1, 3)[0]
 		key := func(i int) string { return fmt.Sprintf("{%s}/%d", tag, i) }
 
-		var load sync.WaitGroup
-		for i := 0; ordered && i < len(f.clients); i++ {
-			load.Go(func() {
-				keys := []string{anchorKey, key(0)}
-				for range 20 {
-					slices.Reverse(keys)
-					if err := f.putAll(f.clients[i], false /* conditional */, keys...); err != nil {
-						t.Error(err)
-					}
-				}
-			})
+		if ordered {
+			contend(t, f, anchorKey, key(0))
 		}
-		load.Wait()
-		time.Sleep(300 * time.Millisecond)
 
+		var load sync.WaitGroup
 		stall.Store(true)
 		load.Go(func() { _ = f.putAll(f.clients[0], false /* conditional */, anchorKey, key(0)) })
 		defer load.Wait()
@@ -57,7 +65,7 @@ func TestPutPassesBlockedTxn(t *testing.T) {
 		t.Run(fmt.Sprint("ordered=", ordered), func(t *testing.T) {
 			withWriteInDoubt(t, ordered, func(t *testing.T, f *txnFleet, key func(int) string) {
 				cl := f.clients[1]
-				f.running.Go(func() { _, _ = cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpDelete(key(0))}}) })
+				f.running.Go(func() { _, _ = cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpPut(key(0), nil)}}) })
 				time.Sleep(50 * time.Millisecond)
 
 				began := time.Now()
@@ -87,6 +95,89 @@ func TestDoubtDoesNotSpread(t *testing.T) {
 		_, err := f.clients[2].Get(timeoutContext(t, 500*time.Millisecond), key(steps))
 		if err != nil {
 			t.Errorf("a key that was first written %v after the transaction in doubt is unreadable, with %v intents: %v", wrote, intents, err)
+		}
+	})
+}
+
+// TestFollowersLeaveRoom: the transactions that share a key with one in doubt do not use up the intents of their shard.
+func TestFollowersLeaveRoom(t *testing.T) {
+	withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
+		tag := f.keysApart(1, uniformKey, 2, 3)[0] // on shard 1
+		ctx := timeoutContext(t, 260*time.Millisecond)
+		var callers sync.WaitGroup
+		for i := range 128 {
+			txn := client.Txn{Then: []client.Op{client.OpPut(key(0), nil), client.OpPut(fmt.Sprintf("{%s}/%d", tag, i), nil)}}
+			callers.Go(func() {
+				for ctx.Err() == nil {
+					_, _ = f.clients[1+i%4].Txn(ctx, txn) // it fails once it may no longer follow
+				}
+			})
+		}
+		callers.Wait()
+		time.Sleep(500 * time.Millisecond)
+
+		txn := client.Txn{Then: []client.Op{client.OpPut(fmt.Sprintf("{%s}/cold", tag), nil), client.OpPut(key(9999), nil)}}
+		if _, err := f.clients[5].Txn(timeoutContext(t, 250*time.Millisecond), txn); err != nil {
+			t.Errorf("a transaction on unused keys has failed: %v", err)
+		}
+	})
+}
+
+// TestResultsDelayNoOtherTxn: a transaction whose results depend on one in doubt does not hold up its client's other transactions.
+func TestResultsDelayNoOtherTxn(t *testing.T) {
+	withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
+		tag := f.keysApart(1, uniformKey, 2, 3)[0] // on shard 1
+		other := func(i int) string { return fmt.Sprintf("{%s}/%d", tag, i) }
+		cl := f.clients[1]
+
+		var callers sync.WaitGroup
+		defer callers.Wait()
+		for i := range 20 {
+			f.running.Go(func() {
+				_, _ = cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpDelete(key(0)), client.OpPut(other(i), nil)}})
+			})
+			callers.Go(func() {
+				began := time.Now()
+				err := f.putAll(cl, false /* conditional */, key(100+i), other(100+i))
+				if took := time.Since(began); err != nil || took > 250*time.Millisecond {
+					t.Errorf("a transaction on unused keys took %v: %v", took, err)
+				}
+			})
+			time.Sleep(5 * time.Millisecond)
+		}
+	})
+}
+
+// TestNewLeaderLatchesNoWaitingCommit: a committed transaction waits for two in doubt, on one key each, when its shard's leader
+// crashes. Once one of them is resolved, the new leader accepts transactions on that key.
+func TestNewLeaderLatchesNoWaitingCommit(t *testing.T) {
+	var stall atomic.Int64
+	cfg := Config{Nodes: 3, Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepDecide {
+			time.Sleep(time.Duration(stall.Swap(0)))
+		}
+	}}
+	withTxnFleet(t, cfg, 6, func(t *testing.T, f *txnFleet) {
+		anchor, tag := f.keysApart(1, uniformKey, 1, 2)[0], f.keysApart(1, uniformKey, 1, 3)[0]
+		stuck, freed := "{"+tag+"}/stuck", "{"+tag+"}/freed"
+		contend(t, f, anchor, stuck)
+
+		var inDoubt sync.WaitGroup
+		defer inDoubt.Wait()
+		for i, key := range []string{stuck, freed} {
+			stall.Store(int64(9*time.Second) / int64(1+2*i))
+			inDoubt.Go(func() { _ = f.putAll(f.clients[i], false /* conditional */, fmt.Sprintf("{%s}/%d", anchor, i), key) })
+			time.Sleep(20 * time.Millisecond)
+		}
+		noError(t, f.putAll(f.clients[2], false /* conditional */, "{"+anchor+"}/follower", stuck, freed))
+		time.Sleep(200 * time.Millisecond)
+
+		f.Crash(f.leaderOfShard(2))
+		time.Sleep(3500 * time.Millisecond)
+		began := time.Now()
+		err := f.putAll(f.clients[3], true /* conditional */, f.keysApart(1, uniformKey, 2, 3)[0], freed)
+		if took := time.Since(began); err != nil || took > time.Second {
+			t.Errorf("a transaction on a key without intents took %v: %v", took, err)
 		}
 	})
 }

@@ -86,12 +86,14 @@ func TestLazyResolveEndsWhenNeeded(t *testing.T) {
 	})
 }
 
-// TestOrderedResults: each ordered write reports the version that it has replaced, also if all its keys are on one shard.
-func TestOrderedResults(t *testing.T) {
+// TestResultsAmongOrderedWrites: a write reports the version that it has replaced, while the other writes of its key are ordered.
+func TestResultsAmongOrderedWrites(t *testing.T) {
 	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 8, func(t *testing.T, f *txnFleet) {
 		keys := f.keysApart(2, uniformKey)
+		f.start(f.clients[2:], 0, func(f *txnFleet, cl *client.Client) error { return f.putAll(cl, false /* conditional */, keys...) })
+
 		var replaced sync.Map // revisions of the first key
-		f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
+		withResults := f.start(f.clients[:2], 100 /* perSecond */, func(f *txnFleet, cl *client.Client) error {
 			txn := client.Txn{Then: []client.Op{client.OpPut(keys[0], nil, client.WithPrev())}}
 			if rand.N(4) > 0 {
 				txn.Then = append(txn.Then, client.OpPut(keys[1], nil))
@@ -106,7 +108,9 @@ func TestOrderedResults(t *testing.T) {
 			return nil
 		})
 
-		time.Sleep(200 * time.Millisecond)
+		if took := withResults.measure(t, 500*time.Millisecond); len(took) < 10 {
+			t.Errorf("only %d writes with results have completed", len(took))
+		}
 		if f.Metric(f.leaderOfShard(int(f.shardOf(keys[0]))), "kvd_txn_prepares_total", "ordered") < 100 {
 			t.Error("the writes were not ordered")
 		}
