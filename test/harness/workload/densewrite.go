@@ -238,7 +238,11 @@ func (d *Dense) WriteBlind(ctx context.Context, cl *client.Client, number int, r
 		for range 1 + rng.IntN(2) {
 			rng := rand.New(rand.NewPCG(rng.Uint64(), 0))
 			calls.Go(func() {
-				err := d.call(ctx, cl, rng, drawFrom(rng, d.blindTxn, d.blindTxn, d.blindTxn, d.blindTxn, d.getHotKey))
+				run := d.blindTxn
+				if rng.IntN(5) == 0 {
+					run = drawFrom(rng, d.getHotKey, d.getHotKey, d.getHotKey, d.swapHotKey)
+				}
+				err := d.call(ctx, cl, rng, run)
 				d.Recorder.RecordCall("blind-bursts", number, history.CallTxn, err)
 			})
 		}
@@ -248,6 +252,22 @@ func (d *Dense) WriteBlind(ctx context.Context, cl *client.Client, number int, r
 
 func (d *Dense) getHotKey(ctx context.Context, o *denseOp, rng *rand.Rand) error {
 	return d.get(ctx, o, d.keys[rng.IntN(hotDenseKeys)])
+}
+
+// swapHotKey puts a hot key, and gets the version that it has replaced.
+func (d *Dense) swapHotKey(ctx context.Context, o *denseOp, rng *rand.Rand) error {
+	w := d.drawWrite(rng, d.keys[rng.IntN(hotDenseKeys)])
+	w.deletes, w.ttl = false, 0
+	o.name, o.writes = "swap", []denseWrite{w}
+
+	res, err := o.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(w.key, []byte(w.value), client.WithPrev())}})
+	o.revision = res.Revision
+	if err == nil && res.Results[0].Err == nil {
+		prev := *cmp.Or(res.Results[0].KV, new(client.KeyValue))
+		prev.Key = w.key
+		o.reads = []denseRead{{keys: []string{w.key}, found: map[string]uint64{w.key: d.observe(prev)}}}
+	}
+	return err
 }
 
 // blindTxn writes up to three hot keys. A delete in a Txn has a result, so deletes use Transact.
