@@ -18,6 +18,10 @@ type fleetClient interface {
 	getMany(ctx context.Context, keys []string) error
 	put(ctx context.Context, key string, value []byte) error
 	putBoth(ctx context.Context, first, second string, value []byte) error
+	// replaceBoth is putBoth, on the condition that both keys exist.
+	replaceBoth(ctx context.Context, first, second string, value []byte) error
+	// readBoth reads one key after the other, from one snapshot.
+	readBoth(ctx context.Context, first, second string) error
 	increment(ctx context.Context, key string) error
 	transfer(ctx context.Context, from, to string) error
 	// scan reads the keys with a prefix, starting at from, and returns their number. A limit of 0 means all.
@@ -25,6 +29,8 @@ type fleetClient interface {
 	watch(ctx context.Context, prefix string, onEvent func(value []byte)) error
 	Close() error
 }
+
+var errMissingKey = errors.New("a key that was loaded is missing")
 
 func connectFleetClient(sys system) (fleetClient, error) {
 	if e, ok := sys.(*etcd); ok {
@@ -61,6 +67,28 @@ func (c kvdFleetClient) put(ctx context.Context, key string, value []byte) error
 
 func (c kvdFleetClient) putBoth(ctx context.Context, first, second string, value []byte) error {
 	_, err := c.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(first, value), client.OpPut(second, value)}})
+	return err
+}
+
+func (c kvdFleetClient) replaceBoth(ctx context.Context, first, second string, value []byte) error {
+	res, err := c.Txn(ctx, client.Txn{
+		If:   []client.Compare{client.IfVersion(first, client.Greater, 0), client.IfVersion(second, client.Greater, 0)},
+		Then: []client.Op{client.OpPut(first, value), client.OpPut(second, value)},
+	})
+	if err == nil && !res.Succeeded {
+		return errMissingKey
+	}
+	return err
+}
+
+func (c kvdFleetClient) readBoth(ctx context.Context, first, second string) error {
+	_, err := c.Transact(ctx, func(tx *client.Tx) error {
+		if _, err := tx.Get(first); err != nil {
+			return err
+		}
+		_, err := tx.Get(second)
+		return err
+	})
 	return err
 }
 
@@ -133,6 +161,27 @@ func (c etcdFleetClient) put(ctx context.Context, key string, value []byte) erro
 
 func (c etcdFleetClient) putBoth(ctx context.Context, first, second string, value []byte) error {
 	_, err := c.Txn(ctx).Then(clientv3.OpPut(first, string(value)), clientv3.OpPut(second, string(value))).Commit()
+	return err
+}
+
+func (c etcdFleetClient) replaceBoth(ctx context.Context, first, second string, value []byte) error {
+	resp, err := c.Txn(ctx).
+		If(clientv3.Compare(clientv3.Version(first), ">", 0), clientv3.Compare(clientv3.Version(second), ">", 0)).
+		Then(clientv3.OpPut(first, string(value)), clientv3.OpPut(second, string(value))).
+		Commit()
+	if err == nil && !resp.Succeeded {
+		return errMissingKey
+	}
+	return err
+}
+
+// readBoth reads the second key at the revision of the first, which is cheaper than etcd's STM.
+func (c etcdFleetClient) readBoth(ctx context.Context, first, second string) error {
+	resp, err := c.Get(ctx, first)
+	if err != nil {
+		return err
+	}
+	_, err = c.Get(ctx, second, clientv3.WithRev(resp.Header.Revision))
 	return err
 }
 

@@ -49,6 +49,11 @@ func fleetRows() []row {
 		return c.transfer(ctx, from, to)
 	})
 
+	putBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.putBoth(ctx, a, b, fleetValue) })
+	replaceBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.replaceBoth(ctx, a, b, fleetValue) })
+	readBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.readBoth(ctx, a, b) })
+	updateBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.transfer(ctx, a, b) })
+
 	const singleKeyAim = 1.9
 	return []row{
 		newRow("get", "get", singleKeyAim, closed(256, get)),
@@ -64,12 +69,15 @@ func fleetRows() []row {
 		newRow("list-tag", "list 10 keys, tag", 0, closed(64, prepareList("{svc%d}/"))),
 		newRow("watch", "watch event, no tag, 20 puts/s", 0.8, fleetLoad{clients: 128, rate: 20, watchPrefix: "config/"}),
 		newRow("increment", "increment one key", 40, closed(32, increment)),
-		newRow("txn", "2-shard txn", 0, closed(64, prepareCrossShardPuts)),
-		newRow("txn-hot", "put 2 of 8 hot keys", 0, closed(32, hotPuts)),
+		newRow("txn", "2-shard txn", 1.4, closed(64, putBoth)),
+		newRow("txn-if", "conditional 2-shard txn", 1.3, closed(64, replaceBoth)),
+		newRow("transact-read", "`Transact` that reads 2 keys", 2.1, closed(64, readBoth)),
+		newRow("transact-update", "`Transact` that updates 2 keys", 1.6, closed(64, updateBoth)),
+		newRow("txn-hot", "put 2 of 8 hot keys", 1.25, closed(32, hotPuts)),
 		newRow("transfer", "transfer between 2 of 8 hot keys", 0, closed(32, transfer)),
 		newRow("get-rate", "1,000 gets/s", 0, paced(1000, get)),
 		newRow("put-rate", "1,000 puts/s", 0, paced(1000, put)),
-		newRow("txn-rate", "60 2-shard txns/s", 0, paced(60, prepareCrossShardPuts)),
+		newRow("txn-rate", "60 2-shard txns/s", 0.85, paced(60, putBoth)),
 	}
 }
 
@@ -110,23 +118,25 @@ func prepareList(directoryFormat string) prepareFunc {
 	})
 }
 
-// prepareCrossShardPuts returns transactions that put two keys, which in kvd are on different shards.
-func prepareCrossShardPuts(ctx context.Context, c fleetClient) (fleetWorkload, error) {
-	apart := func(first, second string) bool { return first != second }
-	if k, ok := c.(kvdFleetClient); ok {
-		shardOf, err := kvdTarget{bench.Client{KV: k.Client}}.shardOf(ctx)
-		if err != nil {
-			return nil, err
-		}
-		apart = func(first, second string) bool { return shardOf(first) != shardOf(second) }
-	}
-
-	return withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {
-		for range 100 {
-			if first, second := randomFleetKey(), randomFleetKey(); apart(first, second) {
-				return c.putBoth(ctx, first, second, fleetValue)
+// withKeysApart returns a workload that repeats an operation on two keys, which in kvd are on different shards.
+func withKeysApart(operation func(ctx context.Context, c fleetClient, first, second string) error) prepareFunc {
+	return func(ctx context.Context, c fleetClient) (fleetWorkload, error) {
+		apart := func(first, second string) bool { return first != second }
+		if k, ok := c.(kvdFleetClient); ok {
+			shardOf, err := kvdTarget{bench.Client{KV: k.Client}}.shardOf(ctx)
+			if err != nil {
+				return nil, err
 			}
+			apart = func(first, second string) bool { return shardOf(first) != shardOf(second) }
 		}
-		return errors.New("found no keys on different shards: use --shards 2 or more")
-	})(ctx, c)
+
+		return withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {
+			for range 100 {
+				if first, second := randomFleetKey(), randomFleetKey(); apart(first, second) {
+					return operation(ctx, c, first, second)
+				}
+			}
+			return errors.New("found no keys on different shards: use --shards 2 or more")
+		})(ctx, c)
+	}
 }
