@@ -142,13 +142,19 @@ func (s *swarm) loseResponses(ctx context.Context, rng *rand.Rand) {
 	forEachLink(nodes, hosts, s.cluster.Net.Unblock)
 }
 
-// varyLatencies slows some links between nodes for a while, so that news through a client overtakes news from a peer.
+// varyLatencies slows some links between nodes for a while, so that news through a client overtakes news from a peer. A slight
+// delay makes anchors choose different sequencers.
 func (s *swarm) varyLatencies(ctx context.Context, rng *rand.Rand) {
 	defer s.activeSince("uneven-links", time.Now())
 	nodes := s.shuffledNodes(rng)
+	maxDelay := maxSlowTime
+	if s.has(blindBursts) {
+		maxDelay = oneOf(rng, maxSlowTime, 10*time.Millisecond, 10*time.Millisecond)
+	}
+
 	forEachLink(nodes, nodes, func(from, to string) {
 		if from != to && rng.IntN(3) == 0 {
-			s.cluster.Net.SetLatency(from, to, s.config.Latency+durationBelow(rng, maxSlowTime))
+			s.cluster.Net.SetLatency(from, to, s.config.Latency+durationBelow(rng, maxDelay))
 		}
 	})
 	sleepFor(ctx, durationBelow(rng, 3*time.Second))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -50,13 +51,18 @@ type txnCase struct {
 }
 
 // prepareMessages are the values of the label "via" of kvd_txn_prepares_total.
-var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound}
+var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound, viaWave, viaOrdered}
 
 const (
 	viaIndividual  = "individual" // the transaction has a range
 	viaRound       = "round"
 	viaSharedRound = "shared_round" // several clients commit transactions until the fault occurs
+	viaWave        = "wave"         // so do many clients, and both shards are anchors
+	viaOrdered     = "ordered"      // the transactions are blind, and also write a common key
 )
+
+// writersVia is the number of clients whose prepares take a message. With more than one, they repeat their transactions.
+var writersVia = map[string]int{viaIndividual: 1, viaRound: 1, viaSharedRound: 4, viaWave: 24, viaOrdered: 4}
 
 func (c txnCase) String() string {
 	location := "on this node"
@@ -143,9 +149,14 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 
 	reader := c.Connect("reader", client.Config{})
 	writers := x.connectWriters(t, c, reader)
-	repeat := x.via == viaSharedRound
+	repeat := len(writers) > 1
 	if repeat {
-		time.AfterFunc(30*time.Millisecond, func() { armed.Store(true) })
+		go func() {
+			for inUse := false; !inUse && sleepFor(ctx, 30*time.Millisecond); {
+				inUse = c.Metric("n1", "kvd_txn_prepares_total", x.via) > 0
+				armed.Store(inUse)
+			}
+		}()
 	} else {
 		armed.Store(true)
 	}
@@ -153,7 +164,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	var writing sync.WaitGroup
 	for _, w := range writers {
 		writing.Go(func() {
-			for w.increment(ctx, x.via == viaIndividual) && repeat && !injected.Load() {
+			for w.increment(ctx, x.via) && repeat && !injected.Load() {
 				// Let the resolve finish, so that the next transaction does not conflict with it and leave its round.
 				time.Sleep(5 * time.Millisecond)
 			}
@@ -200,21 +211,23 @@ type txnWriter struct {
 	value  int      // written by the last transaction
 	result client.TxnResult
 	err    error
+
+	commonKey string // all writers put it if their transactions are to be ordered
 }
 
 // connectWriters returns the writers of a case, each with keys of its own.
 func (x txnCase) connectWriters(t *testing.T, c *Cluster, reader *client.Client) []*txnWriter {
 	tags := keysByLeader(t, reader, 2)
-	writers := make([]*txnWriter, 1)
-	if x.via == viaSharedRound {
-		writers = make([]*txnWriter, 4)
-	}
+	writers := make([]*txnWriter, writersVia[x.via])
 	for i := range writers {
-		w := &txnWriter{client: c.Connect(fmt.Sprint("app", i), client.Config{})}
+		w := &txnWriter{client: c.Connect(fmt.Sprint("app", i), client.Config{}), commonKey: "{" + tags[1] + "}common"}
 		for _, tag := range tags {
 			key := fmt.Sprintf("{%s}%d", tag, i)
 			put(t, reader, key, "0")
 			w.keys = append(w.keys, key)
+		}
+		if x.via == viaWave && i%2 == 1 {
+			slices.Reverse(w.keys)
 		}
 		if _, err := w.client.GetMany(timeoutContext(t, recoverTimeout), w.keys); err != nil { // connects the client
 			t.Fatal(err)
@@ -225,16 +238,20 @@ func (x txnCase) connectWriters(t *testing.T, c *Cluster, reader *client.Client)
 }
 
 // increment runs the next transaction, and reports whether it succeeded.
-func (w *txnWriter) increment(ctx context.Context, withRange bool) bool {
+func (w *txnWriter) increment(ctx context.Context, via string) bool {
 	w.value++
 	var txn client.Txn
 	for _, key := range w.keys {
 		txn.If = append(txn.If, client.IfValue(key, client.Equal, []byte(strconv.Itoa(w.value-1))))
 		txn.Then = append(txn.Then, client.OpPut(key, []byte(strconv.Itoa(w.value))))
 	}
-	if withRange {
+	switch via {
+	case viaIndividual:
 		txn.Else = []client.Op{client.OpDeleteRange(client.Prefix(w.keys[1] + "/"))}
+	case viaOrdered:
+		txn = client.Txn{Then: append(txn.Then, client.OpPut(w.commonKey, nil))}
 	}
+
 	w.result, w.err = w.client.Txn(ctx, txn)
 	return w.err == nil && w.result.Succeeded
 }
