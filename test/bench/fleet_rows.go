@@ -50,7 +50,9 @@ func fleetRows() []row {
 	})
 
 	putBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.putBoth(ctx, a, b, fleetValue) })
-	replaceBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.replaceBoth(ctx, a, b, fleetValue) })
+	replaceBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error {
+		return c.replaceBoth(ctx, a, b, fleetValue)
+	})
 	readBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.readBoth(ctx, a, b) })
 	updateBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.transfer(ctx, a, b) })
 
