@@ -18,6 +18,8 @@ import (
 )
 
 // OpenWeb returns an additional handler for the HTTP API and the dashboard; see [Node.OpenConsul].
+//
+// Experimental: it exposes the gateway packages, which may change in any release.
 func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
 	return n.openWeb(via, nil /* clients */)
 }
@@ -71,6 +73,8 @@ func (n *Node) startEtcd() error {
 
 // OpenConsul returns an additional Consul gateway with the node's settings and memory budget, but without a port. It
 // reaches the node through via, which is n or a wrapper that injects faults. The caller must close it before the node.
+//
+// Experimental: it exposes the gateway packages, which may change in any release.
 func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) {
 	return n.openConsul(via, nil /* clients */)
 }

@@ -16,7 +16,7 @@ import (
 )
 
 // releasedPackages has the packages that users' programs import.
-var releasedPackages = []string{"client", "client/concurrency", "server", "server/kvdtest"}
+var releasedPackages = []string{"client", "client/concurrency", "server", "server/embed", "server/kvdtest"}
 
 // TestReleasedAPI fails if an exported name of a release was removed, or has another type. Names are only added and
 // deprecated. The same applies to metrics, and to the pages, parameters and fields of the HTTP API, and to
@@ -46,7 +46,7 @@ func TestReleasedAPI(t *testing.T) {
 
 	packages := loadReleasedPackages(t)
 	var exposed []string
-	for name, typ := range packages.exposedNames() {
+	for name, typ := range packages.exposedNames(experimentalNames(files)) {
 		if _, declared := current[name]; !declared {
 			exposed = append(exposed, name+": "+typ)
 		}
@@ -62,6 +62,17 @@ func TestReleasedAPI(t *testing.T) {
 // withoutExperimental removes the declarations that are marked Experimental, and their members, from the lines to be
 // recorded for a release. Marking a name that is already recorded has no effect.
 func withoutExperimental(files []file, lines []string) []string {
+	for name := range experimentalNames(files) {
+		lines = slices.DeleteFunc(lines, func(line string) bool {
+			return line == name || strings.HasPrefix(line, name+":") || strings.HasPrefix(line, name+".")
+		})
+	}
+	return lines
+}
+
+// experimentalNames returns the names of the declarations that are marked Experimental.
+func experimentalNames(files []file) map[string]bool {
+	names := map[string]bool{}
 	for _, f := range files {
 		marked := &ast.File{}
 		for _, decl := range f.ast.Decls {
@@ -79,12 +90,10 @@ func withoutExperimental(files []file, lines []string) []string {
 
 		f.ast = marked
 		for name := range exportedNames([]file{f}) {
-			lines = slices.DeleteFunc(lines, func(line string) bool {
-				return line == name || strings.HasPrefix(line, name+":") || strings.HasPrefix(line, name+".")
-			})
+			names[name] = true
 		}
 	}
-	return lines
+	return names
 }
 
 // TestWithoutExperimental: a release does not freeze the parts of the client that exist only for the gateways.

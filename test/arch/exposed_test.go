@@ -62,14 +62,28 @@ func loadReleasedPackages(t *testing.T) modulePackages {
 }
 
 // exposedNames follows the types in the exported declarations of the released packages. It returns each type of this
-// module that an application can reach that way, and its fields, methods and constants, with their types.
-func (m modulePackages) exposedNames() map[string]string {
+// module that an application can reach that way, and its fields, methods and constants, with their types. It does not
+// follow experimental members.
+func (m modulePackages) exposedNames(experimental map[string]bool) map[string]string {
 	reached := map[*types.TypeName]bool{}
 	var visit func(name *types.TypeName) string
 	visit = func(name *types.TypeName) string {
-		if !reached[name] && m[dirOf(name.Pkg())] != nil {
-			reached[name] = true
-			describeType(name, visit)
+		if reached[name] || m[dirOf(name.Pkg())] == nil {
+			return ""
+		}
+		reached[name] = true
+
+		mentioned := map[string]*types.TypeName{}
+		members := describeType(name, func(other *types.TypeName) string {
+			mentioned[nameOf(other)] = other
+			return nameOf(other)
+		})
+		for member, typ := range members {
+			for _, reference := range qualifiedName.FindAllString(typ, -1) {
+				if other := mentioned[reference]; other != nil && !experimental[member] {
+					visit(other)
+				}
+			}
 		}
 		return ""
 	}
@@ -273,12 +287,12 @@ type Unreachable struct { Field int }`
 		return typeCheck(t, [][2]string{
 			{"shard/moved", "type Step string; func (Step) Last() bool"},
 			{"shard", `import "` + modulePrefix + `shard/moved"; var _ moved.Step;` + shard},
-			{"client", ""}, {"client/concurrency", ""}, {"server/kvdtest", ""},
+			{"client", ""}, {"client/concurrency", ""}, {"server/embed", ""}, {"server/kvdtest", ""},
 			{"server", `import "` + modulePrefix + `shard"; func Open() map[string]shard.Config`},
 		})
 	}
 
-	names := load(released).exposedNames()
+	names := load(released).exposedNames(nil)
 	for _, c := range []struct{ old, changed, want string }{
 		{"Election int", "Election int; Added int", ""},
 		{"Field int", "", ""},
@@ -300,6 +314,19 @@ type Unreachable struct { Field int }`
 		}
 		if got := strings.Join(broken, " "); got != c.want {
 			t.Errorf("changing %q to %q breaks %q, want %q", c.old, c.changed, got, c.want)
+		}
+	}
+}
+
+// TestGatewaysAreNotExposed: a release does not freeze the gateways, which only experimental methods of server/embed return.
+func TestGatewaysAreNotExposed(t *testing.T) {
+	exposed := loadReleasedPackages(t).exposedNames(experimentalNames(sources(t)))
+	if _, ok := exposed["server/embed.Node.ClientAddr"]; !ok {
+		t.Error("server/embed.Node.ClientAddr is not exposed, want it among the promoted methods")
+	}
+	for name := range exposed {
+		if strings.HasPrefix(name, "server/gateway") {
+			t.Errorf("%s is exposed: mark the declaration that leads to it as Experimental", name)
 		}
 	}
 }
