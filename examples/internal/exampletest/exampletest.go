@@ -5,6 +5,7 @@ import (
 	"bufio"
 	"context"
 	"io"
+	"strings"
 	"testing"
 	"time"
 )
@@ -35,6 +36,17 @@ func (in *Instance) Expect(want string) {
 	if got != want+"\n" {
 		in.t.Fatalf("got output %q (error: %v), want %q", got, err, want)
 	}
+}
+
+// ExpectPrefix is like Expect for a line that starts with prefix. It returns the rest of the line.
+func (in *Instance) ExpectPrefix(prefix string) string {
+	in.t.Helper()
+	got, err := in.output.ReadString('\n')
+	rest, ok := strings.CutPrefix(got, prefix)
+	if !ok {
+		in.t.Fatalf("got output %q (error: %v), want a line that starts with %q", got, err, prefix)
+	}
+	return strings.TrimSuffix(rest, "\n")
 }
 
 // Stop interrupts the example and waits for it. It fails the test if the example returns an error.

@@ -1,0 +1,59 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+)
+
+func init() {
+	commands["dispatch"] = func(ctx context.Context, s *shop) error { return s.dispatch(ctx) }
+}
+
+// dispatch watches the configuration, and campaigns once that is loaded. If either fails, it stops both.
+func (s *shop) dispatch(ctx context.Context) error {
+	group, ctx := errgroup.WithContext(ctx)
+	campaign := sync.OnceFunc(func() {
+		group.Go(func() error { return s.lead(ctx, s.shipOrders) })
+	})
+	group.Go(func() error { return s.watchConfig(ctx, campaign) })
+	return group.Wait()
+}
+
+// shipOrders is the work of the leader.
+func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session, token uint64) error {
+	if err := s.announce(ctx, token); err != nil {
+		return err
+	}
+
+	shipments := session.Queue(queueName, concurrency.MaxAttempts(5))
+	for {
+		message, err := shipments.Pop(ctx)
+		if err != nil {
+			return err
+		}
+
+		id := string(message.Value)
+		status := fmt.Sprintf("shipped by %s", s.carrier.Load())
+		err = shipments.Do(ctx, message, func(ctx context.Context) error {
+			_, err := s.kv.Transact(ctx, func(tx *client.Tx) error {
+				return errors.Join(
+					tx.Fence(election, token),
+					shipments.AckTx(tx, message.ID),
+					tx.Put(orderPrefix+id, []byte(status)),
+				)
+			})
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		s.log.Printf("order %s %s", id, status)
+	}
+}
