@@ -235,8 +235,8 @@ func OutcomeErrorWithoutShard(out *fsm.Outcome) *Error {
 		return e
 	case fsm.ShardNotEmpty:
 		return Errorf(kvdpb.Reason_REASON_REFUSED, "a restore requires an empty cluster, but the shard has keys, leases or locks: "+
-			"if clients have already written to the new cluster, start another one with --listen-client and --listen-http (and "+
-			"--advertise-client) addresses that they do not use, and without --listen-etcd, --listen-consul and --listen-zookeeper")
+			"to restore keys into this cluster, use 'kvctl backup restore' with --missing or --prefix; "+
+			"for a full restore, start a new cluster with --await-restore, which keeps clients out")
 	case fsm.Invalid:
 		return Errorf(kvdpb.Reason_REASON_INVALID, "the state machine rejected the command as malformed")
 	default:

@@ -52,7 +52,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if list := k.runOK(t, "backup", "list", dir); !strings.Contains(list, "27") {
 		t.Errorf("backup list prints %q", list)
 	}
-	k.run(t, "backup", "restore", dir).wantStatus(t, statusConditionFailed, "a restore requires an empty cluster", "--listen-client", "--listen-http")
+	k.run(t, "backup", "restore", dir).wantStatus(t, statusConditionFailed, "a restore requires an empty cluster", "--missing", "--await-restore")
 	wantEqual(t, "a key after the refusal", k.runOK(t, "get", "later"), "lost")
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})

@@ -54,3 +54,32 @@ func TestInitialRestore(t *testing.T) {
 	k.runOK(t, asRoot, "backup", "restore", filepath.Join(dir, "deleted"), "--initial")
 	wantEqual(t, "value after a rerun", strings.TrimSpace(k.runOK(t, asReader, "get", "k")), "new")
 }
+
+// A plain restore into a cluster that awaits an initial one names the missing flag, instead of suspecting the quorum.
+func TestRestoreWithoutInitial(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	backups, tokenFile, users := filepath.Join(dir, "backups"), filepath.Join(dir, "root"), filepath.Join(dir, "users.yaml")
+	k := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Endpoints()...)
+	k.runOK(t, "backup", "create", backups)
+	for path, text := range map[string]string{
+		tokenFile: k.runOK(t, "token", "generate"),
+		users:     "users: {root: {roles: [admin], token-file: root}}",
+	} {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 1, Args: []string{"--initial-users", users, "--await-restore"}})
+	c.StartNode(0)
+	k = newKvctl(t, c.Endpoints()...)
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		const want = "rerun the command with --initial"
+		got := k.run(t, "--token-file="+tokenFile, "--timeout=1s", "backup", "restore", backups).stderr
+		if !strings.Contains(got, want) {
+			return fmt.Errorf("got error %q, want %q", got, want)
+		}
+		return nil
+	})
+}

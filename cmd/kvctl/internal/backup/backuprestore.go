@@ -213,8 +213,19 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 			return f.restoreLive(ctx, a, c, source, manifest, opts)
 		}
 		_, err := restoreCluster(ctx, a, c, source, manifest, opts)
+		if errors.Is(err, client.ErrUnavailable) && isAwaitingRestore(ctx, c) {
+			return errors.New("the cluster was started with --await-restore: rerun the command with --initial")
+		}
 		return err
 	})
+}
+
+// isAwaitingRestore reports whether the cluster is known to be closed until an initial restore.
+func isAwaitingRestore(ctx context.Context, c *client.Client) bool {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	identity, err := c.Admin().WhoAmI(ctx)
+	return err == nil && identity.AwaitingRestore
 }
 
 // planRestore returns the base backup and the options for the restore point that the flags select. m is the backup that
