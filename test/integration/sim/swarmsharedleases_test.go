@@ -11,6 +11,9 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// neverRenewed starts the values of keys whose leases are granted, but never renewed.
+const neverRenewed = "never renewed "
+
 // shareLeasesDuringFaults attaches keys to the lease IDs of keys with a TTL, which makes the cluster grant these leases. The
 // outcomes do not matter, because the source is the oracle. Call revoke after the faults.
 func (s *swarm) shareLeasesDuringFaults(prefix string) (revoke func(context.Context, *client.Client)) {
@@ -20,10 +23,12 @@ func (s *swarm) shareLeasesDuringFaults(prefix string) (revoke func(context.Cont
 		for sleepFor(ctx, durationBelow(rng, 12*time.Second)) {
 			ctx, cancel := context.WithTimeout(ctx, s.callTimeout())
 			key := fmt.Sprintf("%s{shared%d}", prefix, rng.IntN(2))
-			_, _ = cl.Put(ctx, key, nil, client.WithTTL(month))
+			value := fmt.Sprint(neverRenewed, rng.Uint32())
+			s.ttlElapses.Store(value, time.Now().Add(month).Truncate(time.Millisecond))
+			_, _ = cl.Put(ctx, key, []byte(value), client.WithTTL(month))
 			if kv, err := cl.Get(ctx, key); err == nil {
 				seen[kv.Lease] = true
-				_, _ = cl.Put(ctx, key+"attached", nil, client.WithLease(kv.Lease))
+				_, _ = cl.Put(ctx, key+"attached", kv.Value, client.WithLease(kv.Lease))
 			}
 			cancel()
 		}

@@ -64,7 +64,8 @@ func (s *swarm) observe(ctx context.Context, cl *client.Client, ttlPrefix string
 			s.report(err)
 			state.expiries[kv.Key] = time.Now().Add(info.Left)
 		}
-		if at, known := s.ttlElapses.Load(string(kv.Value)); known && kv.Expiry != nil && !kv.Expiry.Leased {
+		hasFirstTTL := (kv.Expiry != nil && !kv.Expiry.Leased) || strings.HasPrefix(string(kv.Value), neverRenewed)
+		if at, known := s.ttlElapses.Load(string(kv.Value)); known && hasFirstTTL {
 			state.elapses[kv.Key] = at.(time.Time)
 		}
 	}
