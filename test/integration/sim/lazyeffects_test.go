@@ -27,7 +27,8 @@ func TestLeaseKeysAfterTxn(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 		info, err := cl.Lease(f.ctx, lease)
 		noError(t, err)
-		if slices.Sort(keys); !slices.Equal(info.Keys, keys) {
+		slices.Sort(keys)
+		if !slices.Equal(info.Keys, keys) {
 			t.Errorf("50ms after the commit, the lease has the keys %q, want %q", info.Keys, keys)
 		}
 	})
