@@ -1,6 +1,7 @@
 //go:build languages
 
-// Package languages runs the Python and TypeScript examples against real nodes. Use "make test-languages", which builds them.
+// Package languages installs the Python and TypeScript clients, and runs them against real nodes.
+// Use "make test-languages", which builds them.
 package languages
 
 import (
@@ -15,11 +16,11 @@ import (
 	"net/url"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -28,13 +29,13 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }
 
-func run(t *testing.T, command ...string) string {
+func run(t *testing.T, dir string, command ...string) string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
 	defer cancel()
 
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
-	cmd.Dir = "../../../examples"
+	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v: %v\n%s", command, err, out)
@@ -88,9 +89,13 @@ func (p *lossyProxies) intercept(node int, resp *http.Response) error {
 	return errors.New("response dropped")
 }
 
-// TestOrders: each example bills and prints every order exactly once, despite lost responses and a node failure.
+// TestOrders: each example bills and prints every order exactly once, despite lost responses and a node failure. The clients
+// are not installed, but copied as single files.
 func TestOrders(t *testing.T) {
-	for _, command := range [][]string{{"python3", "-B", "python/orders.py"}, {"node", "typescript/dist/orders.js"}} {
+	dir := copyExamples(t, "python/kvd.py", "python/orders.py", "typescript/dist/kvd.js", "typescript/dist/orders.js")
+	writeFile(t, filepath.Join(dir, "package.json"), []byte(`{"type": "module"}`))
+
+	for _, command := range [][]string{{"python3", "orders.py"}, {"node", "orders.js"}} {
 		t.Run(command[0], func(t *testing.T) {
 			c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 3})
 			proxies := &lossyProxies{cluster: c, dropped: map[string]bool{}}
@@ -102,7 +107,7 @@ func TestOrders(t *testing.T) {
 			for order := range orders {
 				fmt.Fprintf(&want, "invoices/%d billed\n", order+1)
 			}
-			if got := run(t, command...); got != want.String() {
+			if got := run(t, dir, command...); got != want.String() {
 				t.Errorf("got:\n%swant:\n%s", got, &want)
 			}
 
@@ -135,24 +140,27 @@ func checkNothingLeft(t *testing.T, cl *client.Client) {
 // TestGeneratedClient: a client that is generated from the OpenAPI document works.
 func TestGeneratedClient(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})
-	t.Log(run(t, "node", "typescript/dist/generated.test.js", "http://"+c.Node(0).HTTPAddr))
+	t.Log(run(t, example(t, "typescript"), "node", "dist/generated.test.js", "http://"+c.Node(0).HTTPAddr))
 }
 
 // TestRetryRules: the clients retry a wait that fails after 50 s, and report an applied write whose response is lost.
 func TestRetryRules(t *testing.T) {
 	const python = `
-import itertools, sys, time
+import http.client, sys, time
 from python import kvd
-time.monotonic = itertools.count(0, 50).__next__
+responses, receive = [], http.client.HTTPConnection.getresponse
+time.monotonic = lambda: 50 * len(responses)
+http.client.HTTPConnection.getresponse = lambda self: responses.append(None) or receive(self)
 try:
     kvd.Client(sys.argv[1:]).pop("jobs", wait=60)
 except kvd.Error as error:
     print(error.reason)`
 	const javascript = `
+import { subscribe } from "node:diagnostics_channel";
 import { Client } from "./typescript/dist/kvd.js";
-let now = 0, send = fetch;
+let now = 0;
 performance.now = () => now;
-globalThis.fetch = (...args) => { now += 50_000; return send(...args); };
+subscribe("http.client.response.finish", () => { now += 50_000; });
 await new Client(process.argv.slice(1)).pop("jobs", 60).catch((error) => console.log(error.reason));`
 
 	for _, command := range [][]string{{"python3", "-B", "-c", python}, {"node", "--input-type=module", "-e", javascript}} {
@@ -167,7 +175,7 @@ await new Client(process.argv.slice(1)).pop("jobs", 60).catch((error) => console
 			}))
 			defer server.Close()
 
-			if got := run(t, append(command, server.URL)...); got != "answer_lost\n" {
+			if got := run(t, example(t, "."), append(command, server.URL)...); got != "answer_lost\n" {
 				t.Errorf("got %q, want answer_lost", got)
 			}
 		})

@@ -1,0 +1,116 @@
+//go:build languages
+
+package languages
+
+import (
+	"encoding/pem"
+	"io"
+	"log"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/loopback"
+)
+
+// TestInstalledPython: pip installs the client with its types and without dependencies, and it passes its tests.
+func TestInstalledPython(t *testing.T) {
+	dir := copyExamples(t, "python/test_kvd.py")
+	python := filepath.Join(dir, "venv/bin/python")
+	run(t, dir, "python3", "-m", "venv", "venv")
+	run(t, dir, python, "-m", "pip", "install", "--no-index", example(t, "python"))
+
+	packages := run(t, dir, python, "-m", "pip", "list", "--format=freeze", "--exclude=pip", "--exclude=setuptools", "--disable-pip-version-check")
+	if want := "kvd==" + release.Version + "\n"; packages != want {
+		t.Errorf("got packages %q, want %q: see examples/python/build_backend.py", packages, want)
+	}
+	run(t, dir, "mypy", "--strict", "--python-executable", python, "test_kvd.py")
+
+	startServers(t)
+	t.Log(run(t, dir, python, "test_kvd.py", "-v"))
+}
+
+// TestInstalledTypeScript: npm installs the client with its types and without dependencies, and it passes its tests.
+func TestInstalledTypeScript(t *testing.T) {
+	source := example(t, "typescript")
+	dir := copyExamples(t, "typescript/kvd.test.ts")
+	writeFile(t, filepath.Join(dir, "package.json"), []byte(`{"type": "module"}`))
+	run(t, dir, "npm", "install", "--install-links", "--offline", "--no-audit", source)
+
+	packages := strings.Fields(run(t, dir, "npm", "ls", "--install-links", "--all", "--parseable", "--long"))
+	if want := ":kvd@" + release.Version; len(packages) != 2 || !strings.HasSuffix(packages[1], want) {
+		t.Errorf("got packages %q, want the application and %s: see examples/typescript/package.json", packages, want)
+	}
+	tools := filepath.Join(source, "node_modules")
+	run(t, dir, filepath.Join(tools, ".bin/tsc"), "--strict", "--skipLibCheck", "--target", "es2022", "--module", "nodenext",
+		"--typeRoots", filepath.Join(tools, "@types"), "--types", "node", "kvd.test.ts")
+
+	startServers(t)
+	t.Log(run(t, dir, "node", "--test-reporter=spec", "kvd.test.js"))
+}
+
+// startServers starts what the clients' own tests need, and describes it in environment variables:
+//
+//	ENDPOINTS        the URLs of three nodes, separated by commas
+//	FIRST_NODE_PID   the process of the first node, which the tests kill
+//	PROXY_ENDPOINT   the URL of a free port, on which the tests run a faulty proxy
+//	TLS_ENDPOINT     the URL of a proxy that terminates TLS
+//	TLS_CA           the file with its certificate
+func startServers(t *testing.T) {
+	t.Helper()
+	c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})
+	var endpoints []string
+	for node := range 3 {
+		endpoints = append(endpoints, "http://"+c.Node(node).HTTPAddr)
+	}
+	t.Setenv("ENDPOINTS", strings.Join(endpoints, ","))
+	t.Setenv("FIRST_NODE_PID", strconv.Itoa(c.Node(0).PID()))
+	t.Setenv("PROXY_ENDPOINT", "http://"+loopback.Free(t, 1)[0])
+
+	secure := httptest.NewUnstartedServer(httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: c.Node(2).HTTPAddr}))
+	secure.Config.ErrorLog = log.New(io.Discard, "", 0)
+	secure.StartTLS()
+	t.Cleanup(secure.Close)
+	caFile := filepath.Join(t.TempDir(), "ca.crt")
+	writeFile(t, caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw}))
+	t.Setenv("TLS_ENDPOINT", secure.URL)
+	t.Setenv("TLS_CA", caFile)
+}
+
+// example returns the absolute path of a file or directory below examples/.
+func example(t *testing.T, name string) string {
+	t.Helper()
+	path, err := filepath.Abs(filepath.Join("../../../examples", name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+// copyExamples copies files below examples/ into a new directory outside the checkout, and returns it.
+func copyExamples(t *testing.T, names ...string) string {
+	t.Helper()
+	dir := t.TempDir()
+	for _, name := range names {
+		data, err := os.ReadFile(example(t, name))
+		if err != nil {
+			t.Fatal(err)
+		}
+		writeFile(t, filepath.Join(dir, filepath.Base(name)), data)
+	}
+	return dir
+}
+
+func writeFile(t *testing.T, path string, data []byte) {
+	t.Helper()
+	if err := os.WriteFile(path, data, 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
