@@ -25,7 +25,7 @@ func TestLeaseKeysAfterTxn(t *testing.T) {
 		noError(t, err)
 
 		time.Sleep(50 * time.Millisecond)
-		info, err := cl.Lease(f.ctx, lease)
+		info, err := cl.LeaseState(f.ctx, lease)
 		noError(t, err)
 		slices.Sort(keys)
 		if !slices.Equal(info.Keys, keys) {

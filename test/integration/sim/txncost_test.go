@@ -19,7 +19,7 @@ import (
 // txnFleet is a cluster with separate clients. A round trip and a sync take 0.5 ms each, and CPU time is free.
 type txnFleet struct {
 	*Cluster
-	ctx     context.Context //nolint:containedctx // ends the load
+	ctx     context.Context // ends the load
 	owners  *[slot.Count]uint32
 	clients []*client.Client
 	running sync.WaitGroup
