@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// MaxOpenTxns limits the open transactions that Inspect returns for a replica.
+// MaxOpenTxns limits the intents that Inspect returns for a replica, and separately its decisions.
 const MaxOpenTxns = 100
 
 // survivors is the part of a cluster that is still reachable, from which a recovery plan is made.

@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/logpb"
 )
@@ -16,7 +17,7 @@ func (r *Replica) Compact(ctx context.Context, below uint64) (oldest uint64, err
 		return 0, err
 	}
 
-	r.FlushIntents(ctx)
+	r.FlushIntents(ctx, conflict.Everything())
 	p := r.proposer
 	below = r.compactionLimit(min(below, r.store.Revision()))
 	p.compactSoon(below)

@@ -59,12 +59,12 @@ func (r *Replica) HasConflict(upTo uint64, accesses ...conflict.Access) bool {
 // HurryIntents resolves the current intents as soon as they are decided. Otherwise that waits for an entry that is needed anyway.
 func (r *Replica) HurryIntents() { r.txns.Hurry() }
 
-// FlushIntents gives the current intents a short time to be resolved. It is for operations that tolerate a transaction in doubt, but
-// should see those that were acknowledged.
-func (r *Replica) FlushIntents(ctx context.Context) {
+// FlushIntents gives the intents that conflict with accesses a short time to be resolved. It is for operations that tolerate a
+// transaction in doubt, but should see those that were acknowledged.
+func (r *Replica) FlushIntents(ctx context.Context, accesses []conflict.Access) {
 	ctx, cancel := context.WithTimeout(ctx, twophase.MaxLazyDelay)
 	defer cancel()
-	_ = r.AwaitIntents(ctx, conflict.Everything(), 0 /* upTo */)
+	_ = r.AwaitIntents(ctx, accesses, 0 /* upTo */)
 }
 
 // Unresolved returns the prepared transactions, and a channel that is closed when one of them is resolved and its

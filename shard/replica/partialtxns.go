@@ -38,13 +38,13 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	}
 
 	applied := r.store.Revision() // read first: transactions that end from now on have higher revisions
-	// Decisions come first, because the anchor's own intents must not crowd them out. A committed intent depends on no other shard.
-	pending := slices.DeleteFunc(r.txns.Pending(), func(t twophase.Status) bool { return t.IsCommittedIntent })
-	slices.SortStableFunc(pending, func(a, b twophase.Status) int { return cmp.Compare(b.State, a.State) })
-	for _, t := range pending {
-		if len(out.Txns) == meta.MaxOpenTxns {
-			break
+	// Intents and decisions have separate limits, so that neither hides the other. A committed intent depends on no other shard.
+	listed := make(map[twophase.State]int)
+	for _, t := range r.txns.Pending() {
+		if t.IsCommittedIntent || listed[t.State] == meta.MaxOpenTxns {
+			continue
 		}
+		listed[t.State]++
 		open := &kvdpb.OpenTxn{Id: t.ID.String(), Anchor: t.ID.AnchorShard, Keys: t.Keys}
 		if t.State == twophase.Decided {
 			open.Participants = t.Others

@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/shard/meta"
 )
 
 // The anchor's log ends with unapplied entries that commit a transaction, and the other shard has lost its part. The search has
@@ -44,5 +45,31 @@ func TestUnappliedDecisionStaysOpen(t *testing.T) {
 				t.Errorf("got the open transactions %v and no torn one, want the transaction to be reported", search.openedInLog)
 			}
 		})
+	}
+}
+
+// Decisions must not hide a prepared part from the recovery plan. Without it in LostShard.Prepared, lostPart takes the part
+// for executed, and no shard reports the torn transaction.
+func TestDecisionsHideNoIntent(t *testing.T) {
+	r := openOnlyReplica(t)
+	id := fsm.TxnID{AnchorShard: 2, Term: 1, Seq: 1}
+	g := &logpb.Group{Commands: []*logpb.Command{
+		{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id.PB(), Floor: 1, Age: fsm.Age{}.PB(), Txn: &logpb.Txn{Then: newPutWrites([]byte("a"))}}}},
+	}}
+	for i := range uint64(meta.MaxOpenTxns) {
+		own := fsm.TxnID{AnchorShard: 1, Term: r.Leadership().Term(), Seq: 1 + i}
+		decide := &logpb.Decide{Id: own.PB(), Participants: []uint32{3}}
+		g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{Then: newPutWrites([]byte("b")), Decide: decide}}})
+	}
+	if _, err := r.Propose(t.Context(), g); err != nil {
+		t.Fatal(err)
+	}
+	if intents := r.fsm.Intents(); intents.Count() != 1 || len(intents.Decisions()) != meta.MaxOpenTxns {
+		t.Fatalf("got %d intents and %d decisions", intents.Count(), len(intents.Decisions()))
+	}
+
+	remains := r.Inspect(new(kvdpb.RecoveryPlan))
+	if !slices.ContainsFunc(remains.Txns, func(txn *kvdpb.OpenTxn) bool { return txn.Id == id.String() }) {
+		t.Errorf("the only intent is not among the %d open transactions, and MoreTorn is %d", len(remains.Txns), remains.MoreTorn)
 	}
 }

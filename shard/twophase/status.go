@@ -21,7 +21,8 @@ const (
 	Running State = iota + 1
 	// Prepared means that this shard is waiting for another shard's decision.
 	Prepared
-	// Decided means that this shard has decided, but other shards have yet to execute their parts.
+	// Decided means that this shard has decided, but other shards have yet to execute their parts. It is also the state of a committed
+	// part that waits for earlier writes of its keys.
 	Decided
 )
 
@@ -36,7 +37,7 @@ type Status struct {
 	Revision uint64        // revision at which it was prepared or decided
 	Age      time.Duration // about how long it has been in this state
 	Keys     [][]byte      // first keys that it accesses here
-	// IsCommittedIntent is fsm.IntentInfo.Committed.
+	// IsCommittedIntent is set for a committed part that waits.
 	IsCommittedIntent bool
 }
 
@@ -67,14 +68,14 @@ func (t *Txns) List(ctx context.Context) ([]Status, error) {
 // also works on followers.
 func (t *Txns) Pending() (statuses []Status) {
 	for _, p := range t.cfg.Replica.Intents().All() {
-		statuses = append(statuses, Status{
-			ID:                p.ID,
-			State:             Prepared,
-			Revision:          p.Revision,
-			Age:               t.cfg.Clock.Since(p.Revision),
-			Keys:              firstKeys(p.Accesses),
-			IsCommittedIntent: p.Committed,
-		})
+		status := Status{ID: p.ID, State: Prepared, Revision: p.Revision, Keys: firstKeys(p.Accesses)}
+		if p.IsCommitted() {
+			status.State = Decided
+			status.Revision = p.CommitRevision
+			status.IsCommittedIntent = true
+		}
+		status.Age = t.cfg.Clock.Since(status.Revision)
+		statuses = append(statuses, status)
 	}
 
 	for _, d := range t.cfg.Replica.Intents().Decisions() {
@@ -124,19 +125,22 @@ func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, erro
 		return nil, err
 	}
 
+	var results []Verdict
 	byAnchor := make(map[uint32][]*logpb.TxnID)
 	for _, p := range t.cfg.Replica.Intents().All() {
-		isSelected := len(ids) == 0 || slices.Contains(ids, p.ID)
-		if isSelected && !p.Committed {
+		switch {
+		case len(ids) > 0 && !slices.Contains(ids, p.ID):
+		case p.IsCommitted(): // its anchor may have forgotten it
+			results = append(results, Verdict{ID: p.ID, Committed: true, Revision: p.CommitRevision})
+		default:
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
 
 	var (
 		wg         sync.WaitGroup
-		mu         sync.Mutex // guards what follows
-		results    []Verdict
-		resolveErr error // why verdicts could not be executed here
+		mu         sync.Mutex // guards results and resolveErr
+		resolveErr error      // why verdicts could not be executed here
 	)
 	for anchor, ids := range byAnchor {
 		wg.Go(func() {

@@ -67,7 +67,7 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 			s.preparedSince[p.ID] = now
 			since = now
 		}
-		if now.Sub(since) >= overdueAfter && !p.Committed {
+		if now.Sub(since) >= overdueAfter && !p.IsCommitted() {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}

@@ -56,8 +56,8 @@ var waveBugs = []bug{
 		orderedCommitTest, []edit{{"fsm", `
 			- if in != nil && (in.resolved || in.commitRevision != 0) {
 			+ if in != nil && (in.resolved || (in.commitRevision != 0 && !BUG)) {`}, {"shard/twophase", `
-			- if now.Sub(since) >= overdueAfter && !p.Committed {
-			+ if now.Sub(since) >= overdueAfter && (!p.Committed || BUG) {`}}},
+			- if now.Sub(since) >= overdueAfter && !p.IsCommitted() {
+			+ if now.Sub(since) >= overdueAfter && (!p.IsCommitted() || BUG) {`}}},
 	{"ordered-commit-not-stored", "A restart loses the revision of a committed intent that waits for another one.",
 		orderedCommitTest, []edit{{"fsm", `
 			- r.fsm.store.Records(store.Intents).PutMessage(in.id.recordKey(intentKeyPrefix), in.narrowed)
@@ -80,6 +80,6 @@ var waveBugs = []bug{
 			+ return (shares && (hasRoom || BUG)) || in.resolved`}}},
 	{"waiting-commit-latched", "A new leader latches keys that a waiting commit goes on to release.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestNewLeaderLatchesNoWaitingCommit$"}, []edit{{"shard/replica", `
-			- if !p.Committed {
-			+ if !p.Committed || BUG {`}}},
+			- if !p.IsCommitted() {
+			+ if !p.IsCommitted() || BUG {`}}},
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -113,7 +114,7 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	if err := s.linearize(ctx, r); err != nil {
 		return nil, s.statusError(err, r)
 	}
-	r.FlushIntents(ctx)
+	r.FlushIntents(ctx, conflict.Everything())
 
 	// Validate before proposing: the log entry would advance the clocks of all shards to the revision even if the state
 	// machine rejected it. A shard that is already closed owns no slots.

@@ -219,6 +219,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 
 	layout := r.Store().LayoutRevision()
 	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
+	flushKeyTTLIntents(ctx, r, id)
 	info, key, ok, err := r.Lessor().Find(ctx, id)
 	if err := cmp.Or(err, s.checkSlotOwner(r, slot.OfLease(req.Lease), layout)); err != nil {
 		return nil, s.statusError(err, r)
@@ -271,9 +272,7 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	}
 
 	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
-	if err := awaitLeaseIntents(ctx, r, id); err != nil {
-		return nil, s.statusError(err, r)
-	}
+	flushLeaseIntents(ctx, r, id)
 	_, key, _, err := r.Lessor().Find(ctx, id)
 	keys, more := [][]byte{key}, false
 	if key == nil {
@@ -286,22 +285,30 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 	return &kvdpb.LeaseKeysResponse{Header: s.responseHeader(r.ID()), Keys: keys[:n], More: more || n < len(keys)}, nil
 }
 
-// awaitLeaseIntents waits for the prepared transactions that attach keys to a lease, or write those that it has. They may have been
-// acknowledged already.
-func awaitLeaseIntents(ctx context.Context, r *shard.Replica, id uint64) error {
+// flushLeaseIntents briefly waits for the prepared transactions that attach keys to a lease, or write those that it has. They may
+// have been acknowledged already.
+func flushLeaseIntents(ctx context.Context, r *shard.Replica, id uint64) {
 	if r.FSM().Intents().Count() == 0 {
-		return nil
+		return
 	}
+	flushKeyTTLIntents(ctx, r, id)
 
 	accesses := []conflict.Access{conflict.Lease(id, true /* write */)}
 	keys, _ := r.Leases().Keys(id, maxLeaseKeys)
 	for _, key := range keys {
 		accesses = append(accesses, conflict.Key(key, false /* write */))
 	}
+	r.FlushIntents(ctx, accesses)
+}
 
-	ctx, cancel := withRequestTimeout(ctx)
-	defer cancel()
-	return r.AwaitIntents(ctx, accesses, 0 /* upTo */)
+// flushKeyTTLIntents is flushLeaseIntents for an ID that belongs to the TTL of a key, and so ends with the key's next write.
+func flushKeyTTLIntents(ctx context.Context, r *shard.Replica, id uint64) {
+	if r.FSM().Intents().Count() == 0 {
+		return
+	}
+	if _, key, _, _ := r.Lessor().Find(ctx, id); key != nil {
+		r.FlushIntents(ctx, []conflict.Access{conflict.Key(key, false /* write */)})
+	}
 }
 
 // countFitting returns how many of the first names fit into a response.

@@ -5,10 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 // The keys of a lease include those that an acknowledged cross-shard transaction has attached.
@@ -142,3 +146,55 @@ func TestRestoreAfterTxn(t *testing.T) {
 		noError(t, cl.Admin().BeginRestore(f.ctx, 1 /* above */))
 	})
 }
+
+// A lease can be inspected while a transaction on one of its keys is in doubt.
+func TestLeaseStateInDoubt(t *testing.T) {
+	var stall atomic.Bool
+	cfg := Config{Nodes: 3, Shards: 2, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepDecide && stall.CompareAndSwap(true, false) {
+			time.Sleep(5 * time.Second)
+		}
+	}}
+	withTxnFleet(t, cfg, 2, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		keys := f.keysApart(2, uniformKey)
+		lease, err := cl.Grant(f.ctx, time.Minute)
+		noError(t, err)
+		_, err = cl.Put(f.ctx, keys[1], nil, client.WithLease(lease))
+		noError(t, err)
+
+		var load sync.WaitGroup
+		defer load.Wait()
+		stall.Store(true)
+		load.Go(func() { _ = f.putAll(cl, false /* conditional */, keys...) })
+		time.Sleep(20 * time.Millisecond)
+
+		began := time.Now()
+		_, err = f.clients[1].LeaseState(timeoutContext(t, 2*time.Second), lease)
+		if err != nil {
+			t.Errorf("LeaseState failed after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+// The TTL of a key ends with the acknowledged transaction that deletes the key.
+func TestKeyTTLAfterTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		keys := f.keysApart(2, uniformKey)
+		_, err := cl.Put(f.ctx, keys[1], nil, client.WithTTL(time.Minute))
+		noError(t, err)
+		kv, err := cl.Get(f.ctx, keys[1])
+		noError(t, err)
+		time.Sleep(time.Second)
+		_, err = cl.Transact(f.ctx, func(tx *client.Tx) error { return errors.Join(tx.Put(keys[0], nil), tx.Delete(keys[1])) })
+		noError(t, err)
+
+		time.Sleep(50 * time.Millisecond)
+		info, err := cl.LeaseState(f.ctx, kv.Lease)
+		if len(info.Keys) > 0 {
+			t.Errorf("50ms after its deletion, the TTL has the keys %q (%v)", info.Keys, err)
+		}
+	})
+}
+

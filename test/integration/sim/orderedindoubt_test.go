@@ -181,3 +181,22 @@ func TestNewLeaderLatchesNoWaitingCommit(t *testing.T) {
 		}
 	})
 }
+
+// TestWaitingCommitIsListed: an operator sees that a write which waits for a transaction in doubt is committed.
+func TestWaitingCommitIsListed(t *testing.T) {
+	withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
+		noError(t, f.putAll(f.clients[1], false /* conditional */, f.keysApart(1, uniformKey, 2, 3)[0], key(0)))
+		time.Sleep(time.Second)
+
+		admin := f.clients[2].Admin()
+		txns, err := admin.PendingTxns(f.ctx)
+		noError(t, err)
+		txns = slices.DeleteFunc(txns, func(txn client.TxnInfo) bool { return txn.Anchor != 1 })
+		if len(txns) != 1 || txns[0].State.String() != "decided" {
+			t.Fatalf("got %+v, want one decided transaction", txns)
+		}
+		if resolved, err := admin.ResolveTxns(f.ctx, txns[0].ID); len(resolved) != 1 || !resolved[0].Committed {
+			t.Errorf("resolving it returns %+v and %v, want it committed", resolved, err)
+		}
+	})
+}

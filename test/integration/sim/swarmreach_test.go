@@ -88,7 +88,7 @@ func (s *swarm) noteRareStates(leader *shard.Replica) {
 			s.reached(pathLeftovers)
 		}
 	}
-	if slices.ContainsFunc(leader.FSM().Intents().All(), func(in fsm.IntentInfo) bool { return in.Committed }) {
+	if slices.ContainsFunc(leader.FSM().Intents().All(), fsm.IntentInfo.IsCommitted) {
 		s.reached(pathWaitingCommit)
 	}
 	if leader.Leases().Clock() > 0 {
