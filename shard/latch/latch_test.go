@@ -329,3 +329,23 @@ func TestEvictedWaiterQueuesAgain(t *testing.T) {
 		}
 	})
 }
+
+// TestRetryWaitsForEarlierAttempt: of two attempts at one transaction, the later one waits and the earlier one dies.
+func TestRetryWaitsForEarlierAttempt(t *testing.T) {
+	attempt := func(seq uint64) Request {
+		return Request{
+			ID:       ID{Txn: fsm.TxnID{AnchorShard: 1, Term: 1, Seq: seq}},
+			Age:      fsm.Age{Revision: 5, ClientID: 7},
+			Accesses: []conflict.Access{conflict.Key([]byte("k"), true /* write */)},
+		}
+	}
+	table := New(func(time.Duration) {})
+	table.Grant(attempt(2))
+
+	if err := table.TryAcquire(attempt(3)); !errors.Is(err, ErrLocked) {
+		t.Errorf("the later attempt got %v, want it to wait", err)
+	}
+	if err := table.TryAcquire(attempt(1)); !errors.Is(err, ErrDied) {
+		t.Errorf("the earlier attempt got %v, want it to die", err)
+	}
+}

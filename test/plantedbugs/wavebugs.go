@@ -23,6 +23,11 @@ var waveBugs = []bug{
 			  hurriedUpTo := t.laziness.hurriedUpTo.Load()
 			+ if BUG { hurriedUpTo = 0 }`}}},
 
+	{"retry-dies-for-itself", "A retry gives way to its own aborted attempt, so a rejection on three shards looks like a conflict.",
+		testRun{pkg: "shard/latch", pattern: "^TestRetryWaitsForEarlierAttempt$"}, []edit{{"shard/latch", `
+			- return req.Age.Older(other.Age) || req.retries(&other.Request)
+			+ return req.Age.Older(other.Age) || (!BUG && req.retries(&other.Request))`}}},
+
 	// Waves
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
