@@ -3,6 +3,7 @@ package server_test
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -71,6 +72,9 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 		}
 		cancel()
 		eventually(t, func() error {
+			if name == "watch" {
+				runtime.GC() // gRPC may drop the next event without freeing it, and then only a collection ends its charge
+			}
 			for _, u := range budget.Usage() {
 				if u.Bytes != 0 && u.Name != "client_connections" {
 					return fmt.Errorf("after %s: got %+v, want no bytes", name, u)
