@@ -197,4 +197,3 @@ func TestKeyTTLAfterTxn(t *testing.T) {
 		}
 	})
 }
-
