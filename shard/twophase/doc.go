@@ -31,7 +31,7 @@
 //   - A batch that is alone sends its own round.
 //   - If another batch is already waiting for that participant, they join the resolver's next message: a shared round
 //     (round.go).
-//   - A busy anchor sends all its rounds to a sequencer, which merges those of all anchors into a wave (waves.go and
+//   - A busy anchor sends all its rounds to a sequencer, which merges all anchors' rounds into a wave (waves.go and
 //     sequencer.go). The sequencer can also order transactions that only write, so that they share their keys
 //     (fsm/ordered.go). selection.go decides when an anchor uses waves.
 //

@@ -78,7 +78,7 @@ func TestPutPassesBlockedTxn(t *testing.T) {
 	}
 }
 
-// A transaction in doubt locks its own keys, and at most those of the transactions that follow within 250 ms.
+// A transaction in doubt locks its own keys, and at most the keys of transactions that follow within 250 ms.
 func TestDoubtDoesNotSpread(t *testing.T) {
 	withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
 		const steps = 30

@@ -234,7 +234,7 @@ type fleetLoad struct {
 	load      txnLoad
 }
 
-// TestTxnCosts bounds what the operations of separate clients cost. The entries and requests include those of the background load.
+// TestTxnCosts bounds what the operations of separate clients cost. The entries and requests include the background load's.
 // With -v it prints the figures.
 func TestTxnCosts(t *testing.T) {
 	const ms = time.Millisecond
