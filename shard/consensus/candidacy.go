@@ -48,6 +48,10 @@ func (g *Group) Candidacy(reluctant bool) (c Candidacy, ok bool) {
 	if reluctant && g.waitsForOthers(e) {
 		return Candidacy{}, false
 	}
+	// A vote counts as contact only once it is stored, which on a slow disk can outlast the endorsement.
+	if e.peers.IsVoting() {
+		return Candidacy{}, false
+	}
 	if g.cfg.Log.Stalled() || g.retireReason.Load() != nil {
 		return Candidacy{}, false
 	}

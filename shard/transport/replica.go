@@ -44,6 +44,7 @@ type Replica struct {
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
 	fullDisks      sync.Map                  // when each follower last returned ErrNoSpace, by id
 	ballots        ballots                   // outgoing vote requests
+	voteRequests   atomic.Int32              // incoming vote requests in progress
 	terms          terms                     // pins the term while a heartbeat is handled
 	sender         atomic.Pointer[sender]    // sender of the last request
 

@@ -70,6 +70,9 @@ func (s *ballots) setOutstanding(id string, outstanding bool) {
 // AwaitsVote reports whether a voter has yet to respond to this replica's request for a vote or a pre-vote.
 func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstanding }
 
+// IsVoting reports whether this replica has yet to respond to a candidate's request for its vote.
+func (r *Replica) IsVoting() bool { return r.voteRequests.Load() > 0 }
+
 // RequestVote implements raft.Transport.
 func (r *Replica) RequestVote(
 	id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
@@ -179,6 +182,11 @@ func (t *Transport) handleVote(c *conn, voteKind kind, id uint64, body []byte) e
 
 	command := r.voteCommand(c.peer, voteKind, &req)
 	c.goHandle(id, func() {
+		if voteKind == kindVote {
+			r.voteRequests.Add(1)
+			defer r.voteRequests.Add(-1)
+		}
+
 		resp, err := r.deliverOnce(raft.RPC{Command: command}, t.cfg.Timing.VoteResponse())
 		if err != nil {
 			c.sendFailure(id, err)
@@ -189,7 +197,9 @@ func (t *Transport) handleVote(c *conn, voteKind kind, id uint64, body []byte) e
 		case *raft.RequestVoteResponse:
 			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: vote.Granted})
 		case *raft.RequestPreVoteResponse:
-			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: vote.Granted})
+			// Raft grants a pre-vote even for the term in which it is a candidate itself, which would split the votes.
+			granted := vote.Granted && !r.cfg.Campaigns(req.Term)
+			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: granted})
 		default:
 			c.sendFailure(id, fmt.Errorf("unexpected raft response %T", resp))
 		}

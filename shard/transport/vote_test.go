@@ -18,7 +18,8 @@ type voteRound struct {
 	t         *testing.T
 	candidate *Replica
 	voter     *Transport
-	ended     atomic.Bool // "a" is no longer a candidate
+	ended     atomic.Bool   // "a" is no longer a candidate
+	rivalTerm atomic.Uint64 // the term in which "b" is a candidate
 }
 
 func startVoteRound(t *testing.T) *voteRound {
@@ -39,9 +40,12 @@ func startVoteRound(t *testing.T) *voteRound {
 }
 
 // openVoter opens the replica on "b", which passes each request to respond.
-func (v *voteRound) openVoter(respond func(raft.RPC)) {
+func (v *voteRound) openVoter(respond func(raft.RPC)) *Replica {
 	v.t.Helper()
-	b, err := v.voter.AddReplica(ReplicaConfig{ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true }})
+	b, err := v.voter.AddReplica(ReplicaConfig{
+		ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true },
+		Campaigns: func(term uint64) bool { return term == v.rivalTerm.Load() },
+	})
 	if err != nil {
 		v.t.Fatal(err)
 	}
@@ -55,6 +59,7 @@ func (v *voteRound) openVoter(respond func(raft.RPC)) {
 			}
 		}
 	}()
+	return b
 }
 
 // requestVote requests the vote of "b" in the background.
@@ -137,4 +142,49 @@ func TestRejectedPreVote(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestPreVoteOfRival: a candidate grants a pre-vote only for a later term than its own.
+func TestPreVoteOfRival(t *testing.T) {
+	for rivalTerm, want := range map[uint64]bool{5: true, 6: false} {
+		synctest.Test(t, func(t *testing.T) {
+			v := startVoteRound(t)
+			v.rivalTerm.Store(rivalTerm)
+			v.openVoter(func(rpc raft.RPC) { rpc.Respond(&raft.RequestPreVoteResponse{Term: 6, Granted: true}, nil) })
+			time.AfterFunc(time.Second, func() { v.ended.Store(true) })
+
+			var got raft.RequestPreVoteResponse
+			if err := v.candidate.RequestPreVote("b", "", &raft.RequestPreVoteRequest{Term: 6}, &got); err != nil {
+				t.Fatal(err)
+			}
+			if got.Granted != want {
+				t.Errorf("rival in term %d: got granted=%v for term 6, want %v", rivalTerm, got.Granted, want)
+			}
+		})
+	}
+}
+
+// TestIsVoting: a replica is voting from the arrival of a request until it has stored its vote.
+func TestIsVoting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v := startVoteRound(t)
+		voter := v.openVoter(func(rpc raft.RPC) {
+			time.Sleep(2 * time.Second)
+			rpc.Respond(&raft.RequestVoteResponse{Term: 5, Granted: true}, nil)
+		})
+		done := v.requestVote(new(raft.RequestVoteResponse))
+
+		time.Sleep(time.Second)
+		if !voter.IsVoting() {
+			t.Error("the replica is not voting while it stores its vote")
+		}
+
+		if err := <-done; err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if voter.IsVoting() {
+			t.Error("the replica is still voting after its response")
+		}
+	})
 }

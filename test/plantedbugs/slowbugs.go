@@ -47,6 +47,14 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestElectionOnSlowDisks$"}, []edit{{"shard/consensus", `
 			+ if BUG { return }
 			  timeout := timing.Raft(g.cfg.Timing).ElectionOnSlowDisks(g.longestElectionWrite(longestWrite))`}}},
+	{"rival-gets-pre-vote", "A candidate encourages a second one in its own term, and they split the votes.",
+		testRun{pkg: "shard/transport", pattern: "^TestPreVoteOfRival$"}, []edit{{"shard/transport", `
+			- granted := vote.Granted && !r.cfg.Campaigns(req.Term)
+			+ granted := vote.Granted && (BUG || !r.cfg.Campaigns(req.Term))`}}},
+	{"voter-campaigns", "A replica stands for election while its slow disk stores its vote for another one.",
+		testRun{pkg: "shard/transport", pattern: "^TestIsVoting$"}, []edit{{"shard/transport", `
+			- r.voteRequests.Add(1)
+			+ if !BUG { r.voteRequests.Add(1) }`}}},
 	{"hung-leader-stays", "A leader whose write never ends keeps its shard, because the disks of the others are slow, too.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestHungLeader$/^all_disks_are_slow$", wantMessage: "the put took"}, []edit{{"shard/consensus", `
 			- if g.cfg.Log.Hung() || g.engine.Load() == nil {
