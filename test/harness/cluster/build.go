@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
@@ -93,8 +94,13 @@ func (b *build) run() (string, error) {
 		return "", err
 	}
 
+	tags := b.tag
+	if invariant.Enabled {
+		tags += ",invariants"
+	}
+
 	// Without debug information, the linker is faster.
-	args := []string{"build", "-tags", b.tag, "-ldflags=-w", "-o", dir + string(filepath.Separator)}
+	args := []string{"build", "-tags", tags, "-ldflags=-w", "-o", dir + string(filepath.Separator)}
 	if b.commit != "" {
 		source = filepath.Join(dir, "source")
 		if err := checkOut(ctx, b.commit, source, b.replacementFiles); err != nil {

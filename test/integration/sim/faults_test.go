@@ -201,7 +201,7 @@ func (s *swarm) filesToKeep() results.Run {
 
 	return results.Run{
 		Name: fmt.Sprintf("virtual-%d", s.seed),
-		Command: fmt.Sprintf("SEED=%d LIFE=%v FEATURES=%s go test ./test/integration/sim -run '^TestFaults$' -v",
+		Command: fmt.Sprintf("SEED=%d LIFE=%v FEATURES=%s go test -tags invariants ./test/integration/sim -run '^TestFaults$' -v",
 			s.seed, s.faultTime, strings.Join(s.features, ",")),
 		Files: files,
 		Dirs:  dirs,
