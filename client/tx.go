@@ -550,6 +550,7 @@ func (tx *Tx) checkBatched(sets []readSet) error {
 		read.Request.Revision = tx.readRevision
 		read.Request.Since = new(tx.readRevision)
 		read.Request.CheckOnly = true
+		read.IsIsolated = true // a transaction must not wait for the shards of other callers
 	}
 	if err := tx.client.cluster.ReadShards(tx.ctx, tx.client.cluster.Deadline(tx.ctx), reads); err != nil {
 		return err

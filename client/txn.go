@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -398,8 +399,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	if c.canBatch(&operation) && !IsIdempotent(ctx) {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
-		mayWait := req.Hold != 0 || !c.onOneShard(&t, operation.Slot)
-		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, mayWait)
+		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, c.participantsOf(&t, operation.Slot))
 		if err != nil {
 			return res, err
 		}
@@ -433,33 +433,32 @@ func (c *Client) canBatch(op *cluster.Operation) bool {
 	return !c.cfg.Unary && isKeyedWrite && op.DataBytes <= maxBatchedTxnBytes
 }
 
-// onOneShard reports whether all keys of the transaction are on the shard that owns the slot, as far as the client
-// knows.
-func (c *Client) onOneShard(t *Txn, s uint16) bool {
+// participantsOf returns the shards of a transaction other than the owner of its anchor's slot, as far as the client knows.
+func (c *Client) participantsOf(t *Txn, anchorSlot uint16) cluster.ShardSet {
+	const anyShard = math.MaxUint32
 	table := c.cluster.RoutingTable()
-	if table == nil {
-		return false
+	ids := make([]uint32, 0, 8)
+	add := func(sp span) {
+		switch {
+		case table == nil || !sp.oneSlot || table.Owner(sp.slot) == nil:
+			ids = append(ids, anyShard)
+		case table.Owner(sp.slot) != table.Owner(anchorSlot):
+			ids = append(ids, table.Owner(sp.slot).ID)
+		}
 	}
 
-	onShard := func(sp span) bool { return sp.oneSlot && table.ShardBySlot[sp.slot] == table.ShardBySlot[s] }
 	for _, f := range t.Fences {
-		if !onShard(keySpan([]byte(f.Lock))) {
-			return false
-		}
+		add(keySpan([]byte(f.Lock)))
 	}
 	for i := range t.If {
-		if !onShard(t.If[i].span) {
-			return false
-		}
+		add(t.If[i].span)
 	}
 	for _, ops := range [][]Op{t.Then, t.Else} {
 		for i := range ops {
-			if !onShard(ops[i].span) {
-				return false
-			}
+			add(ops[i].span)
 		}
 	}
-	return true
+	return cluster.NewShardSet(ids)
 }
 
 // fillRequest validates the transaction, adds it to a request, and returns the Operation that routes it to its

@@ -28,6 +28,16 @@ var waveBugs = []bug{
 			- return req.Age.Older(other.Age) || req.retries(&other.Request)
 			+ return req.Age.Older(other.Age) || (!BUG && req.retries(&other.Request))`}}},
 
+	// Shards that only other callers of a client use
+	{"txns-share-message", "Transactions with different participants share a message, and wait for each other's shards.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxnPassesDownShard$", wantMessage: "healthy shards took"}, []edit{{"client/internal/cluster", `
+			- case kind == queueTxns && cl.participants != 0:
+			+ case kind == queueTxns && cl.participants != 0 && !BUG:`}}},
+	{"txn-read-shares-message", "The reads of a Transact share a message with reads of other shards.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactPassesSlowShard$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
+			+ if BUG { return queueSlowReads }
+			  return queueReadsAtRevision`}}},
+
 	// Waves
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `

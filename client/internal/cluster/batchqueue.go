@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"slices"
 	"sync"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -11,9 +12,12 @@ import (
 // queue has at most maxInFlightBatches messages in flight.
 const (
 	maxInFlightBatches = 4
-	maxInFlightTxns    = 16 // replaces maxInFlightBatches for queueTxns
-	maxMessageOps      = 1024
-	maxMessageBytes    = 256 << 10 // exceeded only by a single large operation
+	// The queueTxns of a shard share maxInFlightTxns messages instead. Each can always have minInFlightTxns, because the others
+	// may be stuck on an unavailable participant.
+	maxInFlightTxns = 16
+	minInFlightTxns = 2
+	maxMessageOps   = 1024
+	maxMessageBytes = 256 << 10 // exceeded only by a single large operation
 	// opOverheadBytes is the approximate size of an operation in a message without its key and value.
 	opOverheadBytes = 32
 )
@@ -28,13 +32,15 @@ const (
 	// queueGetsAtRevision holds reads at a revision. They may require a log entry, so they would delay other gets in the same
 	// message.
 	queueGetsAtRevision
-	// queueReads holds shard reads that wait only for leadership confirmation. queueSlowReads holds shard reads that may also
-	// wait for a log entry or another shard.
+	// queueReads holds shard reads that wait only for leadership confirmation. queueReadsAtRevision may also wait for a log entry,
+	// and queueSlowReads for another shard.
 	queueReads
+	queueReadsAtRevision
 	queueSlowReads
 	queueKeepAlive
 	// queueTxns holds transactions, which may wait for each other, and puts that may wait for their lease's shard. It
-	// pipelines up to maxInFlightTxns messages, so that one slow call does not delay the rest.
+	// pipelines up to maxInFlightTxns messages, so that one slow call does not delay the rest. A response waits for all calls of its
+	// message, so there is one such queue for each set of participants.
 	queueTxns
 	// These queues hold calls whose keys are locked by a transaction. Each call is sent in a separate message, which blocks on
 	// the node until the transaction finishes.
@@ -59,8 +65,23 @@ func (k queueKind) hasWrites() bool {
 }
 
 type queueKey struct {
-	shard uint32
-	kind  queueKind
+	shard        uint32
+	kind         queueKind
+	participants ShardSet // only for queueTxns
+}
+
+// ShardSet identifies a set of shards. The zero value is the empty set.
+type ShardSet uint64
+
+// NewShardSet returns the identity of a set of shards. It sorts ids, which may have duplicates.
+func NewShardSet(ids []uint32) ShardSet {
+	const multiplier = 0x9e3779b97f4a7c15 // a collision only makes two sets share a queue
+	slices.Sort(ids)
+	var set ShardSet
+	for _, id := range slices.Compact(ids) {
+		set = set*multiplier + ShardSet(id) + 1
+	}
+	return set
 }
 
 // batchQueue holds pending calls of one kind for one shard on one node. It is guarded by the node's mutex.
@@ -72,7 +93,17 @@ type batchQueue struct {
 	approxBytes   int  // their total size
 	inFlight      int  // in-flight messages that count towards the window
 	inReadyQueues bool // the queue is in Node.readyQueues
+	// sharedInFlight is the sum of inFlight over the queues that differ from this one only in their participants.
+	sharedInFlight *int
 }
+
+// addInFlight changes the number of messages in the window.
+func (q *batchQueue) addInFlight(delta int) {
+	q.inFlight += delta
+	*q.sharedInFlight += delta
+}
+
+func (q *batchQueue) isIdle() bool { return q.head == nil && q.inFlight == 0 && !q.inReadyQueues }
 
 // maySend reports whether a message may be sent now.
 func (q *batchQueue) maySend() bool {
@@ -80,7 +111,7 @@ func (q *batchQueue) maySend() bool {
 	case q.kind.hasCallsBlockedByTxn():
 		return q.head != nil // Node.makeReady checks maxInFlightBlockedByTxn, which all such queues of the node share
 	case q.kind == queueTxns:
-		return q.head != nil && q.inFlight < maxInFlightTxns
+		return q.head != nil && (q.inFlight < minInFlightTxns || *q.sharedInFlight < maxInFlightTxns)
 	case q.head == nil || q.inFlight >= maxInFlightBatches:
 		return false
 	case q.inFlight == 0:

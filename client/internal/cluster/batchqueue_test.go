@@ -34,7 +34,7 @@ func TestQueueBatchesCalls(t *testing.T) {
 	}
 
 	for inFlight, want := range map[int]bool{0: true, maxInFlightTxns - 1: true, maxInFlightTxns: false} {
-		q := &batchQueue{kind: queueTxns, inFlight: inFlight}
+		q := &batchQueue{kind: queueTxns, inFlight: inFlight, sharedInFlight: &inFlight}
 		push(q, 1, 100)
 		if got := q.maySend(); got != want {
 			t.Errorf("a transaction that may wait, %d messages unanswered: may send: %v, want %v", inFlight, got, want)

@@ -57,6 +57,8 @@ type call struct {
 	blockedByTxn bool
 	// mayTakeLong routes the call to a queue for slow calls, such as transactions and puts whose lease is on another shard.
 	mayTakeLong bool
+	// participants are the other shards of a transaction, as far as the client knows.
+	participants ShardSet
 	// failIfLocked makes the call fail instead of being retried while a transaction holds its keys.
 	failIfLocked bool
 	slot         uint16
@@ -171,6 +173,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.preferReplica = false
 	cl.blockedByTxn = false
 	cl.mayTakeLong = false
+	cl.participants = 0
 	cl.failIfLocked = false
 	cl.next = nil
 	cl.txnOp.Txn = nil

@@ -78,10 +78,7 @@ func (cl *call) queueKind() queueKind {
 	case cl.blockedByTxn:
 		return queueGetsBlockedByTxn
 	case cl.kind == opReads:
-		if len(cl.reads) > 1 || cl.reads[0].Request.Revision != 0 {
-			return queueSlowReads
-		}
-		return queueReads
+		return readsQueueKind(cl.reads)
 	case cl.mayTakeLong:
 		return queueTxns
 	case cl.isWrite():
@@ -94,6 +91,18 @@ func (cl *call) queueKind() queueKind {
 		return queueGetsAtRevision
 	default:
 		return queueGets
+	}
+}
+
+func readsQueueKind(reads []*ShardRead) queueKind {
+	onOtherShard := func(read *ShardRead) bool { return read.Shard.ID != reads[0].Shard.ID }
+	switch {
+	case slices.ContainsFunc(reads, onOtherShard):
+		return queueSlowReads
+	case len(reads) > 1 || reads[0].Request.Revision != 0:
+		return queueReadsAtRevision
+	default:
+		return queueReads
 	}
 }
 

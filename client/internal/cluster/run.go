@@ -61,11 +61,12 @@ func (c *Cluster) KeepAlive(ctx context.Context, lease uint64) (Result, error) {
 }
 
 // Txn executes a transaction that began in the given era (see Era), on the shard that owns the key home.
-// mayWait means that it may have to wait for other transactions, so it must not delay puts.
-func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.TxnRequest, mayWait bool) (Result, error) {
+// participants are its other shards.
+func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.TxnRequest, participants ShardSet) (Result, error) {
 	cl := c.newCall(opTxn)
 	cl.clusterEra = era
-	cl.mayTakeLong = mayWait
+	cl.participants = participants
+	cl.mayTakeLong = participants != 0 || req.Hold != 0 // it may wait for other transactions, so it must not delay puts
 	cl.failIfLocked = req.Impatient
 	if err := cl.setTxn(home, req); err != nil {
 		c.freeCall(cl)

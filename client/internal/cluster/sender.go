@@ -52,10 +52,12 @@ func (r *Replica) enqueue(owner *Cluster, cl *call) {
 	s := n.senderFor(owner)
 	q := r.queues[kind]
 	switch {
+	case kind == queueTxns && cl.participants != 0:
+		q = s.queueFor(r.shard, kind, cl.participants)
 	case owner != n.cluster:
-		q = s.queueFor(r.shard, kind)
+		q = s.queueFor(r.shard, kind, 0 /* participants */)
 	case q == nil:
-		q = s.queueFor(r.shard, kind)
+		q = s.queueFor(r.shard, kind, 0 /* participants */)
 		r.queues[kind] = q
 	}
 
@@ -75,13 +77,17 @@ func (r *Replica) enqueue(owner *Cluster, cl *call) {
 }
 
 // queueFor returns the queue for calls of one kind to a shard. The caller holds mu.
-func (s *sender) queueFor(sh *Shard, kind queueKind) *batchQueue {
-	key := queueKey{sh.ID, kind}
-	q := s.queues[key]
-	if q == nil {
-		q = &batchQueue{kind: kind, shard: sh}
-		s.queues[key] = q
+func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *batchQueue {
+	key := queueKey{shard: sh.ID, kind: kind, participants: participants}
+	if q := s.queues[key]; q != nil {
+		return q
 	}
+
+	q := &batchQueue{kind: kind, shard: sh, sharedInFlight: new(int)}
+	if participants != 0 {
+		q.sharedInFlight = s.queueFor(sh, kind, 0 /* participants */).sharedInFlight
+	}
+	s.queues[key] = q
 	return q
 }
 

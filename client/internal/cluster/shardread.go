@@ -31,6 +31,8 @@ type ShardRead struct {
 	Shard   *Shard
 	Request *kvdpb.ShardRead
 	Result  *kvdpb.ShardReadResult
+	// IsIsolated keeps the read out of messages that also wait for other shards.
+	IsIsolated bool
 
 	replica      *Replica // target of the latest attempt
 	blockedByTxn bool     // the next attempt waits at the node
@@ -88,7 +90,11 @@ func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*S
 
 // sendReads queues a call for each node, in a queue of the call's first shard.
 func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
-	callByNode := make(map[*Node]*call)
+	type destination struct {
+		node  *Node
+		shard uint32 // 0 unless the read is isolated
+	}
+	callByDestination := make(map[destination]*call)
 	for _, read := range reads {
 		_, read.replica, err = r.Route(0 /* slotID */, read.Shard)
 		if err != nil {
@@ -100,11 +106,15 @@ func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
 			size += pageWeightBytes
 		}
 
-		cl := callByNode[read.replica.Node]
+		to := destination{node: read.replica.Node}
+		if read.IsIsolated {
+			to.shard = read.Shard.ID
+		}
+		cl := callByDestination[to]
 		if cl == nil || cl.approxBytes+size > maxMessageBytes {
 			cl = r.cluster.newCall(opReads)
 			cl.approxBytes = 0
-			callByNode[read.replica.Node] = cl
+			callByDestination[to] = cl
 			calls = append(calls, cl)
 		}
 		cl.reads = append(cl.reads, read)

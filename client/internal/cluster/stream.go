@@ -134,7 +134,7 @@ func (s *sender) formNext() *message {
 
 		m := q.formMessage(s.cluster.revision.Load())
 		if m != nil {
-			q.inFlight++
+			q.addInFlight(1)
 			m.inWindow = true
 			if q.kind.hasCallsBlockedByTxn() {
 				s.inFlightBlockedByTxn++
@@ -212,7 +212,7 @@ func (s *sender) leaveWindow(m *message) {
 		return
 	}
 	m.inWindow = false
-	m.queue.inFlight--
+	m.queue.addInFlight(-1)
 
 	othersReady := false
 	if m.queue.kind.hasCallsBlockedByTxn() {

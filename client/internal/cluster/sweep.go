@@ -323,7 +323,12 @@ func (l *link) answeredProbeAfter(tick uint32) bool {
 // connection.
 func (s *nodeSweep) checkQueues(sender *sender) {
 	dead := s.hasDeadConn || sender.stream == nil
-	for _, q := range sender.queues {
+	for key, q := range sender.queues {
+		// The number of possible participant sets has no useful bound.
+		if key.participants != 0 && q.isIdle() {
+			delete(sender.queues, key)
+			continue
+		}
 		if q.head == nil {
 			continue
 		}

@@ -301,13 +301,28 @@ func flushLeaseIntents(ctx context.Context, r *shard.Replica, id uint64) {
 	r.FlushIntents(ctx, accesses)
 }
 
-// flushKeyTTLIntents is flushLeaseIntents for an ID that belongs to the TTL of a key, and so ends with the key's next write.
-func flushKeyTTLIntents(ctx context.Context, r *shard.Replica, id uint64) {
+// flushKeyTTLIntents is flushLeaseIntents for those IDs that belong to the TTL of a key, and so end with the key's next write.
+func flushKeyTTLIntents(ctx context.Context, r *shard.Replica, ids ...uint64) {
 	if r.FSM().Intents().Count() == 0 {
 		return
 	}
-	if _, key, _, _ := r.Lessor().Find(ctx, id); key != nil {
-		r.FlushIntents(ctx, []conflict.Access{conflict.Key(key, false /* write */)})
+
+	var accesses []conflict.Access
+	for _, id := range ids {
+		info, key, _, _ := r.Lessor().Find(ctx, id)
+		var keys [][]byte
+		switch {
+		case key != nil:
+			keys = append(keys, key)
+		case info.ForKey: // the TTL has become a lease
+			keys, _ = r.Leases().Keys(id, maxLeaseKeys)
+		}
+		for _, key := range keys {
+			accesses = append(accesses, conflict.Key(key, false /* write */))
+		}
+	}
+	if len(accesses) > 0 {
+		r.FlushIntents(ctx, accesses)
 	}
 }
 
@@ -405,6 +420,7 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 	var admission leaseAdmission
 	defer m.leaseLimits.release(&admission)
 	admitted, rejected := m.admitRenewals(&admission, m.caller.AuthorizeRenewals(r.Lessor().Owners(m.ctx), ids))
+	flushKeyTTLIntents(m.ctx, r, admitted...)
 	ttls, err := r.Lessor().KeepAlive(m.ctx, admitted)
 	if err != nil {
 		return nil, err

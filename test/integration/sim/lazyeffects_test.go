@@ -177,23 +177,33 @@ func TestLeaseStateInDoubt(t *testing.T) {
 	})
 }
 
-// The TTL of a key ends with the acknowledged transaction that deletes the key.
+// The TTL of a key ends with the acknowledged transaction that overwrites the key, also after a renewal has made it a lease.
 func TestKeyTTLAfterTxn(t *testing.T) {
 	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
 		cl := f.clients[0]
 		keys := f.keysApart(2, uniformKey)
-		_, err := cl.Put(f.ctx, keys[1], nil, client.WithTTL(time.Minute))
-		noError(t, err)
-		kv, err := cl.Get(f.ctx, keys[1])
-		noError(t, err)
-		time.Sleep(time.Second)
-		_, err = cl.Transact(f.ctx, func(tx *client.Tx) error { return errors.Join(tx.Put(keys[0], nil), tx.Delete(keys[1])) })
-		noError(t, err)
+		state := func(id uint64) error { _, err := cl.LeaseState(f.ctx, id); return err }
+		renew := func(id uint64) error { _, err := cl.KeepAlive(f.ctx, id); return err }
 
-		time.Sleep(50 * time.Millisecond)
-		info, err := cl.LeaseState(f.ctx, kv.Lease)
-		if len(info.Keys) > 0 {
-			t.Errorf("50ms after its deletion, the TTL has the keys %q (%v)", info.Keys, err)
+		for name, test := range map[string]struct{ before, after func(uint64) error }{
+			"state of a TTL":     {state, state},
+			"renewal of a TTL":   {state, renew},
+			"state of a lease":   {renew, state},
+			"renewal of a lease": {renew, renew},
+		} {
+			_, err := cl.Put(f.ctx, keys[1], nil, client.WithTTL(time.Minute))
+			noError(t, err)
+			kv, err := cl.Get(f.ctx, keys[1])
+			noError(t, err)
+			noError(t, test.before(kv.Lease))
+			time.Sleep(time.Second)
+			_, err = cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpPut(keys[0], nil), client.OpPut(keys[1], nil)}})
+			noError(t, err)
+
+			time.Sleep(50 * time.Millisecond)
+			if err := test.after(kv.Lease); !errors.Is(err, client.ErrLeaseNotFound) {
+				t.Errorf("%s: got %v 50ms after the commit, want ErrLeaseNotFound", name, err)
+			}
 		}
 	})
 }
