@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -52,6 +53,10 @@ func (tx *Tx) readSinceMark(key string, keySlot uint16) (*kvdpb.ShardReadResult,
 	sh, mark := tx.marks.ofSlot(keySlot)
 	if isValidatedAnyway || mark == nil || !c.BatchesReads() {
 		return nil, nil
+	}
+
+	if invariant.Enabled {
+		invariant.Check(slices.Contains(tx.marks.marks, mark), "T11: the mark predates the attempt's first read")
 	}
 
 	// With LocateChange, the key is read even if it has changed.

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/store"
@@ -69,6 +70,13 @@ func (x *Intents) blocksPrepare(op *logpb.Prepare, rev uint64) bool {
 	return slices.ContainsFunc(op.Txn.Then, func(w *logpb.Write) bool {
 		return !x.accesses.Conflicts(conflict.Key(writtenKey(w), true /* write */), isHarmless)
 	})
+}
+
+// sharesOnlyWithinOrder reports whether all intents that conflict with a new one are ordered by its sequencer.
+func (x *Intents) sharesOnlyWithinOrder(in *intent) bool {
+	order := in.pb.Prepare.Order
+	mayShare := func(other *intent) bool { return other.resolved || (order != 0 && other.pb.Prepare.Order == order) }
+	return !slices.ContainsFunc(in.accesses, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, mayShare) })
 }
 
 // HasOrderedConflict reports whether an ordered intent has one of the keys that a blind part writes.
@@ -161,6 +169,22 @@ func (r *applier) saveWaitingCommits() {
 		})
 		r.fsm.store.Records(store.Intents).PutMessage(in.id.recordKey(intentKeyPrefix), in.narrowed)
 	}
+
+	if invariant.Enabled {
+		for _, in := range r.fsm.intents.committed {
+			invariant.Check(r.storedCommitRevision(in.id) == in.commitRevision, "T4: a waiting commit is stored, because its anchor forgets it")
+		}
+	}
+}
+
+// storedCommitRevision returns the commit revision that a restart would find for an intent, or 0.
+func (r *applier) storedCommitRevision(id TxnID) uint64 {
+	var stored logpb.Intent
+	value, _ := r.fsm.store.Records(store.Intents).Get(id.recordKey(intentKeyPrefix))
+	if err := proto.Unmarshal(value, &stored); err != nil {
+		return 0
+	}
+	return stored.CommitRevision
 }
 
 // publishNarrowed unlocks the keys that waiting intents have written, and wakes the callers that wait for them. Like publish, it

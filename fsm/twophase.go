@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
@@ -95,6 +96,10 @@ func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) {
 	if intents.exceedsLimits(in) {
 		o.Code = LimitReached
 		return
+	}
+
+	if invariant.Enabled {
+		invariant.Check(intents.sharesOnlyWithinOrder(in), "T6, T8: intents share a key only if they name the same sequencer")
 	}
 
 	r.fsm.store.Records(store.Intents).PutMessage(id.recordKey(intentKeyPrefix), pb)

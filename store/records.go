@@ -76,8 +76,8 @@ func (r *Records) PutMessage(key string, m RecordMessage) {
 	r.messagesByKey[key] = m
 }
 
-// get returns the encoded value of a record.
-func (r *Records) get(key string) (value []byte, ok bool) {
+// Get returns the encoded value of a record.
+func (r *Records) Get(key string) (value []byte, ok bool) {
 	if m := r.messagesByKey[key]; m != nil {
 		value, _ = m.MarshalVT() // the generated encoders cannot fail
 		return value, true
@@ -106,7 +106,7 @@ func (r *Records) Each(fn func(key string, value []byte) error) error {
 	keys = slices.AppendSeq(keys, maps.Keys(r.messagesByKey))
 	slices.Sort(keys)
 	for _, key := range keys {
-		value, _ := r.get(key)
+		value, _ := r.Get(key)
 		if err := fn(key, value); err != nil {
 			return err
 		}
@@ -125,7 +125,7 @@ func (r *Records) Hash() uint64 {
 
 // hash returns the hash of one record, or 0 if it does not exist.
 func (r *Records) hash(key string) uint64 {
-	value, ok := r.get(key)
+	value, ok := r.Get(key)
 	if !ok {
 		return 0
 	}
@@ -159,7 +159,7 @@ func (r *Records) takeChanges() []recordChange {
 
 	changes := make([]recordChange, 0, len(r.dirtyKeys))
 	for key := range r.dirtyKeys { // any order: writeRecords sorts them
-		value, ok := r.get(key)
+		value, ok := r.Get(key)
 		changes = append(changes, recordChange{key, value})
 		if ok {
 			r.checkpointedKeys[key] = true

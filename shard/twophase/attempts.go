@@ -94,6 +94,13 @@ func (a *attempts) isLive(id fsm.TxnID) bool {
 	return ok && id.Term == a.term
 }
 
+// hasEnded reports whether an attempt has ended before its term.
+func (a *attempts) hasEnded(id fsm.TxnID) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return id.Term == a.term && a.live[id.Seq] == nil
+}
+
 // count returns the number of live attempts.
 func (a *attempts) count() int {
 	a.mu.Lock()

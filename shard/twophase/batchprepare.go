@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
@@ -46,6 +47,8 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 
 		if b.route.isOrdered() {
 			txn.decision.Revision = wave.firstRevision + uint64(i)
+			invariant.Check(wave.order == b.route.order, "T9: the revision is from the sequencer that the intents name")
+			invariant.Check(txn.decision.Revision > maxRevision, "T7: the commit revision is above all prepares")
 		}
 		prepared.maxRevision = max(prepared.maxRevision, maxRevision, txn.decision.Revision)
 		prepared.txns = append(prepared.txns, txn)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -398,6 +399,13 @@ func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
 func (t *Txns) proposeDecisions(
 	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64, hurry <-chan struct{},
 ) ([]fsm.Outcome, error) {
+	if invariant.Enabled {
+		for _, c := range commands {
+			id := fsm.TxnIDOf(c.GetTxn().GetDecide().GetId())
+			invariant.Check(!t.attempts.hasEnded(id), "T2: an attempt that inquire may report as aborted is never decided")
+		}
+	}
+
 	t.cfg.Clock.ObserveIssued(above)
 	t.cfg.OnStep(StepDecide)
 	defer t.metrics.observePhase(phaseDecide, time.Now(), len(commands))

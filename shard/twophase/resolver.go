@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -294,6 +295,7 @@ func (v *resolver) confirm(ctx context.Context, batch []*resolution) {
 	now := time.Now()
 	for _, res := range batch {
 		phase.Observe(now.Sub(res.decidedAt).Seconds())
+		invariant.Check(res.remaining > 0, "T4: each participant confirms a resolve once")
 		res.remaining--
 		if res.remaining == 0 && res.pb.Committed {
 			v.executed = append(v.executed, res.pb.Id)

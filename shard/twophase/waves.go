@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/latch"
@@ -42,6 +43,7 @@ type waves struct {
 	ctx       context.Context //nolint:containedctx // the leadership
 	newBatch  chan struct{}
 	selection sequencerSelection
+	lastReply *peerpb.WaveReply // only for assertions, in the sending goroutine
 
 	mu          sync.Mutex // guards what follows
 	batches     []*waveBatch
@@ -61,6 +63,7 @@ type waveBatch struct {
 // waveResult is what a wave has achieved for a batch. The zero value means nothing.
 type waveResult struct {
 	replies       [][]*peerpb.PrepareReply // by participant; empty if it has declined, or may not have responded
+	order         uint64                   // of the sequencer that has replied
 	firstRevision uint64                   // the commit revision of the first attempt, if they are ordered
 	nextEnded     <-chan struct{}          // closed when the next wave has ended; nil if none is expected
 }
@@ -251,6 +254,12 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 		return nil
 	}
 
+	if invariant.Enabled {
+		isSameSequencer := reply.Order == w.lastReply.GetOrder()
+		invariant.Check(!isSameSequencer || reply.FirstRevision >= w.lastReply.FirstRevision, "T9: a sequencer's revisions increase")
+		w.lastReply = reply
+	}
+
 	held := time.Duration(reply.HeldNs)
 	switch {
 	case w.selection.isTooSlow(time.Since(start)-held, held):
@@ -309,6 +318,7 @@ func (w *waves) finish(
 		}
 
 		if batch.order != 0 {
+			result.order = reply.GetOrder()
 			result.firstRevision = nextRevision
 			nextRevision += uint64(batch.attempts())
 			if batch.order != reply.GetOrder() {

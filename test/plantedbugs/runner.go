@@ -18,6 +18,9 @@ import (
 // maxSearchTime is how long the tests may search for a bug. Some need half a minute of processor time for each attempt.
 const maxSearchTime = 2 * time.Minute
 
+// assertionPanic begins the output of a failed assertion, which ends a test before it can report the bug itself.
+const assertionPanic = "panic: invariant violation: "
+
 // runner builds the tests with all bugs, and runs them with one bug switched on.
 type runner struct{ dir, overlay string }
 
@@ -134,6 +137,7 @@ func (t testRun) parseOutput(out io.Reader) (v result) {
 			return v
 		case strings.HasPrefix(line, "panic:"):
 			v.firstFailure = t.pkg + ": " + line
+			v.caught = v.caught || strings.HasPrefix(line, assertionPanic)
 			return v
 		case !v.caught && t.wantMessage != "" && wanted.MatchString(line):
 			complaint, v.caught = line, true

@@ -189,9 +189,6 @@ func (s *swarm) onStep(node string, step shard.TxnStep) {
 	if step == twophase.StepDecide && s.copied.CompareAndDelete(node, true) && s.has("failed-handovers") {
 		s.disturbHandover(node)
 	}
-	if step == twophase.StepPrepared && s.has(blindBursts) {
-		s.checkOrders()
-	}
 	if step == shard.StepVerify {
 		s.delayVerification(node)
 		return

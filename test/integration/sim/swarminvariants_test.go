@@ -84,37 +84,6 @@ func (s *swarm) monitorReplicas(ctx context.Context) {
 	}
 }
 
-// checkOrders checks that only the ordered intents of one sequencer share a key. A history rarely shows a violation.
-func (s *swarm) checkOrders() {
-	for _, leader := range s.nodes.leaders() {
-		if keyWithTwoOrders(leader) == "" {
-			continue
-		}
-		time.Sleep(time.Nanosecond) // an entry removes its resolved intents just after it becomes visible
-		if key := keyWithTwoOrders(leader); key != "" {
-			s.report(fmt.Errorf("intents of two sequencers share the key %q on shard %d", key, leader.ID()))
-		}
-	}
-}
-
-func keyWithTwoOrders(r *shard.Replica) string {
-	applied := r.Store().Revision()
-	orders := make(map[string]uint64)
-	for _, in := range r.FSM().Intents().All() {
-		if in.Order == 0 || in.Revision > applied {
-			continue
-		}
-		for _, a := range in.Accesses {
-			key := string(a.Start)
-			if other, shared := orders[key]; shared && other != in.Order {
-				return key
-			}
-			orders[key] = in.Order
-		}
-	}
-	return ""
-}
-
 // shareSlots reports whether two shards owned the same slot at one point in time. A deposed leader does not count.
 func shareSlots(ctx context.Context, a, b *shard.Replica) bool {
 	stateA, stateB := a.Store().State(), b.Store().State()

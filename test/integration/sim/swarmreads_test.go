@@ -125,12 +125,15 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 	case 1:
 		_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 			clear(versions)
-			for _, key := range keys[:2+limit%2] {
-				kv, err := tx.Get(key)
+			for _, i := range rng.Perm(len(keys))[:2+limit%2] {
+				kv, err := tx.Get(keys[i])
 				if err != nil && !errors.Is(err, client.ErrNotFound) {
 					return err
 				}
-				versions[key] = kv.Version
+				versions[keys[i]] = kv.Version
+				if rng.IntN(4) == 0 {
+					_, _ = cl.GetMany(ctx, keys) // gives the client newer marks than the attempt has
+				}
 			}
 			return nil
 		})
