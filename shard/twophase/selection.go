@@ -27,8 +27,6 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
-	// maxBlindTries replaces it while blind transactions are queued; see allowsTry. They take about half a second.
-	maxBlindTries = 16
 	// latchedTime is how long a transaction with a client latch suggests that more of its kind are queued.
 	latchedTime = 200 * time.Millisecond
 
@@ -92,16 +90,14 @@ func (w *waves) noteClientLatch(blind bool) {
 
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
-//
-// These would then queue too, so a queue of blind transactions would never end. If there seems to be one, they give it time to end.
 func (w *waves) allowsTry(try int, blind bool) bool {
+	return try <= maxWaveTries && w.requestWaves(blind) && !w.selection.searchFailed.Load()
+}
+
+// onlyBlindAreQueued reports whether there seems to be a queue of latches, of which all are for transactions that could be ordered.
+func (w *waves) onlyBlindAreQueued() bool {
 	s := &w.selection
-	onlyBlindLatches := !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed()
-	limit := maxWaveTries
-	if blind && onlyBlindLatches && s.chosen.Load() != nil {
-		limit = maxBlindTries
-	}
-	return try <= limit && w.requestWaves(blind) && !s.searchFailed.Load()
+	return !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed() && s.chosen.Load() != nil
 }
 
 // chooseRoute returns the route for a batch.

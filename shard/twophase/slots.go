@@ -28,16 +28,24 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 // A much shorter limit would starve the move on a slow network, where transactions overlap all the time.
 const slotsLatchWait = time.Second
 
-// acquireLatch acquires the latch for a part. A slot move that yields gets latch.ErrDied.
+// txnLatchWait limits how long a transaction waits for a younger one, which may be in doubt. Its client then queues for the keys
+// in a separate request, which delays no other transaction in its message.
+const txnLatchWait = 100 * time.Millisecond
+
+// acquireLatch acquires the latch for a part. A part that yields gets latch.ErrDied.
 func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
-	if !movesSlots {
-		return latches.Acquire(ctx, req)
+	if req.OwnClientLatch != 0 {
+		return latches.Acquire(ctx, req) // it is this transaction's turn
 	}
 
-	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrDied)
+	wait := txnLatchWait
+	if movesSlots {
+		wait = slotsLatchWait
+		req.EvictsClients = true
+		t.Hurry()
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
 	defer cancel()
-	req.EvictsClients = true
-	t.Hurry()
 	return latches.Acquire(ctx, req)
 }
 

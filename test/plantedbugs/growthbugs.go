@@ -82,10 +82,8 @@ var growthBugs = []bug{
 			+ if BUG && movesSlots { defer time.Sleep(4 * time.Second) }`}}},
 	{"move-blocks-too-long", "A slot move that waits for a transaction in doubt blocks all writes for 3 s.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBlockedMoveYields$"}, []edit{{"shard/twophase", `
-			- ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrDied)
-			+ wait := slotsLatchWait
-			+ if BUG { wait *= 3 }
-			+ ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)`}}},
+			  wait = slotsLatchWait
+			+ if BUG { wait *= 3 }`}}},
 	{"blocked-write-keeps-probing", "A client polls for the cluster map more often if more of its writes wait for a hot key.",
 		hotKeyPollTest, []edit{{"client/internal/cluster", `
 			- if !m.queue.kind.hasCallsBlockedByTxn() || !s.answeredRecentProbe(m.stream.link) {

@@ -37,8 +37,16 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactPassesSlowShard$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
 			+ if BUG { return queueSlowReads }
 			  return queueReadsAtRevision`}}},
+	{"older-txn-keeps-waiting", "A transaction waits for a younger one in doubt, and so does the rest of its message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestOlderTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
+			  wait := txnLatchWait
+			+ if BUG { wait = time.Minute }`}}},
 
 	// Waves
+	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"client/internal/cluster", `
+			- case r.letsQueueDrain(resp.nodeErr):
+			+ case !BUG && r.letsQueueDrain(resp.nodeErr):`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {

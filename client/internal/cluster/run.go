@@ -5,6 +5,8 @@ import (
 	"errors"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -164,6 +166,8 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return nil
 		case resp.nodeErr == nil:
 			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
+		case r.letsQueueDrain(resp.nodeErr):
+			continue
 		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
 			cl.blockedByTxn = true // later attempts wait at the node
 			continue
@@ -175,6 +179,19 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return r.endFailedCall(err)
 		}
 	}
+}
+
+// maxDrainWait is how long a transaction follows the suggestion to retry, before it queues for its keys.
+const maxDrainWait = 500 * time.Millisecond
+
+// letsQueueDrain pauses and returns true if a node suggests retrying a transaction whose keys are locked. Others are queued for
+// them, and all will be faster once that queue has ended.
+func (r *Retry) letsQueueDrain(e *kvdpb.Error) bool {
+	if e.Reason != kvdpb.Reason_REASON_LOCKED || e.RetryAfterMs == 0 {
+		return false
+	}
+	hasTime := time.Since(r.began) < maxDrainWait && r.TimeLeft() > maxDrainWait
+	return hasTime && notify.Pause(r.Ctx, backoff.JitterAround(time.Duration(e.RetryAfterMs)*time.Millisecond)) == nil
 }
 
 // shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node.

@@ -1,13 +1,18 @@
 package sim
 
 import (
+	"context"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 // These tests check that a transaction does not wait for a shard that only other callers of its client use.
@@ -111,6 +116,95 @@ func TestTxnPassesDownShard(t *testing.T) {
 			if i%4 == 3 {
 				time.Sleep(time.Millisecond)
 			}
+		}
+	})
+}
+
+// withSlowAnchor runs a test while a transaction of shard 3 is in doubt on the key number 0 of shard 2, for 5 s. Before that
+// transaction begins, the last client has been idle.
+func withSlowAnchor(t *testing.T, clients int, test func(t *testing.T, f *txnFleet, key func(shard uint32, number int) string)) {
+	var stall atomic.Bool
+	cfg := Config{Nodes: 3, Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepDecide && stall.CompareAndSwap(true, false) {
+			time.Sleep(5 * time.Second)
+		}
+	}}
+	withTxnFleet(t, cfg, 1+clients, func(t *testing.T, f *txnFleet) {
+		tags := []string{1: f.keyOn(1, "tag"), 2: f.keyOn(2, "tag"), 3: f.keyOn(3, "tag")}
+		key := func(shard uint32, number int) string { return fmt.Sprintf("{%s}%d", tags[shard], number) }
+		doubter := f.clients[0]
+		f.clients = f.clients[1:]
+		put(t, doubter, key(3, 1), "") // so that its transaction is the youngest
+
+		var inDoubt sync.WaitGroup
+		defer inDoubt.Wait()
+		stall.Store(true)
+		inDoubt.Go(func() { _ = f.putAll(doubter, false /* conditional */, key(3, 0), key(2, 0)) })
+		time.Sleep(300 * time.Millisecond)
+		test(t, f, key)
+	})
+}
+
+// TestDoubtSparesColdKeysOfClient: a client's transactions on unused keys do not wait for its blind writes to hot keys, of which
+// one is in doubt.
+func TestDoubtSparesColdKeysOfClient(t *testing.T) {
+	withSlowAnchor(t, 1, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		ctx, stop := context.WithCancel(f.ctx)
+		load := &txnFleet{Cluster: f.Cluster, ctx: ctx, owners: f.owners}
+		defer load.running.Wait()
+		defer stop()
+		for range 64 {
+			load.running.Go(func() {
+				for sleepFor(ctx, rand.N(20*time.Millisecond)) {
+					txnCtx, cancel := context.WithTimeout(ctx, time.Second)
+					txn := client.Txn{Then: []client.Op{client.OpPut(key(1, rand.N(8)), nil), client.OpPut(key(2, rand.N(8)), nil)}}
+					_, _ = f.clients[0].Txn(txnCtx, txn)
+					cancel()
+				}
+			})
+		}
+
+		var used atomic.Int64
+		cold := load.start(slices.Repeat(f.clients, 4), 200, func(f *txnFleet, cl *client.Client) error {
+			number := 100 + int(used.Add(1))
+			return f.putAll(cl, false /* conditional */, key(1, number), key(2, number))
+		})
+		if slowest := slices.Max(cold.measure(t, 2*time.Second)); slowest > 250*time.Millisecond {
+			t.Errorf("a transaction on unused keys took %v, want at most 250ms", slowest)
+		}
+	})
+}
+
+// TestOlderTxnDelaysNoOthers: a transaction that is older than the one in doubt on its key does not keep its message waiting.
+func TestOlderTxnDelaysNoOthers(t *testing.T) {
+	withSlowAnchor(t, 1, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		var callers sync.WaitGroup
+		defer callers.Wait()
+		for i := range 60 {
+			number := i * (i % 2) // every other one has the key in doubt
+			callers.Go(func() {
+				began := time.Now()
+				noError(t, f.putAll(f.clients[0], false /* conditional */, key(1, i), key(2, number)))
+				if took := time.Since(began); number != 0 && took > 250*time.Millisecond {
+					t.Errorf("a transaction on unused keys took %v, want at most 250ms", took)
+				}
+			})
+		}
+	})
+}
+
+// TestLatchQueueDrains: blind transactions on hot keys queue for latches while one is in doubt, and are ordered again afterward.
+func TestLatchQueueDrains(t *testing.T) {
+	withSlowAnchor(t, 24, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		time.Sleep(3700 * time.Millisecond)
+		hot := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
+			return f.putAll(cl, false /* conditional */, key(1, 0), key(2, 0))
+		})
+
+		time.Sleep(2 * time.Second)
+		took := hot.measure(t, 200*time.Millisecond)
+		if median := took[len(took)/2]; median > 20*time.Millisecond {
+			t.Errorf("got a median of %v a second after the doubt, want at most 20ms", median)
 		}
 	})
 }
