@@ -31,7 +31,7 @@ func (c *Cluster) discover(timeout time.Duration) bool {
 	c.running.Go(func() {
 		defer close(responses)
 		c.queryEndpoints(c.ctx, timeout, func(m nodeMap) {
-			m.node.clusterID.Store(&m.resp.Map.ClusterId)
+			m.node.asEndpoint.clusterID.Store(&m.resp.Map.ClusterId)
 			responses <- m
 		})
 		if t := c.table.Load(); t != nil {
@@ -97,8 +97,8 @@ func (c *Cluster) queryEndpoints(ctx context.Context, timeout time.Duration, fou
 
 // queryEndpoint fetches the map from the node at an endpoint without applying it. It returns nil on failure.
 func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMapResponse) {
-	n.endpointRequests.Add(1)
-	defer n.endpointRequests.Add(-1)
+	n.asEndpoint.requests.Add(1)
+	defer n.asEndpoint.requests.Add(-1)
 
 	ok := c.attemptGetMap(ctx, n, func(l *link) (err error) {
 		resp, err = l.requestMap(ctx, onlyLeaders)
@@ -118,15 +118,15 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 func (c *Cluster) mixedEndpointsErr() error {
 	var first *Node
 	for _, n := range c.endpointNodes() {
-		id := n.clusterID.Load()
+		id := n.asEndpoint.clusterID.Load()
 		if id == nil {
 			continue // no response yet
 		}
 		switch {
 		case first == nil:
 			first = n
-		case *id != *first.clusterID.Load():
-			return mixedClustersError(first.String(), *first.clusterID.Load(), n.String(), *id)
+		case *id != *first.asEndpoint.clusterID.Load():
+			return mixedClustersError(first.String(), *first.asEndpoint.clusterID.Load(), n.String(), *id)
 		}
 	}
 	return nil

@@ -22,12 +22,12 @@ func (n *Node) observeEpoch(epoch uint64) {
 	}
 	storeMax(&c.announcedEpoch, epoch)
 
-	if !n.downloading.CompareAndSwap(false, true) {
+	if !n.mapRequests.tryBeginDownload() {
 		return
 	}
 	began, ok := c.beginDownload()
 	if !ok {
-		n.downloading.Store(false)
+		n.mapRequests.endDownload()
 		return
 	}
 	started := n.Go(func() { n.download(began) })
@@ -42,7 +42,7 @@ func (n *Node) download(began int64) {
 	oldEpoch := c.epoch()
 	c.fetchMap(n, changedMap, c.MaxAttemptTimeout())
 	if c.epoch() != oldEpoch {
-		n.downloading.Store(false)
+		n.mapRequests.endDownload()
 		c.endDownload(began)
 		return
 	}
@@ -50,7 +50,7 @@ func (n *Node) download(began int64) {
 	// Other nodes may take over immediately. This one backs off, or each of its responses would start another download.
 	c.endDownload(began)
 	_ = notify.Pause(c.ctx, minRefreshInterval)
-	n.downloading.Store(false)
+	n.mapRequests.endDownload()
 }
 
 // beginDownload reports whether a download may start: either none is in progress, or the current one is slow enough that

@@ -28,6 +28,14 @@ type endpoint struct {
 	lookupDone chan struct{}
 }
 
+// endpointState is the state of a Node that stands for an endpoint. It is never read for a member of the cluster map.
+type endpointState struct {
+	// clusterID is the cluster that the endpoint last reported during discovery, or nil if it never responded.
+	clusterID atomic.Pointer[string]
+	// requests counts the queryEndpoint calls and relays in progress. While there are any, a new map leaves the connection open.
+	requests atomic.Int32
+}
+
 func (c *Cluster) newEndpoint(addr string) *endpoint {
 	host, _, _ := net.SplitHostPort(addr)
 	_, parseErr := netip.ParseAddr(host)

@@ -1,6 +1,9 @@
 package cluster
 
-import "time"
+import (
+	"sync/atomic"
+	"time"
+)
 
 // An overloaded node looks like a failed one, but probes and reconnects only add to its load. So, like TCP's
 // retransmission timeout, the client's timeouts for a node follow that node's recent latency.
@@ -24,47 +27,81 @@ func (c *Cluster) notableLatency() time.Duration {
 	return c.cfg.AttemptTimeout * slowTicks / ticksPerAttempt
 }
 
-// observeLatency updates the latency estimate with a response. The estimate rises immediately. It falls by half,
-// or faster if the node has clearly recovered.
-func (n *Node) observeLatency(latency time.Duration) {
-	c := n.cluster
-	decayed := min(n.recentLatency()/2, 8*latency)
+// nodeLatency tracks how slowly a node responds. An estimate can have two causes, which differ in what lowers it again:
+//
+//	the node is         estimate   slowRequests   lowered by
+//	fast                0          false
+//	slow to probes      above 0    false          any fast response
+//	slow to requests    above 0    true           any fast response except one to a map request, which needs no disk
+//
+// Only the response to a request clears slowRequests, so it may outlast the estimate. In any of these states, the node may also
+// be busy (see isBusy).
+type nodeLatency struct {
+	estimate     atomic.Int64 // nanoseconds; 0 unless notable
+	estimatedAt  atomic.Int64 // in nanoseconds since Cluster.started; stored before estimate
+	slowRequests atomic.Bool  // the estimate was notable after the last response to an operation
+	busyUntil    atomic.Int64 // in nanoseconds since Cluster.started
+}
+
+// observe updates the estimate with a response. The estimate rises immediately. It falls by half, or faster if the node has
+// clearly recovered.
+func (l *nodeLatency) observe(c *Cluster, latency time.Duration) {
+	decayed := min(l.recent(c)/2, 8*latency)
 	estimate := max(latency, decayed)
 	estimate = min(estimate, maxLatencyAttempts*c.cfg.AttemptTimeout)
 
 	switch {
 	case estimate >= c.notableLatency():
-		n.latencyAt.Store(int64(time.Since(c.started)))
-		n.latencyEstimate.Store(int64(estimate))
-	case n.latencyEstimate.Load() != 0: // a store for each response would make all cores contend for the cache line
-		n.latencyEstimate.Store(0)
+		l.estimatedAt.Store(int64(time.Since(c.started)))
+		l.estimate.Store(int64(estimate))
+	case l.estimate.Load() != 0: // a store for each response would make all cores contend for the cache line
+		l.estimate.Store(0)
 	}
 }
 
-// observeResponse is observeLatency for a request that was sent at a tick.
-func (n *Node) observeResponse(sentTick uint32) {
-	c := n.cluster
+// observeRequest is observe for an operation's request that was sent at a tick.
+func (l *nodeLatency) observeRequest(c *Cluster, sentTick uint32) {
 	elapsedTicks := c.tick.Load() - sentTick
-	n.observeLatency(time.Duration(elapsedTicks) * c.cfg.AttemptTimeout / ticksPerAttempt)
+	l.observe(c, time.Duration(elapsedTicks)*c.cfg.AttemptTimeout/ticksPerAttempt)
 
-	slow := n.latencyEstimate.Load() != 0
-	if n.slowRequests.Load() != slow {
-		n.slowRequests.Store(slow)
+	slow := l.estimate.Load() != 0
+	if l.slowRequests.Load() != slow {
+		l.slowRequests.Store(slow)
 	}
 }
 
-// recentLatency returns the latency estimate, or 0 if the node is fast enough for the configured timeouts.
-func (n *Node) recentLatency() time.Duration {
-	latency := time.Duration(n.latencyEstimate.Load())
+// observeMapRequest is observe for map requests. They need neither disk nor quorum, so high latency indicates a busy CPU.
+func (l *nodeLatency) observeMapRequest(c *Cluster, latency time.Duration) {
+	// A fast map response does not imply that disk-bound requests have recovered.
+	if !l.slowRequests.Load() || latency > l.recent(c) {
+		l.observe(c, latency)
+	}
+	if latency >= c.notableLatency() {
+		busyFor := min(3*latency, c.MaxAttemptTimeout())
+		l.busyUntil.Store(int64(time.Since(c.started) + busyFor))
+	}
+}
+
+// recent returns the estimate, or 0 if it is older than latencyLifetime.
+func (l *nodeLatency) recent(c *Cluster) time.Duration {
+	latency := time.Duration(l.estimate.Load())
 	if latency == 0 {
 		return 0
 	}
-	age := time.Since(n.cluster.started) - time.Duration(n.latencyAt.Load())
+	age := time.Since(c.started) - time.Duration(l.estimatedAt.Load())
 	if age > latencyLifetime {
 		return 0
 	}
 	return latency
 }
+
+// isBusy reports whether a recent map request to the node was slow, in which case another would only add load.
+func (l *nodeLatency) isBusy(c *Cluster) bool {
+	return int64(time.Since(c.started)) < l.busyUntil.Load()
+}
+
+// recentLatency returns the latency estimate, or 0 if the node is fast enough for the configured timeouts.
+func (n *Node) recentLatency() time.Duration { return n.latency.recent(n.cluster) }
 
 // overdueTicks returns the age at which a request to the node is overdue.
 func (n *Node) overdueTicks() uint32 { return max(slowTicks, n.cluster.ticks(3*n.recentLatency())) }
@@ -73,23 +110,6 @@ func (n *Node) overdueTicks() uint32 { return max(slowTicks, n.cluster.ticks(3*n
 func (n *Node) probeTimeout() time.Duration {
 	return max(n.cluster.cfg.AttemptTimeout, 3*n.recentLatency())
 }
-
-// observeMapLatency is observeLatency for map requests. They need neither disk nor quorum, so high latency indicates a
-// busy CPU.
-func (n *Node) observeMapLatency(latency time.Duration) {
-	c := n.cluster
-	// A fast map response does not imply that disk-bound requests have recovered.
-	if !n.slowRequests.Load() || latency > n.recentLatency() {
-		n.observeLatency(latency)
-	}
-	if latency >= c.notableLatency() {
-		busyFor := min(3*latency, c.MaxAttemptTimeout())
-		n.busyUntil.Store(int64(time.Since(c.started) + busyFor))
-	}
-}
-
-// isBusy reports whether a recent map request to the node was slow, in which case another would only add load.
-func (n *Node) isBusy() bool { return int64(time.Since(n.cluster.started)) < n.busyUntil.Load() }
 
 // hasReplicaFasterThan reports whether any replica usually responds within the given number of ticks.
 func (s *routing) hasReplicaFasterThan(ticks uint32) bool {

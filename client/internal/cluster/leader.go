@@ -250,7 +250,7 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 
 	header, err = rpc(ctx, conn)
 	if err == nil {
-		rep.Node.observeResponse(attempt.beganTick)
+		rep.Node.latency.observeRequest(r.cluster, attempt.beganTick)
 	}
 	nodeErr, _ := NodeErrorFromStatus(err)
 	canceledBySweep := err != nil && nodeErr == nil && attempt.failed.Load()

@@ -262,7 +262,7 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	start := time.Now()
 	resp, err := l.sendGetMap(ctx, req, query)
 	if err == nil && query != newestMap {
-		l.node.observeMapLatency(time.Since(start))
+		l.node.latency.observeMapRequest(c, time.Since(start))
 	}
 	switch {
 	// Every release implements GetMap, so this is a different gRPC service, such as the etcd port.
@@ -369,7 +369,7 @@ func (l *link) probeMap(query mapQuery, timeout time.Duration) error {
 		if l.readCount.Load() == reads {
 			l.node.closeDeadLink(l)
 		}
-		l.node.observeLatency(timeout)
+		l.node.latency.observe(l.node.cluster, timeout)
 	}
 	return err
 }

@@ -37,29 +37,16 @@ type Node struct {
 	adminSocket  string // path of an administrator socket; else empty
 	mapAddr      string // address in the cluster map; addr may be the same with an IPv6 zone, such as %eth0
 
-	avoidUntil  atomic.Int64 // see avoid; in nanoseconds since Cluster.started, or 0
-	fetchingMap atomic.Bool  // a GetMap is in progress
-	polledAt    atomic.Int64 // when the last poll began, in nanoseconds since Cluster.started
-	downloading atomic.Bool  // the map is being downloaded from this node
-	activeRPCs  atomic.Int32 // RPCs in flight on all links, excluding Batch streams
+	avoidUntil    atomic.Int64 // see avoid; in nanoseconds since Cluster.started, or 0
+	activeRPCs    atomic.Int32 // RPCs in flight on all links, excluding Batch streams
+	relayFailures atomic.Int32 // consecutive requests without a response, when this node was to relay for another
 
-	latencyEstimate atomic.Int64 // see recentLatency
-	latencyAt       atomic.Int64 // when it was updated, in nanoseconds since Cluster.started
-	slowRequests    atomic.Bool  // the estimate was notable after the last response to an operation
-	busyUntil       atomic.Int64 // see isBusy; in nanoseconds since Cluster.started
-
-	clusterID        atomic.Pointer[string] // cluster that an endpoint reported during discovery; nil if unknown
-	endpointRequests atomic.Int32           // number of queryEndpoint calls and relays in progress
-
-	path          nodePath
-	relayFailures atomic.Int32 // consecutive relay requests without a response
-
-	zone       atomic.Pointer[string] // zone according to the cluster map; nil if unknown
-	staleReads atomic.Int64           // number of stale reads in flight
-	measuredAt atomic.Int64           // when roundTrip was last measured, in nanoseconds since Cluster.started
-	roundTrip  atomic.Int64           // nanoseconds; 0 if unknown
-	needsProbe atomic.Bool            // a stale read got no response, so read policies skip the node until a probe succeeds
-	probing    atomic.Bool            // the probe is in progress
+	// Each of these is independent of the others, and safe for concurrent use without mu.
+	mapRequests nodeMapRequests
+	latency     nodeLatency
+	asEndpoint  endpointState
+	path        nodePath
+	reads       nodeReads
 
 	mu                sync.Mutex // guards the fields below
 	closed            bool

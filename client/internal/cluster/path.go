@@ -191,7 +191,7 @@ func (l *link) abandonIfUnreachable(dialCtx context.Context) {
 // overloaded, and a relay would add to its load.
 func (n *Node) addrHasResponded() bool {
 	for _, endpoint := range n.cluster.endpointNodes() {
-		if endpoint.dialAddr() == n.dialAddr() && endpoint.clusterID.Load() != nil {
+		if endpoint.dialAddr() == n.dialAddr() && endpoint.asEndpoint.clusterID.Load() != nil {
 			return true
 		}
 	}

@@ -27,7 +27,7 @@ func TestProbeCoversAllShardsOfRead(t *testing.T) {
 	leader.sweep(slowTicks)
 
 	for i, n := range []*Node{first, second, redundant} {
-		if got, want := n.polledAt.Load() != 0, n != redundant; got != want {
+		if got, want := n.mapRequests.polledAt.Load() != 0, n != redundant; got != want {
 			t.Errorf("follower %d: got polled %t, want %t", i, got, want)
 		}
 	}

@@ -3,6 +3,7 @@ package cluster
 import (
 	"math"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 )
 
@@ -25,6 +26,27 @@ func (c *Cluster) PrefersReplica() bool { return c.cfg.ReadFrom != ReadFromAny }
 
 // latencyMeasureInterval is the age at which a node's latency is measured again.
 const latencyMeasureInterval = 10 * time.Second
+
+// nodeReads holds what the read policies know about a node.
+type nodeReads struct {
+	state    atomic.Uint32          // readsAllowed, readsSuspended or readsProbing
+	zone     atomic.Pointer[string] // zone according to the cluster map; nil if unknown
+	inFlight atomic.Int64           // number of stale reads
+
+	// Only ReadFromNearest measures the round-trip time. measuredAt is set first, and also if the measurement then fails.
+	measuredAt atomic.Int64 // when the last measurement began, in nanoseconds since Cluster.started; 0 if never
+	roundTrip  atomic.Int64 // nanoseconds; 0 if unknown
+}
+
+// States of nodeReads. A policy chooses a node only in readsAllowed.
+const (
+	readsAllowed   uint32 = iota // initially, and after a successful probe
+	readsSuspended               // a stale read or a probe got no response; the next policy that considers the node probes it
+	readsProbing                 // the probe is in progress
+)
+
+// suspend makes the policies skip the node until a probe succeeds. A probe that is already in progress counts.
+func (r *nodeReads) suspend() { r.state.CompareAndSwap(readsAllowed, readsSuspended) }
 
 // pickReplica returns the replica for the next attempt, or nil if no replica has a known address. The first attempt
 // at a stale read, or at a read at a revision, goes to the replica that Config.ReadFrom prefers. After a failure the
@@ -54,7 +76,7 @@ func (s *routing) preferredReplica(c *Cluster) *Replica {
 	case ReadByWeight:
 		return s.pickByWeight(c.cfg.Weights)
 	case ReadFromLeastBusy:
-		return s.cheapestReplica(rand.Uint32(), func(n *Node) int64 { return n.staleReads.Load() })
+		return s.cheapestReplica(rand.Uint32(), func(n *Node) int64 { return n.reads.inFlight.Load() })
 	default:
 		return nil
 	}
@@ -85,16 +107,16 @@ func (s *routing) cheapestReplica(start uint32, cost func(*Node) int64) *Replica
 func (s *routing) nearestReplica(c *Cluster) *Replica {
 	if c.cfg.Zone != "" {
 		near := s.cheapestReplica(0 /* start */, func(n *Node) int64 {
-			if zone := n.zone.Load(); zone == nil || *zone != c.cfg.Zone {
+			if zone := n.reads.zone.Load(); zone == nil || *zone != c.cfg.Zone {
 				return math.MaxInt64
 			}
-			return n.latency()
+			return n.roundTripTime()
 		})
 		if near != nil {
 			return near
 		}
 	}
-	return s.cheapestReplica(rand.Uint32(), (*Node).latency)
+	return s.cheapestReplica(rand.Uint32(), (*Node).roundTripTime)
 }
 
 // pickByWeight picks a random replica with probability proportional to its weight. The default weight is 1.
@@ -129,7 +151,7 @@ func (s *routing) pickByWeight(weights map[string]int) *Replica {
 }
 
 // AddStaleReads adds change to the number of stale reads in progress at the node: 1 when one begins, -1 when it ends.
-func (n *Node) AddStaleReads(change int64) { n.staleReads.Add(change) }
+func (n *Node) AddStaleReads(change int64) { n.reads.inFlight.Add(change) }
 
 // usable reports whether a policy may choose the node. A node that did not respond to a stale read must pass a probe
 // first.
@@ -137,16 +159,16 @@ func (n *Node) usable() bool {
 	switch {
 	case n.avoided():
 		return false
-	case !n.needsProbe.Load():
+	case n.reads.state.Load() == readsAllowed:
 		return true
-	case n.probing.CompareAndSwap(false, true):
+	case n.reads.state.CompareAndSwap(readsSuspended, readsProbing):
 		n.Go(func() {
 			if n.cluster.checkAlive(n) {
-				n.needsProbe.Store(false)
-			} else {
-				n.avoid()
+				n.reads.state.Store(readsAllowed)
+				return
 			}
-			n.probing.Store(false)
+			n.avoid()
+			n.reads.state.Store(readsSuspended)
 		})
 	}
 	return false
@@ -155,14 +177,14 @@ func (n *Node) usable() bool {
 // unknownLatency is the latency of a node until it has been measured.
 const unknownLatency = int64(time.Hour)
 
-// latency returns the last measured round-trip time to the node. If that is older than latencyMeasureInterval, it starts a
-// new measurement.
-func (n *Node) latency() int64 {
+// roundTripTime returns the last measured round-trip time to the node. If that is older than latencyMeasureInterval, it starts
+// a new measurement.
+func (n *Node) roundTripTime() int64 {
 	c := n.cluster
 	now := int64(time.Since(c.started)) + 1 // 0 is reserved for "never measured"
-	last := n.measuredAt.Load()
+	last := n.reads.measuredAt.Load()
 	due := last == 0 || now-last > int64(latencyMeasureInterval)
-	if due && n.measuredAt.CompareAndSwap(last, now) {
+	if due && n.reads.measuredAt.CompareAndSwap(last, now) {
 		n.Go(func() {
 			if !c.checkAlive(n) { // the first probe may include connecting
 				return
@@ -170,12 +192,12 @@ func (n *Node) latency() int64 {
 			start := time.Now()
 			if c.checkAlive(n) {
 				roundTrip := int64(time.Since(start))
-				n.roundTrip.Store(max(roundTrip, 1))
+				n.reads.roundTrip.Store(max(roundTrip, 1))
 			}
 		})
 	}
 
-	if d := n.roundTrip.Load(); d != 0 {
+	if d := n.reads.roundTrip.Load(); d != 0 {
 		return d
 	}
 	return unknownLatency

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/backoff"
@@ -46,25 +47,43 @@ func (c *Cluster) requestRefresh() {
 	notify.Wake(c.refreshRequested)
 }
 
+// nodeMapRequests limits the map requests to one node. A query, which is a poll or the node's part of a refresh, may run
+// alongside a download, but not alongside another query.
+type nodeMapRequests struct {
+	querying    atomic.Bool
+	polledAt    atomic.Int64 // when the last poll began, in nanoseconds since Cluster.started; refreshes do not count
+	downloading atomic.Bool  // stays set during the backoff after a failed download
+}
+
+// tryBeginQuery reports whether a query may start. If so, the caller must call endQuery.
+func (m *nodeMapRequests) tryBeginQuery() bool { return m.querying.CompareAndSwap(false, true) }
+
+func (m *nodeMapRequests) endQuery() { m.querying.Store(false) }
+
+// tryBeginDownload reports whether a download from this node may start. If so, the caller must call endDownload.
+func (m *nodeMapRequests) tryBeginDownload() bool { return m.downloading.CompareAndSwap(false, true) }
+
+func (m *nodeMapRequests) endDownload() { m.downloading.Store(false) }
+
 // poll requests the node's epoch and leaders in the background, unless such a request is in progress. If the node does
 // not return them, a refresh follows.
 func (n *Node) poll() {
 	c := n.cluster
-	if !n.fetchingMap.CompareAndSwap(false, true) {
+	if !n.mapRequests.tryBeginQuery() {
 		return
 	}
 
-	n.polledAt.Store(int64(time.Since(c.started)))
+	n.mapRequests.polledAt.Store(int64(time.Since(c.started)))
 	started := n.Go(func() {
 		ok := c.fetchMap(n, onlyLeaders, c.MaxAttemptTimeout())
-		n.fetchingMap.Store(false)
+		n.mapRequests.endQuery()
 		if !ok {
 			c.homeNode.CompareAndSwap(n, nil)
 			c.requestRefresh()
 		}
 	})
 	if !started {
-		n.fetchingMap.Store(false)
+		n.mapRequests.endQuery()
 	}
 }
 
@@ -72,7 +91,7 @@ func (n *Node) poll() {
 func (s *routing) pollReplicas(interval time.Duration) {
 	for _, r := range *s.replicas.Load() {
 		n := r.Node
-		sincePoll := time.Since(n.cluster.started) - time.Duration(n.polledAt.Load())
+		sincePoll := time.Since(n.cluster.started) - time.Duration(n.mapRequests.polledAt.Load())
 		if sincePoll >= interval {
 			n.poll()
 		}
@@ -89,10 +108,10 @@ func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 		if slices.Contains(polled, n) {
 			return polled
 		}
-		if n == suspect || n.fetchingMap.Load() || n.isBusy() {
+		if n == suspect || n.mapRequests.querying.Load() || n.latency.isBusy(n.cluster) {
 			continue
 		}
-		if next == nil || n.polledAt.Load() < next.polledAt.Load() {
+		if next == nil || n.mapRequests.polledAt.Load() < next.mapRequests.polledAt.Load() {
 			next = n
 		}
 	}
@@ -172,16 +191,16 @@ func (c *Cluster) refreshOnce(timeout time.Duration) bool {
 		if queried == refreshFanout {
 			break
 		}
-		if n.isBusy() {
+		if n.latency.isBusy(c) {
 			refreshed = true
 			continue
 		}
-		if !n.fetchingMap.CompareAndSwap(false, true) {
+		if !n.mapRequests.tryBeginQuery() {
 			continue // an earlier refresh is still in flight
 		}
 		queried++
 		c.running.Go(func() {
-			defer n.fetchingMap.Store(false)
+			defer n.mapRequests.endQuery()
 			results <- c.fetchMap(n, onlyLeaders, timeout)
 		})
 	}
@@ -334,7 +353,7 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 // publishTable makes operations use the table, and wakes those that wait for a map. The caller holds mu.
 func (c *Cluster) publishTable(table *RoutingTable) {
 	for _, n := range c.endpointNodes() {
-		if n.endpointRequests.Load() == 0 {
+		if n.asEndpoint.requests.Load() == 0 {
 			n.resetConnection() // the nodes in the map supersede the endpoints
 		}
 	}
@@ -383,14 +402,14 @@ func (c *Cluster) fillNodes(t, old *RoutingTable, addr string) {
 		}
 		if old != nil {
 			if n := old.Nodes[member.Id]; n != nil && n.mapAddr == member.ClientAddr {
-				n.zone.Store(&member.Zone)
+				n.reads.zone.Store(&member.Zone)
 				t.Nodes[member.Id] = n
 				continue
 			}
 		}
 		n := c.newNode(member.Id, withIPv6Zone(addr, member.ClientAddr))
 		n.mapAddr = member.ClientAddr
-		n.zone.Store(&member.Zone)
+		n.reads.zone.Store(&member.Zone)
 		t.Nodes[member.Id] = n
 	}
 }

@@ -103,7 +103,7 @@ func (n *Node) relayCandidates() []*Node {
 		if !via.isEndpoint() && !via.isDirect() {
 			continue
 		}
-		neverResponded := via.isEndpoint() && via.clusterID.Load() == nil
+		neverResponded := via.isEndpoint() && via.asEndpoint.clusterID.Load() == nil
 		if neverResponded && via.dialAddr() == n.dialAddr() {
 			continue
 		}
@@ -127,12 +127,12 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	n.endpointRequests.Add(1)
+	n.asEndpoint.requests.Add(1)
 	l.openRelays.Add(1)
 	lifetime, cancel := context.WithCancel(c.ctx)
 	endStream := sync.OnceFunc(func() {
 		cancel()
-		n.endpointRequests.Add(-1)
+		n.asEndpoint.requests.Add(-1)
 		if l.openRelays.Add(-1) == 0 && l.retired.Load() {
 			l.close()
 		}

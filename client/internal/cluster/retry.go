@@ -266,7 +266,7 @@ func (r *Retry) fallBackToLeader(rep *Replica, o Outcome) {
 		r.call.preferReplica = false
 	}
 	if o.NodeErr == nil { // no response
-		rep.Node.needsProbe.Store(true)
+		rep.Node.reads.suspend()
 	}
 }
 
@@ -294,7 +294,7 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 	case o.NodeErr == nil: // no response: refresh the map while other replicas are tried
 		r.attemptsWithoutResponse++
 		if r.AllowStale {
-			rep.Node.needsProbe.Store(true)
+			rep.Node.reads.suspend()
 		}
 		c.skipReplica(sh, rep)
 		if errors.Is(o.Err, ErrNoResponse) {

@@ -300,7 +300,7 @@ func (s *sender) receiveLoop(st *stream) {
 		}
 		if m := s.removeInFlight(resp.Id); m != nil {
 			if !m.req.Wait {
-				s.observeResponse(m.sentTick)
+				s.latency.observeRequest(s.cluster, m.sentTick)
 			}
 			s.cluster.deliver(m, &resp)
 		}

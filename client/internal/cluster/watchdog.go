@@ -157,6 +157,6 @@ func (c *Cluster) checkAlive(n *Node) bool {
 	case codes.Unavailable, codes.Canceled:
 		return false
 	}
-	n.observeLatency(time.Since(began))
+	n.latency.observe(c, time.Since(began))
 	return true // any response shows that the node is alive
 }
