@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"math/rand/v2"
 	"sync"
@@ -49,11 +48,7 @@ type sharedState struct {
 	certs          *secure.Source // client certificate and CA; nil if Config.TLSDir is empty
 	logins         *logins
 	anonymousLogin *login // login without a token, for administrator sockets
-
-	// oldestCertificate is the oldest client certificate that a connection may still be using, or nil.
-	oldestCertificate atomic.Pointer[tls.Certificate]
-	// reconnectedAt is when oldestCertificate last changed, in nanoseconds since started, or 0 if it never has.
-	reconnectedAt atomic.Int64
+	certRotation   certRotation
 
 	started time.Time       // origin of all times below that are stored as durations
 	ctx     context.Context //nolint:containedctx // parent of all goroutines' contexts; Close cancels it
@@ -68,30 +63,15 @@ type sharedState struct {
 	table            atomic.Pointer[RoutingTable] // nil until a node has returned the cluster map
 	firstMapReceived chan struct{}                // closed when table is first set
 	mapChanged       notify.Signal                // table has changed
-	mapErr           atomic.Pointer[error]        // error from the last failed request for the map
-	mapNodesDown     atomic.Bool                  // no node in the map responded to the last refresh
 
-	// refreshFailed is signaled after each failed refresh.
-	refreshFailed notify.Signal
-	// gotReply is set if any node has responded, even with an error, since the last refresh began.
-	gotReply atomic.Bool
-	// unreachableSince is when all nodes became unreachable, in nanoseconds since started, or 0 while any is reachable.
-	unreachableSince atomic.Int64
-	// permanentErr is set while the endpoints fail with a non-retryable error (see isPermanent).
-	permanentErr atomic.Pointer[error]
+	reachability reachability
+	refresh      refreshSignals
+	download     mapDownload
+	usedRelay    atomic.Bool          // some node was reached through a relay
+	homeNode     atomic.Pointer[Node] // the node that an idle client polls; nil until chosen
 
-	// gotMap is set when a node of the client's cluster returns its map, even after the refresh has timed out.
-	gotMap           atomic.Bool
-	sawChange        atomic.Bool          // a response had a new epoch or term since the last refresh
-	refreshRequested chan struct{}        // wakes refreshLoop; capacity 1
-	announcedEpoch   atomic.Uint64        // highest epoch that a node has reported since the last download ended
-	downloadBegan    atomic.Int64         // start of the current download, in nanoseconds since started; 0 if none
-	usedRelay        atomic.Bool          // some node was reached through a relay
-	homeNode         atomic.Pointer[Node] // the node that an idle client polls; nil until chosen
-
-	formerRevision   atomic.Uint64 // highest known revision of the clusters that this one replaced; 0 if there were none
-	eraRevision      atomic.Uint64 // see EraRevision
-	checkingRollback atomic.Bool   // checkRollback is running
+	pastEras pastEras
+	rollback rollbackSuspicion
 
 	mu           sync.Mutex // guards the fields below, and changes of table
 	closed       bool
@@ -102,8 +82,6 @@ type sharedState struct {
 	// responds.
 	foreignMaps map[string]*kvdpb.GetMapResponse
 	onReplaced  map[*func()]func()
-	// onlyOlderMapsSince is when nodes began returning only maps older than the client's. It is zero otherwise.
-	onlyOlderMapsSince time.Time
 }
 
 // NewFor returns a Cluster without waiting for the first map: calls do that, within their deadlines. It fails if
@@ -144,12 +122,12 @@ func open(
 		callPool:         newCallPool(),
 		started:          time.Now(),
 		firstMapReceived: make(chan struct{}),
-		refreshRequested: make(chan struct{}, 1),
+		refresh:          refreshSignals{requested: make(chan struct{}, 1)},
 		foreignMaps:      make(map[string]*kvdpb.GetMapResponse),
 		onReplaced:       make(map[*func()]func()),
 	}
 	if source != nil {
-		c.oldestCertificate.Store(source.Certificate())
+		c.certRotation.oldest.Store(source.Certificate())
 	}
 	c.tick.Store(1) // 0 means "never" where ticks are stored
 	c.ctx, c.cancel = context.WithCancel(context.Background())
@@ -168,8 +146,8 @@ func open(
 		c.running.Go(c.refreshLoop)
 		c.running.Go(c.idleLoop)
 	} else {
-		c.mapErr.Store(&ErrOnlySocket)
-		c.permanentErr.Store(&ErrOnlySocket)
+		c.reachability.mapErr.Store(&ErrOnlySocket)
+		c.reachability.permanentErr.Store(&ErrOnlySocket)
 	}
 	c.running.Go(c.sweepLoop)
 	if cfg.TokenFile != "" {
@@ -284,10 +262,10 @@ func (c *Cluster) ObserveHeader(h *kvdpb.ResponseHeader) {
 func (c *Cluster) Revision() uint64 { return c.revision.Load() }
 
 // FormerRevision returns the highest known revision of the clusters that this one replaced, or 0 if there were none.
-func (c *Cluster) FormerRevision() uint64 { return c.formerRevision.Load() }
+func (c *Cluster) FormerRevision() uint64 { return c.pastEras.replacedRevision.Load() }
 
 // EraRevision returns the highest revision that the client knew when its cluster was last replaced or rolled back.
-func (c *Cluster) EraRevision() uint64 { return c.eraRevision.Load() }
+func (c *Cluster) EraRevision() uint64 { return c.pastEras.revision.Load() }
 
 // ObserveReadRevision records that all shards have served a read at rev.
 func (c *Cluster) ObserveReadRevision(rev uint64) { storeMax(&c.readRevision, rev) }
@@ -348,7 +326,7 @@ func (c *Cluster) WaitForTable(ctx context.Context, timeout time.Duration) (*Rou
 	defer timer.Stop()
 	start := time.Now()
 	for {
-		refreshFailed := c.refreshFailed.Wait()
+		refreshFailed := c.reachability.refreshFailed.Wait()
 		if err := c.failFast(start); err != nil {
 			return nil, err
 		}

@@ -43,13 +43,13 @@ func (c *Cluster) discover(timeout time.Duration) bool {
 
 	maps := collectMaps(responses, start)
 	if err := c.mixedEndpointsErr(); err != nil {
-		c.mapErr.Store(&err)
+		c.reachability.mapErr.Store(&err)
 		return false
 	}
 
 	for _, m := range maps {
 		if err := c.applyMap(m.node.dialAddr(), m.resp); err != nil {
-			c.mapErr.Store(&err)
+			c.reachability.mapErr.Store(&err)
 		}
 	}
 	return c.table.Load() != nil

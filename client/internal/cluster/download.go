@@ -1,11 +1,19 @@
 package cluster
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
+
+// mapDownload lets the client download a new map from one node at a time. If that node is slow, a second download takes over
+// began while the first continues.
+type mapDownload struct {
+	began          atomic.Int64  // start of the current download, in nanoseconds since Cluster.started; 0 if there is none
+	announcedEpoch atomic.Uint64 // highest epoch that a node has reported since the last download ended
+}
 
 // ObserveHeader records the revision of a response from the node, and downloads its map if that is newer.
 func (n *Node) ObserveHeader(h *kvdpb.ResponseHeader) {
@@ -20,7 +28,7 @@ func (n *Node) observeEpoch(epoch uint64) {
 	if epoch <= c.epoch() {
 		return
 	}
-	storeMax(&c.announcedEpoch, epoch)
+	storeMax(&c.download.announcedEpoch, epoch)
 
 	if !n.mapRequests.tryBeginDownload() {
 		return
@@ -57,19 +65,19 @@ func (n *Node) download(began int64) {
 // its node may have failed. The caller must pass began to endDownload.
 func (c *Cluster) beginDownload() (began int64, ok bool) {
 	now := max(int64(time.Since(c.started)), 1) // 0 is reserved for "no download"
-	latest := c.downloadBegan.Load()
+	latest := c.download.began.Load()
 	slowAfter := c.cfg.AttemptTimeout * slowTicks / ticksPerAttempt
 	if latest != 0 && time.Duration(now-latest) < slowAfter {
 		return 0, false
 	}
-	return now, c.downloadBegan.CompareAndSwap(latest, now)
+	return now, c.download.began.CompareAndSwap(latest, now)
 }
 
 // endDownload requests a refresh if the download has failed, or if a still newer map was announced meanwhile.
 func (c *Cluster) endDownload(began int64) {
 	// Clear this first, so that later announcements start their own download.
-	c.downloadBegan.CompareAndSwap(began, 0)
-	if c.announcedEpoch.Swap(0) > c.epoch() {
+	c.download.began.CompareAndSwap(began, 0)
+	if c.download.announcedEpoch.Swap(0) > c.epoch() {
 		c.requestRefresh()
 	}
 }

@@ -3,25 +3,54 @@ package cluster
 import (
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// recordFailedRefresh records whether the nodes are unreachable and whether all endpoints fail permanently. It wakes the
-// operations waiting for the map, so that they recheck failFast. began is the start of the refresh, relative to c.started.
-func (c *Cluster) recordFailedRefresh(began time.Duration) {
-	if c.gotReply.Load() {
-		c.unreachableSince.Store(0)
+// reachability is what the refreshes have found out about the cluster. Only refreshLoop moves it between these states:
+//
+//	the last refresh               refreshFailing   unreachableSince   effect
+//	succeeded, or there was none   false            0
+//	got only errors as replies     true             0                  refreshes also query the endpoints
+//	got no reply at all            true             set                the same, and Config.ConnectTimeout runs
+//
+// A successful refresh does not clear the errors. permanentErr counts only until there is a map, and mapErr only explains a
+// failure. A client that has only admin sockets never refreshes, and has both errors from the start.
+type reachability struct {
+	refreshFailing   atomic.Bool
+	unreachableSince atomic.Int64  // start of the first refresh without a reply, in nanoseconds since Cluster.started
+	gotReply         atomic.Bool   // a node has replied with an error since the last refresh began
+	refreshFailed    notify.Signal // makes the operations that wait for the map recheck failFast
+
+	mapErr       atomic.Pointer[error] // error from the last failed request for the map
+	permanentErr atomic.Pointer[error] // the endpoints fail with a non-retryable error (see isPermanent)
+}
+
+func (r *reachability) beginRefresh() { r.gotReply.Store(false) }
+
+func (r *reachability) recordSuccess() {
+	r.refreshFailing.Store(false)
+	r.unreachableSince.Store(0)
+}
+
+// recordFailure records a failed refresh. began is its start, relative to Cluster.started. permanentErr is the result of
+// permanentEndpointsErr.
+func (r *reachability) recordFailure(began time.Duration, permanentErr error) {
+	r.refreshFailing.Store(true)
+	if r.gotReply.Load() {
+		r.unreachableSince.Store(0)
 	} else {
-		c.unreachableSince.CompareAndSwap(0, max(int64(began), 1))
+		r.unreachableSince.CompareAndSwap(0, max(int64(began), 1))
 	}
-	if err := c.permanentEndpointsErr(); err != nil {
-		c.permanentErr.Store(&err)
+	if permanentErr != nil {
+		r.permanentErr.Store(&permanentErr)
 	} else {
-		c.permanentErr.Store(nil)
+		r.permanentErr.Store(nil)
 	}
-	c.refreshFailed.Notify()
+	r.refreshFailed.Notify()
 }
 
 // permanentEndpointsErr returns an error if the endpoints belong to different clusters, or if all fail permanently.
@@ -71,11 +100,11 @@ func (n *Node) connectError() error {
 // failFast returns an error if waiting for nodes is pointless: the endpoints fail permanently, or no node has been
 // reachable for Config.ConnectTimeout. An operation that began less than ConnectTimeout ago goes on waiting.
 func (c *Cluster) failFast(began time.Time) error {
-	if err := c.permanentErr.Load(); err != nil && c.table.Load() == nil {
+	if err := c.reachability.permanentErr.Load(); err != nil && c.table.Load() == nil {
 		return permanentError(*err)
 	}
 
-	since := time.Duration(c.unreachableSince.Load())
+	since := time.Duration(c.reachability.unreachableSince.Load())
 	timeout := c.cfg.ConnectTimeout
 	if timeout == 0 || since == 0 {
 		return nil
@@ -85,7 +114,7 @@ func (c *Cluster) failFast(began time.Time) error {
 		return nil
 	}
 
-	if err := c.mapErr.Load(); err != nil && isPermanent(*err) {
+	if err := c.reachability.mapErr.Load(); err != nil && isPermanent(*err) {
 		return permanentError(*err)
 	}
 	return fmt.Errorf("%w: %w", ErrUnavailable, c.noMapError())
@@ -111,7 +140,7 @@ func (e *permanentUnavailableError) Unwrap() []error { return []error{ErrUnavail
 
 // noMapError returns why there is no map, or why no node in the map responds.
 func (c *Cluster) noMapError() error {
-	err := c.mapErr.Load()
+	err := c.reachability.mapErr.Load()
 	if err == nil {
 		return errNoMap
 	}

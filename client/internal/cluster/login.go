@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"io/fs"
 	"log/slog"
@@ -133,6 +134,14 @@ func (c *Cluster) watchTokenFile() {
 	}
 }
 
+// certRotation tracks when the client last closed its connections to make them use a new certificate.
+type certRotation struct {
+	// oldest is the oldest client certificate that a connection may still be using, or nil.
+	oldest atomic.Pointer[tls.Certificate]
+	// reconnectedAt is when oldest last changed, in nanoseconds since Cluster.started, or 0 if it never has.
+	reconnectedAt atomic.Int64
+}
+
 // loginJustChanged reports whether the token or the certificate changed so recently that a node may have rejected the
 // previous one, in which case a retry may succeed.
 func (c *Cluster) loginJustChanged() bool {
@@ -140,7 +149,7 @@ func (c *Cluster) loginJustChanged() bool {
 	c.reconnectIfCertificateChanged()
 
 	window := c.MaxAttemptTimeout()
-	reconnectedAt := time.Duration(c.reconnectedAt.Load())
+	reconnectedAt := time.Duration(c.certRotation.reconnectedAt.Load())
 	if time.Since(c.logins.current.Load().activeSince) < window {
 		return true
 	}
@@ -154,15 +163,15 @@ func (c *Cluster) reconnectIfCertificateChanged() {
 		return
 	}
 	_ = c.certs.Reload() // it logs its own errors
-	oldest := c.oldestCertificate.Load()
+	oldest := c.certRotation.oldest.Load()
 	current := c.certs.Certificate()
 	if oldest == current {
 		return
 	}
 
 	// Store this first, so that other rejected calls also retry.
-	c.reconnectedAt.Store(int64(time.Since(c.started)))
-	if c.oldestCertificate.CompareAndSwap(oldest, current) {
+	c.certRotation.reconnectedAt.Store(int64(time.Since(c.started)))
+	if c.certRotation.oldest.CompareAndSwap(oldest, current) {
 		for _, n := range c.AllNodes() {
 			n.resetConnection()
 		}

@@ -42,9 +42,20 @@ const (
 	tickTolerance = 2
 )
 
+// refreshSignals is how other goroutines tell refreshLoop when to run, and how long to back off. They set the flags, which are
+// independent of each other, and refreshLoop clears them.
+type refreshSignals struct {
+	requested chan struct{} // capacity 1
+	// gotMap is set when a node of the client's cluster returns its map, even after the refresh has timed out. The next refresh
+	// then counts as successful.
+	gotMap atomic.Bool
+	// sawChange is set when a response has a new epoch or term. The next successful refresh then resets the backoff.
+	sawChange atomic.Bool
+}
+
 // requestRefresh makes refreshLoop fetch the map soon.
 func (c *Cluster) requestRefresh() {
-	notify.Wake(c.refreshRequested)
+	notify.Wake(c.refresh.requested)
 }
 
 // nodeMapRequests limits the map requests to one node. A query, which is a poll or the node's part of a refresh, may run
@@ -133,7 +144,7 @@ func (c *Cluster) refreshLoop() {
 	for {
 		idleSince := time.Now()
 		select {
-		case <-c.refreshRequested:
+		case <-c.refresh.requested:
 		case <-c.ctx.Done():
 			return
 		}
@@ -141,7 +152,7 @@ func (c *Cluster) refreshLoop() {
 		began := time.Since(c.started)
 		if failures == 0 {
 			outageStart = began
-			c.gotMap.Store(false)
+			c.refresh.gotMap.Store(false)
 		}
 		if time.Since(idleSince) > unchangedBackoff.Max {
 			wait = 0
@@ -149,21 +160,19 @@ func (c *Cluster) refreshLoop() {
 
 		// A busy cluster may take longer to respond, for example when all its clients start simultaneously.
 		timeout := c.cfg.AttemptTimeout << min(failures, maxTimeoutDoublings)
-		c.gotReply.Store(false)
-		gotLateResponse := failures > 0 && c.gotMap.Load()
+		c.reachability.beginRefresh()
+		gotLateResponse := failures > 0 && c.refresh.gotMap.Load()
 		refreshed := gotLateResponse || c.refreshOnce(timeout) || c.checkReplaced(outageStart)
 		if refreshed {
-			if c.sawChange.Swap(false) {
+			if c.refresh.sawChange.Swap(false) {
 				wait = 0
 			}
 			failures = 0
-			c.mapNodesDown.Store(false)
-			c.unreachableSince.Store(0)
+			c.reachability.recordSuccess()
 			wait = unchangedBackoff.Next(wait)
 		} else {
 			failures++
-			c.mapNodesDown.Store(true)
-			c.recordFailedRefresh(began)
+			c.reachability.recordFailure(began, c.permanentEndpointsErr())
 			wait = failureBackoff.Next(wait)
 			c.resolveEndpoints()
 			c.requestRefresh()
@@ -231,7 +240,7 @@ func (c *Cluster) nodesToQuery() []*Node {
 	for _, n := range t.Nodes {
 		nodes = append(nodes, n)
 	}
-	if !c.mapNodesDown.Load() {
+	if !c.reachability.refreshFailing.Load() {
 		return nodes
 	}
 
@@ -270,7 +279,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 
 	detail, _ := NodeErrorFromStatus(err)
 	if detail != nil || errors.Is(err, ErrOtherCluster) {
-		c.gotReply.Store(true)
+		c.reachability.gotReply.Store(true)
 	}
 	if detail != nil {
 		if o := c.NodeOutcome(detail); o.Decision == Final {
@@ -282,7 +291,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 	}
 
 	if err != nil && c.ctx.Err() == nil {
-		c.mapErr.Store(&err)
+		c.reachability.mapErr.Store(&err)
 		c.cfg.Logger.Debug("failed to fetch the cluster map", "node", n.id, "addr", n.addr, "error", err)
 	}
 	return err == nil
@@ -312,7 +321,7 @@ func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 	}
 
 	clear(c.foreignMaps)
-	c.gotMap.Store(t != nil)
+	c.refresh.gotMap.Store(t != nil)
 	c.observeMapAge(t, resp)
 	return c.updateTable(t, addr, resp)
 }
@@ -344,7 +353,7 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 			continue
 		}
 		if newTerm := sh.recordLeader(n, l.Term, tick); newTerm {
-			c.sawChange.Store(true)
+			c.refresh.sawChange.Store(true)
 		}
 	}
 	return nil
@@ -363,7 +372,7 @@ func (c *Cluster) publishTable(table *RoutingTable) {
 	if first {
 		close(c.firstMapReceived)
 	}
-	c.sawChange.Store(true)
+	c.refresh.sawChange.Store(true)
 	c.mapChanged.Notify()
 }
 

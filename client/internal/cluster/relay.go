@@ -49,7 +49,7 @@ func (c relayedConn) Close() error {
 // be waiting for.
 func (n *Node) isRelayDue() bool {
 	limit := relayBackoff.Max
-	if n.path.namedLeader.Load() || n.cluster.mapNodesDown.Load() {
+	if n.path.namedLeader.Load() || n.cluster.reachability.refreshFailing.Load() {
 		limit = maxReconnectDelay / 2
 	}
 

@@ -25,6 +25,13 @@ import (
 // endpoints alone. If most of them belong to another cluster then, that one has replaced the client's.
 const minOutageForReplacement = 10 * time.Second
 
+// pastEras holds the highest revisions that the client knew in earlier eras. Both are 0 in the first era. A rollback raises only
+// revision, and a replacement raises both.
+type pastEras struct {
+	revision         atomic.Uint64 // see Cluster.EraRevision
+	replacedRevision atomic.Uint64 // see Cluster.FormerRevision
+}
+
 // OnReplaced registers f, which is called whenever another cluster replaces this one, before any operation begins on
 // the new cluster. Calling stop unregisters f.
 func (c *Cluster) OnReplaced(f func()) (stop func()) {
@@ -91,7 +98,7 @@ func (c *Cluster) switchCluster(byEndpoints bool) bool {
 
 	c.cfg.Logger.Warn("the cluster was replaced; switching to the new one and failing in-flight operations",
 		"was", old.clusterMap.ClusterId, "is", resp.Map.ClusterId, "node", resp.Node)
-	storeMax(&c.formerRevision, max(c.revision.Load(), c.readRevision.Load()))
+	storeMax(&c.pastEras.replacedRevision, max(c.revision.Load(), c.readRevision.Load()))
 	c.beginEra(addr, resp)
 	c.mu.Unlock()
 	return true
@@ -110,11 +117,11 @@ func (c *Cluster) notifyReplaced() {
 // beginEra discards the client's cluster state and installs the complete map that the node at addr returned. In-flight
 // operations fail with ErrClusterReplaced. The caller holds mu.
 func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
-	storeMax(&c.eraRevision, max(c.revision.Load(), c.readRevision.Load()))
+	storeMax(&c.pastEras.revision, max(c.revision.Load(), c.readRevision.Load()))
 	c.revision.Store(max(resp.Header.GetRevision(), 1))
 	c.readRevision.Store(0)
 	c.era++
-	c.onlyOlderMapsSince = time.Time{}
+	c.rollback.onlyOlderMapsSince = time.Time{}
 	clear(c.foreignMaps)
 
 	for _, n := range c.table.Load().Nodes {

@@ -59,10 +59,10 @@ func TestExpiredWrites(t *testing.T) {
 func TestQueryInTurnWithSocket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := unstartedCluster(&sharedState{
-			cfg:              Config{Timeout: time.Minute},
-			started:          time.Now(),
-			refreshRequested: make(chan struct{}, 1),
-			adminSockets:     []*Node{{adminSocket: "admin.sock"}},
+			cfg:          Config{Timeout: time.Minute},
+			started:      time.Now(),
+			refresh:      refreshSignals{requested: make(chan struct{}, 1)},
+			adminSockets: []*Node{{adminSocket: "admin.sock"}},
 		})
 
 		nodes, attempts := []*Node{{cluster: c}}, 0

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -19,6 +20,14 @@ import (
 // client has epoch 9 (observeMapAge). They could merely be lagging, so checkRollback reads the map linearizably. That read
 // begins after the client has seen epoch 9, so if it still returns epoch 7, the cluster has lost state. isRolledBackTo
 // lists the exceptions.
+
+// rollbackSuspicion tracks the second symptom, and the check that either symptom starts. Older maps may start a new suspicion
+// while a check is running.
+type rollbackSuspicion struct {
+	// onlyOlderMapsSince is when nodes began returning only maps older than the client's, or zero. Cluster.mu guards it.
+	onlyOlderMapsSince time.Time
+	checking           atomic.Bool // checkRollback is running
+}
 
 // SeenChange returns the revision of the newest change of the shard that a watch has seen, or 0.
 func (s *routing) SeenChange() uint64 { return s.seenChange.Load() }
@@ -50,12 +59,12 @@ func (t *RoutingTable) isSupersededBy(epoch, layoutSum uint64) bool {
 func (c *Cluster) observeMapAge(t *RoutingTable, resp *kvdpb.GetMapResponse) {
 	switch {
 	case t == nil || t.isSupersededBy(resp.Map.Epoch, resp.Layouts):
-		c.onlyOlderMapsSince = time.Time{}
-	case c.onlyOlderMapsSince.IsZero():
-		c.onlyOlderMapsSince = time.Now()
+		c.rollback.onlyOlderMapsSince = time.Time{}
+	case c.rollback.onlyOlderMapsSince.IsZero():
+		c.rollback.onlyOlderMapsSince = time.Now()
 		c.homeNode.Store(nil) // an idle client gets its second opinion from another node
-	case time.Since(c.onlyOlderMapsSince) >= c.cfg.AttemptTimeout:
-		c.onlyOlderMapsSince = time.Time{}
+	case time.Since(c.rollback.onlyOlderMapsSince) >= c.cfg.AttemptTimeout:
+		c.rollback.onlyOlderMapsSince = time.Time{}
 		c.startRollbackCheck(t, nil /* proof */)
 	}
 }
@@ -71,11 +80,11 @@ func (c *Cluster) reportRollback(era uint32, proof error) {
 
 // startRollbackCheck runs checkRollback in the background, unless it is running already. The caller holds mu.
 func (c *Cluster) startRollbackCheck(t *RoutingTable, proof error) {
-	if c.closed || !c.checkingRollback.CompareAndSwap(false, true) {
+	if c.closed || !c.rollback.checking.CompareAndSwap(false, true) {
 		return
 	}
 	c.running.Go(func() {
-		defer c.checkingRollback.Store(false)
+		defer c.rollback.checking.Store(false)
 		c.checkRollback(t, proof)
 	})
 }
