@@ -187,7 +187,9 @@ var bugs = append([]bug{
 	{"retry-with-new-number", "The client retries a write with a new number.",
 		retriesSwarm, []edit{{"client/internal/cluster", `
 			+ if BUG { cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0 }
-			  hadIdentity := cl.seqSpace != nil`}}},
+			  hadIdentity := cl.seqSpace != nil`}, {"client/internal/cluster", `
+			- if invariant.Enabled && r.maybeExecuted && r.call != nil && r.call.isWrite() {
+			+ if invariant.Enabled && r.maybeExecuted && r.call != nil && r.call.isWrite() && !BUG {`}}},
 	{"unknown-as-failed", "The client returns an ordinary error for a write that may have been executed.",
 		retriesSwarm, []edit{{"client/internal/cluster", `
 			- case r.maybeExecuted && !decidesOutcome(r.lastReason):

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -132,7 +133,9 @@ func (r *Retry) execute(rpc attemptFunc) error {
 			return rpc(ctx, conn, nil /* attempt */)
 		}
 		cl.assignIdentity(conn.shard, c.revision.Load())
-		header, err := rpc(ctx, conn, cl.identity())
+		attempt := cl.identity()
+		invariant.Check(attempt.Acked < attempt.Seq, "C3: a request does not acknowledge its own write")
+		header, err := rpc(ctx, conn, attempt)
 		if err == nil {
 			cl.seqSpace.lockAndFinish(cl.seq)
 		}
@@ -173,6 +176,10 @@ func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error 
 // Route returns the shard and replica for the next attempt. The shard is pinned or, if that is nil, the owner of slotID.
 // Route blocks until a replica of the shard is known.
 func (r *Retry) Route(slotID uint16, pinned *Shard) (*Shard, *Replica, error) {
+	if invariant.Enabled && r.maybeExecuted && r.call != nil && r.call.isWrite() {
+		invariant.Check(r.call.hasIdentity(), "C1: a write that may have been executed is retried with its identity")
+	}
+
 	for {
 		table := r.cluster.table.Load()
 		if table == nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
@@ -106,6 +108,8 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	// A response can verify the link only over a connection that a dial has returned, so none has done so during this dial.
+	invariant.Check(!l.verified, "C6: a verified link never gets another connection")
 	l.netConn = conn
 	_, l.relayed = conn.(relayedConn)
 	return conn, nil
@@ -206,6 +210,13 @@ func (l *link) isVerified() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.verified
+}
+
+// assertMayCarry asserts that an RPC with the given full method name may use the link.
+func (l *link) assertMayCarry(method string) {
+	if invariant.Enabled && strings.HasPrefix(method, "/"+kvdpb.KV_ServiceDesc.ServiceName+"/") {
+		invariant.Check(l.isVerified(), "C5: reads and writes of keys use only verified links")
+	}
 }
 
 // isOpening reports whether the link still has time for its first response. Nothing is known about the node's latency until then,

@@ -219,6 +219,7 @@ func (l *link) addLogin(ctx context.Context) (context.Context, error) {
 func (l *link) loginUnary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
+	l.assertMayCarry(method)
 	ctx, err := l.addLogin(ctx)
 	if err != nil {
 		return err
@@ -230,6 +231,7 @@ func (l *link) loginUnary(
 func (l *link) loginStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
+	l.assertMayCarry(method)
 	ctx, err := l.addLogin(ctx)
 	if err != nil {
 		return nil, err

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -361,6 +362,7 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 
 // publishTable makes operations use the table, and wakes those that wait for a map. The caller holds mu.
 func (c *Cluster) publishTable(table *RoutingTable) {
+	c.assertMayPublish(table)
 	for _, n := range c.endpointNodes() {
 		if n.asEndpoint.requests.Load() == 0 {
 			n.resetConnection() // the nodes in the map supersede the endpoints
@@ -374,6 +376,25 @@ func (c *Cluster) publishTable(table *RoutingTable) {
 	}
 	c.refresh.sawChange.Store(true)
 	c.mapChanged.Notify()
+}
+
+// assertMayPublish asserts that table may replace the current one. The caller holds mu.
+func (c *Cluster) assertMayPublish(table *RoutingTable) {
+	if !invariant.Enabled {
+		return
+	}
+	switch old := c.table.Load(); {
+	case old == nil:
+	case old.ClusterEra == table.ClusterEra:
+		invariant.Check(old.clusterMap.Epoch < table.clusterMap.Epoch, "C7: within an era, each map has a higher epoch")
+	default:
+		for _, n := range old.Nodes {
+			n.mu.Lock()
+			closed := n.closed
+			n.mu.Unlock()
+			invariant.Check(closed, "C8: the nodes of an old era are closed before the new map is used")
+		}
+	}
 }
 
 // buildTable returns the table for the map m, which the node at addr has returned. It keeps the nodes and shards of

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -77,6 +78,12 @@ func (s *sender) sendNext() bool {
 	m := s.formNext()
 	if m == nil {
 		return true
+	}
+
+	if invariant.Enabled {
+		for _, write := range m.writes {
+			invariant.Check(m.req.Acked < write.Seq, "C3: a message does not acknowledge its own writes")
+		}
 	}
 
 	m.stream = st
@@ -340,8 +347,22 @@ func (s *sender) endStream(st *stream, cause error) {
 	}
 }
 
+// assertOwnsCalls asserts that the caller, which has removed the message from inFlight, may write to its calls.
+func (m *message) assertOwnsCalls() {
+	if !invariant.Enabled {
+		return
+	}
+	for _, cl := range m.calls {
+		if cl != nil {
+			state := cl.state.Load()
+			invariant.Check(state == callSent || state == callAbandoned, "C4: an attempt is completed only once")
+		}
+	}
+}
+
 // fail ends the calls of a message that was sent and will get no response.
 func (m *message) fail(cause error) {
+	m.assertOwnsCalls()
 	denial := accessError(cause)
 	for _, cl := range m.calls {
 		if cl == nil {
@@ -379,6 +400,7 @@ func (s *sender) failQueued(cause error) {
 
 // deliver distributes a response's results to the message's calls.
 func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
+	m.assertOwnsCalls()
 	defer m.free()
 	readsMatch := len(resp.Gets) == len(m.gets) && len(resp.Reads) == len(m.req.Reads)
 	countsMatch := readsMatch && len(resp.Writes) == len(m.writes) && len(resp.Kept) == len(m.keepAlives)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"strconv"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -28,6 +29,10 @@ type UnsettledWrite struct {
 
 // unsettled converts the call to an UnsettledWrite.
 func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
+	if invariant.Enabled {
+		invariant.Check(cl.identity().Acked < cl.seq, "C2: a write with an unknown outcome is not acknowledged")
+	}
+
 	key := bytes.Clone(cl.key())
 	if len(key) == 0 && cl.shard == nil { // the cluster keeps the record by slot, so any key of the slot will do
 		key = keyInSlot(cl.slot)
