@@ -123,9 +123,9 @@ func (m *mirror) copyKeys(
 		if err := p.writeWithCursor(ctx, m.target, nil /* ops */, copying); err != nil {
 			return 0, nil, err
 		}
-		m.started = true
+		m.phase = phaseActive
 	}
-	m.rolledBack = false
+	m.history = m.history.afterCopyBegan()
 
 	// Users come first, because leases have owners.
 	m.accessPolledAt = time.Time{}

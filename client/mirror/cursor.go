@@ -42,6 +42,18 @@ const (
 // to 120. The second moves Revision to 120, clears PartialTo and sets Consistent. A mirror that crashes in between resumes
 // at 100, and knows from PartialTo that reaching 110 does not make the target consistent: some keys may be newer than
 // that.
+//
+// The fields under CursorKey combine to these states:
+//
+//	the target is                       State            other fields
+//	being copied                        StateCopying
+//	a snapshot of the source            StateFollowing   Consistent
+//	between two revisions               StateFollowing   PartialTo
+//	missing expired session keys        StateFollowing   neither of them
+//	promoted, but maybe not writable    StatePromoted    Opening
+//	promoted                            StatePromoted
+//
+// RolledBack may be added to any of them, and stays until a copy begins.
 type Cursor struct {
 	SourceID   string `json:"from"` // follow.HistoryID
 	SourceName string `json:"name"` // Options.SourceName

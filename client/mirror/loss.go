@@ -29,7 +29,7 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	first := m.partitions[0]
 	cursor := first.cursor
 	hasCursor := cursor.State != ""
-	if hasCursor && m.rolledBack && !cursor.RolledBack {
+	if hasCursor && m.history.mayBeRolledBack() && !cursor.RolledBack {
 		cursor.RolledBack = true
 		if err := first.writeWithCursor(ctx, m.target, nil /* ops */, cursor); err != nil {
 			return err

@@ -11,7 +11,7 @@ import (
 
 // protectTarget makes the target read-only when Follow starts. If that is impossible, it only warns.
 func (m *mirror) protectTarget(ctx context.Context) error {
-	if m.started {
+	if m.phase != phaseStarting {
 		return nil
 	}
 	m.unprotected = true
