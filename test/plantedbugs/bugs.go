@@ -184,6 +184,7 @@ var bugs = append([]bug{
 			  case verdict == dedupe.Found:
 			  *o = outcomeOf(record, nil)
 			  case verdict == dedupe.Acked:`}}},
+	// The second edit disables the assertion of C1, so that the swarm's checker has to find the bug.
 	{"retry-with-new-number", "The client retries a write with a new number.",
 		retriesSwarm, []edit{{"client/internal/cluster", `
 			+ if BUG { cl.seqSpace, cl.seq, cl.firstRev = nil, 0, 0 }
