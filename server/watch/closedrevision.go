@@ -19,9 +19,8 @@ type closedRevisionTracker struct {
 	dispatchers *Dispatchers
 
 	mu                sync.Mutex    // guards the fields below
-	requestedRevision uint64        // highest revision that was requested
+	requestedRevision uint64        // highest revision that was requested; run is active while it is above closedRevision
 	closedRevision    uint64        // all shards are closed up to here, except for those that took too long
-	running           bool          // the run goroutine is active
 	stopped           bool          // keeps late probes from peers from starting a goroutine
 	advanced          notify.Signal // notified when closedRevision advances
 }
@@ -34,34 +33,27 @@ const closeTimeout = 200 * time.Millisecond
 func (t *closedRevisionTracker) requestClose(rev uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.stopped {
+	if t.stopped || rev <= t.requestedRevision {
 		return
 	}
-	t.requestedRevision = max(t.requestedRevision, rev)
-	if !t.running && t.requestedRevision > t.closedRevision {
-		t.running = true
+	if t.requestedRevision == t.closedRevision {
 		t.dispatchers.goroutines.Go(t.run)
 	}
+	t.requestedRevision = rev
 }
 
 // run closes the requested revisions, and returns when there is no further request.
 func (t *closedRevisionTracker) run() {
-	for {
-		t.mu.Lock()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for t.closedRevision < t.requestedRevision {
 		rev := t.requestedRevision
-		t.running = rev > t.closedRevision
-		if !t.running {
-			t.mu.Unlock()
-			return
-		}
 		t.mu.Unlock()
-
 		t.closeShards(rev)
-
 		t.mu.Lock()
+
 		t.closedRevision = rev
 		t.advanced.Notify()
-		t.mu.Unlock()
 	}
 }
 

@@ -29,7 +29,6 @@ type feed struct {
 	inbox          inbox
 	pendingProbe   atomic.Pointer[probe]
 	progress       feedProgress  // guarded by the dispatcher's mu
-	checkedChange  uint64        // the latest revision that checkSeenChanges has found; used only by prepare
 	endSent        chan struct{} // closed once the end of the feed was sent to the client
 
 	unsentReports sync.WaitGroup // messages of other feeds that list this one as complete
@@ -117,7 +116,7 @@ func (f *feed) prepare(ctx context.Context) {
 // splitBlocked separates the watches that have to wait for a prepared transaction from the others.
 func (f *feed) splitBlocked(watches []*watch) (blocked, others []*watch) {
 	for _, w := range watches {
-		if w.fromNow && f.shard.HasConflict(0 /* upTo */, conflict.Range(w.start, w.end, false /* write */)) {
+		if w.startsNow() && f.shard.HasConflict(0 /* upTo */, conflict.Range(w.start, w.end, false /* write */)) {
 			blocked = append(blocked, w)
 		} else {
 			others = append(others, w)
@@ -141,7 +140,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	var fromNow, spansShards bool
 	for _, w := range todo.watches {
 		rev = max(rev, w.afterRevision)
-		fromNow = fromNow || w.fromNow
+		fromNow = fromNow || w.startsNow()
 		spansShards = spansShards || w.spansShards
 	}
 
@@ -170,7 +169,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 			return err
 		}
 		for _, w := range todo.watches {
-			if w.fromNow {
+			if w.startsNow() {
 				w.afterRevision = present
 			}
 		}
@@ -202,7 +201,7 @@ func (f *feed) extendToPresent(ctx context.Context, request *progressRequest) er
 	return nil
 }
 
-// startRevision returns the current revision. New watches with fromNow set start after it.
+// startRevision returns the current revision. The watches that start now receive the changes above it.
 func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, awaitIntentsTimeout)
 	defer cancel()
@@ -211,7 +210,7 @@ func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, err
 	// its writes would report them as new.
 	var accesses []conflict.Access
 	for _, w := range created {
-		if w.fromNow {
+		if w.startsNow() {
 			accesses = append(accesses, conflict.Range(w.start, w.end, false /* write */))
 		}
 	}

@@ -13,9 +13,8 @@ import (
 type watch struct {
 	id            uint64
 	start, end    []byte // [start, end); an empty end is the end of the key space
-	afterRevision uint64 // changes above it are sent; it rises while the watch is unsynced
+	afterRevision uint64 // changes above it are sent; it rises while the watch is unsynced; see also startsNow
 	seenChange    uint64 // if nonzero, the shard must have a change at this revision
-	fromNow       bool   // start at the current revision; prepare sets afterRevision
 	wantsPuts     bool
 	wantsDeletes  bool
 	withPrev      bool // send the previous versions, too
@@ -24,6 +23,9 @@ type watch struct {
 	deniedErr     error              // set if the watch lost authorization; guarded by the inbox's mu
 	reservation   memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
 }
+
+// startsNow reports whether the watch starts at the current revision, which prepare has yet to store in afterRevision.
+func (w *watch) startsNow() bool { return w.afterRevision == 0 }
 
 // wants reports whether the watch accepts a change of this type: a delete if deleted is set, and otherwise a put.
 func (w *watch) wants(deleted bool) bool {

@@ -16,13 +16,13 @@ import (
 // newest change of a shard that it has seen, and the shard checks that it has a change at exactly this revision.
 
 // checkSeenChanges returns ErrRolledBack if the shard lacks a change that the client has seen before it created the
-// watches. Only prepare calls it.
+// watches.
 func (f *feed) checkSeenChanges(ctx context.Context, created []*watch) error {
 	seen := uint64(0)
 	for _, w := range created {
 		seen = max(seen, w.seenChange) // a rollback loses the newest changes first
 	}
-	if seen == 0 || seen == f.checkedChange {
+	if seen == 0 {
 		return nil
 	}
 
@@ -40,8 +40,6 @@ func (f *feed) checkSeenChanges(ctx context.Context, created []*watch) error {
 	case !found:
 		return fmt.Errorf("%w: shard %d no longer has its change at revision %d", ErrRolledBack, f.shard.ID(), seen)
 	}
-
-	f.checkedChange = seen
 	return nil
 }
 

@@ -104,7 +104,6 @@ func (s *Stream) addToFeed(
 		start:         create.Start,
 		end:           create.End,
 		afterRevision: create.After,
-		fromNow:       create.After == 0,
 		seenChange:    create.SeenChange,
 		wantsPuts:     !create.NoPuts,
 		wantsDeletes:  !create.NoDeletes,
