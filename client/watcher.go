@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -256,6 +257,7 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 		taken = p.takeUpTo(taken, upTo)
 	}
 	w.returnedUpTo = max(w.returnedUpTo, upTo)
+	invariant.Ordered(w.reportedRevision, w.returnedUpTo, complete) // W10
 
 	progressDue := w.progressOverdue
 	w.progressOverdue = false
@@ -428,7 +430,10 @@ func (w *watcher) followSlots(p *watchPart, rejection *kvdpb.Error) bool {
 			retryAt:      time.Now().Add(g.backoff()),
 		}
 	}
-	next[0].pending = p.pending // they are at or below receivedUpTo, so no part gets them again
+	if invariant.Enabled {
+		invariant.Check(p.hasWholeRevisions(), "W11: the new owners do not send the pending events again")
+	}
+	next[0].pending = p.pending
 
 	i := slices.Index(w.parts, p)
 	w.parts = slices.Concat(w.parts[:i], next, w.parts[i+1:]) // a copy, because subscribe iterates over the parts

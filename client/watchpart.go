@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -161,6 +162,9 @@ func (p *watchPart) subscribeAtLeader(retry *cluster.Retry) error {
 	sp := w.opts.span()
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if invariant.Enabled {
+		invariant.Check(p.hasWholeRevisions(), "W11: a new subscription starts after all pending events")
+	}
 	p.sub = w.client.watchAt(rep.Node, p, &kvdpb.WatchCreate{
 		Start:      sp.start,
 		End:        sp.end,

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/store"
 )
@@ -59,7 +60,7 @@ type feedProgress struct {
 	hasUnsentChanges     bool   // the feed has read changes that it has not sent yet
 	reportedUpTo         uint64 // the client was told that its watches are complete up to this revision
 	reportDueUpTo        uint64 // the client has to be told once they are complete up to this revision
-	blockedAboveRevision uint64 // if nonzero, an unresolved intent may write a watched key above it
+	blockedAboveRevision uint64 // caches unresolvedIntents.blockedAbove, which is too slow for every event
 }
 
 // maxCompleteRevision returns the highest revision at which the feed can be complete while the dispatcher is at rev.
@@ -120,6 +121,11 @@ func (d *dispatcher) removeFeed(s *sender) {
 func (d *dispatcher) addSynced(w *watch) (until uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	invariant.Check(w.feed.progress.hasUnsentChanges, "W6: no other feed reports this one as complete while a watch joins it")
+	if invariant.Enabled {
+		invariant.Check(d.intents.allBlockFeedOf(w), "W3: the intents on the keys of a watch block its feed before it joins")
+	}
+
 	d.unsyncedWatches.remove(w)
 	d.syncedWatches.add(w)
 	return w.feed.progress.maxCompleteRevision(d.readUpTo)
@@ -317,6 +323,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 		}
 	}
 
+	invariant.Ordered(d.cursor, page.UpToRevision, d.readUpTo) // W1
 	d.cursor = page.UpToRevision
 	if multiShardRev > 0 {
 		d.dispatchers.closedRevisions.requestClose(multiShardRev)
@@ -340,6 +347,7 @@ func (d *dispatcher) wakeAllFeeds(from, upTo uint64) {
 		}
 		notify.Wake(f.inbox.wake)
 	}
+	invariant.Ordered(d.cursor, upTo, d.readUpTo) // W1
 	d.cursor = upTo
 	d.stateChanged.Notify()
 }

@@ -36,6 +36,27 @@ func (u unresolvedIntents) blockFeedOf(w *watch) {
 	}
 }
 
+// allBlockFeedOf reports whether every intent that may write into the range of a watch blocks the watch's feed.
+func (u unresolvedIntents) allBlockFeedOf(w *watch) bool {
+	for _, intent := range u {
+		if _, blocked := intent.blockedFeeds[w.feed]; !blocked && intent.mayWrite(w) {
+			return false
+		}
+	}
+	return true
+}
+
+// blockedAbove returns the lowest revision above which an intent may write a key that a feed watches, or 0 if none may.
+func (u unresolvedIntents) blockedAbove(f *feed) (rev uint64) {
+	for _, intent := range u {
+		_, blocked := intent.blockedFeeds[f]
+		if blocked && (rev == 0 || intent.Revision < rev) {
+			rev = intent.Revision
+		}
+	}
+	return rev
+}
+
 // mayWrite reports whether an intent may write into the range of a watch.
 func (u unresolvedIntents) mayWrite(w *watch) bool {
 	for _, intent := range u {
@@ -158,13 +179,7 @@ func (d *dispatcher) blockFeeds(intent *unresolvedIntent) {
 // unblockFeed resumes a feed after an intent was resolved. If the dispatcher is past the prepare revision, the feed has to
 // read what was written since. The caller holds mu.
 func (d *dispatcher) unblockFeed(f *feed, prepared uint64) {
-	f.progress.blockedAboveRevision = 0
-	for _, intent := range d.intents {
-		if _, blocked := intent.blockedFeeds[f]; blocked {
-			f.progress.blockAbove(intent.Revision)
-		}
-	}
-
+	f.progress.blockedAboveRevision = d.intents.blockedAbove(f)
 	if prepared < d.cursor {
 		if f.progress.firstUnreadRevision == 0 || f.progress.firstUnreadRevision > prepared {
 			f.progress.firstUnreadRevision = prepared + 1

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/store"
@@ -39,6 +40,7 @@ const (
 // sendChanges sends a page of changes to the synced watches, and one to the unsynced ones. busy reports whether there are
 // more changes.
 func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
+	cursorBefore := s.cursor
 	quiet := s.awaitProbe()
 	reportDue, err := s.findChanges()
 	if err != nil {
@@ -56,6 +58,7 @@ func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
 	}
 	more, err := s.sendToUnsynced(ctx)
 	s.finishSending()
+	invariant.Ordered(cursorBefore, s.cursor, s.pendingUpTo) // W4
 	return s.cursor < s.pendingUpTo || more, err
 }
 
@@ -65,6 +68,10 @@ func (s *sender) findChanges() (reportDue bool, err error) {
 	d := s.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	invariant.Check(s.cursor >= s.pendingUpTo || s.progress.hasUnsentChanges, "W6: no other feed reports this one as complete between its pages")
+	if invariant.Enabled {
+		invariant.Check(s.progress.blockedAboveRevision == d.intents.blockedAbove(s.feed), "W3: a feed stops at the oldest intent that blocks it")
+	}
 
 	if s.cursor >= s.pendingUpTo {
 		upTo := s.progress.maxCompleteRevision(d.cursor)

@@ -3,6 +3,7 @@ package watch
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -165,6 +166,9 @@ func (s *sender) reportFinalProgress(ctx context.Context) {
 
 // send sends a message, and records up to which revision it reports the watches as complete.
 func (s *sender) send(ctx context.Context, resp *kvdpb.WatchResponse) error {
+	if invariant.Enabled {
+		invariant.Check(s.stream.feedOf(s.shard.ID()) == s.feed, "W8: a feed has no successor until it has sent its last message")
+	}
 	if resp.Error == nil {
 		if err := s.checkLayout(); err != nil {
 			return err
