@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
 )
@@ -74,6 +75,8 @@ func (c *Client) readValidated(
 			if !lacksMark {
 				read.Request.Since = &marks[i].Revision
 			}
+			// R5: a change between the revision and a higher mark would be neither read nor reported.
+			invariant.Ordered(*read.Request.Since, rev)
 		}
 		if err := c.cluster.ReadShards(ctx, deadline, reads); err != nil {
 			return 0, err
@@ -81,6 +84,7 @@ func (c *Client) readValidated(
 
 		advanceMarks(marks, reads)
 		if finishRound(reads) {
+			invariant.Check(!lacksMark, "R6: a read without all marks, which has fetched no keys, is never valid")
 			c.cluster.ObserveReadRevision(rev)
 			return rev, nil
 		}

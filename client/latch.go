@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -123,6 +124,12 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 func (h *keyLatch) request(
 	ctx context.Context, c *Client, shards []*cluster.Shard, reqs map[*cluster.Shard]*kvdpb.HoldRequest,
 ) (granted int, err error) {
+	if invariant.Enabled {
+		for target := range h.requested {
+			invariant.Check(target.shard.ID < shards[0].ID, "R9: a client holds latches only on shards below those that it requests")
+		}
+	}
+
 	var mu sync.Mutex // guards h and granted
 	granted = len(shards)
 	var requests errgroup.Group

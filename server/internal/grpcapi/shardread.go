@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/revision"
@@ -238,8 +239,16 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 	if leadership == nil {
 		return r.NotLeader()
 	}
+
+	// The search below finds only applied writes, and the client uses Resolved or Complete as its next mark.
+	invariant.Check(s.triedProof && s.proofErr == nil, "R2: a read is validated only after a proof of leadership")
+	if invariant.Enabled {
+		hasIntent := r.FSM().Intents().HasConflict(accessesOfConfirm(scopeOfRead(op)), res.Resolved)
+		invariant.Check(!hasIntent, "R3: the keys have no intent at or below the resolved revision")
+	}
 	res.Tenure = leadership.Nonce + data.LayoutRevision()
 	res.Complete, _ = r.CompleteRevision(res.Resolved)
+	invariant.Ordered(res.Complete, res.Resolved) // R4
 
 	// Skip the search if the store can rule out a change.
 	var mayHaveChanged bool
