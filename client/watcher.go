@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // watcher merges the events of all shards that a Watch covers. It keeps one watchPart per slotGroup (initially one per
@@ -437,7 +438,22 @@ func (w *watcher) followSlots(p *watchPart, rejection *kvdpb.Error) bool {
 
 	i := slices.Index(w.parts, p)
 	w.parts = slices.Concat(w.parts[:i], next, w.parts[i+1:]) // a copy, because subscribe iterates over the parts
+	if invariant.Enabled {
+		invariant.Check(w.partsAreDisjoint(), "M10: no two parts of a watch receive the events of the same slot")
+	}
 	w.resubscribe()
+	return true
+}
+
+// partsAreDisjoint reports whether each slot is in at most one part of a cross-shard watch. The caller holds mu.
+func (w *watcher) partsAreDisjoint() bool {
+	var seen slot.Set
+	for _, p := range w.parts {
+		if seen.Intersects(p.allSlots()) {
+			return false
+		}
+		seen.Union(p.allSlots())
+	}
 	return true
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -95,6 +96,7 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 
 // copyVersion writes a version that comes from another shard or from a backup.
 func (r *applier) copyVersion(v *logpb.Version, lease uint64) error {
+	invariant.Check(v.ModRevision < r.rev, "M4: a copied version is older than its entry, so no later write is below it")
 	version := store.Version{
 		Key:            v.Key,
 		Value:          v.Value,

@@ -8,7 +8,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
 )
 
@@ -97,6 +99,10 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 
 	writes = slices.Clone(writes)
 	for i, w := range writes {
+		if invariant.Enabled {
+			key := writtenKey(w)
+			invariant.Check(key == nil || r.fsm.slots.Has(slot.Of(key)), "M2: a shard gives up no slot that an intent may write")
+		}
 		writes[i] = copyWrite(w)
 	}
 

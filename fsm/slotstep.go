@@ -3,6 +3,7 @@ package fsm
 import (
 	"slices"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -118,6 +119,12 @@ func (r *applier) adoptSlots(slots *slot.Set) error {
 
 // setSlots changes the slots that the shard owns, and their layout.
 func (r *applier) setSlots(slots slot.Set, layout uint64) {
+	if invariant.Enabled {
+		// A new or restored shard gets its first layout from the cluster map.
+		hadSlots := r.fsm.slots != nil && r.fsm.slots.Len() > 0
+		invariant.Check(layout == r.rev || !hadSlots, "M9: the revision of each change of the slots becomes the layout")
+	}
+
 	r.fsm.slots = &slots
 	r.fsm.layoutRevision = layout
 	r.batch.SetSlots(slots, layout)

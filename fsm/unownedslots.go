@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
@@ -172,7 +173,8 @@ func (x *unownedSlots) stageRecords(move, piece uint64, records []*logpb.SlotRec
 	s := stagedPiece{key: string(key), moveID: move, data: data}
 
 	byKey := func(s stagedPiece, key string) int { return strings.Compare(s.key, key) }
-	i, _ := slices.BinarySearchFunc(x.stagedPieces, s.key, byKey)
+	i, found := slices.BinarySearchFunc(x.stagedPieces, s.key, byKey)
+	invariant.Check(!found, "M3: each piece of a copy is applied once")
 	x.stagedPieces = slices.Insert(x.stagedPieces, i, s)
 	x.records.Put(s.key, data)
 	return nil

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
@@ -159,6 +160,8 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 			v.Expired = c.Expired
 			reply.Versions = append(reply.Versions, v)
 		}
+		// M5: the new owner continues after UpTo, so it would miss a transaction that commits below it.
+		invariant.Ordered(req.After, page.UpToRevision, upTo)
 		reply.UpTo = page.UpToRevision
 		reply.More = page.More
 	}
