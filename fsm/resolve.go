@@ -79,6 +79,7 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 
 // markResolved ends an intent whose part was executed or dropped.
 func (r *applier) markResolved(in *intent) {
+	invariant.Check(!in.resolved, "an intent is either applied or dropped, and only once")
 	intents := &r.fsm.intents
 	in.resolved = true
 	intents.newlyResolved = append(intents.newlyResolved, in)

@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"time"
@@ -40,7 +41,7 @@ func main() {
 
 func run(names []string, swarm bool) error {
 	if swarm && len(names) == 0 {
-		names = swarmBugs
+		names = slices.Concat(swarmBugs, slices.Sorted(maps.Keys(narrowSwarmBugs)))
 	}
 	chosen, err := selectBugs(names)
 	if err != nil {
@@ -48,7 +49,7 @@ func run(names []string, swarm bool) error {
 	}
 	if swarm {
 		for i := range chosen {
-			chosen[i].foundBy = swarmTest
+			chosen[i].foundBy = swarmTestFor(chosen[i].name)
 		}
 	}
 

@@ -32,7 +32,6 @@ var (
 var swarmBugs = []string{
 	"floor-update-aborts",
 	"one-shard-not-validated",
-	"mark-above-read",
 	"read-below-commit",
 	"range-slot-not-checked",
 	"rejected-branch-commits",
@@ -49,4 +48,36 @@ var swarmBugs = []string{
 	"queue-backlog-fails",
 	"barrier-opens-for-one",
 	"compacted-ack-not-taken",
+}
+
+const (
+	orderedFeatures   = "dense-keys,blind-bursts,step-delays,sudden-faults,clock-skew,small-limits"
+	sequencerFeatures = "dense-keys,blind-bursts,step-delays,uneven-links,clock-skew"
+)
+
+// narrowSwarmBugs breaks each safety rule of marks, lazy cleanup, waves and ordered writes. The swarm must find these bugs from
+// fresh seeds with the given features.
+var narrowSwarmBugs = map[string]string{
+	"mark-above-read":             "chain,clock-skew",
+	"mark-after-first-read":       "chain,clock-skew",
+	"lazy-resolve-confirmed":      "pairs,sudden-faults,process-faults",
+	"wave-replies-mixed-up":       orderedFeatures,
+	"results-are-ordered":         "dense-keys,blind-bursts",
+	"ordered-applied-early":       orderedFeatures,
+	"ordered-commit-aborted":      sequencerFeatures,
+	"ordered-commit-not-stored":   sequencerFeatures,
+	"ordered-revisions-fall":      sequencerFeatures,
+	"orders-share-keys":           sequencerFeatures,
+	"revision-of-other-sequencer": sequencerFeatures,
+}
+
+// swarmTestFor returns the swarm that searches for a bug.
+func swarmTestFor(name string) testRun {
+	features, isNarrow := narrowSwarmBugs[name]
+	if !isNarrow {
+		return swarmTest
+	}
+	test := narrowSwarm(features, swarmTest.wantMessage)
+	test.searchTime = swarmTest.searchTime
+	return test
 }
