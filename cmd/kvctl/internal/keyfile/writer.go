@@ -94,8 +94,9 @@ func (w *Writer) Add(l *line.KeyVersion) error {
 }
 
 var (
-	// formulaRE matches a cell that a spreadsheet would evaluate. In many countries, semicolons separate cells too.
-	formulaRE = regexp.MustCompile(`^\s*[=@+-]|[;\t]\s*"?[=@+-]`)
+	// formulaRE matches a cell that a spreadsheet would evaluate. In many countries, semicolons separate cells. A
+	// spreadsheet then ignores the quote after a comma, so a newline within the value begins a cell too.
+	formulaRE = regexp.MustCompile(`^\s*[=@+-]|[;\t\n]\s*"?[=@+-]`)
 	numberRE  = regexp.MustCompile(`^[+-]\d+(\.\d+)?([eE][+-]?\d+)?$`)
 )
 

@@ -13,6 +13,8 @@ import (
 func TestCSVHasNoFormulas(t *testing.T) {
 	for cell, wantPlain := range map[string]bool{
 		"=1+1": false, "@SUM(1)": false, "+A1": false, "-1+A1": false, "\t=1": false, " =1": false, "a;=1": false, "a\t=1": false,
+		"a\n=1": false,
+
 		"-5": true, "+1.5e3": true, "a=b": true, "a@example.com": true, "a-b;c": true,
 	} {
 		var out strings.Builder
