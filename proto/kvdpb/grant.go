@@ -5,6 +5,8 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // DisplayName returns the name of a kind of grant in commands and messages.
@@ -27,6 +29,27 @@ func (x *Grant) DisplayText() string {
 	default:
 		return x.Kind.DisplayName() + " " + KeyText(x.Prefix)
 	}
+}
+
+// queuePermissions are shorthands for grants on the keys of a queue. Each part follows the queue's prefix.
+var queuePermissions = map[string][]struct {
+	kind Grant_Kind
+	part string
+}{
+	"queue":       {{Grant_KIND_READ, ""}, {Grant_KIND_WRITE, ""}},
+	"queue-push":  {{Grant_KIND_READ, queue.Timers}, {Grant_KIND_CREATE, queue.Waiting}},
+	"queue-delay": {{Grant_KIND_CREATE, queue.Taken + queue.Delayed}, {Grant_KIND_CREATE, queue.Timers + queue.Delayed}},
+}
+
+// IsQueuePermission reports whether a permission takes the name of a queue, like "queue-push".
+func IsQueuePermission(permission string) bool { return queuePermissions[permission] != nil }
+
+// QueueGrants returns the grants that make up a queue permission, or nil for any other permission.
+func QueueGrants(permission, name string) (grants []*Grant) {
+	for _, p := range queuePermissions[permission] {
+		grants = append(grants, &Grant{Kind: p.kind, Prefix: []byte(queue.PrefixOf(name).Key(p.part, ""))})
+	}
+	return grants
 }
 
 // KeyText formats a key or prefix for display. It is quoted only if it is empty or would be ambiguous.

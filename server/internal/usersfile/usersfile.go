@@ -27,7 +27,7 @@ const maxFileBytes = 256 << 10
 
 type document struct {
 	Users map[string]user `yaml:"users"`
-	// Roles maps each role to its key prefixes, by permission.
+	// Roles maps each role to its key prefixes or queue names, by permission.
 	Roles map[string]map[string][]string `yaml:"roles"`
 }
 
@@ -137,12 +137,22 @@ func decode(text []byte) (doc document, _ error) {
 	}
 }
 
-// parseGrants converts the prefixes of a role to grants. A leading "=" selects one exact key.
+// parseGrants converts the prefixes and queue names of a role to grants. A leading "=" selects one exact key.
 func parseGrants(prefixes map[string][]string) (grants []*kvdpb.Grant, _ error) {
 	for _, permission := range slices.Sorted(maps.Keys(prefixes)) {
+		if lower := strings.ToLower(permission); kvdpb.IsQueuePermission(lower) {
+			for _, name := range prefixes[permission] {
+				if name == "" {
+					return nil, fmt.Errorf("%s has an empty name: list each queue by name", permission)
+				}
+				grants = append(grants, kvdpb.QueueGrants(lower, name)...)
+			}
+			continue
+		}
+
 		kind := kvdpb.Grant_Kind(kvdpb.Grant_Kind_value["KIND_"+strings.ToUpper(permission)])
 		if !kind.AppliesToKeys() {
-			return nil, fmt.Errorf("unknown permission %q: use read, write, create, lock or audit", permission)
+			return nil, fmt.Errorf("unknown permission %q: use read, write, create, lock, audit, queue, queue-push or queue-delay", permission)
 		}
 		for _, prefix := range prefixes[permission] {
 			key, exact := strings.CutPrefix(prefix, "=")

@@ -79,6 +79,7 @@ func TestInvalidFiles(t *testing.T) {
 		"users: {a: {token-file: " + goodToken + "}}": "file of its own",
 		"users: {a: &u {token-file: good}, b: *u}":    "token of another user",
 		onlyRoot + "roles: {r: {rw: [a/]}}":           "unknown permission",
+		onlyRoot + "roles: {r: {queue: ['']}}":        "queue has an empty name",
 		"users: {a: {token-file: [good]}}":            "token-file on line 1 is not a path",
 		"```yaml\n" + onlyRoot + "```\n":              "line 1 is a Markdown code fence",
 		"users:\n\u00a0 root: {roles: [admin]}":       "line 2 contains a no-break space",
@@ -87,6 +88,32 @@ func TestInvalidFiles(t *testing.T) {
 		_, err := read(t, text)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, goodToken[:40]) {
 			t.Errorf("%q: got %v, want %q and no token", text, err, want)
+		}
+	}
+}
+
+// A queue permission yields the same grants as in 'kvctl role grant'.
+func TestQueuePermissions(t *testing.T) {
+	for permission, want := range map[string]string{
+		"queue: [jobs]":        "read queue/{jobs}/, write queue/{jobs}/",
+		"queue-push: ['{a}b']": "read queue/{a}b/t/, create queue/{a}b/r/",
+		"queue-delay: [jobs]":  "create queue/{jobs}/p/ffffffffffffffff, create queue/{jobs}/t/ffffffffffffffff",
+	} {
+		initial, err := read(t, "users: {root: {roles: [admin]}, app: {roles: [r], token-file: good}}\nroles: {r: {"+permission+"}}")
+		if err != nil {
+			t.Fatal(err)
+		}
+		app, _, err := rulesOf(t, initial).UserByToken(goodToken, time.Now())
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		var grants []string
+		for _, g := range app.Grants() {
+			grants = append(grants, g.DisplayText())
+		}
+		if got := strings.Join(grants, ", "); got != want {
+			t.Errorf("%s: got %s, want %s", permission, got, want)
 		}
 	}
 }

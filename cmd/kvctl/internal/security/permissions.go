@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/suggest"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -27,41 +26,16 @@ const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a sin
 	"  admin       everything in operate, plus read and write all keys and manage users, roles and TLS\n" +
 	"  backup      read all keys, roles and users"
 
-// queuePermissions maps each queue permission to the permissions on the queue's keys.
-var queuePermissions = map[string]func(name string) []client.Permission{
-	"queue": func(name string) []client.Permission {
-		keys := concurrency.QueuePrefix(name)
-		return []client.Permission{
-			{Kind: "read", Prefix: keys},
-			{Kind: "write", Prefix: keys},
-		}
-	},
-	"queue-delay": func(name string) []client.Permission {
-		messages, timers := concurrency.DelayKeys(name)
-		return []client.Permission{
-			{Kind: "create", Prefix: messages},
-			{Kind: "create", Prefix: timers},
-		}
-	},
-	"queue-push": func(name string) []client.Permission {
-		writes, reads := concurrency.PushKeys(name)
-		return []client.Permission{
-			{Kind: "read", Prefix: reads},
-			{Kind: "create", Prefix: writes},
-		}
-	},
-}
-
 // takesName reports whether a kind of permission is followed by a prefix, key or queue name.
 func takesName(kind string) bool {
-	return queuePermissions[kind] != nil || (client.Permission{Kind: kind}).OnKeys()
+	return kvdpb.IsQueuePermission(kind) || (client.Permission{Kind: kind}).OnKeys()
 }
 
 // checkKinds verifies that all kinds are known, and that either all or none of them take a name.
 func checkKinds(kinds []string) error {
 	for _, kind := range kinds {
 		switch {
-		case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
+		case !kvdpb.IsQueuePermission(kind) && !(client.Permission{Kind: kind}).Known():
 			return unknownPermission(kind)
 		case takesName(kind) != takesName(kinds[0]):
 			return cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments",
@@ -90,11 +64,13 @@ func parsePermissions(words []string) (permissions []client.Permission, err erro
 		}
 
 		for _, kind := range kinds {
-			if expand := queuePermissions[kind]; expand != nil {
+			if kvdpb.IsQueuePermission(kind) {
 				if name == "" {
 					return nil, cli.Usagef("%s requires a queue name", kind)
 				}
-				permissions = append(permissions, expand(name)...)
+				for _, g := range kvdpb.QueueGrants(kind, name) {
+					permissions = append(permissions, client.Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix)})
+				}
 				continue
 			}
 			key, exact := strings.CutPrefix(name, "=")

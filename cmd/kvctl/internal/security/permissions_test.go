@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
@@ -41,6 +42,18 @@ func TestParsePermissions(t *testing.T) {
 		if _, err := parsePermissions(strings.Fields(words)); program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", words, err, want)
 		}
+	}
+}
+
+// TestQueuePermissionsMatchClient: the queue permissions cover the keys that the client says it uses.
+func TestQueuePermissionsMatchClient(t *testing.T) {
+	writes, reads := concurrency.PushKeys("jobs")
+	messages, timers := concurrency.DelayKeys("jobs")
+	want := []client.Permission{
+		{Kind: "read", Prefix: reads}, {Kind: "create", Prefix: writes}, {Kind: "create", Prefix: messages}, {Kind: "create", Prefix: timers},
+	}
+	if got, err := parsePermissions([]string{"queue-push,queue-delay", "jobs"}); !slices.Equal(got, want) {
+		t.Errorf("got %v, %v, want %v", got, err, want)
 	}
 }
 
