@@ -164,6 +164,18 @@ const (
 	kindWrite = kvdpb.Grant_KIND_WRITE
 )
 
+// The grants of a queue permission get no advice on their prefixes, which the user has not chosen.
+func TestQueueGrantsHaveNoNotes(t *testing.T) {
+	s := newRecordStore(t)
+	for _, permission := range []string{"queue", "queue-push", "queue-delay"} {
+		for _, name := range []string{"jobs", "{shop}orders"} {
+			if notes := s.mustChange(grantToRole(permission, kvdpb.QueueGrants(permission, name)...)); notes != "" {
+				t.Errorf("%s %s: got the notes %q, want none", permission, name, notes)
+			}
+		}
+	}
+}
+
 func TestRoles(t *testing.T) {
 	s := newRecordStore(t)
 	if notes := s.mustChange(grantToRole("consul", grant(kindRead, "{consul/dc1}e"))); strings.Contains(notes, "end the prefix with a /") {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
@@ -155,6 +156,10 @@ func grantTexts(grants []*kvdpb.Grant) []string {
 // word.
 var apiKeyPrefix = regexp.MustCompile(`^\{(consul|etcd|zookeeper)/[^}]*\}[a-z]$`)
 
+// delayKeyPrefix matches the prefixes that the permission queue-delay grants. They end in the middle of a name on purpose,
+// because the name of each delayed bucket continues them.
+var delayKeyPrefix = regexp.MustCompile(`(?s)^` + queue.Root + `.+/(` + queue.Taken + `|` + queue.Timers + `)` + queue.Delayed + `$`)
+
 const endWithSlash = "end the prefix with a /"
 
 // prefixHint returns a note if the prefix of a grant or quota probably matches other keys than intended: all keys, only
@@ -168,7 +173,7 @@ func prefixHint(subject string, prefix []byte, remedy string) string {
 		return fmt.Sprintf("%s only applies to keys with a literal * in their names: omit the * to include all keys that begin with %s",
 			subject, kvdpb.KeyText(shorter))
 	}
-	if apiKeyPrefix.Match(prefix) {
+	if apiKeyPrefix.Match(prefix) || delayKeyPrefix.Match(prefix) {
 		return ""
 	}
 
