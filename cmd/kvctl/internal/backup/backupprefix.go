@@ -77,7 +77,7 @@ func restorePrefix(
 	revision uint64, resumeFlag string, old iter.Seq2[*line.KeyVersion, error],
 ) error {
 	f.into = f.targetPrefix()
-	bar := cli.NewProgressBar(a.Stderr, "restoring "+f.prefix)
+	bar := cli.NewProgressBar(a.Stderr, "restoring "+cli.KeyField(f.prefix))
 	defer bar.Clear()
 
 	result := prefixResult{Time: client.TimeOf(revision).UTC().Format(cli.TimeFormat)}

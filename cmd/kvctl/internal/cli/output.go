@@ -14,6 +14,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/internal/bytesize"
 	"github.com/kvd-io/kvd/internal/fsync"
 )
@@ -108,6 +109,15 @@ func MarshalJSON(v any) ([]byte, error) {
 
 // KeyField formats a key as a field of a line. Keys with tabs or newlines are quoted.
 func KeyField(key string) string { return quoteIfAny(key, "\t\n\r") }
+
+// KeyList formats keys for one line, separated by spaces. Keys with tabs, newlines or invalid UTF-8 are quoted.
+func KeyList(keys []string) string {
+	fields := make([]string, len(keys))
+	for i, key := range keys {
+		fields[i] = KeyField(view.PrintableName(key))
+	}
+	return strings.Join(fields, " ")
+}
 
 // ValueField formats a value as the last field of a line. Values with newlines are quoted.
 func ValueField(value []byte) string { return quoteIfAny(string(value), "\n\r") }

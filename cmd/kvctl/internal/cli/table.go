@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"unicode/utf8"
 )
@@ -27,10 +28,17 @@ func (a *App) NewTable(headers ...string) *Table {
 	return t
 }
 
-// AddRow adds a row. Cells of type State are colored.
+// AddRow adds a row. Cells of type State are colored. Strings with tabs or newlines are quoted, so that a row is one line.
 func (t *Table) AddRow(cells ...any) {
-	t.rows = append(t.rows, cells)
-	for i, cell := range cells {
+	row := slices.Clone(cells)
+	for i, cell := range row {
+		if text, ok := cell.(string); ok {
+			row[i] = KeyField(text)
+		}
+	}
+
+	t.rows = append(t.rows, row)
+	for i, cell := range row {
 		if i == len(t.widths) {
 			t.widths = append(t.widths, 0)
 		}

@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/internal/textfile"
@@ -188,8 +187,7 @@ func explainRecovery(a *cli.App, plan *client.RecoveryPlan, file string) error {
 	if len(plan.Torn) > 0 {
 		fmt.Fprintln(a.Stdout, "The following transactions may be affected:")
 		for _, t := range plan.Torn {
-			keys := strings.Join(view.PrintableNames(t.Keys), " ")
-			fmt.Fprintf(a.Stdout, "  %s  %s\n", t.ID, cli.OrDash(keys))
+			fmt.Fprintf(a.Stdout, "  %s  %s\n", t.ID, cli.OrDash(cli.KeyList(t.Keys)))
 		}
 		if plan.MoreTorn > 0 {
 			fmt.Fprintf(a.Stdout, "  and up to %d more\n", plan.MoreTorn)

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"io/fs"
@@ -11,6 +12,7 @@ import (
 
 	"golang.org/x/text/encoding/unicode"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -120,5 +122,18 @@ func TestNothingToRecover(t *testing.T) {
 	}
 	if _, err := os.Stat(file); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("the file is there: %v", err)
+	}
+}
+
+// TestRecoveryQuotesKeys: each transaction that a recovery may affect is on one line.
+func TestRecoveryQuotesKeys(t *testing.T) {
+	var out strings.Builder
+	a := &cli.App{Stdout: bufio.NewWriter(&out)}
+	plan := &client.RecoveryPlan{Torn: []client.TornTxn{{ID: "1", Keys: []string{"a", "b\nc"}}}}
+	if err := errors.Join(explainRecovery(a, plan, "plan.json"), a.Stdout.Flush()); err != nil {
+		t.Fatal(err)
+	}
+	if want := `  1  a "b\nc"` + "\n"; !strings.Contains(out.String(), want) {
+		t.Errorf("got %q, want %q in it", &out, want)
 	}
 }

@@ -34,9 +34,9 @@ func newElect(a *cli.App) *cobra.Command {
 		Long: "Campaign in election NAME, publishing VALUE to observers. Once elected, the command prints a fencing token and\n" +
 			"remains leader until interrupted. It exits with status 1 if leadership is lost.\n\n" +
 			"With --observe, print the current leader and every leader change until interrupted. Each line contains the\n" +
-			"tab-separated token, owner and value, or \"nobody\" if there is no leader. With -o json, each line is an object, and\n" +
-			"its leader field is null if there is no leader. Pass both VALUE and --observe to campaign and observe at the same\n" +
-			"time.\n\n" +
+			"tab-separated token, owner and value, or \"nobody\" if there is no leader. They are quoted as in 'kvctl range'.\n" +
+			"With -o json, each line is an object, and its leader field is null if there is no leader. Pass both VALUE and\n" +
+			"--observe to campaign and observe at the same time.\n\n" +
 			"An election is a lock with a value. Use 'kvctl lock show NAME' to list the leader and candidates, and 'kvctl lock\n" +
 			"release NAME --force' to evict the leader. Writes with --fence NAME=TOKEN are rejected once leadership is lost.",
 		Example:           "  kvctl elect scheduler 10.0.0.7:80\n  kvctl elect scheduler --observe -o json",
@@ -167,7 +167,7 @@ func printLeader(a *cli.App, l *concurrency.Leader) error {
 			Value: base64.StdEncoding.EncodeToString(l.Value),
 			Text:  view.TextOrNil(l.Value),
 		}
-		text = fmt.Sprintf("%d\t%s\t%s", l.Token, l.Owner, l.Value)
+		text = fmt.Sprintf("%d\t%s\t%s", l.Token, cli.KeyField(l.Owner), cli.ValueField(l.Value))
 	}
 
 	result := struct {

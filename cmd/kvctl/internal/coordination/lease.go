@@ -146,7 +146,7 @@ func newLeaseTTL(a *cli.App) *cobra.Command {
 		Use:   "ttl ID",
 		Short: "Show a lease's remaining TTL, keys and locks",
 		Long: "Show a lease's remaining TTL, its attached keys (up to 10,000 per shard), and the locks it holds or is waiting for.\n" +
-			"Exits with status 4 if the lease has expired or been revoked.",
+			"Names are quoted as in 'kvctl range'. Exits with status 4 if the lease has expired or been revoked.",
 	}, func(cmd *cobra.Command, id uint64) error {
 		return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 			l, err := c.LeaseState(ctx, id)
@@ -165,10 +165,10 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 	var text strings.Builder
 	fmt.Fprintf(&text, "%v left of %v", l.Left, l.TTL)
 	for _, key := range keys {
-		fmt.Fprintf(&text, "\nkey\t%s", key)
+		fmt.Fprintf(&text, "\nkey\t%s", cli.KeyField(key))
 	}
 	for _, name := range locks {
-		fmt.Fprintf(&text, "\nlock\t%s", name)
+		fmt.Fprintf(&text, "\nlock\t%s", cli.KeyField(name))
 	}
 
 	details := view.LeaseDetails{LeaseState: view.NewLeaseState(l), Keys: keys, Locks: locks}

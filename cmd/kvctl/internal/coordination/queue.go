@@ -99,7 +99,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 		Long: "Receive the next message and print its ID and value, separated by a tab. The message stays hidden from other\n" +
 			"consumers for the visibility timeout (--visibility), even after kvctl exits. Before the timeout expires, use the ID\n" +
 			"to acknowledge the message ('kvctl queue ack'), requeue it ('nack'), or extend the timeout ('renew'). Exits with\n" +
-			"status 4 if the queue is empty.\n\n" +
+			"status 4 if the queue is empty. The value is never quoted, so it can span several lines.\n\n" +
 			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
 			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. COMMAND receives the message on stdin,\n" +
 			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
@@ -224,6 +224,7 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 	return err
 }
 
+// printMessage prints a message. The value is the rest of the output and stays raw, because scripts process it.
 func printMessage(a *cli.App, m *concurrency.Message) error {
 	cells := []any{m.ID, m.Attempts, cli.FormatCell(string(m.Value))}
 	text := fmt.Sprintf("%s\t%s", m.ID, m.Value)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -63,8 +62,8 @@ func printTxns(a *cli.App, txns []client.TxnInfo) error {
 	}
 
 	t := a.NewTable("ID", "SHARD", "STATE", "AGE", "COORDINATOR", "KEYS")
-	for i, txn := range txns {
-		t.AddRow(txn.ID, txn.Shard, txn.State, txn.Since.Round(time.Millisecond), txn.Anchor, strings.Join(out[i].Keys, " "))
+	for _, txn := range txns {
+		t.AddRow(txn.ID, txn.Shard, txn.State, txn.Since.Round(time.Millisecond), txn.Anchor, cli.KeyList(txn.Keys))
 	}
 	return t.Flush()
 }
