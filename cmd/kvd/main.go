@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"github.com/kvd-io/kvd/internal/helptext"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -84,7 +85,7 @@ func newRoot(logs *logWriter) *cobra.Command {
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return &usageError{otherToolWords.SuggestFlag(err, cmd)}
 	})
-	root.SetVersionTemplate(versionLine())
+	root.SetVersionTemplate(versionText())
 	root.SetHelpCommand(newHelp())
 	root.SetErr(logs)
 	helptext.Install(root, helptext.Width(os.Stdout, os.Getenv("COLUMNS")))
@@ -121,12 +122,12 @@ func newHelp() *cobra.Command {
 func newVersionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "Print the version",
+		Short: "Print the version and commit",
 		Args:  usageArgs(cobra.NoArgs),
-		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), versionLine()) },
+		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), versionText()) },
 	}
 }
 
-func versionLine() string {
-	return fmt.Sprintf("kvd %s %s %s/%s\n", server.Version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
+func versionText() string {
+	return fmt.Sprintf("kvd %s %s %s/%s\n%s", server.Version, runtime.Version(), runtime.GOOS, runtime.GOARCH, release.CommitLine())
 }

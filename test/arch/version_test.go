@@ -3,6 +3,7 @@ package arch
 import (
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -42,5 +43,59 @@ func TestVersionsAgree(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "env", "-u", "VERSION", "-u", "MAKEFLAGS", "make", "-C", "../..", "-n", "dist").CombinedOutput()
 	if want := "VERSION=" + release.Version + " "; err != nil || !strings.Contains(string(out), want) {
 		t.Errorf("make -n dist: got %q and error %v, want %q", out, err, want)
+	}
+}
+
+// TestBuildsLinkCommit: make and the image pass the commit to the linker, so that it does not depend on -buildvcs.
+func TestBuildsLinkCommit(t *testing.T) {
+	const flag = "-X " + modulePrefix + "internal/release.linkedCommit="
+	for _, target := range []string{"build", "dist"} {
+		out, err := exec.CommandContext(t.Context(), "env", "-u", "MAKEFLAGS", "make", "-C", "../..", "-n", target, "COMMIT=abc").CombinedOutput()
+		if !strings.Contains(string(out), flag+"abc") {
+			t.Errorf("make -n %s: got %q and error %v, want %q", target, out, err, flag+"abc")
+		}
+	}
+
+	text, err := os.ReadFile("../../deploy/Containerfile")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !strings.Contains(string(text), flag) {
+		t.Errorf("deploy/Containerfile lacks %q", flag)
+	}
+}
+
+// TestCommitScript: scripts/commit.sh finds the commit of a clone and of an image's build context, and none in an archive.
+func TestCommitScript(t *testing.T) {
+	script, err := filepath.Abs("../../scripts/commit.sh")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const clone = `mkdir scripts; cp "$0" scripts; git init -q; git add .; git -c user.name=a -c user.email=a@example.com commit -qm a`
+	const keepOnlyRefs = "rm -r .git/objects .git/index .git/config"
+
+	for _, c := range []struct{ name, prepare, want string }{
+		{"clone", ":", "HASH"},
+		{"changed clone", "touch new", "HASH-dirty"},
+		{"worktree", "git worktree add -q other; cd other", "HASH"},
+		{"image", keepOnlyRefs, "HASH"},
+		{"image with packed refs", "git pack-refs --all; " + keepOnlyRefs, "HASH"},
+		{"image of a tag", "git checkout -q --detach; " + keepOnlyRefs, "HASH"},
+		{"archive", "rm -r .git", ""},
+		{"archive in another repository", "mkdir kvd; cp -r scripts kvd; cd kvd", ""},
+	} {
+		cmd := exec.CommandContext(t.Context(), "sh", "-ec", clone+"; git rev-parse HEAD; "+c.prepare+"; scripts/commit.sh", script)
+		cmd.Dir = t.TempDir()
+		// Keep out the user's configuration, and the GIT_DIR of a hook.
+		cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "GIT_CONFIG_NOSYSTEM=1"}
+		out, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Fatalf("%s: %v: %s", c.name, err, out)
+		}
+
+		hash, got, _ := strings.Cut(strings.TrimSpace(string(out)), "\n")
+		if want := strings.Replace(c.want, "HASH", hash, 1); got != want {
+			t.Errorf("%s: got %q, want %q", c.name, got, want)
+		}
 	}
 }

@@ -83,6 +83,9 @@ func TestDebianPackage(t *testing.T) {
 		if got := m.exec(t, binary, "version"); !strings.HasPrefix(got, binary+" v1.2.3 ") {
 			t.Errorf("%s version = %q, want the version passed to make", binary, got)
 		}
+		if got := m.exec(t, binary, "version"); !strings.Contains(got, "\ncommit=") {
+			t.Errorf("%s version = %q, want a commit", binary, got)
+		}
 	}
 	out := m.exec(t, "systemd-analyze", "verify", "kvd.service", "kvd-backup.service", "kvd-backup-check.service", "kvd-backup-check.timer", "kvd-mirror.service")
 	if out != "" {

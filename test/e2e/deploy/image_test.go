@@ -3,6 +3,8 @@
 package deploy
 
 import (
+	"os"
+	"strings"
 	"testing"
 	"time"
 )
@@ -28,4 +30,17 @@ func TestBackupInContainer(t *testing.T) {
 	// This is an hour ago in Tokyo. Read as UTC, it would be in the future.
 	hourAgo := time.Now().UTC().Add(8 * time.Hour).Format("2006-01-02 15:04")
 	p.run(t, "podman", kvctl("backup", "restore", "--from-history", hourAgo, "--prefix", "greeting", "--dry-run")...)
+}
+
+// TestImageReportsCommit: an image that is built from a clone knows its commit without a build argument.
+func TestImageReportsCommit(t *testing.T) {
+	if _, err := os.Stat("../../../.git/HEAD"); err != nil {
+		t.Skipf("not a clone: %v", err)
+	}
+	buildImage(t)
+	p := podmanEnvironment(t)
+	want := "commit=" + strings.TrimSpace(p.run(t, "git", "rev-parse", "HEAD"))
+	if got := p.run(t, "podman", "run", "--rm", "--network", "none", image, "version"); !strings.Contains(got, want) {
+		t.Errorf("got %q, want %q in it", got, want)
+	}
 }

@@ -99,8 +99,9 @@ func (b *build) run() (string, error) {
 		tags += ",invariants"
 	}
 
-	// Without debug information, the linker is faster.
-	args := []string{"build", "-tags", tags, "-ldflags=-w", "-o", dir + string(filepath.Separator)}
+	// Without debug information, the linker is faster. The commit is made up, so that it does not depend on the checkout.
+	const ldflags = "-ldflags=-w -X github.com/kvd-io/kvd/internal/release.linkedCommit=0123abc"
+	args := []string{"build", "-tags", tags, ldflags, "-o", dir + string(filepath.Separator)}
 	if b.commit != "" {
 		source = filepath.Join(dir, "source")
 		if err := checkOut(ctx, b.commit, source, b.replacementFiles); err != nil {

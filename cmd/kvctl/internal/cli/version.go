@@ -3,8 +3,11 @@ package cli
 import (
 	"fmt"
 	"runtime"
+	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/internal/release"
 )
 
 // Version returns the kvctl version.
@@ -13,7 +16,7 @@ func (a *App) Version() string { return a.Program.Version }
 func (a *App) newVersionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "Print the kvctl version (see 'kvctl status' for node versions)",
+		Short: "Print the kvctl version and commit (see 'kvctl status' for node versions)",
 		Args:  UsageArgs(cobra.NoArgs),
 		RunE:  func(*cobra.Command, []string) error { return a.printOwnVersion() },
 	}
@@ -36,14 +39,16 @@ func (a *App) printOwnVersion() error {
 		Version  string `json:"version"`
 		Go       string `json:"go"`
 		Platform string `json:"platform"`
+		Commit   string `json:"commit,omitempty"`
 	}{
 		Version:  a.Version(),
 		Go:       runtime.Version(),
 		Platform: runtime.GOOS + "/" + runtime.GOARCH,
+		Commit:   release.Commit(),
 	}
 
-	headers := []string{"VERSION", "GO", "PLATFORM"}
-	cells := []any{info.Version, info.Go, info.Platform}
-	text := fmt.Sprintf("kvctl %s %s %s", info.Version, info.Go, info.Platform)
-	return a.PrintRow(info, headers, cells, text)
+	headers := []string{"VERSION", "GO", "PLATFORM", "COMMIT"}
+	cells := []any{info.Version, info.Go, info.Platform, OrDash(info.Commit)}
+	text := fmt.Sprintf("kvctl %s %s %s\n%s", info.Version, info.Go, info.Platform, release.CommitLine())
+	return a.PrintRow(info, headers, cells, strings.TrimSuffix(text, "\n"))
 }
