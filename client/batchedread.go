@@ -19,13 +19,13 @@ import (
 // shard assigns its own revisions, and may have acknowledged writes above any revision that the client knows.
 //
 // A shard's mark is a revision up to which it had applied all writes to the read's keys when it last responded. A mark holds
-// only within its tenure, which ends when the shard's leader or slots change. One round works as follows:
+// only within its tenure, which ends when the shard's leader or slots change. One attempt works as follows:
 //
 //  1. Choose a revision that is at least as high as all marks and everything else that the client has seen.
 //  2. Each shard reads at that revision, and reports whether the keys have changed above its own mark.
-//  3. If none has, the read is valid. Each shard reached its mark before the round began, and found the keys unchanged after it
-//     began. So all results were current at the start of the round.
-//  4. Otherwise, repeat with the marks from the responses. After maxValidatedRounds, the caller falls back to
+//  3. If none has, the read is valid. Each shard reached its mark before the attempt began, and found the keys unchanged after it
+//     began. So all results were current at the start of the attempt.
+//  4. Otherwise, repeat with the marks from the responses. After maxValidatedAttempts, the caller falls back to
 //     readAtOneRevision, which briefly blocks writers with a latch.
 //
 // It would not be enough to check for changes above the read's revision. Take a read at 100, with shard B's mark at 90:
@@ -39,26 +39,26 @@ import (
 // in test/model/reads.pml.
 
 const (
-	// maxValidatedRounds limits the latch-free attempts of a batched read. The first round may only discover the read marks.
-	maxValidatedRounds = attemptsBeforeDelay + 1
+	// maxValidatedAttempts limits the latch-free attempts of a batched read. The first one may only discover the read marks.
+	maxValidatedAttempts = attemptsBeforeDelay + 1
 	// maxCountedPageKeys is the maximum number of keys per shard that the client fetches and counts itself to avoid a stream.
 	maxCountedPageKeys = 64
 )
 
-// errContended means that writers have invalidated every round, so the read needs latches.
+// errContended means that writers have invalidated every attempt, so the read needs latches.
 var errContended = errors.New("the keys keep changing")
 
-// readValidated runs rounds of reads until one is valid, and returns its revision. finishRound reports whether the results
-// of a round are valid. It may also adjust the requests for the next round.
+// readValidated repeats the reads until an attempt is valid, and returns its revision. finishAttempt reports whether the results
+// of an attempt are valid. It may also adjust the requests for the next attempt.
 func (c *Client) readValidated(
-	ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, finishRound func([]*cluster.ShardRead) (valid bool),
+	ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, finishAttempt func([]*cluster.ShardRead) (valid bool),
 ) (uint64, error) {
 	marks := make([]*cluster.ReadMark, len(reads))
 	for i, read := range reads {
 		marks[i] = read.Shard.ReadMark()
 	}
 
-	for range maxValidatedRounds {
+	for range maxValidatedAttempts {
 		rev := max(c.cluster.Revision(), 1)
 		for _, mark := range marks {
 			if mark != nil {
@@ -66,7 +66,7 @@ func (c *Client) readValidated(
 			}
 		}
 
-		// Without all marks, the round only serves to learn them, so it fetches no keys.
+		// Without all marks, the attempt only serves to learn them, so it fetches no keys.
 		lacksMark := slices.Contains(marks, nil)
 		for i, read := range reads {
 			read.Request.Revision = rev
@@ -83,7 +83,7 @@ func (c *Client) readValidated(
 		}
 
 		advanceMarks(marks, reads)
-		if finishRound(reads) {
+		if finishAttempt(reads) {
 			invariant.Check(!lacksMark, "R6: a read without all marks, which has fetched no keys, is never valid")
 			c.cluster.ObserveReadRevision(rev)
 			return rev, nil

@@ -64,7 +64,7 @@
 // # Performance
 //
 // Share one Client among all goroutines. Concurrent requests are batched per shard, and a single request is never
-// delayed to fill a batch. Keys with a common {tag} live on one shard: transactions on them take one round instead of
+// delayed to fill a batch. Keys with a common {tag} live on one shard: transactions on them take one phase instead of
 // two.
 //
 // # Stability

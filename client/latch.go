@@ -25,16 +25,16 @@ const (
 	latchTimeFactor = 4
 	// releaseTimeout bounds the release of a latch. If that fails, the latch expires.
 	releaseTimeout = 100 * time.Millisecond
-	// maxConcurrentLatchRounds limits the rounds in which a latch is requested from several shards concurrently. After that,
+	// maxConcurrentLatchPasses limits the passes in which a latch is requested from several shards concurrently. After that,
 	// the client acquires it shard by shard, which is slower but cannot starve.
-	maxConcurrentLatchRounds = 4
+	maxConcurrentLatchPasses = 4
 )
 
 // keyLatch excludes other clients from a set of keys for one attempt. Transactions and cross-shard reads are optimistic,
 // so a stream of writers could starve them. After conflicts they take a latch, which gives them priority over newer
 // requests.
 //
-// A latch (a "hold" in the protocol) exists only at the leader of each shard. It expires, and is lost with the leader, so
+// A latch (requested with the Hold RPC) exists only at the leader of each shard. It expires, and is lost with the leader, so
 // correctness never depends on it: the attempt still validates its reads. The commit or confirmation that names the latch
 // releases it on the shards that it reaches, and the client releases the rest.
 type keyLatch struct {
@@ -83,14 +83,14 @@ func planForSpans(keys []span) latchPlan {
 //  1. Wait for shard 1.
 //  2. Try 2 to 5 without waiting. Shard 3 rejects the request.
 //  3. Keep 1 and 2, but release 4 and 5, because the holder of 3 may be waiting for them.
-//  4. Start the next round: wait for 3, then try 4 and 5.
+//  4. Start the next pass: wait for 3, then try 4 and 5.
 //
-// Slots may move during a wait, so each round uses the newest routing table.
+// Slots may move during a wait, so each pass uses the newest routing table.
 func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOptions) (keyLatch, error) {
 	latch := keyLatch{id: rand.Uint64() | 1, options: o, requested: make(map[latchTarget]cluster.ShardConn)}
 	var highestHeld uint32
 	wait := true
-	for round := 0; ; round++ {
+	for pass := 0; ; pass++ {
 		t := c.cluster.RoutingTable()
 		if t == nil {
 			return latch, nil
@@ -115,7 +115,7 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 			highestHeld = shards[granted-1].ID
 		}
 		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return sh.ID > highestHeld })
-		wait = granted < len(shards) || round >= 2*maxConcurrentLatchRounds
+		wait = granted < len(shards) || pass >= 2*maxConcurrentLatchPasses
 	}
 }
 

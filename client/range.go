@@ -152,7 +152,7 @@ type scan struct {
 	began      time.Time
 	restarted  bool
 	contended  bool // batched reads have failed with errContended
-	neededSpan span // the part of span that the last batched round had to validate
+	neededSpan span // the part of span that the last batched attempt had to validate
 
 	fetchCtx         context.Context    //nolint:containedctx // shared by the running fetches
 	cancel           context.CancelFunc // cancels fetches; nil if none are running

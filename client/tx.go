@@ -539,7 +539,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	return nil
 }
 
-// checkBatched validates all sets in one round. Unlike readValidated it needs no read marks: the earlier reads have closed
+// checkBatched validates all sets in one round trip. Unlike readValidated it needs no read marks: the earlier reads have closed
 // readRevision on their shards, which means that these no longer write at or below it.
 func (tx *Tx) checkBatched(sets []readSet) error {
 	var reads []*cluster.ShardRead

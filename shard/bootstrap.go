@@ -50,23 +50,23 @@ type bootstrapAction int
 const (
 	actionWait bootstrapAction = iota // retry after a delay
 	actionJoinCluster
-	actionProposeBootstrap // all nodes are new: bootstrap a cluster if the next round confirms that
+	actionProposeBootstrap // all nodes are new: bootstrap a cluster if the next poll confirms that
 	actionBootstrap        // bootstrap a cluster together with the others
 )
 
-// bootstrapSearch is the state of a node's search for a cluster. In each round the node queries all others.
+// bootstrapSearch is the state of a node's search for a cluster. In each poll the node queries all others.
 type bootstrapSearch struct {
-	newNodes []meta.Founder // all nodes, if all were new in the last round
+	newNodes []meta.Founder // all nodes, if all were new in the last poll
 	// nameTakenReason is set once another process had this node's name, and is the reason to wait. The node does not retry, or
 	// it would take over the name as soon as the other process restarts.
 	nameTakenReason string
-	// removedBy is the member that reported in the last round that this node was removed, or nil.
+	// removedBy is the member that reported in the last poll that this node was removed, or nil.
 	removedBy *nodeResponse
 }
 
-// decideAfterRound evaluates a round's responses. A node bootstraps a cluster only if two consecutive rounds have found
-// all nodes new. Then all were new at one point in time between the rounds, so no node has older data.
-func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeResponse) bootstrapDecision {
+// decideAfterPoll evaluates a poll's responses. A node bootstraps a cluster only if two consecutive polls have found
+// all nodes new. Then all were new at one point in time between the polls, so no node has older data.
+func (s *bootstrapSearch) decideAfterPoll(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	d := decideBootstrap(self, others)
 	if d.action == actionProposeBootstrap && slices.Equal(d.founders, s.newNodes) {
 		d.action = actionBootstrap
@@ -82,7 +82,7 @@ func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeRespo
 	return d
 }
 
-// decideBootstrap returns what to do after one round. self is the node's own state, and others has the responses of all
+// decideBootstrap returns what to do after one poll. self is the node's own state, and others has the responses of all
 // other nodes in --initial-cluster.
 func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	var unreachable, clusters []string

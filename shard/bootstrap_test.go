@@ -78,26 +78,26 @@ func TestDecideBootstrap(t *testing.T) {
 	}
 }
 
-// TestFoundingTakesTwoRounds: one round is not enough, because its responses are from different points in time. In
+// TestFoundingTakesTwoPolls: one poll is not enough, because its responses are from different points in time. In
 // between, a node may have bootstrapped a cluster, and another may have lost its disk.
-func TestFoundingTakesTwoRounds(t *testing.T) {
+func TestFoundingTakesTwoPolls(t *testing.T) {
 	layout := meta.BootstrapPlan{Members: []string{"n1", "n2"}, Shards: 4, Replicas: 2}
 	n1 := nodeResponse{Founder: founder("n1", 1), outsideCluster: true, plan: layout}
 	n2, emptied := n1, n1
 	n2.Founder, emptied.Founder = founder("n2", 2), founder("n2", 3)
 	var s bootstrapSearch
-	for i, round := range []struct {
+	for i, poll := range []struct {
 		response nodeResponse
 		founds   bool
 	}{{n2, false}, {emptied, false}, {nodeResponse{unreachableReason: "n2"}, false}, {emptied, false}, {emptied, true}} {
-		if c := s.decideAfterRound(n1, []nodeResponse{round.response}); (c.action == actionBootstrap) != round.founds {
-			t.Errorf("round %d: %+v", i, c)
+		if c := s.decideAfterPoll(n1, []nodeResponse{poll.response}); (c.action == actionBootstrap) != poll.founds {
+			t.Errorf("poll %d: %+v", i, c)
 		}
 	}
 }
 
 // firstStart is a model of nodes that bootstrap a cluster while they start, stop and lose their disks. Requests take time,
-// so the responses of a round are from different points in time.
+// so the responses of a poll are from different points in time.
 type firstStart struct {
 	random          *rand.Rand
 	nodes           []*modelNode
@@ -116,7 +116,7 @@ type modelNode struct {
 	askProbability float64 // how often it queries another node
 
 	search    bootstrapSearch
-	responses []nodeResponse // collected in the current round
+	responses []nodeResponse // collected in the current poll
 }
 
 func newFirstStart(random *rand.Rand, nodes int) *firstStart {
@@ -149,7 +149,7 @@ func (m *firstStart) responseOf(n *modelNode) nodeResponse {
 	return a
 }
 
-// askNextNode makes a node without a cluster query the next node. After the last one, it acts on the round's responses.
+// askNextNode makes a node without a cluster query the next node. After the last one, it acts on the poll's responses.
 func (m *firstStart) askNextNode(n *modelNode) {
 	others := slices.DeleteFunc(slices.Clone(m.nodes), func(o *modelNode) bool { return o == n })
 	o := others[len(n.responses)]
@@ -162,7 +162,7 @@ func (m *firstStart) askNextNode(n *modelNode) {
 		return
 	}
 
-	next := n.search.decideAfterRound(m.responseOf(n), n.responses)
+	next := n.search.decideAfterPoll(m.responseOf(n), n.responses)
 	n.responses = nil
 	switch next.action {
 	case actionBootstrap:

@@ -37,7 +37,7 @@ type failover struct {
 	replicas    *replicas
 	transport   *transport.Transport
 	logger      *slog.Logger
-	// endorseTimeout limits a round of requests. A node that has endorsed a candidacy endorses no other for as long, or
+	// endorseTimeout limits the requests for endorsements. A node that has endorsed a candidacy endorses no other for as long, or
 	// until the vote requests of a candidate with a slow disk arrive.
 	endorseTimeout time.Duration
 

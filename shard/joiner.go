@@ -31,12 +31,12 @@ const (
 	readmissionInterval = 3 * time.Second
 )
 
-// queryBackoff is the delay between two rounds of the search.
+// queryBackoff is the delay between two polls of the search.
 var queryBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: time.Second}
 
 // joiner searches for a cluster while this node does not belong to one; see decideBootstrap.
 //
-// The search runs in rounds. Each queries all other nodes, and then joins their cluster, bootstraps one with them as one
+// The search is a series of polls. Each queries all other nodes, and then joins their cluster, bootstraps one with them as one
 // of its founders, or waits and retries. A node that was removed polls until an operator readmits it.
 //
 // Once the node is a member, the joiner polls the others for a newer map while it knows no leader of the meta shard. That
@@ -167,7 +167,7 @@ func (j *joiner) refreshMap(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// findCluster repeats runSearchRound until the node is in a cluster or ctx is done. An error is fatal to the node.
+// findCluster repeats pollNodes until the node is in a cluster or ctx is done. An error is fatal to the node.
 func (j *joiner) findCluster(ctx context.Context) error {
 	start := time.Now()
 	logged := ""
@@ -175,7 +175,7 @@ func (j *joiner) findCluster(ctx context.Context) error {
 	var search bootstrapSearch
 
 	for j.needsCluster() {
-		reason, err := j.runSearchRound(ctx, &search)
+		reason, err := j.pollNodes(ctx, &search)
 		if err != nil || ctx.Err() != nil {
 			return err
 		}
@@ -203,19 +203,19 @@ func (j *joiner) findCluster(ctx context.Context) error {
 	return nil
 }
 
-// runSearchRound queries all other nodes once, and acts on their responses. It returns why the node has to wait, or "" if
+// pollNodes queries all other nodes once, and acts on their responses. It returns why the node has to wait, or "" if
 // it can continue immediately. An error is fatal to the node.
-func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (reason string, err error) {
+func (j *joiner) pollNodes(ctx context.Context, search *bootstrapSearch) (reason string, err error) {
 	if search.nameTakenReason != "" {
 		return search.nameTakenReason, nil
 	}
 	if member := search.removedBy; member != nil {
-		search.removedBy = nil // unless it confirms the removal, the next round queries all nodes
+		search.removedBy = nil // unless it confirms the removal, the next poll queries all nodes
 		return j.joinCluster(ctx, search, member.clusterID, []nodeResponse{*member})
 	}
 
 	responses := j.queryAll(ctx)
-	next := search.decideAfterRound(j.ownResponse(), responses)
+	next := search.decideAfterPoll(j.ownResponse(), responses)
 	switch next.action {
 	case actionJoinCluster:
 		return j.joinCluster(ctx, search, next.clusterID, responses)

@@ -116,7 +116,7 @@ func TestReadsWhileTheReplicaEnds(t *testing.T) {
 		defer cancel()
 		readErr := make(chan error, 1)
 		go func() { readErr <- r.Linearize(ctx) }()
-		time.Sleep(time.Millisecond) // its round has begun
+		time.Sleep(time.Millisecond) // its quorum check has begun
 		r.Fail(ErrStopping)
 		if err := <-readErr; !errors.Is(err, ErrStopping) {
 			t.Errorf("a read is told %v", err)

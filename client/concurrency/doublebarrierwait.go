@@ -22,7 +22,7 @@ import (
 // keys after it. Any other write there means that the group is not the whole barrier, and Enter falls back to counting events.
 //
 // A participant that dies cannot write a signal, so Leave instead waits for the deletion of the first quiet key, and repeats
-// that until no key is left. The keys are in random order, so that takes at most about ln(n) rounds.
+// that until no key is left. The keys are in random order, so that takes at most about ln(n) waits.
 const (
 	quietMark  = "\x00"
 	signalName = "\x01" + nestedMark

@@ -214,7 +214,7 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 
 	if req.Reentrant {
 		held.owner = req.Owner
-		s.addHold(held, req.Shared)
+		s.addAcquisition(held, req.Shared)
 	}
 	return held, nil
 }
@@ -388,7 +388,7 @@ func (h *Held) endOnce(ctx context.Context, end func(context.Context) error) err
 func (h *Held) recordEnd(err error) {
 	h.released = true
 	h.releaseErr = err
-	h.session.dropHold(h)
+	h.session.dropAcquisition(h)
 
 	if h.lossSignal == nil {
 		return

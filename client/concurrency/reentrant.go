@@ -3,33 +3,33 @@ package concurrency
 // lockOwner is an owner of a reentrant lock.
 type lockOwner struct{ lock, owner string }
 
-// holdCount counts an owner's acquisitions of a reentrant lock. The first acquisition determines whether it is shared.
-type holdCount struct {
+// acquisitionCount counts an owner's acquisitions of a reentrant lock. The first acquisition determines whether it is shared.
+type acquisitionCount struct {
 	token  uint64
 	shared bool
 	count  int
 }
 
-// addHold records that a reentrant lock was acquired.
-func (s *Session) addHold(h *Held, shared bool) {
+// addAcquisition records that a reentrant lock was acquired.
+func (s *Session) addAcquisition(h *Held, shared bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key := lockOwner{h.name, h.owner}
-	if hold := s.holds[key]; hold == nil || hold.token != h.token {
-		s.holds[key] = &holdCount{token: h.token, shared: shared}
+	if acquired := s.acquisitions[key]; acquired == nil || acquired.token != h.token {
+		s.acquisitions[key] = &acquisitionCount{token: h.token, shared: shared}
 	}
-	s.holds[key].count++
+	s.acquisitions[key].count++
 }
 
-// dropHold records that a lock was released or lost.
-func (s *Session) dropHold(h *Held) {
+// dropAcquisition records that a lock was released or lost.
+func (s *Session) dropAcquisition(h *Held) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key := lockOwner{h.name, h.owner}
-	if hold := s.holds[key]; hold != nil && hold.token == h.token {
-		hold.count--
-		if hold.count == 0 {
-			delete(s.holds, key)
+	if acquired := s.acquisitions[key]; acquired != nil && acquired.token == h.token {
+		acquired.count--
+		if acquired.count == 0 {
+			delete(s.acquisitions, key)
 		}
 	}
 }
@@ -38,6 +38,6 @@ func (s *Session) dropHold(h *Held) {
 func (s *Session) holdsShared(lock, owner string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	hold := s.holds[lockOwner{lock, owner}]
-	return hold != nil && hold.shared
+	acquired := s.acquisitions[lockOwner{lock, owner}]
+	return acquired != nil && acquired.shared
 }

@@ -95,8 +95,8 @@ type Session struct {
 	renewLoopIdle   bool                    // renewLoop has found renewedLeases empty, and waits for wake
 	lost            bool                    // see isLost
 
-	participants map[string]participant   // participants of double barriers, by key
-	holds        map[lockOwner]*holdCount // reentrant locks
+	participants map[string]participant          // participants of double barriers, by key
+	acquisitions map[lockOwner]*acquisitionCount // reentrant locks
 }
 
 // renewedLease is a lease that the session renews.
@@ -128,7 +128,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 		sharedLeases:  make(map[uint16]*sharedLease),
 		renewedLeases: make(map[uint64]renewedLease),
 		participants:  make(map[string]participant),
-		holds:         make(map[lockOwner]*holdCount),
+		acquisitions:  make(map[lockOwner]*acquisitionCount),
 	}
 	for _, opt := range opts {
 		opt(s)

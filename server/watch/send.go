@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Each call of sendChanges is one round of a feed's sender. See feed for synced and unsynced watches.
+// Each call of sendChanges is one pass of a feed's sender. See feed for synced and unsynced watches.
 //
 //  1. findChanges uses the dispatcher's progress to choose the revisions to read, (cursor, pendingUpTo].
 //  2. sendToSynced sends one page of them and advances the cursor.
@@ -20,7 +20,7 @@ import (
 //     that have reached the cursor become synced.
 //
 // For example, the cursor is at 20 and a new watch starts after 5. It receives (5, 20] in messages marked CatchingUp, and
-// is then listed in Joined. From then on, step 2 serves it. Each step reads at most one page per round, so a long catch-up
+// is then listed in Joined. From then on, step 2 serves it. Each step reads at most one page per pass, so a long catch-up
 // does not starve the synced watches.
 
 const (

@@ -44,7 +44,7 @@
 //   - keeps a leader whose disk is slow; kvd moves leadership to a faster node (TestSlowDisk).
 //   - abandons an election after a fixed time; kvd waits as long as the disks need (TestElectionOnSlowDisks).
 //   - requests each vote once; kvd retries voters that were unreachable or still had a leader
-//     (TestLibraryElectionRounds).
+//     (TestLibraryVoteRequests).
 //   - grants pre-votes for a term in which it is a candidate; kvd rejects them (TestPreVoteOfRival).
 //   - rejects candidates until its own timeout; kvd votes once the leader is lost (TestLibraryVotesDespiteLeader).
 //   - limits transfers by the election timeout; kvd keeps it short on a leader (TestLibraryTransferTimeout).

@@ -334,9 +334,9 @@ func TestLibraryCampaignsOnTimeoutNow(t *testing.T) {
 	}
 }
 
-// TestLibraryElectionRounds: Raft sends each voter one request per round, so the transport retries. A round lasts for the
+// TestLibraryVoteRequests: Raft sends each voter one request per election, so the transport retries. An election lasts for the
 // timeout that it began with, unless a shorter one is loaded. A pre-vote is for the term after the current one.
-func TestLibraryElectionRounds(t *testing.T) {
+func TestLibraryVoteRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const extended = 15 * libraryTimeout
 		b := startBareRaft(t, bootstrappedStore(t, threeVoters()))
@@ -345,14 +345,14 @@ func TestLibraryElectionRounds(t *testing.T) {
 		b.campaign()
 		time.Sleep(extended / 2)
 		if sent := b.takeSent(); len(sent) != 1 {
-			t.Fatalf("got %d requests in an extended round, want 1", len(sent))
+			t.Fatalf("got %d requests in an extended election, want 1", len(sent))
 		}
 
 		b.setTimeouts(libraryTimeout)
 		time.Sleep(2 * libraryTimeout)
 		sent := b.takeSent()
 		if len(sent) == 0 {
-			t.Fatal("got no new round after the timeout was shortened")
+			t.Fatal("got no new election after the timeout was shortened")
 		}
 		next := b.raft.CurrentTerm() + 1
 		if preVote, ok := sent[0].(*raft.RequestPreVoteRequest); !ok || preVote.Term != next {

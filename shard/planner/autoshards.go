@@ -10,7 +10,7 @@ import (
 )
 
 // StableNodesAfter is how long the active nodes must stay the same before the planner adds shards for them. So nodes that
-// are started together cause only one round of moves. It is longer than offlineAfter, so a node that fails right after
+// are started together cause only one rebalancing. It is longer than offlineAfter, so a node that fails right after
 // it has joined gets no shard.
 const StableNodesAfter = 2 * time.Minute
 

@@ -258,7 +258,7 @@ func (c *cluster) rebalance() error {
 		return nil
 	}
 
-	// Each round offloads the busiest shard that can be relieved.
+	// Each iteration offloads the busiest shard that can be relieved.
 	moved := false
 	for range shards {
 		if !c.offloadFirst(shards) {

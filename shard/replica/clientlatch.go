@@ -123,8 +123,8 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 	})
 }
 
-// HoldsLatch reports whether the client latch with the given number is granted.
-func (r *Replica) HoldsLatch(number uint64) bool {
+// HasLatch reports whether the client latch with the given number is granted.
+func (r *Replica) HasLatch(number uint64) bool {
 	l := r.Leadership()
 	return l != nil && l.Latches.IsGranted(latch.ID{ClientLatch: number})
 }

@@ -72,7 +72,7 @@ func (v *mover) confirmSource(ctx context.Context, slots *slot.Set) (since, gene
 	}
 
 	// Order matters: a recovery after this request drops the history at reply.Since, which cancels the copy.
-	source, err := v.replica.queryHolding(ctx, v.move.From)
+	source, err := v.replica.queryOwnership(ctx, v.move.From)
 	if err != nil {
 		return 0, 0, err
 	}

@@ -70,9 +70,9 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		proposalSeconds: histogram("kvd_shard_proposal_seconds",
 			"Time from proposing an entry to its result.", seconds),
 		readSeconds: histogram("kvd_shard_read_round_seconds",
-			"Time to confirm leadership for a round of linearizable reads.", seconds),
+			"Time to confirm leadership for a batch of linearizable reads.", seconds),
 		readFailures: counter("kvd_shard_read_round_failures_total",
-			"Rounds of linearizable reads that failed."),
+			"Failed quorum checks for linearizable reads."),
 	}
 
 	m.waits = prometheus.NewHistogramVec(prometheus.HistogramOpts{

@@ -218,7 +218,7 @@ func (v *mover) keepHistory(ctx context.Context, reason error) error {
 		return err
 	}
 	if req.Since > 0 {
-		// No change is above this revision, so the response is empty. After an error the next round retries.
+		// No change is above this revision, so the response is empty. After an error the next call retries.
 		renewal := &peerpb.CopyRequest{Since: req.Since, Changes: true, After: math.MaxUint64}
 		reply, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), renewal)
 		if err == nil && reply.HistoryCompacted {

@@ -11,20 +11,20 @@ import (
 )
 
 // readIndex proves leadership for linearizable reads, by consensus.Leadership.Prove. Concurrent reads share a proof:
-// while one round is under way, all new reads wait for the next. A read must not join the round under way, because that
+// while one quorum check is under way, all new reads wait for the next. A read must not join the check under way, because that
 // may have started before a write that the read has to see.
 type readIndex struct {
 	replica *Replica
 	wake    chan struct{}
 
-	mu        sync.Mutex // guards what follows
-	next      *readRound // the next round, or nil if no read is waiting
-	provedAt  time.Time  // latest time at which this replica led; everything acknowledged by then is applied here
-	closedErr error      // set by close; fails all later rounds
+	mu        sync.Mutex   // guards what follows
+	next      *quorumCheck // the next check, or nil if no read is waiting
+	provedAt  time.Time    // latest time at which this replica led; everything acknowledged by then is applied here
+	closedErr error        // set by close; fails all later checks
 }
 
-// readRound is one proof of leadership, for the reads that arrived before it started.
-type readRound struct {
+// quorumCheck is one proof of leadership, for the reads that arrived before it started.
+type quorumCheck struct {
 	done chan struct{} // closed when err is set
 	err  error
 
@@ -35,31 +35,31 @@ func newReadIndex(r *Replica) *readIndex {
 	return &readIndex{replica: r, wake: make(chan struct{}, 1)}
 }
 
-// joinNextRound returns the next round. After close it returns one that has failed.
-func (ri *readIndex) joinNextRound() *readRound {
+// joinNextCheck returns the next quorum check. After close it returns one that has failed.
+func (ri *readIndex) joinNextCheck() *quorumCheck {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
 	if ri.closedErr != nil {
-		round := &readRound{done: make(chan struct{}), err: ri.closedErr}
-		close(round.done)
-		return round
+		check := &quorumCheck{done: make(chan struct{}), err: ri.closedErr}
+		close(check.done)
+		return check
 	}
 	if ri.next == nil {
-		ri.next = &readRound{done: make(chan struct{})}
+		ri.next = &quorumCheck{done: make(chan struct{})}
 	}
 	notify.Wake(ri.wake)
 	return ri.next
 }
 
-// close makes the next round and all later ones fail.
+// close makes the next check and all later ones fail.
 func (ri *readIndex) close(cause error) {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
 	ri.closedErr = cause
-	if round := ri.next; round != nil {
-		round.err = cause
+	if check := ri.next; check != nil {
+		check.err = cause
 		ri.next = nil
-		close(round.done)
+		close(check.done)
 	}
 }
 
@@ -71,11 +71,11 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 	}
 
 	defer CallOf(ctx).beginStep(StepFollowers)()
-	round := ri.joinNextRound()
+	check := ri.joinNextCheck()
 	select {
-	case <-round.done:
-		CallOf(ctx).follower.Store(&round.follower)
-		return round.err
+	case <-check.done:
+		CallOf(ctx).follower.Store(&check.follower)
+		return check.err
 	case <-ctx.Done():
 		return fmt.Errorf("confirm leadership: %w", context.Cause(ctx))
 	case <-ri.replica.stopWaiting:
@@ -83,7 +83,7 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 	}
 }
 
-// run runs one round after another until ctx ends.
+// run runs one quorum check after another until ctx ends.
 func (ri *readIndex) run(ctx context.Context) {
 	for {
 		select {
@@ -94,27 +94,27 @@ func (ri *readIndex) run(ctx context.Context) {
 		}
 
 		ri.mu.Lock()
-		round := ri.next
+		check := ri.next
 		ri.next = nil
 		ri.mu.Unlock()
-		if round == nil {
+		if check == nil {
 			continue
 		}
 
 		start := time.Now()
-		round.err = ri.prove(ctx)
-		if round.err != nil && ctx.Err() != nil {
-			round.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
+		check.err = ri.prove(ctx)
+		if check.err != nil && ctx.Err() != nil {
+			check.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
 		}
 
-		if round.err == nil {
-			round.follower = ri.replica.group.ProvingFollower()
+		if check.err == nil {
+			check.follower = ri.replica.group.ProvingFollower()
 			ri.setProved(start)
 			ri.replica.metrics.readSeconds.Observe(time.Since(start).Seconds())
 		} else {
 			ri.replica.metrics.readFailures.Inc()
 		}
-		close(round.done)
+		close(check.done)
 	}
 }
 
@@ -130,14 +130,14 @@ func (ri *readIndex) prove(ctx context.Context) error {
 }
 
 // sinceProof returns how long ago leadership was last proved; ok is false if it never was. If that is long ago, a
-// leader starts a new round in the background.
+// leader starts a new quorum check in the background.
 func (ri *readIndex) sinceProof() (age time.Duration, ok bool) {
 	ri.mu.Lock()
 	provedAt := ri.provedAt
 	ri.mu.Unlock()
 
 	if ri.replica.group.Leading() && time.Since(provedAt) > ri.replica.cfg.Timing.Heartbeat/10 {
-		ri.joinNextRound()
+		ri.joinNextCheck()
 		// Heartbeats prove leadership too, and a sole voter needs no proof. A leader applies each entry before it
 		// acknowledges it.
 		if led, _ := ri.replica.group.LastLedAt(); led.After(provedAt) {

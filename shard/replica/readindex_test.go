@@ -7,9 +7,9 @@ import (
 
 func TestReadsEndWithTheReadIndex(t *testing.T) {
 	rd := newReadIndex(nil)
-	early := rd.joinNextRound()
+	early := rd.joinNextCheck()
 	rd.close(ErrStopping)
-	for _, n := range []*readRound{early, rd.joinNextRound()} {
+	for _, n := range []*quorumCheck{early, rd.joinNextCheck()} {
 		select {
 		case <-n.done:
 		default:

@@ -39,17 +39,17 @@ import (
 // the last recovery.
 
 const (
-	// holdingTimeout limits the request to one shard.
-	holdingTimeout = 5 * time.Second
-	// maxHoldingRequests limits the concurrent requests.
-	maxHoldingRequests = 256
+	// ownershipTimeout limits the request to one shard.
+	ownershipTimeout = 5 * time.Second
+	// maxOwnershipRequests limits the concurrent requests.
+	maxOwnershipRequests = 256
 )
 
 // errSlotsMoved means that slots may have moved while the shards were queried.
 var errSlotsMoved = errors.New("slots are moving")
 
-// slotHolding is what a shard reports about its slots.
-type slotHolding struct {
+// slotOwnership is what a shard reports about its slots.
+type slotOwnership struct {
 	shard          uint32
 	slots          slot.Set
 	layoutRevision uint64
@@ -113,37 +113,37 @@ func (r *Replica) IsClosedForRestore() bool {
 	return listed.Len() > 0 && !slices.ContainsFunc(r.fsm.UnownedSlots(), handedOver)
 }
 
-// consistentHoldings returns a consistent snapshot of the slots of all shards. It queries them twice, and each shard must
-// give the same response in both rounds.
-func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error) {
+// consistentOwnerships returns a consistent snapshot of the slots of all shards. It queries them twice, and each shard must
+// give the same response both times.
+func (r *Replica) consistentOwnerships(ctx context.Context) ([]slotOwnership, error) {
 	m, _ := r.cfg.ClusterMap.Get()
-	first, err := r.queryHoldings(ctx, m)
+	first, err := r.queryOwnerships(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	second, err := r.queryHoldings(ctx, m)
+	second, err := r.queryOwnerships(ctx, m)
 	if err != nil {
 		return nil, err
 	}
 
-	for i, h := range second {
-		if h.layoutRevision != first[i].layoutRevision || h.slots != first[i].slots {
+	for i, o := range second {
+		if o.layoutRevision != first[i].layoutRevision || o.slots != first[i].slots {
 			return nil, errSlotsMoved
 		}
 	}
 	return second, nil
 }
 
-// queryHoldings queries all shards concurrently. It returns the error of the first shard that fails.
-func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, error) {
-	holdings := make([]slotHolding, len(m.Shards))
+// queryOwnerships queries all shards concurrently. It returns the error of the first shard that fails.
+func (r *Replica) queryOwnerships(ctx context.Context, m *meta.Map) ([]slotOwnership, error) {
+	ownerships := make([]slotOwnership, len(m.Shards))
 	errs := make([]error, len(m.Shards))
 	var requests errgroup.Group
-	requests.SetLimit(maxHoldingRequests)
+	requests.SetLimit(maxOwnershipRequests)
 	for i, s := range m.Shards {
 		requests.Go(func() error {
-			holdings[i], errs[i] = r.queryHolding(ctx, s.Id)
-			if errs[i] == nil && holdings[i].generation != m.Generation {
+			ownerships[i], errs[i] = r.queryOwnership(ctx, s.Id)
+			if errs[i] == nil && ownerships[i].generation != m.Generation {
 				errs[i] = fmt.Errorf("shard %d uses a different cluster map", s.Id)
 			}
 			return errs[i]
@@ -153,25 +153,25 @@ func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding
 	if err := requests.Wait(); err != nil {
 		return nil, cmp.Or(errs...)
 	}
-	return holdings, nil
+	return ownerships, nil
 }
 
-func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding, err error) {
-	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
+func (r *Replica) queryOwnership(ctx context.Context, shard uint32) (o slotOwnership, err error) {
+	ctx, cancel := context.WithTimeout(ctx, ownershipTimeout)
 	defer cancel()
 
 	reply, err := r.cfg.Host.CallLeader(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Slots{Slots: true}})
 	if err != nil {
-		return h, err
+		return o, err
 	}
 
 	resp := reply.GetSlots()
 	slots, err := slot.ParseSet(resp.GetSlots())
 	if err != nil {
-		return h, fmt.Errorf("slots of shard %d: %w", shard, err)
+		return o, fmt.Errorf("slots of shard %d: %w", shard, err)
 	}
 
-	h = slotHolding{
+	o = slotOwnership{
 		shard:          shard,
 		slots:          *slots,
 		layoutRevision: resp.Layout,
@@ -183,16 +183,16 @@ func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding
 	for _, former := range resp.FormerSlots {
 		slots, err := slot.ParseSet(former.Slots)
 		if err != nil {
-			return h, fmt.Errorf("slots that have left shard %d: %w", shard, err)
+			return o, fmt.Errorf("slots that have left shard %d: %w", shard, err)
 		}
-		h.departedSlots = append(h.departedSlots, departedSlots{slots, former.UpTo})
+		o.departedSlots = append(o.departedSlots, departedSlots{slots, former.UpTo})
 	}
-	return h, nil
+	return o, nil
 }
 
 // checkNoNewShards returns an error if shards were added after a map. Their slots would appear to have no owner.
 func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
-	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
+	ctx, cancel := context.WithTimeout(ctx, ownershipTimeout)
 	defer cancel()
 	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{
 		Op: &peerpb.MetaRequest_Members{Members: meta.ShardID},
@@ -213,14 +213,14 @@ func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 
 // assignSlots returns the owner of each slot after a recovery, or 0 for a slot without one. If no shard has a slot's data,
 // the slot goes to its owner in the cluster map, unless that would open a shard of a partially restored cluster.
-func assignSlots(holdings []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
+func assignSlots(ownerships []slotOwnership, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
 	owners := new([slot.Count]uint32)
-	restoring := isRestoring(holdings)
+	restoring := isRestoring(ownerships)
 	for s := range uint16(slot.Count) {
-		if claimant := bestClaimant(holdings, s); claimant != nil {
+		if claimant := bestClaimant(ownerships, s); claimant != nil {
 			owners[s] = claimant.shard
 		} else {
-			owners[s] = ownerOfUnclaimed(holdings, s, mapped[s], restoring)
+			owners[s] = ownerOfUnclaimed(ownerships, s, mapped[s], restoring)
 		}
 	}
 	return owners
@@ -228,15 +228,15 @@ func assignSlots(holdings []slotHolding, mapped *[slot.Count]uint32) *[slot.Coun
 
 // bestClaimant returns the shard that claims slot s, or nil. If several do, a recovering one loses to a healthy one or to a
 // later layout.
-func bestClaimant(holdings []slotHolding, s uint16) (owner *slotHolding) {
-	for i := range holdings {
-		h := &holdings[i]
+func bestClaimant(ownerships []slotOwnership, s uint16) (owner *slotOwnership) {
+	for i := range ownerships {
+		o := &ownerships[i]
 		preferred := owner == nil
 		if owner != nil && owner.recovering {
-			preferred = !h.recovering || h.layoutRevision > owner.layoutRevision
+			preferred = !o.recovering || o.layoutRevision > owner.layoutRevision
 		}
-		if preferred && h.slots.Has(s) {
-			owner = h
+		if preferred && o.slots.Has(s) {
+			owner = o
 		}
 	}
 	return owner
@@ -244,19 +244,19 @@ func bestClaimant(holdings []slotHolding, s uint16) (owner *slotHolding) {
 
 // ownerOfUnclaimed returns the shard with the newest leftovers of slot s, or else mapped, its owner in the cluster map. It
 // returns 0 if that shard is unknown or closed for a restore.
-func ownerOfUnclaimed(holdings []slotHolding, s uint16, mapped uint32, restoring bool) (owner uint32) {
+func ownerOfUnclaimed(ownerships []slotOwnership, s uint16, mapped uint32, restoring bool) (owner uint32) {
 	newest := uint64(0)
-	for i := range holdings {
-		h := &holdings[i]
-		if h.shard == mapped && newest == 0 {
-			closedForRestore := restoring && !h.recovering && h.slots.Len() == 0
+	for i := range ownerships {
+		o := &ownerships[i]
+		if o.shard == mapped && newest == 0 {
+			closedForRestore := restoring && !o.recovering && o.slots.Len() == 0
 			if !closedForRestore {
-				owner = h.shard
+				owner = o.shard
 			}
 		}
-		for _, departed := range h.departedSlots {
+		for _, departed := range o.departedSlots {
 			if departed.upTo > newest && departed.slots.Has(s) {
-				owner = h.shard
+				owner = o.shard
 				newest = departed.upTo
 			}
 		}
@@ -265,22 +265,22 @@ func ownerOfUnclaimed(holdings []slotHolding, s uint16, mapped uint32, restoring
 }
 
 // isRestoring reports whether a restore has imported keys that clients must not see yet.
-func isRestoring(holdings []slotHolding) bool {
-	return slices.ContainsFunc(holdings, func(h slotHolding) bool { return h.importing })
+func isRestoring(ownerships []slotOwnership) bool {
+	return slices.ContainsFunc(ownerships, func(o slotOwnership) bool { return o.importing })
 }
 
 // hasUnfinishedRestore is like isRestoring, but also detects a restore whose keys were all lost, by its note in the meta
 // shard. A note can outlive its restore, so it counts only while no shard serves any slot.
-func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHolding) (bool, error) {
-	if isRestoring(holdings) {
+func (r *Replica) hasUnfinishedRestore(ctx context.Context, ownerships []slotOwnership) (bool, error) {
+	if isRestoring(ownerships) {
 		return true, nil
 	}
-	hasData := func(h slotHolding) bool { return h.slots.Len() > 0 || len(h.departedSlots) > 0 }
-	if slices.ContainsFunc(holdings, hasData) {
+	hasData := func(o slotOwnership) bool { return o.slots.Len() > 0 || len(o.departedSlots) > 0 }
+	if slices.ContainsFunc(ownerships, hasData) {
 		return false, nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
+	ctx, cancel := context.WithTimeout(ctx, ownershipTimeout)
 	defer cancel()
 	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{
 		Op: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)},
@@ -294,8 +294,8 @@ func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHoldi
 
 // stayClosedForRestore reports whether the shard must remain without slots until a restore is resumed. It closes a shard
 // that the recovery has recreated empty, or rolled back to before the restore. A shard with data rejects that.
-func (r *Replica) stayClosedForRestore(ctx context.Context, m *meta.Map, holdings []slotHolding, vacant bool) (bool, error) {
-	restoring, err := r.hasUnfinishedRestore(ctx, holdings)
+func (r *Replica) stayClosedForRestore(ctx context.Context, m *meta.Map, ownerships []slotOwnership, vacant bool) (bool, error) {
+	restoring, err := r.hasUnfinishedRestore(ctx, ownerships)
 	if err != nil || !restoring || vacant {
 		return restoring, err
 	}
@@ -320,7 +320,7 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return nil // the shard gave up its slots after the recovery, for a move or a restore
 	}
 
-	holdings, err := r.consistentHoldings(ctx)
+	ownerships, err := r.consistentOwnerships(ctx)
 	if err != nil {
 		return err
 	}
@@ -328,31 +328,31 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return err
 	}
 
-	if closed, err := r.stayClosedForRestore(ctx, m, holdings, vacant); closed || err != nil {
+	if closed, err := r.stayClosedForRestore(ctx, m, ownerships, vacant); closed || err != nil {
 		return err
 	}
 
-	var ownHolding slotHolding
-	for _, h := range holdings {
-		if h.shard == r.id {
-			ownHolding = h
+	var own slotOwnership
+	for _, o := range ownerships {
+		if o.shard == r.id {
+			own = o
 		}
-		if h.mayRegain {
-			return fmt.Errorf("shard %d may get slots back", h.shard)
+		if o.mayRegain {
+			return fmt.Errorf("shard %d may get slots back", o.shard)
 		}
 	}
-	if ownHolding.slots.Len() == 0 && ownHolding.layoutRevision != state.LayoutRevision {
+	if own.slots.Len() == 0 && own.layoutRevision != state.LayoutRevision {
 		return errSlotsMoved // a restore may just have closed the shard
 	}
 
 	owned := new(slot.Set)
-	layout := max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
-	for s, owner := range assignSlots(holdings, m.Owners) {
+	layout := max(own.layoutRevision, m.LayoutRevision(r.id))
+	for s, owner := range assignSlots(ownerships, m.Owners) {
 		if owner == r.id {
 			owned.Add(uint16(s))
 		}
 	}
-	if *r.store.State().Slots == *owned && ownHolding.layoutRevision == layout {
+	if *r.store.State().Slots == *owned && own.layoutRevision == layout {
 		return nil
 	}
 	return r.proposeAdoption(ctx, m, owned, layout)
@@ -440,16 +440,16 @@ func (r *Replica) mayPurge(ctx context.Context, confirmed *slot.Set) bool {
 		return true
 	}
 
-	holdings, err := r.consistentHoldings(ctx)
+	ownerships, err := r.consistentOwnerships(ctx)
 	if err != nil {
 		r.logger.Debug("keeping the data of moved slots", "error", err)
 		return false
 	}
 
-	for _, h := range holdings {
-		if !h.recovering && h.shard != r.id {
-			departed.Subtract(&h.slots)
-			confirmed.Union(&h.slots)
+	for _, o := range ownerships {
+		if !o.recovering && o.shard != r.id {
+			departed.Subtract(&o.slots)
+			confirmed.Union(&o.slots)
 		}
 	}
 	return departed.Len() == 0

@@ -256,7 +256,7 @@ type ReplicaConfig struct {
 	// asOf is correct even for delayed heartbeats (see Transport.asOf), and is zero if unknown. Default: no-op.
 	OnHeartbeat func(leader string, term, commit uint64, asOf time.Time)
 	// Healthy returns false while the replica must not lead, for example because its disk hangs. Its appends, heartbeats and
-	// read rounds then fail, so that the others elect another leader. Default: always true.
+	// quorum checks then fail, so that the others elect another leader. Default: always true.
 	Healthy func() bool
 	// CandidateIDForVote returns the ID that Raft uses to check that a candidate is a voter, because only voters may lead. Its
 	// arguments are the candidate's ID and the term and index of its last log entry. Default: returns id.

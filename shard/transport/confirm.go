@@ -9,18 +9,18 @@ import (
 	"time"
 )
 
-// A read round first queries only as many voters as it needs: those that acknowledged the last round, because they are the
+// A quorum check first queries only as many voters as it needs: those that acknowledged the last check, because they are the
 // quickest. Each message wakes both nodes. With three nodes and 64 clients, this saves a fifth of the CPU of a
 // linearizable read, and a quarter of its median latency. With one client there is no difference.
 const (
-	// queryAllAfter is how long the round waits before it queries the other voters, too.
+	// queryAllAfter is how long the check waits before it queries the other voters, too.
 	queryAllAfter = 2 * time.Millisecond
-	// queryAllInterval is how often a round queries all voters concurrently, to find the quickest.
+	// queryAllInterval is how often a check queries all voters concurrently, to find the quickest.
 	queryAllInterval = time.Second
 )
 
-// readRound confirms with a quorum of voters that this node still leads.
-type readRound struct {
+// quorumCheck confirms with a quorum of voters that this node still leads.
+type quorumCheck struct {
 	term uint64
 	done chan error // capacity 1
 
@@ -47,11 +47,11 @@ func (r *Replica) Confirm(ctx context.Context, term uint64, voters []string) err
 	err := r.confirm(ctx, term, voters)
 	m := r.transport.cfg.Metrics
 	if err != nil {
-		m.rounds.WithLabelValues("failed").Inc()
+		m.quorumChecks.WithLabelValues("failed").Inc()
 		return err
 	}
-	m.rounds.WithLabelValues("confirmed").Inc()
-	m.roundSeconds.Observe(time.Since(began).Seconds())
+	m.quorumChecks.WithLabelValues("confirmed").Inc()
+	m.quorumCheckSeconds.Observe(time.Since(began).Seconds())
 	return nil
 }
 
@@ -65,17 +65,17 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 		return ErrUnhealthy
 	}
 
-	rd := &readRound{
+	check := &quorumCheck{
 		term:        term,
 		done:        make(chan error, 1),
 		missingAcks: len(voters)/2 + 1,
 		outstanding: len(voters),
 	}
 	if slices.Contains(voters, r.id) {
-		rd.missingAcks--
-		rd.outstanding--
+		check.missingAcks--
+		check.outstanding--
 	}
-	if rd.missingAcks <= 0 {
+	if check.missingAcks <= 0 {
 		return nil // the only voter
 	}
 
@@ -84,12 +84,12 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	query := func(ids []string) {
 		for _, v := range ids {
 			to := r.remote(v)
-			to.peer.heartbeats.requestHeartbeat(r, to, term, false /* fromRaft */, 0 /* protocol */, rd)
+			to.peer.heartbeats.requestHeartbeat(r, to, term, false /* fromRaft */, 0 /* protocol */, check)
 		}
 	}
 
 	// Start with the fastest quorum, or with all voters once per queryAllInterval.
-	first := min(rd.missingAcks, len(others))
+	first := min(check.missingAcks, len(others))
 	if last := r.lastQueriedAll.Load(); last == nil || began.Sub(*last) >= queryAllInterval {
 		now := began
 		r.lastQueriedAll.Store(&now)
@@ -101,9 +101,9 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	defer queryAllTimer.Stop()
 	for {
 		select {
-		case err := <-rd.done:
+		case err := <-check.done:
 			if err == nil {
-				r.quickVoters.Store(&rd.acknowledgedBy)
+				r.quickVoters.Store(&check.acknowledgedBy)
 			}
 			return err
 		case <-queryAllTimer.C:
@@ -116,7 +116,7 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	}
 }
 
-// quickFirst returns all voters but this replica. Those that acknowledged the last round come first.
+// quickFirst returns all voters but this replica. Those that acknowledged the last check come first.
 func (r *Replica) quickFirst(voters []string) []string {
 	others := make([]string, 0, len(voters))
 	quick := r.quickVoters.Load()
@@ -132,7 +132,7 @@ func (r *Replica) quickFirst(voters []string) []string {
 }
 
 // heartbeatDone implements heartbeatWaiter.
-func (r *readRound) heartbeatDone(id string, result heartbeatResult) {
+func (r *quorumCheck) heartbeatDone(id string, result heartbeatResult) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.finished {
@@ -160,8 +160,8 @@ func (r *readRound) heartbeatDone(id string, result heartbeatResult) {
 	}
 }
 
-// finish ends the round. The caller holds mu.
-func (r *readRound) finish(err error) {
+// finish ends the check. The caller holds mu.
+func (r *quorumCheck) finish(err error) {
 	r.finished = true
 	r.done <- err
 }

@@ -166,8 +166,8 @@ func TestConfirmIgnoresNonVoters(t *testing.T) {
 	}, "n1", "n2", "n3", "n4")
 }
 
-// TestConfirmByTheQuickest: a read round queries the fastest voter first. When another one becomes the fastest, later
-// rounds find it.
+// TestConfirmByTheQuickest: a quorum check queries the fastest voter first. When another one becomes the fastest, later
+// checks find it.
 func TestConfirmByTheQuickest(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
 		for _, quick := range []string{"n2", "n3", "n2"} {
@@ -204,14 +204,14 @@ func TestConfirmQuorum(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// An unreachable voter only delays the round, even if it is queried first.
+		// An unreachable voter only delays the check, even if it is queried first.
 		m.Partition([]string{"n1"}, (*ld.quickVoters.Load())[:1])
 		start := time.Now()
 		if err := ld.Confirm(t.Context(), 5, voters); err != nil || time.Since(start) <= queryAllAfter {
 			t.Fatalf("with one of two others: %v after %s", err, time.Since(start))
 		}
 
-		// The next round first queries the voter that responded.
+		// The next check first queries the voter that responded.
 		start = time.Now()
 		if err := ld.Confirm(t.Context(), 5, voters); err != nil || time.Since(start) > queryAllAfter {
 			t.Fatalf("again: %v after %s", err, time.Since(start))
@@ -286,12 +286,12 @@ func TestHeartbeatPaths(t *testing.T) {
 		n2.follower.Store(false)
 		expect("candidate", beat(7), true, 7, 1, 2)
 
-		// A read round, too, makes a replica in a lower term follow the leader.
+		// A quorum check, too, makes a replica in a lower term follow the leader.
 		if err := s["n1"].peers.Confirm(t.Context(), 8, []string{"n1", "n2"}); err != nil {
 			t.Fatal(err)
 		}
 		if n2.slowRequests.Load() != 3 || n2.term.Load() != 8 {
-			t.Fatal("a round of a higher term did not reach Raft")
+			t.Fatal("a check of a higher term did not reach Raft")
 		}
 	}, "n1", "n2")
 }
@@ -318,9 +318,9 @@ func TestUnhealthyGroup(t *testing.T) {
 	})
 }
 
-// TestRoundsShareMessages: read rounds that begin together share messages, whether they are of
+// TestQuorumChecksShareMessages: quorum checks that begin together share messages, whether they are of
 // one shard or of many.
-func TestRoundsShareMessages(t *testing.T) {
+func TestQuorumChecksShareMessages(t *testing.T) {
 	inVirtualTime(t, 3, 16, func(t *testing.T, m memoryNetwork, c *cluster) {
 		for id := range uint32(16) {
 			c.leader(id + 1)
@@ -331,12 +331,12 @@ func TestRoundsShareMessages(t *testing.T) {
 		}
 
 		var wg sync.WaitGroup
-		rounds := 0
+		checks := 0
 		for id := range uint32(16) {
 			ld := c.leader(id + 1)
 			r := ld.groups[id+1]
 			for range 64 {
-				rounds++
+				checks++
 				wg.Go(func() {
 					if err := r.peers.Confirm(t.Context(), r.raft.Load().CurrentTerm(), c.names); err != nil {
 						t.Error(err)
@@ -350,9 +350,9 @@ func TestRoundsShareMessages(t *testing.T) {
 		for _, nd := range c.nodes {
 			frames += gatherTraffic(t, nd.transport).frames - before[nd.name].frames
 		}
-		t.Logf("%d rounds in %.0f messages", rounds, frames)
+		t.Logf("%d checks in %.0f messages", checks, frames)
 		if frames > 300 {
-			t.Errorf("%d rounds took %.0f messages", rounds, frames)
+			t.Errorf("%d checks took %.0f messages", checks, frames)
 		}
 	})
 }

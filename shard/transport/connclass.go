@@ -7,7 +7,7 @@ import "strconv"
 type connClass uint32
 
 const (
-	// classFast is for small and urgent messages: heartbeats, read rounds, votes and calls.
+	// classFast is for small and urgent messages: heartbeats, quorum checks, votes and calls.
 	classFast connClass = 1
 	// classSnapshot is for snapshots, which are large and not urgent.
 	classSnapshot connClass = 2

@@ -19,7 +19,7 @@
 // Four mechanisms are documented where they are implemented:
 //
 //   - Entries are sent while the leader still writes them to disk: [SendingLog].
-//   - Heartbeats and read rounds of all shards share messages: heartbeatSender.
+//   - Heartbeats and quorum checks of all shards share messages: heartbeatSender.
 //   - A leader proves that it still leads, for linearizable reads: [Replica.Confirm]; and, as
 //     a by-product of heartbeats, for stale reads: [Replica.LastLedAt].
 //   - Two processes that run as the same node, on copies of one data directory, are detected: duplicate.go.

@@ -31,7 +31,7 @@ var (
 	ErrBusy = errors.New("too many requests waiting")
 	// ErrTimeout means that the peer did not respond in time. It may have executed the request, or may do so later.
 	ErrTimeout = errors.New("request timed out")
-	// ErrNoQuorum means that a read round cannot reach a quorum of voters any
+	// ErrNoQuorum means that a quorum check cannot reach a quorum of voters any
 	// more.
 	ErrNoQuorum = errors.New("no quorum of voters acknowledged the term")
 	// ErrNoSpace means that the disk of a follower has no space for entries or for a snapshot.
@@ -53,7 +53,7 @@ func (e *PeerDownError) Error() string {
 
 func (e *PeerDownError) Unwrap() error { return e.Err }
 
-// HigherTermError means that a read round found a replica in a newer term, so the leader has been deposed.
+// HigherTermError means that a quorum check found a replica in a newer term, so the leader has been deposed.
 type HigherTermError struct {
 	ID   string
 	Term uint64

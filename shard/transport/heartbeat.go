@@ -11,7 +11,7 @@ import (
 )
 
 // One message carries the heartbeats of many shards; heartbeatSender builds it. There are two kinds. Raft's own heartbeats
-// (Heartbeat.Raft is set) keep the follower from starting an election. A read round's heartbeats (Replica.Confirm) only check
+// (Heartbeat.Raft is set) keep the follower from starting an election. A quorum check's heartbeats (Replica.Confirm) only verify
 // that the follower is still in the leader's term.
 //
 // Raft's main goroutine may be blocked on its disk, which must not delay the responses for other shards. So the receiver
@@ -20,7 +20,7 @@ import (
 //	older term                               rejected immediately, unless it is from Raft and the term is changing
 //	newer term, or not a follower            passed to the main goroutine, with a separate response
 //	same term, from Raft                     Raft's fast path, unless the term is changing
-//	same term, read round                    acknowledged immediately
+//	same term, quorum check                  acknowledged immediately
 
 // heartbeatCall is one Raft heartbeat that awaits its response.
 type heartbeatCall struct {
@@ -63,7 +63,7 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	}
 }
 
-// handleHeartbeats serves a coalesced message of heartbeats and read rounds. Results that are available without Raft's
+// handleHeartbeats serves a coalesced message of heartbeats and quorum checks. Results that are available without Raft's
 // main goroutine share one response (respondImmediately). The others get individual responses (handleSlowHeartbeat).
 func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 	var msg peerpb.Heartbeats
@@ -178,7 +178,7 @@ func (r *Replica) respondImmediately(from *peer, beat *peerpb.Heartbeat, result 
 		return true
 
 	default:
-		// A read round only requires that this replica is still in the leader's term.
+		// A quorum check only requires that this replica is still in the leader's term.
 		result.Term = term
 		result.Success = true
 		r.cfg.OnHeartbeat(from.node, beat.Term, beat.Commit, asOf)
@@ -217,7 +217,7 @@ func (t *Transport) handleSlowHeartbeat(
 
 func (r *Replica) heartbeatRequest(from *peer, b *peerpb.Heartbeat) *raft.AppendEntriesRequest {
 	protocol := raft.ProtocolVersion(b.Protocol)
-	if !b.Raft { // read rounds carry no version
+	if !b.Raft { // quorum checks carry no version
 		protocol = raft.ProtocolVersionMax
 	}
 	return &raft.AppendEntriesRequest{RPCHeader: r.requestHeader(from, b.From, protocol), Term: b.Term}

@@ -11,29 +11,29 @@ import (
 )
 
 const (
-	// roundDelay is how long a read round waits for the response to the previous message. On a fast network the response comes
-	// earlier, and the rounds that arrive until then share a message. On a slow network they do not wait for it.
-	roundDelay = 2 * time.Millisecond
+	// quorumCheckDelay is how long a quorum check waits for the response to the previous message. On a fast network the
+	// response comes earlier, and the checks that arrive until then share a message. On a slow network they do not wait for it.
+	quorumCheckDelay = 2 * time.Millisecond
 	// maxHeartbeats is the maximum number of heartbeats in one message.
 	maxHeartbeats = 4096
 	// maxSlowHeartbeats limits the heartbeats to one replica that wait for its Raft.
 	maxSlowHeartbeats = 4
 )
 
-// heartbeatSender sends heartbeats and read rounds to one node. It coalesces them across shards, so the number of messages
+// heartbeatSender sends heartbeats and quorum checks to one node. It coalesces them across shards, so the number of messages
 // does not grow with the number of shards:
 //
-//  1. Raft's heartbeats (Replica.sendHeartbeat) and read rounds (Replica.Confirm) call requestHeartbeat.
+//  1. Raft's heartbeats (Replica.sendHeartbeat) and quorum checks (Replica.Confirm) call requestHeartbeat.
 //  2. requestHeartbeat puts a heartbeat into pending. Raft's heartbeats wait there up to Timing.HeartbeatDelay, so that
-//     others can join them. A read round is urgent: it is sent immediately, unless an earlier message has no response yet.
-//     It then waits for that response, but at most until roundDelay after the last message.
+//     others can join them. A quorum check is urgent: it is sent immediately, unless an earlier message has no response yet.
+//     It then waits for that response, but at most until quorumCheckDelay after the last message.
 //  3. flushAndUnlock makes one message of all pending heartbeats, with this node's clock, each leader's commit index,
 //     and the age of its proof of leadership.
 //  4. The follower responds in Transport.handleHeartbeats: to most heartbeats immediately, and later to those that Raft's
 //     main goroutine has to handle.
 //  5. onReply records the responses as proofs of leadership, and notifies the waiters.
 //
-// Read rounds rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before. If a read joined a
+// Quorum checks rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before. If a read joined a
 // message that is in flight, the follower might have acknowledged it and then elected a new leader, all before the read
 // began. The read would miss that leader's writes.
 type heartbeatSender struct {
@@ -44,7 +44,7 @@ type heartbeatSender struct {
 	pending             []*heartbeat
 	index               map[heartbeatKey]*heartbeat // pending, by key
 	oldestPendingAt     time.Time                   // when the oldest of pending was added
-	urgent              bool                        // a read round is pending, or sendSoon was called
+	urgent              bool                        // a quorum check is pending, or sendSoon was called
 	lastSent            time.Time
 	inFlight            []*heartbeatMessage // oldest first; completed messages are removed
 	outstandingMessages int                 // number of in-flight messages without any response
@@ -56,7 +56,7 @@ type heartbeatKey struct {
 	term     uint64
 }
 
-// heartbeat is one shard's part of a message. All heartbeats and read rounds of one term that wait for the same message
+// heartbeat is one shard's part of a message. All heartbeats and quorum checks of one term that wait for the same message
 // share it.
 type heartbeat struct {
 	replica  *Replica
@@ -102,7 +102,7 @@ func newHeartbeatSender(p *peer) *heartbeatSender {
 }
 
 // requestHeartbeat queues a heartbeat and passes its result to w. Raft heartbeats (fromRaft) wait up to
-// Timing.HeartbeatDelay. Read rounds are sent immediately, unless a message to the node is in flight.
+// Timing.HeartbeatDelay. Quorum checks are sent immediately, unless a message to the node is in flight.
 func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, fromRaft bool, protocol uint32, w heartbeatWaiter) {
 	now := time.Now()
 	p.mu.Lock()
@@ -167,7 +167,7 @@ func (p *heartbeatSender) next() time.Time {
 	case p.urgent && p.outstandingMessages == 0:
 		return time.Time{}
 	case p.urgent:
-		return p.lastSent.Add(roundDelay)
+		return p.lastSent.Add(quorumCheckDelay)
 	default:
 		return p.oldestPendingAt.Add(p.peer.transport.cfg.Timing.HeartbeatDelay())
 	}

@@ -6,17 +6,17 @@ import (
 
 // Metrics are the counters of one node's transport.
 type Metrics struct {
-	sentFrames     *prometheus.CounterVec // by class
-	sentBytes      *prometheus.CounterVec
-	receivedFrames *prometheus.CounterVec
-	receivedBytes  *prometheus.CounterVec
-	writes         *prometheus.CounterVec // write calls on the connection
-	connects       *prometheus.CounterVec // by peer and outcome
-	connected      *prometheus.GaugeVec   // by peer: open outgoing connections
-	beats          prometheus.Histogram   // heartbeats in one message
-	roundSeconds   prometheus.Histogram   // read rounds that succeeded
-	rounds         *prometheus.CounterVec // by outcome
-	rejections     *prometheus.CounterVec // handshakes rejected here, by reason
+	sentFrames         *prometheus.CounterVec // by class
+	sentBytes          *prometheus.CounterVec
+	receivedFrames     *prometheus.CounterVec
+	receivedBytes      *prometheus.CounterVec
+	writes             *prometheus.CounterVec // write calls on the connection
+	connects           *prometheus.CounterVec // by peer and outcome
+	connected          *prometheus.GaugeVec   // by peer: open outgoing connections
+	beats              prometheus.Histogram   // heartbeats in one message
+	quorumCheckSeconds prometheus.Histogram   // quorum checks that succeeded
+	quorumChecks       *prometheus.CounterVec // by outcome
+	rejections         *prometheus.CounterVec // handshakes rejected here, by reason
 }
 
 // NewMetrics creates the metrics and registers them with reg, which may be nil.
@@ -38,21 +38,21 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, []string{"peer"}),
 		beats: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_heartbeats_per_message",
-			Help:    "Raft group heartbeats and read rounds per coalesced message.",
+			Help:    "Raft group heartbeats and quorum checks per coalesced message.",
 			Buckets: prometheus.ExponentialBuckets(1, 2, 10),
 		}),
-		roundSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
+		quorumCheckSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_read_round_seconds",
 			Help:    "Time to confirm leadership for reads.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 14),
 		}),
-		rounds:     counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
-		rejections: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
+		quorumChecks: counter("kvd_peer_read_rounds_total", "Quorum checks by outcome.", "outcome"),
+		rejections:   counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
 	}
 
 	if reg != nil {
 		reg.MustRegister(m.sentFrames, m.sentBytes, m.receivedFrames, m.receivedBytes, m.writes,
-			m.connects, m.connected, m.beats, m.roundSeconds, m.rounds, m.rejections)
+			m.connects, m.connected, m.beats, m.quorumCheckSeconds, m.quorumChecks, m.rejections)
 	}
 	return m
 }

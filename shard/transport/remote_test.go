@@ -80,7 +80,7 @@ func TestRequestsReachNumberedReplica(t *testing.T) {
 			"snapshot": func(id raft.ServerID) error {
 				return a.InstallSnapshot(id, "", &raft.InstallSnapshotRequest{RPCHeader: header, Term: 5}, new(raft.InstallSnapshotResponse), strings.NewReader(""))
 			},
-			"read round": func(id raft.ServerID) error {
+			"quorum check": func(id raft.ServerID) error {
 				from = a.id // Raft does not see it
 				return a.Confirm(t.Context(), 5, []string{a.id, string(id)})
 			},

@@ -34,8 +34,8 @@ type Replica struct {
 
 	slowHeartbeats chan struct{}             // semaphore: heartbeats that wait for Raft's main loop
 	proofs         proofs                    // leadership proofs
-	quickVoters    atomic.Pointer[[]string]  // the voters that acknowledged the last read round
-	lastQueriedAll atomic.Pointer[time.Time] // start of the last round that queried all voters
+	quickVoters    atomic.Pointer[[]string]  // the voters that acknowledged the last quorum check
+	lastQueriedAll atomic.Pointer[time.Time] // start of the last quorum check that queried all voters
 	followers      followers                 // follower progress
 	earlyAppends   earlyAppends              // appends that were sent before Raft requested them
 	newestEntry    atomic.Uint64             // index of the last entry that it has begun to store as the leader
@@ -159,7 +159,7 @@ func isHeartbeat(a *raft.AppendEntriesRequest) bool {
 }
 
 // hasNewerTerm reports whether an append has entries of a newer term than the one in which its sender leads. When a leader
-// is deposed, Raft's replicating goroutines do one more round in the old term, and the log may already have entries of the
+// is deposed, Raft's replicating goroutines send one more append in the old term, and the log may already have entries of the
 // next leader. Both sides reject such an append. A follower that accepted it would have entries of a term that it has not
 // stored, and could not start again after a crash.
 func hasNewerTerm(a *raft.AppendEntriesRequest) bool {

@@ -316,7 +316,7 @@ func TestUnreachablePeer(t *testing.T) {
 		if err := r.peers.Confirm(t.Context(), term, c.names); !errors.Is(err, ErrNoQuorum) {
 			t.Fatalf("confirm over a partition: %v", err)
 		}
-		if d := time.Since(began); d > heartbeatTimeout+roundDelay {
+		if d := time.Since(began); d > heartbeatTimeout+quorumCheckDelay {
 			t.Fatalf("it took %v to give up", d)
 		}
 
@@ -428,7 +428,7 @@ func TestSlowPeer(t *testing.T) {
 			}
 		}
 		if d := time.Since(began); d > time.Second {
-			t.Fatalf("100 read rounds took %v", d)
+			t.Fatalf("100 quorum checks took %v", d)
 		}
 		eventually(t, "the slow one following", func() bool { return c.nodes[slow].groups[1].fsm.len() == 500 })
 	})

@@ -17,7 +17,7 @@ type ballots struct {
 	byVoter map[string]*ballot // by id; only voters with requests in progress
 }
 
-// ballot tracks the requests to one voter. They can overlap, because Raft starts the next round without waiting.
+// ballot tracks the requests to one voter. They can overlap, because Raft starts the next election without waiting.
 type ballot struct {
 	requests    int
 	latest      *peerpb.VoteRequest
@@ -114,8 +114,8 @@ func (r *Replica) RequestPreVote(
 	return nil
 }
 
-// requestVote requests a vote or a pre-vote. Raft sends each voter only one request per round, and on slow disks a round
-// lasts up to 30 s. So while the round lasts, requestVote retries a voter that is unavailable. It also retries a rejected
+// requestVote requests a vote or a pre-vote. Raft sends each voter only one request per election, and on slow disks an election
+// lasts up to 30 s. So while the election lasts, requestVote retries a voter that is unavailable. It also retries a rejected
 // pre-vote, because the voter may notice the loss of its leader later than this replica.
 func (r *Replica) requestVote(to remote, voteKind kind, req *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
 	endBallot := r.ballots.begin(to.id, req)
@@ -125,7 +125,7 @@ func (r *Replica) requestVote(to remote, voteKind kind, req *peerpb.VoteRequest)
 	if voteKind == kindPreVote {
 		ownTerm-- // a pre-vote is for the next term
 	}
-	roundActive := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == req }
+	electionActive := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == req }
 
 	for pause := retryPause; ; pause = retryBackoff.Next(pause) {
 		r.ballots.setOutstanding(to.id, true)
@@ -138,10 +138,10 @@ func (r *Replica) requestVote(to remote, voteKind kind, req *peerpb.VoteRequest)
 			pause = retryPauseMax
 		}
 
-		if !retry || !roundActive() {
+		if !retry || !electionActive() {
 			return vote, err
 		}
-		if !r.awaitPeer(to, to.peer.link(classFast), pause, roundActive) {
+		if !r.awaitPeer(to, to.peer.link(classFast), pause, electionActive) {
 			return vote, err
 		}
 	}

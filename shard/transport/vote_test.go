@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// voteRound has a candidate on node "a" in term 5, and a node "b" whose replica is not open yet.
-type voteRound struct {
+// testElection has a candidate on node "a" in term 5, and a node "b" whose replica is not open yet.
+type testElection struct {
 	t         *testing.T
 	candidate *Replica
 	voter     *Transport
@@ -22,11 +22,11 @@ type voteRound struct {
 	rivalTerm atomic.Uint64 // the term in which "b" is a candidate
 }
 
-func startVoteRound(t *testing.T) *voteRound {
+func startTestElection(t *testing.T) *testElection {
 	t.Helper()
 	c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
 	a := c.open("a", nil, nil)
-	v := &voteRound{t: t, voter: c.open("b", nil, nil)}
+	v := &testElection{t: t, voter: c.open("b", nil, nil)}
 	t.Cleanup(func() { _, _ = a.Close(), v.voter.Close() })
 	var err error
 	v.candidate, err = a.AddReplica(ReplicaConfig{
@@ -40,7 +40,7 @@ func startVoteRound(t *testing.T) *voteRound {
 }
 
 // openVoter opens the replica on "b", which passes each request to respond.
-func (v *voteRound) openVoter(respond func(raft.RPC)) *Replica {
+func (v *testElection) openVoter(respond func(raft.RPC)) *Replica {
 	v.t.Helper()
 	b, err := v.voter.AddReplica(ReplicaConfig{
 		ShardID: 1, TermAndRole: func() (uint64, bool) { return 5, true },
@@ -63,7 +63,7 @@ func (v *voteRound) openVoter(respond func(raft.RPC)) *Replica {
 }
 
 // requestVote requests the vote of "b" in the background.
-func (v *voteRound) requestVote(resp *raft.RequestVoteResponse) <-chan error {
+func (v *testElection) requestVote(resp *raft.RequestVoteResponse) <-chan error {
 	done := make(chan error, 1)
 	go func() { done <- v.candidate.RequestVote("b", "", &raft.RequestVoteRequest{Term: 5}, resp) }()
 	return done
@@ -74,7 +74,7 @@ func (v *voteRound) requestVote(resp *raft.RequestVoteResponse) <-chan error {
 func TestVoterOpensLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const wait = 20 * time.Second
-		v := startVoteRound(t)
+		v := startTestElection(t)
 		var resp raft.RequestVoteResponse
 		done := v.requestVote(&resp)
 		time.Sleep(wait)
@@ -99,16 +99,16 @@ func TestVoterOpensLate(t *testing.T) {
 	})
 }
 
-// TestVoteRetriesEnd: a request is no longer retried once the next round has begun, or the candidacy has ended.
+// TestVoteRetriesEnd: a request is no longer retried once the next election has begun, or the candidacy has ended.
 func TestVoteRetriesEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v := startVoteRound(t)
+		v := startTestElection(t)
 		first := v.requestVote(new(raft.RequestVoteResponse))
 		time.Sleep(time.Second)
 		second := v.requestVote(new(raft.RequestVoteResponse))
 		time.Sleep(time.Second)
 		if len(first) != 1 || len(second) != 0 {
-			t.Fatalf("got %d results of the first round and %d of the second, want 1 and 0", len(first), len(second))
+			t.Fatalf("got %d results of the first election and %d of the second, want 1 and 0", len(first), len(second))
 		}
 
 		v.ended.Store(true)
@@ -129,7 +129,7 @@ func TestVoteRetriesEnd(t *testing.T) {
 func TestRejectedPreVote(t *testing.T) {
 	for voterTerm, want := range map[uint64]raft.RequestPreVoteResponse{5: {Term: 6, Granted: true}, 7: {Term: 7}} {
 		synctest.Test(t, func(t *testing.T) {
-			v := startVoteRound(t)
+			v := startTestElection(t)
 			next := &raft.RequestPreVoteResponse{Term: voterTerm}
 			v.openVoter(func(rpc raft.RPC) {
 				rpc.Respond(next, nil)
@@ -148,7 +148,7 @@ func TestRejectedPreVote(t *testing.T) {
 func TestPreVoteOfRival(t *testing.T) {
 	for rivalTerm, want := range map[uint64]bool{5: true, 6: false} {
 		synctest.Test(t, func(t *testing.T) {
-			v := startVoteRound(t)
+			v := startTestElection(t)
 			v.rivalTerm.Store(rivalTerm)
 			v.openVoter(func(rpc raft.RPC) { rpc.Respond(&raft.RequestPreVoteResponse{Term: 6, Granted: true}, nil) })
 			time.AfterFunc(time.Second, func() { v.ended.Store(true) })
@@ -167,7 +167,7 @@ func TestPreVoteOfRival(t *testing.T) {
 // TestIsVoting: a replica is voting from the arrival of a request until it has stored its vote.
 func TestIsVoting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v := startVoteRound(t)
+		v := startTestElection(t)
 		voter := v.openVoter(func(rpc raft.RPC) {
 			time.Sleep(2 * time.Second)
 			rpc.Respond(&raft.RequestVoteResponse{Term: 5, Granted: true}, nil)

@@ -115,7 +115,7 @@ func slowerPart(total, peerTime time.Duration) string {
 	}
 }
 
-// LastVoterToConfirm returns the replica whose response completed the last read round.
+// LastVoterToConfirm returns the replica whose response completed the last quorum check.
 func (r *Replica) LastVoterToConfirm() string {
 	if quick := r.quickVoters.Load(); quick != nil {
 		return (*quick)[len(*quick)-1]

@@ -85,7 +85,7 @@ func decodePrepares(req *peerpb.RoundRequest) ([]*logpb.Command, error) {
 		return nil, fmt.Errorf("decode the prepares of a round: %w", err)
 	}
 	if len(group.Commands) != len(req.PrepareLatches) {
-		return nil, fmt.Errorf("round has %d prepares but %d holds", len(group.Commands), len(req.PrepareLatches))
+		return nil, fmt.Errorf("round has %d prepares but %d latches", len(group.Commands), len(req.PrepareLatches))
 	}
 	if slices.ContainsFunc(group.Commands, func(c *logpb.Command) bool { return c.GetPrepare().GetTxn() == nil }) {
 		return nil, errors.New("round has a command that does not prepare a transaction")

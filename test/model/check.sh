@@ -48,19 +48,19 @@ check HandoverIgnoresIntent HANDOVER=true writtenByOwner
 check PrepareIgnoresOwner HANDOVER=true writtenByOwner
 
 model=reads
-check None ROUND safe
-check SinceRevision ROUND linearizable
-check MarkDuringRound ROUND linearizable
-check MarkIgnoresIntent ROUND linearizable
-check OnlyEarlierIntents ROUND linearizable
-check NoProof ROUND linearizable
-check TenureIgnored ROUND linearizable
-check NoClose ROUND repeatableRead
+check None ATTEMPT safe
+check SinceRevision ATTEMPT linearizable
+check MarkDuringAttempt ATTEMPT linearizable
+check MarkIgnoresIntent ATTEMPT linearizable
+check OnlyEarlierIntents ATTEMPT linearizable
+check NoProof ATTEMPT linearizable
+check TenureIgnored ATTEMPT linearizable
+check NoClose ATTEMPT repeatableRead
 
 check None TRANSACT safe
 check SinceRevision TRANSACT linearizable
 check SinceMark TRANSACT linearizable
-check MarkDuringRound TRANSACT linearizable
+check MarkDuringAttempt TRANSACT linearizable
 check TenureIgnored TRANSACT linearizable
 
 model=ordered

@@ -1,13 +1,13 @@
-/* One round of a validated read of two shards (Client.readValidated and shardReader.execute); change them together.
+/* One attempt of a validated read of two shards (Client.readValidated and shardReader.execute); change them together.
  *
  * Write 0 is a put on shard 0, write 1 a put on shard 1, and write TXN a transaction on shard 1 or both. They come in any order from
  * separate clients, and each picks any revision that its shard allows, which covers all clock skew. The marks are from any
- * earlier time, so the round stands for both the first one and a retry. A closed revision survives a failover: twophase.pml
+ * earlier time, so the attempt stands for both the first one and a retry. A closed revision survives a failover: twophase.pml
  * checks that.
  *
  * With TRANSACT, the reader is a transaction instead, whose first read chooses the revision (Tx.readKey). */
 
-mtype = { None, SinceRevision, SinceMark, MarkDuringRound, MarkIgnoresIntent, OnlyEarlierIntents, NoClose, NoProof, TenureIgnored };
+mtype = { None, SinceRevision, SinceMark, MarkDuringAttempt, MarkIgnoresIntent, OnlyEarlierIntents, NoClose, NoProof, TenureIgnored };
 
 #define BUG(name) (MUTATION == name)
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
@@ -21,7 +21,7 @@ mtype = { None, SinceRevision, SinceMark, MarkDuringRound, MarkIgnoresIntent, On
 hidden byte linearizable, repeatableRead, next;
 #define CHECK(property, condition) property = (condition); assert(property)
 
-/* committed, applied and result are sets of writes. states has a bit for each value of committed since the round began. */
+/* committed, applied and result are sets of writes. states has a bit for each value of committed since the attempt began. */
 byte committed, states, writtenAt[3];
 byte applied[2], revision[2], closed[2], preparedAt[2];
 bool intent[2], newTenure[2];
@@ -65,7 +65,7 @@ end:
 
 	/* Replica.CompleteRevision, in the response to an earlier read */
 	:: d_step {
-		!began || (BUG(MarkDuringRound) && revision[_pid] <= readAt) ->
+		!began || (BUG(MarkDuringAttempt) && revision[_pid] <= readAt) ->
 		mark[_pid] = (intent[_pid] && !BUG(MarkIgnoresIntent) -> preparedAt[_pid] : revision[_pid]);
 		newTenure[_pid] = false
 	}
@@ -80,7 +80,7 @@ proctype read(byte s) {
 	closed[s] = (BUG(NoClose) -> 1 : readAt);
 	!intent[s] || (BUG(OnlyEarlierIntents) && preparedAt[s] > readAt);
 
-	/* shardReader.validate. A round that fails ends here. */
+	/* shardReader.validate. An attempt that fails ends here. */
 end:
 	if
 	:: !ABOVE(applied[s], s, SINCE(s)) && (!newTenure[s] || BUG(TenureIgnored))

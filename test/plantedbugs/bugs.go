@@ -87,7 +87,7 @@ var bugs = append([]bug{
 			+ if rules := r.current(); r.heard.Load() <= rules.Revision() || BUG {`}}},
 	{"minority-proof", "A confirmation of leadership needs one voter less than a majority.",
 		deposedLeaderTest, []edit{{"shard/transport", `
-			+ if BUG { rd.missingAcks-- }
+			+ if BUG { check.missingAcks-- }
 			  if slices.Contains(voters, r.id) {`}}},
 	{"handed-to-dead-node", "A leader that was just elected hands its shard to a node that is down.",
 		testRun{pkg: "shard", pattern: "^TestHandOverRightAfterElection$", wantMessage: "transfer leadership"}, []edit{{"shard/consensus", `

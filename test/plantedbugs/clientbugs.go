@@ -30,13 +30,13 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestWritesAlongsideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
 			  s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))
 			+ if BUG { s.pauseEnd = now }`}}},
-	{"failed-read-keeps-holds", "A cross-shard read that fails does not release its latches.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTimedOutReadEndsHolds$", wantMessage: "a write took"}, []edit{{"client", `
+	{"failed-read-keeps-latches", "A cross-shard read that fails does not release its latches.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTimedOutReadReleasesLatches$", wantMessage: "a write took"}, []edit{{"client", `
 			  var latch keyLatch
 			- defer func() { latch.release(ctx) }()
 			+ defer func() { if !BUG { latch.release(ctx) } }()`}}},
-	{"hold-ignores-queue", "Writes that wait for the log when a client latch begins get revisions above that of the latch.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestHoldCoversQueuedWrites$", wantMessage: "written during hold"}, []edit{{"shard/replica", `
+	{"latch-ignores-queue", "Writes that wait for the log when a client latch begins get revisions above that of the latch.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchCoversQueuedWrites$", wantMessage: "written during latch"}, []edit{{"shard/replica", `
 			  queued = conflictingProposals(queued, latched)
 			+ if BUG { return nil }`}}},
 	{"released-lock-ends-session", "A session loses all its locks when another client releases one of them.",

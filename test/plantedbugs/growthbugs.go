@@ -27,8 +27,8 @@ var growthBugs = []bug{
 	{"read-latch-awaits-itself", "A repeated request for a read latch waits for its own time slice, and writers with it.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestRepeatedReadLatch$", wantMessage: "waits for its own latch"},
 		[]edit{{"server/internal/grpcapi", `
-			- if r.HoldsLatch(clientLatch.ID) {
-			+ if !BUG && r.HoldsLatch(clientLatch.ID) {`}}},
+			- if r.HasLatch(clientLatch.ID) {
+			+ if !BUG && r.HasLatch(clientLatch.ID) {`}}},
 	{"move-dies-for-queued-reads", "A slot move starves while reads wait in the queue of a hot key.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestSlotMoveAmongQueuedReads$", wantMessage: "died on every attempt"},
 		[]edit{{"shard/latch", `
@@ -37,10 +37,10 @@ var growthBugs = []bug{
 	{"latch-keeps-first-table", "The latch of a read misses a shard that gained slots while the client waited for the first shard.",
 		testRun{pkg: "test/integration/client", pattern: "^TestReadLatchCoversShardThatGainedSlots$", wantMessage: "latched shards"},
 		[]edit{{"client", `
-			- for round := 0; ; round++ {
+			- for pass := 0; ; pass++ {
 			- t := c.cluster.RoutingTable()
 			+ first := c.cluster.RoutingTable()
-			+ for round := 0; ; round++ {
+			+ for pass := 0; ; pass++ {
 			+ t := c.cluster.RoutingTable()
 			+ if BUG { t = first }`}}},
 	{"foreign-run-outlives-checkpoint", "A scan jumps over a key that was written among keys that have moved away.",

@@ -38,7 +38,7 @@ func (c *Cluster) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResp
 		if resp, err := r.hedgedGetMap(query); resp != nil || err != nil {
 			return resp, err
 		}
-		if err := r.awaitNextRound(); err != nil {
+		if err := r.awaitNextPass(); err != nil {
 			return nil, err
 		}
 	}

@@ -56,7 +56,7 @@ const (
 var ErrMaybeExecuted = errors.New("the request may have been executed")
 
 // queryInTurn tries the nodes in turn until one succeeds or returns a non-retryable error. If a node may have made a
-// change despite the error, the error also matches ErrMaybeExecuted. nodes is called before each round.
+// change despite the error, the error also matches ErrMaybeExecuted. nodes is called before each pass.
 func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*Node) error) (err error) {
 	c := r.cluster
 	maybeExecuted := false
@@ -104,15 +104,15 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 		case len(candidates) > 0 && candidates[0].adminSocket != "":
 			return r.LastErr // there are no other nodes to try
 		}
-		if err := r.awaitNextRound(); err != nil {
+		if err := r.awaitNextPass(); err != nil {
 			return err
 		}
 	}
 }
 
-// awaitNextRound backs off before the nodes are queried again. It returns the operation's error if no time is left, or if
+// awaitNextPass backs off before the nodes are queried again. It returns the operation's error if no time is left, or if
 // waiting for nodes is pointless.
-func (r *Retry) awaitNextRound() error {
+func (r *Retry) awaitNextPass() error {
 	r.cluster.requestRefresh() // so that failFast notices unreachable nodes
 	backoff := min(r.NextPause(), r.TimeLeft())
 	if err := notify.Pause(r.Ctx, backoff); err != nil || r.TimeLeft() <= 0 {

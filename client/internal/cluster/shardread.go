@@ -11,11 +11,11 @@ import (
 )
 
 // A read of many shards would need one RPC per shard. ReadShards instead groups the reads by the node that leads their shard,
-// and proceeds in rounds. Suppose that node A leads shards 1 and 2, and node B leads shard 3:
+// and may need several attempts. Suppose that node A leads shards 1 and 2, and node B leads shard 3:
 //
 //  1. sendReads queues one call with the reads of shards 1 and 2 at A, and one with the read of shard 3 at B.
 //  2. awaitReads waits for both. Each read has its own result, so if A no longer leads shard 2, only that read fails.
-//  3. The next round sends only the failed reads, grouped by their new leaders.
+//  3. The next attempt sends only the failed reads, grouped by their new leaders.
 //
 // This file only transports the reads. client/batchedread.go makes their results consistent across shards.
 
@@ -179,8 +179,8 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 	return retries, r.BackOff(failed[0].Shard, failed[0].replica, outcomes[0])
 }
 
-// rerouteOthers updates the routing of further shards whose reads have failed in the same round. It works on copies of r, so
-// that the backoff grows only once per round.
+// rerouteOthers updates the routing of further shards whose reads have failed in the same attempt. It works on copies of r, so
+// that the backoff grows only once per attempt.
 func (r *Retry) rerouteOthers(failed []*ShardRead, outcomes []Outcome) error {
 	for i, read := range failed {
 		scratch := *r

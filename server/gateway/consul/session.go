@@ -245,7 +245,7 @@ func (c *call) destroySession() (any, error) {
 		if lease == 0 {
 			continue
 		}
-		// The second round finds the locks that were acquired during the first, or were too many for it.
+		// The second pass finds the locks that were acquired during the first, or were too many for it.
 		err := c.startLockDelays(ctx, s)
 		if err == nil {
 			err = c.client.Revoke(ctx, lease)

@@ -27,8 +27,8 @@ import (
 // expiryInterval is how often the gateway looks for empty containers and expired TTL znodes.
 const expiryInterval = 10 * time.Second
 
-// maxExpiryRounds bounds how many batches of znodes are deleted before the gateway pauses.
-const maxExpiryRounds = 1000
+// maxExpiryBatches bounds how many batches of znodes are deleted before the gateway pauses.
+const maxExpiryBatches = 1000
 
 // clockKey is never written: see confirmTTLs.
 const clockKey = sessionKind + "clock"
@@ -150,7 +150,7 @@ func (t *tree) deleteExpiredLoop() {
 	tick := time.NewTicker(expiryInterval)
 	defer tick.Stop()
 	for {
-		// The first round handles sessions that ended before any client arrived.
+		// The first pass handles sessions that ended before any client arrived.
 		t.deleteExpired(time.Now())
 		select {
 		case <-t.sessionEnded:
@@ -162,7 +162,7 @@ func (t *tree) deleteExpiredLoop() {
 }
 
 func (t *tree) deleteExpired(now time.Time) {
-	for range maxExpiryRounds {
+	for range maxExpiryBatches {
 		if t.server.cfg.Node.ReadOnly() {
 			return
 		}

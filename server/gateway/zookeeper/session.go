@@ -43,9 +43,9 @@ func CheckSessionTimeouts(minimum, maximum time.Duration) error {
 	return nil
 }
 
-// maxSessionHold is how long a node that is loading the tree keeps renewing a session after the client's last reconnect
+// maxHeldSessionTime is how long a node that is loading the tree keeps renewing a session after the client's last reconnect
 // attempt.
-const maxSessionHold = time.Minute
+const maxHeldSessionTime = time.Minute
 
 // quorumCheckDelay is how long opening a session may take before the node checks whether it is partitioned.
 const quorumCheckDelay = 50 * time.Millisecond
@@ -117,13 +117,13 @@ func (s *Server) renewRequested(ctx context.Context, req connectRequest) (*renew
 	return renewed, err
 }
 
-// holdSession renews a session until the tree is loaded, the session has moved to another node, or maxSessionHold has passed.
+// holdSession renews a session until the tree is loaded, the session has moved to another node, or maxHeldSessionTime has passed.
 // Renewals at each attempt to connect would not suffice, because clients back off for longer than their timeout.
 func (s *Server) holdSession(held *renewedSession) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	_, running := s.heldSessions[held.id]
-	s.heldSessions[held.id] = time.Now().Add(maxSessionHold)
+	s.heldSessions[held.id] = time.Now().Add(maxHeldSessionTime)
 	if running {
 		return
 	}

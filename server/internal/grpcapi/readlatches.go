@@ -69,7 +69,7 @@ type readLatch struct {
 func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatch replica.ClientLatch, l *readLatch) error {
 	// A request is executed again if its response was lost, or if permissions have changed meanwhile. It must not wait for
 	// the end of its own slice.
-	if r.HoldsLatch(clientLatch.ID) {
+	if r.HasLatch(clientLatch.ID) {
 		return nil
 	}
 

@@ -224,8 +224,8 @@ func (lt *latchTest) start(request func(context.Context) error) (succeeded func(
 	return func() bool { return len(result) > 0 }
 }
 
-// holdRequest returns a request for a patient latch of 2 s. Without keys, it releases the latch.
-func holdRequest(id uint64, keys ...string) *kvdpb.HoldRequest {
+// latchRequest returns a request for a patient latch of 2 s. Without keys, it releases the latch.
+func latchRequest(id uint64, keys ...string) *kvdpb.HoldRequest {
 	req := &kvdpb.HoldRequest{Header: &kvdpb.Header{Shard: 1}, Hold: id, ForMs: 2000, Patient: true}
 	for _, key := range keys {
 		req.Keys = append(req.Keys, []byte(key))
@@ -235,7 +235,7 @@ func holdRequest(id uint64, keys ...string) *kvdpb.HoldRequest {
 
 func (lt *latchTest) startReadLatch(id uint64, keys ...string) (granted func() bool) {
 	return lt.start(func(ctx context.Context) error {
-		_, err := lt.kv.Hold(ctx, holdRequest(id, keys...))
+		_, err := lt.kv.Hold(ctx, latchRequest(id, keys...))
 		return err
 	})
 }
@@ -335,13 +335,13 @@ func TestSlotMoveAmongQueuedReads(t *testing.T) {
 		for i := range uint64(clients) {
 			lt.start(func(ctx context.Context) error {
 				for id := 1 + i; ctx.Err() == nil; id += clients {
-					req := holdRequest(id, "hot")
+					req := latchRequest(id, "hot")
 					req.Exclusive = i%4 != 0
 					if _, err := lt.kv.Hold(ctx, req); err != nil {
 						return err
 					}
 					time.Sleep(20 * time.Millisecond)
-					if _, err := lt.kv.Hold(ctx, holdRequest(id)); err != nil {
+					if _, err := lt.kv.Hold(ctx, latchRequest(id)); err != nil {
 						return err
 					}
 				}

@@ -20,7 +20,7 @@ import (
 )
 
 // A read that is validated against a revision older than recentChangesAge searches at most maxSearchedChanges. Beyond that,
-// another round is cheaper.
+// another attempt is cheaper.
 const (
 	recentChangesAge   = time.Second
 	maxSearchedChanges = 1024
@@ -211,7 +211,7 @@ func (s *shardReader) chooseRevisions(ctx context.Context, op *kvdpb.ShardRead, 
 		return s.awaitIntents(ctx, keys, op.Revision)
 	}
 
-	// Any prepared transaction may be acknowledged already. Waiting twice makes Resolved include their writes, which saves a round.
+	// Any prepared transaction may be acknowledged already. Waiting twice makes Resolved include their writes, which saves a retry.
 	if err := s.awaitIntents(ctx, keys, 0 /* upTo */); err != nil {
 		return err
 	}

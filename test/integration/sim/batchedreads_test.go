@@ -235,7 +235,7 @@ func TestLimitedRevisionCoversRange(t *testing.T) {
 }
 
 // TestValidatedReadOrder: a read that returns a write also returns an earlier one on another shard, even if both happen
-// during its round, and only the later one is below its revision.
+// during its attempt, and only the later one is below its revision.
 func TestValidatedReadOrder(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 3}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		keys := check.KeyPerShard(m, "k/")
@@ -341,7 +341,7 @@ func TestLargestLimit(t *testing.T) {
 	})
 }
 
-// TestValidatedReadTimeout: all rounds of a read share Config.Timeout.
+// TestValidatedReadTimeout: all attempts of a read share Config.Timeout.
 func TestValidatedReadTimeout(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		const timeout = 500 * time.Millisecond

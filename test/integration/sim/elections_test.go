@@ -131,7 +131,7 @@ func TestLeaderLostWithSlowFollower(t *testing.T) {
 						slow := s.NamesExcept(leader)[follower]
 						s.slowDown(slow, syncDelay)
 
-						// Two rounds of an election, the first entries of the new leader, and the put.
+						// The pre-vote and the vote, the first entries of the new leader, and the put.
 						limit := 12 * syncDelay
 						if name == "hung disk" {
 							limit += timing.HungWrite

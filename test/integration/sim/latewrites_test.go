@@ -56,7 +56,7 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 
 		const held = 2 * time.Second
 		began := time.Now()
-		for shard := range uint32(2) { // a hold makes all writes wait
+		for shard := range uint32(2) { // a latch makes all writes wait
 			if _, err := kv.Hold(as("alice"), &kvdpb.HoldRequest{
 				Header:  &kvdpb.Header{Shard: shard + 1},
 				Hold:    1,

@@ -249,8 +249,8 @@ func testWritersAlongsideReads(t *testing.T, writer *client.Client, loops int, s
 	}
 }
 
-// TestTimedOutReadEndsHolds: at whichever step a read of several shards runs out of time, it delays no writes afterwards.
-func TestTimedOutReadEndsHolds(t *testing.T) {
+// TestTimedOutReadReleasesLatches: at whichever step a read of several shards runs out of time, it delays no writes afterwards.
+func TestTimedOutReadReleasesLatches(t *testing.T) {
 	const latency = 100 * time.Millisecond // a round trip is longer than the client waits for a release
 	withDistantReader(t, latency, func(t *testing.T, writer, reader *client.Client) {
 		for readTime := latency / 2; readTime < 20*latency; readTime += latency {
@@ -296,9 +296,9 @@ func withDistantReader(t *testing.T, latency time.Duration, test func(t *testing
 	})
 }
 
-// TestHoldCoversQueuedWrites: during a hold, no key is written above the revision that the hold has returned. That includes
-// writes which were waiting for the log when the hold began.
-func TestHoldCoversQueuedWrites(t *testing.T) {
+// TestLatchCoversQueuedWrites: while a latch is held, no key is written above the revision that Hold has returned. That includes
+// writes which were waiting for the log when the latch began.
+func TestLatchCoversQueuedWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const latency = 10 * time.Millisecond
 		c := Start(t, Config{Shards: 1, Latency: latency})
@@ -309,10 +309,10 @@ func TestHoldCoversQueuedWrites(t *testing.T) {
 		defer keepWriting(t, c, time.Second)()
 
 		for id := uint64(1); id <= 20; id++ {
-			// Each hold meets the writers at another step, but never begins at the instant at which a write arrives, which
+			// Each latch meets the writers at another step, but never begins at the instant at which a write arrives, which
 			// a latch need not cover. Hence the microsecond, and a sleep that outlasts the pause after the previous time slice.
 			time.Sleep(20*latency + time.Duration(id)*time.Millisecond + time.Microsecond)
-			hold, err := leader.Hold(t.Context(), &kvdpb.HoldRequest{
+			latch, err := leader.Hold(t.Context(), &kvdpb.HoldRequest{
 				Header:  header,
 				Hold:    id,
 				Patient: true,
@@ -324,12 +324,12 @@ func TestHoldCoversQueuedWrites(t *testing.T) {
 			}
 
 			time.Sleep(10 * latency) // writes in flight end
-			confirm, err := leader.Confirm(t.Context(), &kvdpb.ConfirmRequest{Header: header, Hold: id, Revision: hold.Present})
+			confirm, err := leader.Confirm(t.Context(), &kvdpb.ConfirmRequest{Header: header, Hold: id, Revision: latch.Present})
 			if err != nil {
 				t.Fatal(err)
 			}
 			if confirm.Changed {
-				t.Errorf("a key was written during hold %d", id)
+				t.Errorf("a key was written during latch %d", id)
 			}
 		}
 	})

@@ -16,9 +16,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestReadersCannotBlockWriters lets a read-only user hold all keys as often and as long as possible. (A hold briefly
+// TestReadersCannotBlockWriters lets a read-only user latch all keys as often and as long as possible. (A latch briefly
 // delays writes to some keys, so that a read that has lost to writes succeeds.) Writers must still succeed in time. So
-// must another user's reads, which need holds, too, because the keys are written continuously.
+// must another user's reads, which need latches, too, because the keys are written continuously.
 func TestReadersCannotBlockWriters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 2, Latency: time.Millisecond})
@@ -47,7 +47,7 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 		defer cancel()
 		var wg sync.WaitGroup
 		keys := make([]string, 8) // spread over both shards
-		var writes, holds, reads atomic.Int64
+		var writes, latches, reads atomic.Int64
 		var slowest [8]time.Duration
 		for i := range keys {
 			keys[i] = fmt.Sprintf("shop/%d", i)
@@ -75,7 +75,7 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 						ForMs:   2000,
 						Ranges:  []*kvdpb.KeyRange{{Start: []byte("shop/"), End: []byte("shop0")}},
 					}); err == nil {
-						holds.Add(1)
+						latches.Add(1)
 					}
 				}
 			})
@@ -94,21 +94,21 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 		}
 
 		wg.Wait()
-		t.Logf("%d writes, the slowest took %v; %d holds, %d reads", writes.Load(), slowest, holds.Load(), reads.Load())
+		t.Logf("%d writes, the slowest took %v; %d latches, %d reads", writes.Load(), slowest, latches.Load(), reads.Load())
 		for i, took := range slowest {
 			if took > time.Second {
 				t.Errorf("a write of %s took %v", keys[i], took)
 			}
 		}
-		if holds.Load() == 0 || reads.Load() < 10 {
-			t.Errorf("there were only %d holds and %d reads", holds.Load(), reads.Load())
+		if latches.Load() == 0 || reads.Load() < 10 {
+			t.Errorf("there were only %d latches and %d reads", latches.Load(), reads.Load())
 		}
 	})
 }
 
-// TestHoldDelaysOnlyItsKey lets 300 puts of a client wait for a hold on their key. The client's puts of another key
+// TestLatchDelaysOnlyItsKey lets 300 puts of a client wait for a latch on their key. The client's puts of another key
 // must not wait.
-func TestHoldDelaysOnlyItsKey(t *testing.T) {
+func TestLatchDelaysOnlyItsKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 1, Latency: 100 * time.Microsecond})
 		defer c.Close()
