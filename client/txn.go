@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -433,15 +432,14 @@ func (c *Client) canBatch(op *cluster.Operation) bool {
 	return !c.cfg.Unary && isKeyedWrite && op.DataBytes <= maxBatchedTxnBytes
 }
 
-// participantsOf returns the shards of a transaction other than the owner of its anchor's slot, as far as the client knows.
+// participantsOf returns the shards of a transaction's keys and leases other than its anchor, as far as the client knows.
 func (c *Client) participantsOf(t *Txn, anchorSlot uint16) cluster.ShardSet {
-	const anyShard = math.MaxUint32
 	table := c.cluster.RoutingTable()
 	ids := make([]uint32, 0, 8)
 	add := func(sp span) {
 		switch {
 		case table == nil || !sp.oneSlot || table.Owner(sp.slot) == nil:
-			ids = append(ids, anyShard)
+			ids = append(ids, cluster.UnknownShard)
 		case table.Owner(sp.slot) != table.Owner(anchorSlot):
 			ids = append(ids, table.Owner(sp.slot).ID)
 		}
@@ -456,6 +454,9 @@ func (c *Client) participantsOf(t *Txn, anchorSlot uint16) cluster.ShardSet {
 	for _, ops := range [][]Op{t.Then, t.Else} {
 		for i := range ops {
 			add(ops[i].span)
+			if lease := ops[i].pb.GetPut().GetLease(); lease != 0 {
+				add(span{oneSlot: true, slot: slot.OfLease(lease)})
+			}
 		}
 	}
 	return cluster.NewShardSet(ids)

@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/replica"
-	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 var (
@@ -27,8 +26,6 @@ var (
 	ErrOutcomeUnknown = consensus.ErrOutcomeUnknown
 	// ErrLocked means that a conflicting transaction took too long. Nothing was done.
 	ErrLocked = latch.ErrLocked
-	// ErrQueueShouldDrain accompanies ErrLocked if the client should retry before it queues for the keys.
-	ErrQueueShouldDrain = twophase.ErrQueueShouldDrain
 	// ErrNoQuorum means that too few voters responded in time. The operation had no effect.
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.

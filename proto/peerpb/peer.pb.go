@@ -985,7 +985,7 @@ func (*TimeoutNowResponse) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{9}
 }
 
-// Heartbeats batches the Raft heartbeats and read rounds (proofs that the sender still leads) of many groups, and
+// Heartbeats batches the Raft heartbeats and quorum checks (proofs that the sender still leads) of many groups, and
 // carries the sender's clocks.
 type Heartbeats struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1072,7 +1072,7 @@ type Heartbeat struct {
 	Group    uint64                 `protobuf:"varint,1,opt,name=group,proto3" json:"group,omitempty"` // as in AppendRequest
 	Term     uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	Commit   uint64                 `protobuf:"varint,3,opt,name=commit,proto3" json:"commit,omitempty"` // the leader's commit index (last command at or below it)
-	Raft     bool                   `protobuf:"varint,4,opt,name=raft,proto3" json:"raft,omitempty"`     // to be seen by Raft; otherwise only a read round
+	Raft     bool                   `protobuf:"varint,4,opt,name=raft,proto3" json:"raft,omitempty"`     // to be seen by Raft; otherwise only a quorum check
 	Protocol uint32                 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The sender certainly still led this long before it sent the heartbeat.
 	ProvedAgoNs   uint64 `protobuf:"varint,6,opt,name=proved_ago_ns,json=provedAgoNs,proto3" json:"proved_ago_ns,omitempty"`
@@ -2510,6 +2510,7 @@ type ShardRequest struct {
 	//	*ShardRequest_Wave
 	Op            isShardRequest_Op `protobuf_oneof:"op"`
 	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own latch
+	Impatient     bool              `protobuf:"varint,17,opt,name=impatient,proto3" json:"impatient,omitempty"`                        // with prepare: limit the wait for a latch; older nodes ignore this
 	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2679,6 +2680,13 @@ func (x *ShardRequest) GetClientLatch() uint64 {
 		return x.ClientLatch
 	}
 	return 0
+}
+
+func (x *ShardRequest) GetImpatient() bool {
+	if x != nil {
+		return x.Impatient
+	}
+	return false
 }
 
 func (x *ShardRequest) GetUser() []byte {
@@ -4473,6 +4481,7 @@ type PrepareReply struct {
 	RangeCounts   []uint64                `protobuf:"varint,3,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"` // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
 	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // an older transaction holds the keys, so nothing was proposed
 	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
+	Stalled       bool                    `protobuf:"varint,6,opt,name=stalled,proto3" json:"stalled,omitempty"` // in a round: some transaction has kept keys of this shard locked for a long time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4540,6 +4549,13 @@ func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
 		return x.Rejections
 	}
 	return nil
+}
+
+func (x *PrepareReply) GetStalled() bool {
+	if x != nil {
+		return x.Stalled
+	}
+	return false
 }
 
 type ResolveRequest struct {
@@ -5906,7 +5922,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xea\x05\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x88\x06\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -5926,7 +5942,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
 	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12.\n" +
 	"\x04wave\x18\x10 \x01(\v2\x18.kvd.peer.v1.WaveRequestH\x00R\x04wave\x12!\n" +
-	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x12\n" +
+	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x1c\n" +
+	"\timpatient\x18\x11 \x01(\bR\timpatient\x12\x12\n" +
 	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
 	"\x02op\"\xf1\x05\n" +
 	"\n" +
@@ -6067,7 +6084,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"registered\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\x04R\x05owner\"E\n" +
 	"\x0eLeaseDropReply\x123\n" +
-	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xc4\x01\n" +
+	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xde\x01\n" +
 	"\fPrepareReply\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12!\n" +
@@ -6075,7 +6092,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\rlost_conflict\x18\x04 \x01(\bR\flostConflict\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
-	"rejections\"|\n" +
+	"rejections\x12\x18\n" +
+	"\astalled\x18\x06 \x01(\bR\astalled\"|\n" +
 	"\x0eResolveRequest\x12/\n" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12%\n" +
 	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\x12\x12\n" +

@@ -101,6 +101,16 @@ func (a *attempts) hasEnded(id fsm.TxnID) bool {
 	return id.Term == a.term && a.live[id.Seq] == nil
 }
 
+// longestLiveTime returns the age of the oldest live attempt, or 0.
+func (a *attempts) longestLiveTime() time.Duration {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if e := a.list.Front(); e != nil {
+		return time.Since(e.Value.(*attempt).since)
+	}
+	return 0
+}
+
 // count returns the number of live attempts.
 func (a *attempts) count() int {
 	a.mu.Lock()

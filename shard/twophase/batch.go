@@ -3,7 +3,6 @@ package twophase
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 
@@ -16,11 +15,6 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
 )
-
-// ErrQueueShouldDrain accompanies latch.ErrLocked if the client should retry a blind transaction for a while before it queues for a
-// latch. Queued transactions block the ordered ones on their keys. If these queued too, the queue would never end. The anchor
-// does not retry by itself, because that would delay the other transactions in the client's message.
-var ErrQueueShouldDrain = errors.New("other blind transactions are queued for the keys")
 
 // Result is what Execute would return for one transaction of a batch.
 type Result struct {
@@ -306,9 +300,6 @@ func (b *batch) retryAlone(ctx context.Context, txn *batchedTxn, cause error) {
 	}
 	b.retries.Go(func() {
 		out, err := b.retry(ctx, txn.Txn, txn.age, cause)
-		if w := b.waves.Load(); errors.Is(err, latch.ErrLocked) && b.key.blind && w != nil && w.onlyBlindAreQueued() {
-			err = fmt.Errorf("%w: %w", ErrQueueShouldDrain, err)
-		}
 		b.setResult(txn, out, err)
 	})
 }

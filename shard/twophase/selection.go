@@ -27,6 +27,8 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
+	// maxBlindTries replaces it while blind transactions are queued; see allowsTry. They take about half a second.
+	maxBlindTries = 16
 	// latchedTime is how long a transaction with a client latch suggests that more of its kind are queued.
 	latchedTime = 200 * time.Millisecond
 
@@ -49,6 +51,7 @@ type sequencerSelection struct {
 	orderedUntil      deadline
 	blindLatchesUntil deadline
 	otherLatchesUntil deadline
+	stalledUntil      deadline // a participant has reported isStalled
 	wanted            chan struct{}
 	givenUp           chan struct{}
 	chosen            atomic.Pointer[chosenSequencer] // nil if none is known to respond
@@ -88,16 +91,23 @@ func (w *waves) noteClientLatch(blind bool) {
 	}
 }
 
+// noteStalledParticipant is called when a shard reports isStalled.
+func (w *waves) noteStalledParticipant() { w.selection.stalledUntil.extend(overdueAfter) }
+
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
+//
+// These would then queue too, so a queue of blind transactions would never end. If there seems to be one, they give it time to end,
+// unless it may be waiting for a stalled transaction: the tries delay the other transactions in the client's message.
 func (w *waves) allowsTry(try int, blind bool) bool {
-	return try <= maxWaveTries && w.requestWaves(blind) && !w.selection.searchFailed.Load()
-}
-
-// onlyBlindAreQueued reports whether there seems to be a queue of latches, of which all are for transactions that could be ordered.
-func (w *waves) onlyBlindAreQueued() bool {
 	s := &w.selection
-	return !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed() && s.chosen.Load() != nil
+	onlyBlindLatches := !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed()
+	limit := maxWaveTries
+	mayBeStalled := !s.stalledUntil.hasPassed() || w.isStalled()
+	if blind && onlyBlindLatches && !mayBeStalled && s.chosen.Load() != nil {
+		limit = maxBlindTries
+	}
+	return try <= limit && w.requestWaves(blind) && !s.searchFailed.Load()
 }
 
 // chooseRoute returns the route for a batch.

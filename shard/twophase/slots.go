@@ -28,22 +28,24 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 // A much shorter limit would starve the move on a slow network, where transactions overlap all the time.
 const slotsLatchWait = time.Second
 
-// txnLatchWait limits how long a transaction waits for a younger one, which may be in doubt. Its client then queues for the keys
-// in a separate request, which delays no other transaction in its message.
-const txnLatchWait = 100 * time.Millisecond
+// impatientLatchWait limits how long an impatient transaction waits for a younger one, which may be in doubt. Its client then
+// queues for the keys in a separate request, which delays no other transaction in its message.
+const impatientLatchWait = 100 * time.Millisecond
 
 // acquireLatch acquires the latch for a part. A part that yields gets latch.ErrDied.
-func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
-	if req.OwnClientLatch != 0 {
-		return latches.Acquire(ctx, req) // it is this transaction's turn
-	}
-
-	wait := txnLatchWait
-	if movesSlots {
+func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, impatient bool) error {
+	var wait time.Duration
+	switch {
+	case movesSlots:
 		wait = slotsLatchWait
 		req.EvictsClients = true
 		t.Hurry()
+	case impatient && req.OwnClientLatch == 0:
+		wait = impatientLatchWait
+	default:
+		return latches.Acquire(ctx, req)
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
 	defer cancel()
 	return latches.Acquire(ctx, req)

@@ -3,6 +3,7 @@ package twophase
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -89,6 +90,11 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 	return byAnchor
 }
 
+// isStalled reports whether an intent or an attempt has kept keys of this shard locked for overdueAfter.
+func (t *Txns) isStalled() bool {
+	return t.hasOverduePart.Load() || t.attempts.longestLiveTime() >= overdueAfter
+}
+
 // sweep queries anchors about overdue parts until ctx is done, because the leader that should have sent the decision may
 // have failed.
 func (t *Txns) sweep(ctx context.Context) {
@@ -105,8 +111,10 @@ func (t *Txns) sweep(ctx context.Context) {
 
 		intents := t.cfg.Replica.Intents().All()
 		ended := t.cfg.Replica.Intents().FinishedByAnchor()
+		overdue := state.overdue(intents, ended)
+		t.hasOverduePart.Store(len(slices.Concat(slices.Collect(maps.Values(overdue))...)) > 0)
 		if len(intents)+len(ended) > 0 {
-			t.queryAnchors(ctx, state.overdue(intents, ended))
+			t.queryAnchors(ctx, overdue)
 			continue
 		}
 

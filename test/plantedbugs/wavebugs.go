@@ -39,14 +39,26 @@ var waveBugs = []bug{
 			  return queueReadsAtRevision`}}},
 	{"older-txn-keeps-waiting", "A transaction waits for a younger one in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestOlderTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
-			  wait := txnLatchWait
+			  wait = impatientLatchWait
 			+ if BUG { wait = time.Minute }`}}},
+	{"stuck-txns-fill-stream", "Transactions that wait for a down shard use up the messages of their stream.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnsLeaveStreamOpen$", wantMessage: "healthy shard took"}, []edit{{"client/internal/cluster", `
+			- case q.hasParticipants:
+			+ case q.hasParticipants && !BUG:`}}},
+	{"read-queues-behind-doubt", "A read that meets a lazy intent queues behind the reads of a key in doubt.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestBlockedGetsDelayNoTransact$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
+			  const maxRetries = 3
+			+ if BUG { return false }`}}},
 
 	// Waves
 	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"client/internal/cluster", `
-			- case r.letsQueueDrain(resp.nodeErr):
-			+ case !BUG && r.letsQueueDrain(resp.nodeErr):`}}},
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
+			- limit = maxBlindTries
+			+ if !BUG { limit = maxBlindTries }`}}},
+	{"tries-during-doubt", "Blind transactions delay their messages to let a queue drain that waits for a transaction in doubt.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestDoubtSparesColdKeysOfClient$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
+			  mayBeStalled := !s.stalledUntil.hasPassed() || w.isStalled()
+			+ if BUG { mayBeStalled = false }`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"math"
 	"slices"
 	"sync"
 
@@ -16,8 +17,11 @@ const (
 	// may be stuck on an unavailable participant.
 	maxInFlightTxns = 16
 	minInFlightTxns = 2
-	maxMessageOps   = 1024
-	maxMessageBytes = 256 << 10 // exceeded only by a single large operation
+	// maxInFlightWithTxns is the number of messages in flight on a stream at which cross-shard transactions wait. The node stops
+	// reading the stream at twice as many.
+	maxInFlightWithTxns = 192
+	maxMessageOps       = 1024
+	maxMessageBytes     = 256 << 10 // exceeded only by a single large operation
 	// opOverheadBytes is the approximate size of an operation in a message without its key and value.
 	opOverheadBytes = 32
 )
@@ -73,6 +77,9 @@ type queueKey struct {
 // ShardSet identifies a set of shards. The zero value is the empty set.
 type ShardSet uint64
 
+// UnknownShard stands for any shard in a ShardSet.
+const UnknownShard = math.MaxUint32
+
 // NewShardSet returns the identity of a set of shards. It sorts ids, which may have duplicates.
 func NewShardSet(ids []uint32) ShardSet {
 	const multiplier = 0x9e3779b97f4a7c15 // a collision only makes two sets share a queue
@@ -86,13 +93,14 @@ func NewShardSet(ids []uint32) ShardSet {
 
 // batchQueue holds pending calls of one kind for one shard on one node. It is guarded by the node's mutex.
 type batchQueue struct {
-	kind          queueKind
-	shard         *Shard
-	head, tail    *call
-	count         int  // number of calls
-	approxBytes   int  // their total size
-	inFlight      int  // in-flight messages that count towards the window
-	inReadyQueues bool // the queue is in Node.readyQueues
+	kind            queueKind
+	shard           *Shard
+	head, tail      *call
+	count           int  // number of calls
+	approxBytes     int  // their total size
+	inFlight        int  // in-flight messages that count towards the window
+	inReadyQueues   bool // the queue is in Node.readyQueues
+	hasParticipants bool // see queueKey
 	// sharedInFlight is the sum of inFlight over the queues that differ from this one only in their participants.
 	sharedInFlight *int
 }

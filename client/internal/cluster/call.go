@@ -57,7 +57,7 @@ type call struct {
 	blockedByTxn bool
 	// mayTakeLong routes the call to a queue for slow calls, such as transactions and puts whose lease is on another shard.
 	mayTakeLong bool
-	// participants are the other shards of a transaction, as far as the client knows.
+	// participants are the other shards that the call may wait for, as far as the client knows.
 	participants ShardSet
 	// failIfLocked makes the call fail instead of being retried while a transaction holds its keys.
 	failIfLocked bool
@@ -206,6 +206,9 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 
 	// The node may have to query the shard that owns the lease.
 	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k)
+	if cl.mayTakeLong {
+		cl.participants = NewShardSet([]uint32{UnknownShard})
+	}
 	cl.putOp.Put = &cl.put
 	cl.write.Op = &cl.putOp
 }

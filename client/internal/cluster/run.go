@@ -5,7 +5,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -166,10 +165,9 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return nil
 		case resp.nodeErr == nil:
 			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
-		case r.letsQueueDrain(resp.nodeErr):
-			continue
 		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
-			cl.blockedByTxn = true // later attempts wait at the node
+			// Later attempts wait at the node.
+			cl.blockedByTxn = cl.isWrite() || !r.retriesLockedRead(rep.Node)
 			continue
 		default:
 			outcome = c.NodeOutcome(resp.nodeErr)
@@ -181,17 +179,15 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 	}
 }
 
-// maxDrainWait is how long a transaction follows the suggestion to retry, before it queues for its keys.
-const maxDrainWait = 500 * time.Millisecond
-
-// letsQueueDrain pauses and returns true if a node suggests retrying a transaction whose keys are locked. Others are queued for
-// them, and all will be faster once that queue has ended.
-func (r *Retry) letsQueueDrain(e *kvdpb.Error) bool {
-	if e.Reason != kvdpb.Reason_REASON_LOCKED || e.RetryAfterMs == 0 {
+// retriesLockedRead backs off and returns true if a read that found its key locked should not wait at the node yet. It would queue
+// behind calls that may be waiting for a transaction in doubt, whereas most keys are released within milliseconds.
+func (r *Retry) retriesLockedRead(n *Node) bool {
+	const maxRetries = 3
+	if r.lockedReadRetries >= maxRetries || !n.isAtBlockedLimit(r.cluster) {
 		return false
 	}
-	hasTime := time.Since(r.began) < maxDrainWait && r.TimeLeft() > maxDrainWait
-	return hasTime && notify.Pause(r.Ctx, backoff.JitterAround(time.Duration(e.RetryAfterMs)*time.Millisecond)) == nil
+	r.lockedReadRetries++
+	return notify.Pause(r.Ctx, r.NextPause()) == nil
 }
 
 // shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node.

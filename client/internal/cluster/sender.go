@@ -17,7 +17,8 @@ type sender struct {
 	readyQueues          []*batchQueue       // queues that may send, in FIFO order
 	inFlight             map[uint64]*message // by message ID
 	nextID               uint64
-	inFlightBlockedByTxn int // in-flight messages with calls that wait for a transaction at the node
+	inFlightBlockedByTxn int  // in-flight messages with calls that wait for a transaction at the node
+	hasHeldBackQueues    bool // holdsBack has returned true since the last message ended
 	// needsReconcile tells sendLoop to call reconcileMessages.
 	needsReconcile bool
 }
@@ -83,7 +84,7 @@ func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *bat
 		return q
 	}
 
-	q := &batchQueue{kind: kind, shard: sh, sharedInFlight: new(int)}
+	q := &batchQueue{kind: kind, shard: sh, hasParticipants: participants != 0, sharedInFlight: new(int)}
 	if participants != 0 {
 		q.sharedInFlight = s.queueFor(sh, kind, 0 /* participants */).sharedInFlight
 	}
@@ -94,7 +95,7 @@ func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *bat
 // makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
 // holds mu.
 func (s *sender) makeReady(q *batchQueue) bool {
-	if q.inReadyQueues || !q.maySend() || s.atBlockedLimit(q) {
+	if q.inReadyQueues || !q.maySend() || s.holdsBack(q) {
 		return false
 	}
 	q.inReadyQueues = true
@@ -102,9 +103,24 @@ func (s *sender) makeReady(q *batchQueue) bool {
 	return true
 }
 
-// atBlockedLimit reports whether maxInFlightBlockedByTxn keeps q from sending. The caller holds mu.
-func (s *sender) atBlockedLimit(q *batchQueue) bool {
-	return q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
+// holdsBack reports whether a limit of the stream keeps q from sending until another message ends. The caller holds mu.
+func (s *sender) holdsBack(q *batchQueue) (isHeldBack bool) {
+	switch {
+	case q.kind.hasCallsBlockedByTxn():
+		isHeldBack = s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
+	case q.hasParticipants:
+		isHeldBack = len(s.inFlight) >= maxInFlightWithTxns
+	}
+	s.hasHeldBackQueues = s.hasHeldBackQueues || isHeldBack
+	return isHeldBack
+}
+
+// isAtBlockedLimit reports whether a user's next call that waits for a transaction would first have to wait in the client.
+func (n *Node) isAtBlockedLimit(owner *Cluster) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	s := n.senders[owner]
+	return s != nil && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
 }
 
 func (s *sender) wakeSender() { notify.Wake(s.wake) }

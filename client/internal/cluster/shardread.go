@@ -161,7 +161,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 				}
 				continue
 			case nodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED && !read.blockedByTxn:
-				read.blockedByTxn = true
+				read.blockedByTxn = !r.retriesLockedRead(read.replica.Node)
 			case !slices.ContainsFunc(failed, sameShard):
 				failed = append(failed, read)
 				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, resp))

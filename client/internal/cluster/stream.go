@@ -135,7 +135,7 @@ func (s *sender) formNext() *message {
 		q := s.readyQueues[0]
 		s.readyQueues = append(s.readyQueues[:0], s.readyQueues[1:]...)
 		q.inReadyQueues = false
-		if q.head == nil || s.atBlockedLimit(q) {
+		if q.head == nil || s.holdsBack(q) {
 			continue
 		}
 
@@ -215,24 +215,23 @@ func (s *sender) failUnsentMessage(m *message, cause error) {
 // leaveWindow removes the message from its queue's in-flight window, so that the next one may be sent. The caller holds
 // mu.
 func (s *sender) leaveWindow(m *message) {
-	if !m.inWindow {
-		return
+	ready := false
+	if m.inWindow {
+		m.inWindow = false
+		m.queue.addInFlight(-1)
+		if m.queue.kind.hasCallsBlockedByTxn() {
+			s.inFlightBlockedByTxn--
+		}
+		ready = s.makeReady(m.queue)
 	}
-	m.inWindow = false
-	m.queue.addInFlight(-1)
 
-	othersReady := false
-	if m.queue.kind.hasCallsBlockedByTxn() {
-		s.inFlightBlockedByTxn--
-		// Other queues may have been held back by maxInFlightBlockedByTxn.
+	if s.hasHeldBackQueues {
+		s.hasHeldBackQueues = false
 		for _, q := range s.queues {
-			if q.kind.hasCallsBlockedByTxn() && s.makeReady(q) {
-				othersReady = true
-			}
+			ready = s.makeReady(q) || ready
 		}
 	}
-	ready := s.makeReady(m.queue)
-	if ready || othersReady {
+	if ready {
 		s.wakeSender()
 	}
 }

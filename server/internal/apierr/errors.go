@@ -180,26 +180,16 @@ func Convert(err error) *kvdpb.Error {
 		for _, target := range row.errors {
 			if errors.Is(err, target) {
 				pb.Reason = row.Reason
-				pb.RetryAfterMs = uint32(retryDelay(err, row.Reason) / time.Millisecond)
+				if errors.Is(err, shard.ErrNoSpace) {
+					pb.RetryAfterMs = uint32(diskFullRetryDelay / time.Millisecond)
+				} else if row.Reason == kvdpb.Reason_REASON_OVERLOADED {
+					pb.RetryAfterMs = uint32(OverloadRetryDelay / time.Millisecond)
+				}
 				return pb
 			}
 		}
 	}
 	return pb
-}
-
-// retryDelay returns the backoff to suggest for an error, or 0.
-func retryDelay(err error, reason kvdpb.Reason) time.Duration {
-	const drainRetryDelay = 50 * time.Millisecond
-	switch {
-	case errors.Is(err, shard.ErrNoSpace):
-		return diskFullRetryDelay
-	case reason == kvdpb.Reason_REASON_OVERLOADED:
-		return OverloadRetryDelay
-	case errors.Is(err, shard.ErrQueueShouldDrain):
-		return drainRetryDelay
-	}
-	return 0
 }
 
 // OutcomeErrorWithoutShard returns the error for the code of an outcome.

@@ -30,7 +30,7 @@ const (
 // Limits on concurrency and on response sizes.
 const (
 	// maxInFlightMessages is how many messages of one Batch stream are in flight at a time. The node does not read the next
-	// one until it has responded to one of them. A client sends up to 16 messages with transactions to each shard without
+	// one until it has responded to one of them. A client sends up to half as many with transactions without
 	// waiting. If their shards wait for a slow disk, reads must still get through.
 	maxInFlightMessages = 384
 	// maxConcurrentStreams bounds the in-flight requests on one connection.

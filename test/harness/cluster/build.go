@@ -13,7 +13,6 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
@@ -66,9 +65,6 @@ const (
 	coverDirEnv      = "COVER_DIR"
 )
 
-// buildTimeout is long enough to compile everything on a busy host.
-const buildTimeout = 10 * time.Minute
-
 // ensureBuilt returns the directory with the programs. They are built once per test process, at the same time as those
 // of other builds.
 func (b *build) ensureBuilt() (string, error) {
@@ -86,8 +82,8 @@ func (b *build) run() (string, error) {
 	buildDirs = append(buildDirs, dir)
 	buildDirsMu.Unlock()
 
-	ctx, cancel := context.WithTimeout(context.Background(), buildTimeout)
-	defer cancel()
+	// Only the test's own timeout limits a build, which can take very long on a busy host.
+	ctx := context.Background()
 	// Build in the main module's directory. A test with its own module would select other versions of the dependencies.
 	source, err := run(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/kvd-io/kvd")
 	if err != nil {

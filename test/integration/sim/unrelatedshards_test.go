@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
 )
@@ -91,13 +93,19 @@ func TestTransactPassesSlowShard(t *testing.T) {
 	}
 }
 
-// TestTxnPassesDownShard: transactions are not delayed by those with the same anchor and a participant that is down, even if
-// these fill the client's window.
+// TestTxnPassesDownShard: transactions are not delayed by those with the same anchor and a key or lease on a shard that is down,
+// even if these fill the client's window.
 func TestTxnPassesDownShard(t *testing.T) {
 	withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 1, func(t *testing.T, f *txnFleet) {
 		const healthy, down = 2, 3
+		var lease uint64
+		for lease == 0 || f.owners[slot.OfLease(lease)] != down {
+			var err error
+			lease, err = f.Connect(fmt.Sprint("granter", lease), client.Config{}).Grant(f.ctx, time.Hour)
+			noError(t, err)
+		}
 		for _, node := range f.replicasByShard()[down] {
-			f.Net.Crash(node)
+			f.Crash(node)
 		}
 		time.Sleep(time.Second)
 
@@ -106,6 +114,9 @@ func TestTxnPassesDownShard(t *testing.T) {
 		for i := range 200 {
 			participant, name := uint32(healthy+i%2), fmt.Sprint("k", i)
 			txn := client.Txn{Then: []client.Op{client.OpPut(f.keyOn(1, name), nil), client.OpPut(f.keyOn(participant, name), nil)}}
+			if i%4 == 3 {
+				txn.Then[1] = client.OpPut(f.keyOn(healthy, name), nil, client.WithLease(lease))
+			}
 			callers.Go(func() {
 				began := time.Now()
 				_, err := f.clients[0].Txn(timeoutContext(t, 3*time.Second), txn)
@@ -205,6 +216,90 @@ func TestLatchQueueDrains(t *testing.T) {
 		took := hot.measure(t, 200*time.Millisecond)
 		if median := took[len(took)/2]; median > 20*time.Millisecond {
 			t.Errorf("got a median of %v a second after the doubt, want at most 20ms", median)
+		}
+	})
+}
+
+// TestBlockedGetsDelayNoTransact: a Transact that reads its own client's last commit does not queue behind gets of a key in doubt.
+func TestBlockedGetsDelayNoTransact(t *testing.T) {
+	withSlowAnchor(t, 1, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		cl := f.clients[0]
+		for range 200 {
+			f.running.Go(func() { _, _ = cl.Get(f.ctx, key(2, 0)) })
+		}
+		time.Sleep(100 * time.Millisecond)
+
+		noError(t, f.putAll(cl, false /* conditional */, key(1, 7), key(2, 7)))
+		time.Sleep(20 * time.Millisecond)
+		began := time.Now()
+		noError(t, f.transact(cl, true /* writes */, key(2, 7), key(1, 7)))
+		if took := time.Since(began); took > 250*time.Millisecond {
+			t.Errorf("the Transact took %v, want at most 250ms", took)
+		}
+	})
+}
+
+// TestStuckTxnsLeaveStreamOpen: transactions that wait for a down shard, with many different participants, do not block gets.
+func TestStuckTxnsLeaveStreamOpen(t *testing.T) {
+	const shards = 10
+	withTxnFleet(t, Config{Nodes: 5, Shards: shards}, 1, func(t *testing.T, f *txnFleet) {
+		var up, down uint32
+		for id, replicas := range f.replicasByShard() {
+			if slices.Contains(replicas, "n4") && slices.Contains(replicas, "n5") {
+				down = max(down, id)
+			} else {
+				up = max(up, id)
+			}
+		}
+		f.Crash("n4")
+		f.Crash("n5")
+		time.Sleep(3 * time.Second)
+		cl, key := f.clients[0], f.keyOn(up, "key")
+		put(t, cl, key, "")
+
+		for i := range 600 {
+			name := fmt.Sprint("k", i)
+			txn := client.Txn{Then: []client.Op{client.OpPut(f.keyOn(up, name), nil), client.OpPut(f.keyOn(down, name), nil)}}
+			for _, other := range rand.Perm(shards)[:4] {
+				txn.Then = append(txn.Then, client.OpPut(f.keyOn(uint32(other+1), name+"x"), nil))
+			}
+			f.running.Go(func() { _, _ = cl.Txn(f.ctx, txn) })
+			time.Sleep(200 * time.Microsecond)
+		}
+
+		if _, err := cl.Get(timeoutContext(t, 250*time.Millisecond), key); err != nil {
+			t.Errorf("a get on a healthy shard took more than 250ms: %v", err)
+		}
+	})
+}
+
+// TestOldestTxnOnSlowDisks: the transaction of a plain gRPC client, which never queues for a latch, is not starved by younger ones.
+func TestOldestTxnOnSlowDisks(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 3}, 1, func(t *testing.T, f *txnFleet) {
+		f.setSyncDelays(200 * time.Millisecond)
+		defer f.setSyncDelays(0)
+		leaders := []kvdpb.KVClient{1: f.KV(f.leaderOfShard(1)), 2: f.KV(f.leaderOfShard(2)), 3: f.KV(f.leaderOfShard(3))}
+		swap := func(ctx context.Context, keys ...string) error {
+			req := new(kvdpb.TxnRequest)
+			for _, key := range keys {
+				req.Then = append(req.Then, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte(key), Prev: true}}})
+			}
+			_, err := leaders[f.shardOf(keys[0])].Txn(ctx, req)
+			return err
+		}
+
+		for writer := range uint32(9) {
+			shard := 1 + writer%3
+			f.running.Go(func() {
+				for i := 0; sleepFor(f.ctx, rand.N(5*time.Millisecond)); i++ {
+					_ = swap(f.ctx, f.keyOn(shard, "hot"), f.keyOn(1+shard%3, fmt.Sprint("cold", writer, "/", i)))
+				}
+			})
+			time.Sleep(130 * time.Millisecond)
+		}
+		for range 3 {
+			time.Sleep(time.Second)
+			noError(t, swap(timeoutContext(t, 10*time.Second), f.keyOn(1, "hot"), f.keyOn(2, "hot"), f.keyOn(3, "hot")))
 		}
 	})
 }
