@@ -38,7 +38,7 @@ type IdempotentRequest struct {
 //
 // Experimental: see [IdempotentRequest].
 func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprint uint64) (*IdempotentRequest, error) {
-	supported, err := c.cluster.HasLevel(ctx, level.IdempotencyKeys)
+	supported, err := c.confirmLevel(ctx, level.IdempotencyKeys)
 	if err != nil {
 		return nil, err
 	}

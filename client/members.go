@@ -159,6 +159,7 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 
 // FinishUpgrade finalizes a rolling upgrade: it enables all features that every node supports and returns the new
 // feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
+// It waits up to three seconds until every reachable node uses the new level.
 // It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
 func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
 	err = a.queryCluster(ctx, "finish upgrade",
@@ -177,7 +178,35 @@ func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int
 			level = int(resp.GetFeatureLevel())
 			return resp.GetHeader(), err
 		})
+	if err == nil {
+		a.awaitNewestMap(ctx, without)
+	}
 	return level, err
+}
+
+// mapSpreadTimeout bounds the wait for a new cluster map to reach a node.
+const mapSpreadTimeout = 3 * time.Second
+
+// awaitNewestMap waits until this client and all nodes but the lost ones have the newest cluster map. Errors are ignored: a
+// node that does not respond gets the map once it is back.
+func (a *Admin) awaitNewestMap(ctx context.Context, lost []string) {
+	ctx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
+	defer cancel()
+	c := a.client.cluster
+	m, err := a.newMap(c.GetNewestMap(ctx))
+	if err != nil {
+		return
+	}
+
+	names := slices.DeleteFunc(m.nodeNames(), func(name string) bool { return slices.Contains(lost, name) })
+	a.queryByName(names, func(_ int, n *cluster.Node) error {
+		return c.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
+			// A node responds to Newest only once its own map is up to date.
+			req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: true, OnlyLeaders: true}
+			_, err := kvdpb.NewClusterClient(conn).GetMap(ctx, req)
+			return err
+		})
+	})
 }
 
 // isOutdated reports whether a node supports a lower feature level than another node, not counting lost ones.

@@ -124,7 +124,7 @@ func (c *Client) changeTTL(ctx context.Context, op, key string, opts []PutOption
 
 // requireLevel returns an error if the cluster is below the level of a feature.
 func (c *Client) requireLevel(ctx context.Context, featureLevel uint32, feature string) error {
-	supported, err := c.cluster.HasLevel(ctx, featureLevel)
+	supported, err := c.confirmLevel(ctx, featureLevel)
 	if err != nil || supported {
 		return err
 	}
@@ -132,6 +132,20 @@ func (c *Client) requireLevel(ctx context.Context, featureLevel uint32, feature 
 		Kind:    ErrRefused,
 		Message: "the cluster's feature level does not support " + feature + ": run `kvctl upgrade finish` first",
 	}
+}
+
+// confirmLevel is HasLevel for features without a fallback. The cached map may predate the end of an upgrade, so it fetches
+// the newest one before it returns false. If that fails, for example without a quorum, the cached map decides.
+func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, error) {
+	supported, err := c.cluster.HasLevel(ctx, featureLevel)
+	if err != nil || supported {
+		return supported, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
+	defer cancel()
+	_, _ = c.cluster.GetNewestMap(ctx)
+	return c.cluster.HasLevel(ctx, featureLevel)
 }
 
 // checkPut returns an error if a put with these options is invalid.
