@@ -41,6 +41,9 @@ type NodeStatus struct {
 	NotReady string
 	// Warnings are problems of a node that is ready, such as a certificate that expires soon.
 	Warnings []string
+	// WarningAlerts maps each of the Warnings that belongs to an alerting rule to the name of that rule. It is empty for
+	// nodes before 1.2.
+	WarningAlerts map[string]string
 	// Slow is why the node's disk counts as slow, and which nodes lead its shards meanwhile. It is "" if the disk is
 	// not slow.
 	Slow string
@@ -198,6 +201,10 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 	n.Version = resp.Version
 	n.NotReady = resp.NotReady
 	n.Warnings = resp.Warnings
+	n.WarningAlerts = make(map[string]string, len(resp.AlertWarnings))
+	for _, w := range resp.AlertWarnings {
+		n.WarningAlerts[w.Text] = w.Alert
+	}
 	n.Slow = resp.Slow
 	n.FeatureLevel = int(resp.FeatureLevel)
 	if n.FeatureLevel < clusterLevel {

@@ -40,36 +40,41 @@ func (n *Node) readyWarning() error {
 }
 
 // warnings returns the warnings in the node's status. Some of them are not in readyWarning, because scripts compare the
-// response of /readyz with "ok".
-func (n *Node) warnings() []string {
-	var warnings []string
-	errs := []error{
-		n.otherClusterWarning(),
-		n.certificateWarning(),
-		n.openAccessWarning(),
-		n.initialUsersWarning(),
-		n.auditWarning(),
-		n.zoneWarning(),
-	}
-	for _, err := range errs {
+// response of /readyz with "ok". They name users and tokens only if forAdmin is set.
+func (n *Node) warnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
+	const noAlert = ""
+	warn := func(alert string, err error) {
 		if err != nil {
-			warnings = append(warnings, err.Error())
+			warnings = append(warnings, &kvdpb.NodeWarning{Alert: alert, Text: err.Error()})
 		}
 	}
 
+	warn(noAlert, n.otherClusterWarning())
+	if n.certificates != nil {
+		warn(kvdpb.AlertCertificateEnds, n.certificates.Warning())
+		warn(noAlert, n.clusterKeyWarning())
+	}
+	warn(noAlert, n.openAccessWarning())
+	warn(noAlert, n.initialUsersWarning())
+	warn(kvdpb.AlertAuditLogFails, n.auditWarning())
+	warn(noAlert, n.zoneWarning())
 	warnings = append(warnings, n.shardNode.IntegrityWarnings()...)
+	warnings = append(warnings, n.tokenWarnings(forAdmin)...)
+
 	if n.shardNode.KnownAccess().AwaitingRestore() {
-		warnings = append(warnings, authz.ErrAwaitingRestore.Error())
+		warn(noAlert, authz.ErrAwaitingRestore)
 	}
 	if n.shardNode.Map().UpgradeUnfinalized() {
-		warnings = append(warnings, "the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
+		warn(noAlert, errUpgradeUnfinalized)
 	}
-	// If the node is not ready, the reason already names the slow disk.
+	// If the node is not ready, the reason already names the slow disk. Its alert is based on NodeStatusResponse.Slow.
 	if problem := n.shardNode.SlowDiskProblem(); problem != "" && n.Ready() == nil {
-		warnings = append(warnings, problem)
+		warn(noAlert, errors.New(problem))
 	}
 	return warnings
 }
+
+var errUpgradeUnfinalized = errors.New("the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
 
 var errInitialUsersIgnored = errors.New("authentication is not enabled, although this node was started with --initial-users, " +
 	"which applies only to a new cluster: create the users and run 'kvctl auth enable', or remove the flag")

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/transport"
 )
@@ -186,17 +187,20 @@ func (n *Node) CorruptShards() map[uint32]error {
 }
 
 // IntegrityWarnings describes the recent repairs, the replicas that differ, and the files that are not verified yet.
-func (n *Node) IntegrityWarnings() (warnings []string) {
+func (n *Node) IntegrityWarnings() (warnings []*kvdpb.NodeWarning) {
+	warn := func(alert, format string, args ...any) {
+		warnings = append(warnings, &kvdpb.NodeWarning{Alert: alert, Text: fmt.Sprintf(format, args...)})
+	}
+
 	for _, f := range n.quarantine.recentRepairs() {
-		warnings = append(warnings, fmt.Sprintf("the replica of shard %d was found corrupt at %s, and was repaired: check the disk; see %s",
-			f.shard, f.incident.UTC().Format(time.RFC3339), repairManual))
+		warn(kvdpb.AlertReplicaRepaired, "the replica of shard %d was found corrupt at %s, and was repaired: check the disk; see %s",
+			f.shard, f.incident.UTC().Format(time.RFC3339), repairManual)
 	}
 	for _, shard := range n.comparer.differingShards() {
-		warnings = append(warnings, fmt.Sprintf("the replicas of shard %d differ, and no majority agrees: see %s", shard, differManual))
+		warn(kvdpb.AlertReplicaCorrupt, "the replicas of shard %d differ, and no majority agrees: see %s", shard, differManual)
 	}
 	if unverified := len(n.unverifiedReplicas()); unverified > 0 {
-		warnings = append(warnings, fmt.Sprintf("data files are being verified after the start (%d left); until then, other nodes lead their shards",
-			unverified))
+		warn("" /* alert */, "data files are being verified after the start (%d left); until then, other nodes lead their shards", unverified)
 	}
 	return warnings
 }

@@ -568,3 +568,31 @@ func TestRoleChangeReachesUsers(t *testing.T) {
 		t.Error("the grant has changed an earlier revision")
 	}
 }
+
+// TestExpiringTokens: a token counts in the last third of its lifetime, for at most 30 days, and only while it works.
+func TestExpiringTokens(t *testing.T) {
+	const day = 24 * time.Hour
+	for _, c := range []struct {
+		lifetime, remaining time.Duration
+		disabled, want      bool
+	}{
+		{time.Hour, 21 * time.Minute, false, false},
+		{time.Hour, 19 * time.Minute, false, true},
+		{time.Hour, 19 * time.Minute, true, false},
+		{time.Hour, 0, false, false},
+		{365 * day, 31 * day, false, false},
+		{365 * day, 29 * day, false, true},
+	} {
+		end := now.Add(c.remaining)
+		rules := access.NewRules(access.NewRecords(1, &kvdpb.AccessRecords{
+			Users: []*kvdpb.User{{Name: "cart", Id: 1, Disabled: c.disabled}},
+			Tokens: []*kvdpb.Token{
+				{Id: "permanent0", User: "cart", UserId: 1},
+				{Id: "temporary0", User: "cart", UserId: 1, CreatedMs: uint64(end.Add(-c.lifetime).UnixMilli()), EndsMs: uint64(end.UnixMilli())},
+			},
+		}))
+		if got := rules.ExpiringTokens(now); (len(got) == 1) != c.want || len(got) > 1 {
+			t.Errorf("%+v: got %v", c, got)
+		}
+	}
+}

@@ -33,6 +33,9 @@ const (
 	// expiredTokenRetentionMs is how long the record of an expired token is kept. Until it is deleted, a login with
 	// the token fails with the date at which it expired.
 	expiredTokenRetentionMs = uint64(30 * 24 * time.Hour / time.Millisecond)
+	// expiryWarning is how long before its expiry a token counts as expiring. A short-lived token does in the last third of
+	// its lifetime, like a certificate.
+	expiryWarning = 30 * 24 * time.Hour
 	// maxEndsMs is the end of the year 9999, the last one that common date formats can express.
 	maxEndsMs = 253_402_300_799_999
 )
@@ -100,6 +103,23 @@ func findToken(text string) (i int, id string) {
 // expired reports whether a token has expired. A token with an EndsMs of 0 never does.
 func expired(t *kvdpb.Token, now time.Time) bool {
 	return t.EndsMs != 0 && uint64(now.UnixMilli()) >= t.EndsMs
+}
+
+// ExpiringTokens returns the tokens that work now, but not for much longer. The next one to expire comes first.
+func (r *Rules) ExpiringTokens(now time.Time) (tokens []*kvdpb.Token) {
+	for id := range r.records.index.tokensEndingBefore(uint64(now.Add(expiryWarning).UnixMilli())) {
+		t := r.records.token(id)
+		if expired(t, now) || r.records.user(t.User).GetDisabled() {
+			continue
+		}
+
+		remainingMs := int64(t.EndsMs) - now.UnixMilli()
+		lifetimeMs := int64(t.EndsMs) - int64(t.CreatedMs)
+		if remainingMs < lifetimeMs/3 {
+			tokens = append(tokens, t)
+		}
+	}
+	return tokens
 }
 
 // isTokenID reports whether a text has the form of a token's id.

@@ -251,6 +251,16 @@ groups:
           description: "The certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Run `kvctl check health` for details."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcertificateends
 
+      # Every node reports the same tokens.
+      - alert: KvdTokenExpires
+        expr: max by (cluster) (kvd_tokens_expiring) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Tokens are about to expire
+          description: "{{ $value }} tokens expire soon. Run `kvctl check health` as an administrator to see which."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtokenexpires
+
       # A continuous backup normally lags by seconds. If it stops, the cluster retains the history it needs for one hour.
       # For periodic backups, only the most recent one counts.
       - alert: KvdBackupOld

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/store"
@@ -100,7 +101,8 @@ func (s *clusterService) mapResponse(m *shard.Map, req *kvdpb.GetMapRequest) *kv
 
 // NodeStatus implements kvdpb.ClusterServer.
 func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRequest) (*kvdpb.NodeStatusResponse, error) {
-	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireView(), req.Header); err != nil {
+	caller := s.auth.LocalCaller(ctx)
+	if err := s.admitRequest(caller.RequireView(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
 
@@ -111,8 +113,13 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		AlivePeers:    s.shardNode.AlivePeers(),
 		ClockOffsetMs: s.shardNode.Clock().Offset().Milliseconds(),
 		FeatureLevel:  shard.FeatureLevel,
-		Warnings:      append(s.cfg.Warnings(), s.leaseLimits.warnings()...),
 		Slow:          s.shardNode.SlowDiskProblem(),
+	}
+	for _, w := range s.warningsFor(caller) {
+		resp.Warnings = append(resp.Warnings, w.Text)
+		if w.Alert != "" {
+			resp.AlertWarnings = append(resp.AlertWarnings, w)
+		}
 	}
 
 	err := s.cfg.Ready()
@@ -140,6 +147,16 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		resp.Replicas = append(resp.Replicas, pb)
 	}
 	return resp, nil
+}
+
+// warningsFor returns the node's warnings. They name users only to operators, as GetTop does, and tokens only to
+// administrators. Unless authentication is enabled they name neither, because an HTTP port that hides its users still
+// serves the status.
+func (s *clusterService) warningsFor(caller *authz.Caller) []*kvdpb.NodeWarning {
+	authEnabled := s.shardNode.KnownAccess().AuthMode() == kvdpb.AccessState_RIGHTS_ON
+	isAdmin := authEnabled && caller.HasClusterGrant(kvdpb.Grant_KIND_ADMIN)
+	isOperator := authEnabled && caller.HasClusterGrant(kvdpb.Grant_KIND_OPERATE)
+	return append(s.cfg.Warnings(isAdmin), s.leaseLimits.warnings(isOperator)...)
 }
 
 // GetSamples implements kvdpb.ClusterServer.

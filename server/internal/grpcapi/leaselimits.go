@@ -58,16 +58,21 @@ func (u leaseUsage) ratio() float64 {
 // describe names the limit and the next step.
 func (u leaseUsage) describe() string {
 	size := bytesize.Format(uint64(max(u.bound, 0)))
+	owner := "a user"
+	if u.user != "" {
+		owner = "user " + u.user
+	}
+
 	switch u.limit {
 	case limitMemory:
 		return fmt.Sprintf("the node's %s of memory for leases: revoke unused leases, or raise --max-memory", size)
 	case limitUserMemory:
-		return fmt.Sprintf("user %s's share of the node's memory for leases (%s): revoke unused leases, or raise --max-memory",
-			u.user, size)
+		return fmt.Sprintf("%s's share of the node's memory for leases (%s): revoke unused leases, or raise --max-memory",
+			owner, size)
 	case limitShardLeases:
 		return fmt.Sprintf("the limit of %d leases in shard %d: revoke unused leases, or add shards", u.bound, u.shard)
 	case limitUserLeases:
-		return fmt.Sprintf("user %s's limit of %d leases in shard %d: revoke unused leases, or add shards", u.user, u.bound, u.shard)
+		return fmt.Sprintf("%s's limit of %d leases in shard %d: revoke unused leases, or add shards", owner, u.bound, u.shard)
 	case limitAttachedKeys:
 		return fmt.Sprintf("the limit of %s of keys attached to leases in shard %d: delete such keys, or add shards", size, u.shard)
 	default:
@@ -238,16 +243,22 @@ func (l *leaseLimits) highestUsages() map[leaseLimit]leaseUsage {
 }
 
 // warnings describes the limits that are near or reached.
-func (l *leaseLimits) warnings() (warnings []string) {
+func (l *leaseLimits) warnings(nameUsers bool) (warnings []*kvdpb.NodeWarning) {
 	highest := l.highestUsages()
 	for _, limit := range allLeaseLimits {
 		u, inUse := highest[limit]
-		switch {
-		case inUse && u.ratio() >= atLimit:
-			warnings = append(warnings, "a lease limit is reached, "+u.describe())
-		case inUse && u.ratio() > nearLimit:
-			warnings = append(warnings, "a lease limit is over 80% used, "+u.describe())
+		if !inUse || u.ratio() <= nearLimit {
+			continue
 		}
+		if !nameUsers {
+			u.user = ""
+		}
+
+		text := "a lease limit is over 80% used, "
+		if u.ratio() >= atLimit {
+			text = "a lease limit is reached, "
+		}
+		warnings = append(warnings, &kvdpb.NodeWarning{Alert: kvdpb.AlertLeaseLimit, Text: text + u.describe()})
 	}
 	return warnings
 }

@@ -43,7 +43,7 @@ type Config struct {
 	Logger      *slog.Logger
 
 	Ready                func() error
-	Warnings             func() []string
+	Warnings             func(forAdmin bool) []*kvdpb.NodeWarning
 	ZooKeeperConnections func() uint32
 	DialRelayed          func(ctx context.Context, node, from string) (net.Conn, error)
 }

@@ -160,6 +160,7 @@ var thresholds = []struct {
 	{"KvdLogGrows", map[string]string{"kvd_nodelog_segments": "9+0x", "kvd_nodelog_bytes": "1e9+0x"}},
 	{"KvdReadsFail", map[string]string{"kvd_shard_read_round_failures_total": "0+1x"}},
 	{"KvdCertificateEnds", map[string]string{"kvd_certificate_warning": "1+0x"}},
+	{"KvdTokenExpires", map[string]string{"kvd_tokens_expiring": "1+0x"}},
 	{"KvdBackupOld", map[string]string{"kvd_backup_age_seconds": "1e5+0x"}},
 	{"KvdMirrorBehind", map[string]string{"kvd_mirror_behind_seconds": "120+0x"}},
 	{"KvdReplicaCorrupt", map[string]string{"kvd_replicas_corrupt": "1+0x"}},
