@@ -13,10 +13,14 @@ import (
 //go:embed operations/alerts.md
 var alerts string
 
+const alertsURL = "https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md"
+
 // Alert is what the manual says of an alert.
 type Alert struct {
 	Name     string
 	Critical bool
+	// Runbook is the URL of the alert's section in the manual.
+	Runbook string
 	// Text has the paragraphs and the items of lists, without links. What stands between backticks is code.
 	Text []string
 	// Commands of kvctl that the text names.
@@ -34,7 +38,7 @@ func Alerts() (parsed []Alert) {
 	for i, part := range []string{critical, warnings} {
 		for _, section := range strings.Split(part, "\n### ")[1:] {
 			name, text, _ := strings.Cut(section, "\n")
-			a := Alert{Name: name, Critical: i == 0}
+			a := Alert{Name: name, Critical: i == 0, Runbook: alertsURL + "#" + strings.ToLower(name)}
 
 			text = links.ReplaceAllString(strings.ReplaceAll(text, "**", ""), "$1")
 			for block := range strings.SplitSeq(strings.ReplaceAll(text, "\n- ", "\n\n"), "\n\n") {

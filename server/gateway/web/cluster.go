@@ -2,6 +2,8 @@ package web
 
 import (
 	"context"
+	"fmt"
+	"net/http"
 	"sync"
 	"time"
 
@@ -19,13 +21,22 @@ func showCluster(ctx context.Context, c *call) error {
 	return c.respond(view.NewClusterHealth(health))
 }
 
-// showSamples responds with the cluster's metrics for the last hour.
+// showSamples responds with the cluster's metrics for the last hour, or with ?node= those of one node.
 func showSamples(ctx context.Context, c *call) error {
 	metrics, err := c.client.Admin().Metrics(ctx, diagnostics.HourFigures...)
 	if err != nil {
 		return err
 	}
-	return c.respond(diagnostics.SummarizeHour(metrics))
+	if !c.hasParam("node") {
+		return c.respond(diagnostics.SummarizeHour(metrics))
+	}
+
+	node := c.textParam("node")
+	hour, ok := diagnostics.SummarizeNodeHour(metrics, node)
+	if !ok {
+		return &apiError{HTTPStatus: http.StatusNotFound, Reason: "not_found", Message: fmt.Sprintf("the cluster has no node %q", node)}
+	}
+	return c.respond(hour)
 }
 
 // majorityTimeout bounds the wait for data that requires a quorum.
@@ -35,28 +46,16 @@ const majorityTimeout = time.Second / 2
 // are missing.
 func showFindings(ctx context.Context, c *call) error {
 	var cluster diagnostics.Cluster
-	var healthErr error
 	var wg sync.WaitGroup
-	wg.Go(func() { cluster.Health, healthErr = c.client.Admin().Health(ctx) })
-	wg.Go(func() { cluster.Nodes, _ = c.client.Admin().Metrics(ctx) }) // if it fails, so does Health
-
-	quorumCtx, cancel := context.WithTimeout(ctx, majorityTimeout)
-	defer cancel()
-	wg.Go(func() {
-		if m, err := c.client.Admin().Members(quorumCtx); err == nil {
-			cluster.Members = &m
-		}
-	})
-	wg.Go(func() { cluster.Archives, _ = c.client.Admin().Archives(quorumCtx) }) // also requires a quorum
-
+	wg.Go(func() { cluster.ReadDetails(ctx, c.client.Admin(), majorityTimeout) })
+	health, err := c.client.Admin().Health(ctx)
 	wg.Wait()
-	if healthErr != nil {
-		return healthErr
+	if err != nil {
+		return err
 	}
-	return c.respond(struct {
-		Cluster  view.ClusterHealth    `json:"cluster"`
-		Findings []diagnostics.Finding `json:"findings"`
-	}{view.NewClusterHealth(cluster.Health), diagnostics.FindProblems(&cluster)})
+
+	cluster.Health = health
+	return c.respond(diagnostics.Diagnose(&cluster))
 }
 
 // showPlan responds with the cluster's nodes, and the slots and replicas that are being moved.

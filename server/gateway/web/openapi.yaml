@@ -366,6 +366,8 @@ paths:
     get:
       operationId: getSamples
       summary: Get request metrics for the last hour and resource usage per node
+      parameters:
+        - {name: node, in: query, schema: {type: string}, description: "Returns the time series of this node alone, including its CPU, memory and fsync latency", example: n1}
       responses: {"200": {description: Time series and per-node metrics, content: {application/json: {schema: {$ref: "#/components/schemas/Hour"}}}}, default: {$ref: "#/components/responses/error"}}
   /findings:
     parameters: [{$ref: "#/components/parameters/timeout"}]
@@ -827,6 +829,9 @@ components:
             failed: {$ref: "#/components/schemas/Values"}
             median_ms: {$ref: "#/components/schemas/Values"}
             slow_ms: {$ref: "#/components/schemas/Values"}
+            cpu: {$ref: "#/components/schemas/Values"}
+            memory_bytes: {$ref: "#/components/schemas/Values"}
+            sync_ms: {$ref: "#/components/schemas/Values"}
         nodes:
           type: array
           items:
@@ -855,6 +860,7 @@ components:
       required: [cluster, findings]
       properties:
         cluster: {$ref: "#/components/schemas/Cluster"}
+        notices: {type: array, items: {type: string}, description: "The warnings that belong to no alert, each with all nodes that report it"}
         findings:
           type: array
           items:
@@ -862,6 +868,7 @@ components:
             required: [alert, critical, about, text, commands]
             properties:
               alert: {type: string}
+              runbook: {type: string, description: The URL of the alert's runbook}
               critical: {type: boolean}
               about: {type: array, items: {type: string}}
               text: {type: array, items: {type: string}}

@@ -196,7 +196,7 @@ var routes = []route{
 
 	{method: http.MethodGet, path: "cluster", serve: showCluster},
 	{method: http.MethodGet, path: "plan", serve: showPlan},
-	{method: http.MethodGet, path: "samples", serve: showSamples},
+	{method: http.MethodGet, path: "samples", params: []string{"node"}, serve: showSamples},
 	{method: http.MethodGet, path: "findings", serve: showFindings},
 	{
 		method:       http.MethodGet,

@@ -10,7 +10,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -171,11 +170,9 @@ func TestClusterKey(t *testing.T) {
 	c.TLSDir = filepath.Join(dir, "alice")
 	k := newTLSKvctl(t, c)
 	k.runOK(t, "put", "k", "v")
+	// On a busy host there may be other warnings.
 	out := k.runUntilOK(t, "check", "health")
-	for deadline := time.Now().Add(cluster.WaitTimeout); strings.Contains(out, "warning") && time.Now().Before(deadline); time.Sleep(time.Second) {
-		out = k.runUntilOK(t, "check", "health") // calls may have been slow during the start
-	}
-	if strings.Contains(out, "warning") {
+	if strings.Contains(out, "any local user") || strings.Contains(out, "certificate") || strings.Contains(out, "--insecure") {
 		t.Errorf("check health prints %q", out)
 	}
 

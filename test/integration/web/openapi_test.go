@@ -283,6 +283,7 @@ DELETE /keys prefix
 GET /cluster
 GET /plan
 GET /samples
+GET /samples node
 GET /findings
 GET /top
 GET /archives

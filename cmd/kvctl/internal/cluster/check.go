@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -10,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
 // HealthJSON is the JSON output of 'kvctl check health'.
@@ -17,7 +19,9 @@ type HealthJSON struct {
 	Healthy  bool     `json:"healthy"`
 	Serving  bool     `json:"serving"` // every shard has a leader
 	Problems []string `json:"problems"`
-	Warnings []string `json:"warnings"` // do not make the cluster unhealthy
+	// Warnings has the notices, and the lines of all findings. Neither makes the cluster unhealthy.
+	Warnings []string              `json:"warnings"`
+	Findings []diagnostics.Finding `json:"findings"`
 }
 
 // DiskJSON is the JSON output of 'kvctl check disk'.
@@ -55,10 +59,10 @@ func newCheck(a *cli.App) *cobra.Command {
 		Use:   "check consistency|disk|health|ready",
 		Short: "Check health, readiness, disk integrity or replica consistency",
 		Long: "Run one of the following checks:\n\n" +
-			"  health       Check that every node is reachable and ready, and that every shard has a leader. Also warns about\n" +
-			"               issues that need attention soon, and about shards with failed or slow (over 1s) requests in the last\n" +
-			"               10 seconds. With --wait, report outstanding problems until the cluster is healthy, which is useful\n" +
-			"               during a rolling restart.\n" +
+			"  health       Check that every node is reachable and ready, and that every shard has a leader. Also prints the\n" +
+			"               same findings as the dashboard, each with its alert and runbook. They are warnings, and do not\n" +
+			"               change the exit status. With --wait, report outstanding problems until the cluster is healthy,\n" +
+			"               which is useful during a rolling restart.\n" +
 			"  ready        Check that the nodes in --endpoints are ready. Suitable as a container health check.\n" +
 			"  disk         Verify every record on every node and measure fsync latency. Reads all data. A corrupt replica\n" +
 			"               stops serving and is repaired from another one.\n" +
@@ -136,7 +140,12 @@ func checkHealth(ctx context.Context, a *cli.App, c *client.Client, maxAge, wait
 		return err
 	}
 
-	if err := printHealth(a, health, serviceWarnings(ctx, c, health)); err != nil {
+	state := diagnostics.Cluster{Health: health}
+	detailsCtx, cancel := context.WithTimeout(ctx, cli.DefaultTimeout) // with --wait, ctx has no deadline
+	defer cancel()
+	state.ReadDetails(detailsCtx, c.Admin(), quorumTimeout)
+
+	if err := printHealth(a, health, diagnostics.Diagnose(&state)); err != nil {
 		return err
 	}
 	if !health.Healthy {
@@ -145,9 +154,9 @@ func checkHealth(ctx context.Context, a *cli.App, c *client.Client, maxAge, wait
 	return nil
 }
 
-// backupAgeTimeout bounds the query for backup ages. It is below cli.DefaultTimeout so that 'check health' can still list
-// the unreachable nodes when the meta shard has no quorum.
-const backupAgeTimeout = 2 * time.Second
+// quorumTimeout bounds the queries to the meta shard. It is below cli.DefaultTimeout so that 'check health' can still list
+// the unreachable nodes when that shard has no quorum.
+const quorumTimeout = 2 * time.Second
 
 // getHealth returns the cluster's health. If maxAge is nonzero, it also reports backups that are older than maxAge or
 // whose age is unknown.
@@ -157,14 +166,14 @@ func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (cli
 		return health, err
 	}
 
-	archivesCtx, cancel := context.WithTimeout(ctx, backupAgeTimeout)
+	archivesCtx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()
 	archives, err := c.Admin().Archives(archivesCtx)
 
 	var old []string
 	switch {
 	case err == nil:
-		old = oldBackups(archives, maxAge)
+		old = backupProblems(archives, maxAge)
 	case cli.IsAnyError(err, client.ErrUnavailable, context.DeadlineExceeded):
 		old = []string{"cannot determine backup age: " + err.Error()}
 	default:
@@ -176,36 +185,9 @@ func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (cli
 	return health, nil
 }
 
-// maxWarningAge is how long the warning of a one-off backup is shown. It covers weekly jobs.
-const maxWarningAge = 8 * 24 * time.Hour
-
-// serviceWarnings returns what backups and mirrors have reported about their certificates.
-func serviceWarnings(ctx context.Context, c *client.Client, h client.Health) (warnings []string) {
-	if !h.Serving {
-		return nil
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, backupAgeTimeout)
-	defer cancel()
-	reports, _ := c.Admin().Archives(ctx) // h already shows an unavailable meta shard
-	for _, report := range reports {
-		current := report.Follows || report.Age() < maxWarningAge
-		if report.Warning != "" && current {
-			warnings = append(warnings, cli.OneLine("warning: "+report.Archive+": "+report.Warning))
-		}
-	}
-	return warnings
-}
-
-func printHealth(a *cli.App, health client.Health, serviceWarnings []string) error {
-	warnings := append(warningsOf(health.Status), serviceWarnings...)
+func printHealth(a *cli.App, health client.Health, d diagnostics.Diagnosis) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(HealthJSON{
-			Healthy:  health.Healthy,
-			Serving:  health.Serving,
-			Problems: append([]string{}, health.Problems...),
-			Warnings: append([]string{}, warnings...),
-		})
+		return a.PrintJSON(newHealthJSON(health, d))
 	}
 
 	if health.Healthy {
@@ -218,10 +200,40 @@ func printHealth(a *cli.App, health client.Health, serviceWarnings []string) err
 	if health.Serving && !health.Healthy {
 		fmt.Fprintln(a.Stdout, "all shards have a reachable leader")
 	}
-	for _, w := range warnings {
-		a.PrintState(cli.State(w))
+
+	for _, text := range d.Notices {
+		a.PrintState(cli.State(warningLine(text)))
+	}
+	for _, f := range d.Findings {
+		for _, text := range f.Affected {
+			a.PrintState(cli.State(warningLine(text)))
+		}
+		severity := "alert"
+		if f.Critical {
+			severity = "critical alert"
+		}
+		fmt.Fprintf(a.Stdout, "  %s %s: %s\n", severity, f.Alert, f.Runbook)
 	}
 	return nil
+}
+
+func newHealthJSON(health client.Health, d diagnostics.Diagnosis) HealthJSON {
+	out := HealthJSON{
+		Healthy:  health.Healthy,
+		Serving:  health.Serving,
+		Problems: append([]string{}, health.Problems...),
+		Warnings: []string{},
+		Findings: d.Findings,
+	}
+	for _, text := range d.Notices {
+		out.Warnings = append(out.Warnings, warningLine(text))
+	}
+	for _, f := range d.Findings {
+		for _, text := range f.Affected {
+			out.Warnings = append(out.Warnings, warningLine(text))
+		}
+	}
+	return out
 }
 
 func checkDisk(ctx context.Context, a *cli.App, c *client.Client) error {
@@ -301,32 +313,16 @@ func printDisk(a *cli.App, disks DiskJSON) error {
 	return nil
 }
 
-// oldBackups describes the backups that are older than maxAge. Each continuous backup is checked individually. Among
-// one-off backups, only the newest matters.
-func oldBackups(reports []client.ArchiveReport, maxAge time.Duration) (old []string) {
-	var newest *client.ArchiveReport
-	for i, report := range reports {
-		if report.Revision == 0 || !report.OfBackups() {
-			continue
-		}
-		if newest == nil || report.Revision > newest.Revision {
-			newest = &reports[i]
-		}
-		if report.Follows && report.Age() > maxAge {
-			old = append(old, oldBackupText(&report))
-		}
-	}
-
-	switch {
-	case newest == nil:
+// backupProblems describes the backups that are older than maxAge, or says that there are none at all.
+func backupProblems(reports []client.ArchiveReport, maxAge time.Duration) (problems []string) {
+	isRestorable := func(r client.ArchiveReport) bool { return r.Revision != 0 && r.OfBackups() }
+	if !slices.ContainsFunc(reports, isRestorable) {
 		return []string{"this cluster has no backup: see 'kvctl backup'"}
-	case len(old) == 0 && newest.Age() > maxAge:
-		return []string{oldBackupText(newest)}
 	}
-	return old
-}
 
-func oldBackupText(report *client.ArchiveReport) string {
-	return fmt.Sprintf("the latest backup in %s is %s old (as of %s)",
-		report.Archive, report.Age().Round(time.Second), client.TimeOf(report.Revision).UTC().Format(cli.TimeFormat))
+	for _, report := range diagnostics.OldBackups(reports, maxAge, maxAge) {
+		problems = append(problems, fmt.Sprintf("the latest backup in %s is %s old (as of %s)",
+			report.Archive, report.Age().Round(time.Second), client.TimeOf(report.Revision).UTC().Format(cli.TimeFormat)))
+	}
+	return problems
 }

@@ -28,6 +28,7 @@ type fakeCluster struct {
 	kvdpb.UnimplementedClusterServer
 	addr             string
 	nodeStatus       *kvdpb.NodeStatusResponse // what nodes say of themselves; nil: nothing
+	samples          []*kvdpb.Samples          // one per 10 seconds
 	members          []*kvdpb.Member           // replicas of the shard
 	unresponsive     bool                      // SetShards never responds
 	dies             bool                      // SetShards stops the server
@@ -103,6 +104,10 @@ func (f *fakeCluster) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusReque
 		return f.UnimplementedClusterServer.NodeStatus(ctx, req)
 	}
 	return f.nodeStatus, nil
+}
+
+func (f *fakeCluster) GetSamples(context.Context, *kvdpb.GetSamplesRequest) (*kvdpb.GetSamplesResponse, error) {
+	return &kvdpb.GetSamplesResponse{StepMs: 10_000, Samples: f.samples}, nil
 }
 
 func (f *fakeCluster) GetState(context.Context, *kvdpb.GetStateRequest) (*kvdpb.GetStateResponse, error) {

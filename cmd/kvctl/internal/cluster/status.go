@@ -4,13 +4,13 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
 func newStatus(a *cli.App) *cobra.Command {
@@ -62,10 +62,10 @@ func printStatus(a *cli.App, st client.Status) error {
 	if text := zookeeperText(st.Nodes); text != "" {
 		fmt.Fprintln(a.Stdout, "\n"+text)
 	}
-	if warnings := warningsOf(st); len(warnings) > 0 {
+	if warnings := diagnostics.StatusWarnings(st); len(warnings) > 0 {
 		fmt.Fprintln(a.Stdout)
 		for _, w := range warnings {
-			a.PrintState(cli.State(w))
+			a.PrintState(cli.State(warningLine(w)))
 		}
 	}
 	return nil
@@ -85,38 +85,7 @@ func zookeeperText(nodes []client.NodeStatus) string {
 	return "ZooKeeper client connections: " + strings.Join(parts, ", ")
 }
 
-// warningsOf returns one line per node warning, listing all nodes that report it. Further lines name the shards whose
-// requests recently failed or took over a second, whatever the cause.
-func warningsOf(st client.Status) []string {
-	var texts []string
-	affected := map[string][]string{}
-	for _, n := range st.Nodes {
-		for _, text := range n.Warnings {
-			if affected[text] == nil {
-				texts = append(texts, text)
-			}
-			affected[text] = append(affected[text], n.ID)
-		}
-	}
-	for i, text := range texts {
-		texts[i] = "warning: " + strings.Join(affected[text], " ") + ": " + cli.OneLine(text)
-	}
-
-	for _, s := range st.Shards {
-		shard := fmt.Sprintf("warning: shard %d", s.ID)
-		if s.Leader != "" {
-			shard += ", now led by " + s.Leader
-		}
-		if s.FailedCalls > 0 {
-			texts = append(texts, fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls))
-		}
-		if s.SlowestCall > 0 {
-			slowest := s.SlowestCall.Round(100 * time.Millisecond)
-			texts = append(texts, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, slowest))
-		}
-	}
-	return texts
-}
+func warningLine(text string) string { return "warning: " + cli.OneLine(text) }
 
 func nodeState(n client.NodeStatus) string {
 	switch problem := view.DescribeProblem(n); {

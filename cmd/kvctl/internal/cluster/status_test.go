@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"testing"
 
@@ -55,6 +56,27 @@ func TestCallWarnings(t *testing.T) {
 	} {
 		if status, out, errs := f.kvctl(t.Context(), append(test.args, "--timeout", "1s")...); status != cli.ExitOK || !strings.Contains(out, test.want) {
 			t.Errorf("%v: status %d, stdout %q, stderr %q, want %q", test.args, status, out, errs, test.want)
+		}
+	}
+}
+
+// TestHealthPrintsFindings: check health names a starved node, with its alert and runbook, and still succeeds.
+func TestHealthPrintsFindings(t *testing.T) {
+	f := startFakeCluster(t, &fakeCluster{
+		members:    []*kvdpb.Member{{Node: "n1"}},
+		nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", Replicas: []*kvdpb.ReplicaStatus{{Shard: 1, Role: "leader"}}},
+		samples:    []*kvdpb.Samples{{Figure: "kvd_cpu_wait_seconds_total", Values: slices.Repeat([]float32{9}, 12)}},
+	})
+
+	const warning = "warning: n1: waits for a CPU 90% of the time"
+	const runbook = "https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcpustarved"
+	for output, want := range map[string]string{
+		"text": "healthy: 1 node ready, 1 shard available\n" + warning + "\n  alert KvdCPUStarved: " + runbook + "\n",
+		"json": `"warnings":["` + warning + `"],"findings":[{"alert":"KvdCPUStarved","runbook":"` + runbook + `",`,
+	} {
+		status, out, errs := f.kvctl(t.Context(), "check", "health", "-o", output)
+		if status != cli.ExitOK || !strings.Contains(out, want) {
+			t.Errorf("got status %d, stdout %q and stderr %q, want success and %q", status, out, errs, want)
 		}
 	}
 }

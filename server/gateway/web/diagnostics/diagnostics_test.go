@@ -3,11 +3,16 @@ package diagnostics
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
+	"maps"
 	"math"
+	"os"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"go.yaml.in/yaml/v3"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/docs"
@@ -53,17 +58,117 @@ func withFigure(name string, v float32) func(c *Cluster) {
 	return withSamples(constantSamples("n2", map[string]float32{name: v}))
 }
 
-// TestFindings: each alert has a finding that names what is affected, or a reason why it has none.
+func withWarning(alert string) func(c *Cluster) {
+	return func(c *Cluster) {
+		n := &c.Health.Status.Nodes[1]
+		n.Warnings = []string{"its own words"}
+		n.WarningAlerts = map[string]string{"its own words": alert}
+	}
+}
+
+// TestFindingsMatchAlertingRules: findings and Prometheus alerts have the same names, severities and runbooks.
+func TestFindingsMatchAlertingRules(t *testing.T) {
+	onlyInPrometheus := map[string]string{
+		"KvdAllNodesDown":   "without a node there is no diagnosis",
+		"KvdNodeNotWatched": "it is about Prometheus",
+		"KvdNodeRestarts":   "a node loses its samples when it restarts",
+	}
+
+	text, err := os.ReadFile("../../../../deploy/prometheus/kvd.rules.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file struct {
+		Groups []struct {
+			Rules []struct {
+				Alert               string
+				Labels, Annotations map[string]string
+			}
+		}
+	}
+	if err := yaml.Unmarshal(text, &file); err != nil {
+		t.Fatal(err)
+	}
+	var want []string
+	for _, group := range file.Groups {
+		for _, rule := range group.Rules {
+			if onlyInPrometheus[rule.Alert] == "" {
+				want = append(want, fmt.Sprintln(rule.Alert, rule.Labels["severity"] == "critical", rule.Annotations["runbook_url"]))
+			}
+		}
+	}
+
+	// Make every rule fire.
+	rules := alertRules
+	defer func() { alertRules = rules }()
+	alertRules = maps.Clone(rules)
+	for name := range alertRules {
+		alertRules[name] = func(*Cluster) []string { return []string{name} }
+	}
+	var got []string
+	for _, f := range FindProblems(healthyCluster()) {
+		got = append(got, fmt.Sprintln(f.Alert, f.Critical, f.Runbook))
+	}
+
+	if len(got) != len(rules) {
+		t.Errorf("got %d findings from %d rules, want each rule to have a section in the manual", len(got), len(rules))
+	}
+	slices.Sort(got)
+	slices.Sort(want)
+	if !slices.Equal(got, want) {
+		t.Errorf("got the findings\n%v\nwant those of the alerting rules\n%v", got, want)
+	}
+}
+
+// TestRepeatedWarnings: a warning appears once, with all nodes that report it, either in a finding or as a notice.
+func TestRepeatedWarnings(t *testing.T) {
+	c := healthyCluster()
+	for i := range c.Health.Status.Nodes {
+		n := &c.Health.Status.Nodes[i]
+		n.Slow = "slow"
+		n.Warnings = []string{"open", "expiring", "slow", "new"}
+		n.WarningAlerts = map[string]string{"expiring": "KvdCertificateEnds", "new": "KvdOfNextRelease"}
+	}
+	c.Health.Status.Nodes[2].WarningAlerts = nil // a node before 1.2
+	c.Archives = []client.ArchiveReport{{Archive: "/backups", Follows: true, Warning: "expired"}}
+
+	d := Diagnose(c)
+	if want := []string{"n1 n2 n3: open", "n1 n2 n3: new", "n3: expiring", "/backups: expired"}; !slices.Equal(d.Notices, want) {
+		t.Errorf("got the notices %q, want %q", d.Notices, want)
+	}
+	var got []string
+	for _, f := range d.Findings {
+		got = append(got, fmt.Sprint(f.Alert, f.Affected))
+	}
+	if want := []string{"KvdDiskSlow[n1 n2 n3: slow]", "KvdCertificateEnds[n1 n2: expiring]"}; !slices.Equal(got, want) {
+		t.Errorf("got the findings %q, want %q", got, want)
+	}
+}
+
+// TestSummaryOfOneNode: the figures of a node leave out all other nodes.
+func TestSummaryOfOneNode(t *testing.T) {
+	nodes := []client.NodeMetrics{
+		constantSamples("n1", map[string]float32{"reads": 1000, "process_cpu_seconds_total": 10}),
+		constantSamples("n2", map[string]float32{
+			"reads": 20, "process_cpu_seconds_total": 5, "process_resident_memory_bytes": 4096, appendSecondsMetric: 1, appendCountMetric: 250,
+		}),
+	}
+	hour, _ := SummarizeNodeHour(nodes, "n2")
+	f := hour.Figures
+	if got, want := fmt.Sprint(f.Reads[0], f.CPU[0], f.MemoryBytes[0], f.SyncMS[0]), "2 0.5 4096 4"; got != want {
+		t.Errorf("got reads, CPU, memory and fsync of %s, want %s", got, want)
+	}
+	if _, ok := SummarizeNodeHour(nodes, "n3"); ok {
+		t.Error("got a summary of a node that does not exist")
+	}
+}
+
+// TestFindings: each finding names what is affected.
 func TestFindings(t *testing.T) {
 	if found := FindProblems(healthyCluster()); len(found) != 0 {
 		t.Errorf("a healthy cluster has %+v", found)
 	}
 
-	reasons := map[string]string{
-		"KvdAllNodesDown":   "a node that answers is not down",
-		"KvdNodeNotWatched": "it is about Prometheus",
-		"KvdNodeRestarts":   "a node loses its samples when it restarts",
-	}
 	old := client.ArchiveReport{Archive: "/backups", Revision: 1, Follows: true}
 	cases := map[string]struct {
 		change func(c *Cluster)
@@ -71,14 +176,14 @@ func TestFindings(t *testing.T) {
 	}{
 		"KvdNoSpare":         {func(c *Cluster) { c.Health.Status.Shards[1].Replicas[2].Role = "" }, "shard 2"},
 		"KvdNoLeader":        {func(c *Cluster) { c.Health.Status.Shards[0].Leader = "" }, "shard 1"},
-		"KvdCallsFail":       {func(c *Cluster) { c.Health.Status.Shards[1].FailedCalls = 7 }, "shard 2: 7 failed in the last 10 seconds"},
+		"KvdCallsFail":       {func(c *Cluster) { c.Health.Status.Shards[1].FailedCalls = 7 }, "shard 2, now led by n1: 7 requests failed"},
 		"KvdDiskNearlyFull":  {withFigure("kvd_disk_nearly_full", 1), "n2"},
-		"KvdDiskFills":       {withFigure(fileBytesMetric, 1), "n2: 100% used"},
+		"KvdDiskFills":       {withFigure(fileBytesMetric, 1), "n2: 100% of the disk"},
 		"KvdNodeDown":        {func(c *Cluster) { c.Health.Status.Nodes[2].Alive = false }, "n3"},
-		"KvdPlanWaits":       {func(c *Cluster) { c.Members.Open = []client.Move{{Shard: 3, Since: time.Hour}} }, "shard 3: in the same step for 60 minutes"},
+		"KvdPlanWaits":       {func(c *Cluster) { c.Members.Open = []client.Move{{Shard: 3, Since: time.Hour}} }, "shard 3: a move has been"},
 		"KvdMovesWait":       {withSamples(histogramSamples("n2", "kvd_move_wait_seconds", 95, 5)), "n2"},
 		"KvdLeadersChange":   {withFigure("kvd_shard_leaderships_total", 1), "180 leader changes"},
-		"KvdReplicaStale":    {withFigure("kvd_shard_staleness_seconds", 200), "n2: 3 minutes behind"},
+		"KvdReplicaStale":    {withFigure("kvd_shard_staleness_seconds", 200), "n2: a replica is 3 minutes behind"},
 		"KvdDiskSlow":        {func(c *Cluster) { c.Health.Status.Nodes[1].Slow = "the disk is slow" }, "n2: the disk is slow"},
 		"KvdCPUStarved":      {withFigure("kvd_cpu_wait_seconds_total", 5), "n2: waits for a CPU 50%"},
 		"KvdWritesQueue":     {withFigure("kvd_shard_queue_bytes", 13<<20), "n2: 13 MiB"},
@@ -86,30 +191,31 @@ func TestFindings(t *testing.T) {
 		"KvdLogGrows": {withSamples(constantSamples("n2", map[string]float32{"kvd_nodelog_segments": 9, "kvd_nodelog_bytes": 4, "kvd_nodelog_live_bytes": 1})),
 			"n2"},
 		"KvdMemoryPressure": {withSamples(constantSamples("n2", map[string]float32{memoryBudgetMetric: 100, memoryUsedMetric: 71})),
-			"n2: 71% of the budget used"},
-		"KvdLeaseLimit":      {withFigure("kvd_lease_limit_usage_ratio", 0.81), "n2: 81% of a lease limit used"},
+			"n2: 71% of the memory budget used"},
+		"KvdLeaseLimit":      {withWarning("KvdLeaseLimit"), "n2: its own words"},
+		"KvdTokenExpires":    {withWarning("KvdTokenExpires"), "n2: its own words"},
 		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 failures"},
-		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: offset of 5 seconds"},
-		"KvdCertificateEnds": {withFigure("kvd_certificate_warning", 1), "n2"},
+		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: the clock is off by 5 seconds"},
+		"KvdCertificateEnds": {withWarning("KvdCertificateEnds"), "n2"},
 		"KvdBackupOld":       {func(c *Cluster) { c.Archives = []client.ArchiveReport{old} }, "/backups"},
 		"KvdMirrorBehind": {func(c *Cluster) {
 			c.Archives = []client.ArchiveReport{{Archive: "mirror west", Revision: 1, Follows: true}}
-		}, "west, "},
-		"KvdReplicaCorrupt":     {withFigure("kvd_replicas_corrupt", 1), "n2: see the Nodes page for details"},
-		"KvdReplicaRepaired":    {withFigure("kvd_replicas_repaired", 1), "n2: 1 repaired in 24 hours"},
-		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: see the node's error log"},
-		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: in doubt for 11 seconds"},
+		}, "standby west is "},
+		"KvdReplicaCorrupt":     {withFigure("kvd_replicas_corrupt", 1), "n2: a corrupt replica"},
+		"KvdReplicaRepaired":    {withWarning("KvdReplicaRepaired"), "n2"},
+		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: a transaction was applied only in part"},
+		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: a transaction has been in doubt for 11 seconds"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},
 		"KvdConnectionsRefused": {withFigure("kvd_connections_refused_total", 1), "n2: 60 connections"},
-		"KvdLogLinesLost":       {withFigure("kvd_stderr_dropped_lines_total", 1), "n2: 60 lines"},
-		"KvdAuditLogFails":      {withFigure("kvd_audit_failing", 1), "n2"},
-		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 records"},
+		"KvdLogLinesLost":       {withFigure("kvd_stderr_dropped_lines_total", 1), "n2: 60 log lines"},
+		"KvdAuditLogFails":      {withWarning("KvdAuditLogFails"), "n2"},
+		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 audit records"},
 	}
 
 	for _, a := range docs.Alerts() {
 		c, tried := cases[a.Name]
-		if tried == (reasons[a.Name] != "") {
-			t.Errorf("%s needs a finding, or a reason", a.Name)
+		if tried != (alertRules[a.Name] != nil) {
+			t.Errorf("%s needs both a rule and a test case", a.Name)
 		}
 		if !tried {
 			continue
@@ -142,7 +248,7 @@ func TestGatewayFindings(t *testing.T) {
 
 // TestMemoryRejections: below the usage threshold, only rejections raise KvdMemoryPressure.
 func TestMemoryRejections(t *testing.T) {
-	for rejected, want := range map[float32]string{0: "", 2: "n2: 69% of the budget used, 12 rejections in the last minute"} {
+	for rejected, want := range map[float32]string{0: "", 2: "69% of the memory budget used, 12 rejections in the last minute"} {
 		n := nodeSamples(constantSamples("n2", map[string]float32{memoryBudgetMetric: 100, memoryUsedMetric: 69, memoryRejectedMetric: rejected}))
 		if got := n.memoryPressure(); got != want {
 			t.Errorf("got %q, want %q", got, want)

@@ -1,5 +1,5 @@
-// Package diagnostics analyzes the metrics that the nodes of a cluster sampled in the last hour. It aggregates them for
-// graphs and detects problems. Each problem is named after the corresponding alert.
+// Package diagnostics finds the problems of a cluster, for 'kvctl check health' and the dashboard. Each finding is named
+// after the alert for the same problem. The package also aggregates the nodes' metrics of the last hour for graphs.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package diagnostics
@@ -12,26 +12,20 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/docs"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // Finding is a problem that an operator should look at.
 type Finding struct {
-	// Alert is the name of the alert for the same problem.
+	// Alert is the name of the alert for the same problem, and Runbook the URL of its section in the manual.
 	Alert    string `json:"alert"`
+	Runbook  string `json:"runbook"`
 	Critical bool   `json:"critical"`
-	// Affected describes the affected nodes, shards or backups, one per line.
+	// Affected names the affected nodes, shards or backups, and says what is wrong with them. Each line stands alone.
 	Affected []string `json:"about"`
 	// Text is the manual's explanation of the alert, in paragraphs. Text between backticks is code.
 	Text     []string `json:"text"`
 	Commands []string `json:"commands"`
-}
-
-// Cluster is the input for FindProblems. Members and Archives are nil if the cluster did not return them.
-type Cluster struct {
-	Health   client.Health
-	Nodes    []client.NodeMetrics
-	Members  *client.Members
-	Archives []client.ArchiveReport
 }
 
 // FindProblems returns the problems of a cluster, critical ones first.
@@ -45,6 +39,7 @@ func FindProblems(c *Cluster) []Finding {
 		if affected := find(c); len(affected) > 0 {
 			found = append(found, Finding{
 				Alert:    alert.Name,
+				Runbook:  alert.Runbook,
 				Critical: alert.Critical,
 				Affected: affected,
 				Text:     alert.Text,
@@ -56,34 +51,46 @@ func FindProblems(c *Cluster) []Finding {
 }
 
 // alertRules mirror the conditions in deploy/prometheus/kvd.rules.yaml, and return what is affected. Most fire sooner than
-// the alerts, because an operator is already looking.
+// the alerts, because an operator is already looking. TestFindingsMatchAlertingRules keeps the two lists equal.
 var alertRules = map[string]func(c *Cluster) []string{
+	kvdpb.AlertAuditLogFails:   warningRule(kvdpb.AlertAuditLogFails),
+	kvdpb.AlertCertificateEnds: warningRule(kvdpb.AlertCertificateEnds),
+	kvdpb.AlertLeaseLimit:      warningRule(kvdpb.AlertLeaseLimit),
+	kvdpb.AlertReplicaRepaired: warningRule(kvdpb.AlertReplicaRepaired),
+	kvdpb.AlertTokenExpires:    warningRule(kvdpb.AlertTokenExpires),
+	kvdpb.AlertReplicaCorrupt: func(c *Cluster) []string {
+		corruptRule := forEachNode(func(n *nodeSamples) string {
+			return findingIf(n.lastValue("kvd_replicas_corrupt") > 0, "a corrupt replica is waiting for its repair")
+		})
+		return append(corruptRule(c), warningRule(kvdpb.AlertReplicaCorrupt)(c)...)
+	},
+
 	"KvdNoSpare":  shardsWithoutSpare,
 	"KvdNoLeader": shardsWithoutLeader,
-	"KvdCallsFail": func(c *Cluster) (found []string) {
-		for _, s := range c.Health.Status.Shards {
-			if s.FailedCalls > 0 {
-				found = append(found, fmt.Sprintf("shard %d: %d failed in the last 10 seconds", s.ID, s.FailedCalls))
-			}
-		}
+	"KvdCallsFail": func(c *Cluster) []string {
 		gatewayRule := forEachNode((*nodeSamples).gatewayProblems)
-		return append(found, gatewayRule(c)...)
+		return append(requestProblems(c.Health.Status), gatewayRule(c)...)
 	},
 	"KvdNodeDown": downNodes,
 	"KvdPlanWaits": func(c *Cluster) (found []string) {
 		for _, m := range c.openMoves() {
 			if m.Since > 30*time.Minute {
-				found = append(found, fmt.Sprintf("shard %d: in the same step for %s", m.Shard, formatDuration(m.Since)))
+				found = append(found, fmt.Sprintf("shard %d: a move has been in the same step for %s", m.Shard, formatDuration(m.Since)))
 			}
 		}
 		return found
 	},
-	"KvdBackupOld": oldBackups,
+	"KvdBackupOld": func(c *Cluster) (found []string) {
+		for _, a := range OldBackups(c.Archives, 30*time.Minute, 26*time.Hour) {
+			found = append(found, fmt.Sprintf("%s: the latest backup is %s old", a.Archive, formatDuration(a.Age())))
+		}
+		return found
+	},
 	"KvdMirrorBehind": func(c *Cluster) (found []string) {
 		for i := range c.Archives {
 			archive := &c.Archives[i]
 			if name, ok := archive.Mirror(); ok && archive.Age() > time.Minute {
-				found = append(found, fmt.Sprintf("%s, %s behind", name, formatDuration(archive.Age())))
+				found = append(found, fmt.Sprintf("standby %s is %s behind", name, formatDuration(archive.Age())))
 			}
 		}
 		return found
@@ -103,113 +110,111 @@ var alertRules = map[string]func(c *Cluster) []string{
 
 	"KvdDiskNearlyFull": forEachNode(func(n *nodeSamples) string {
 		nearlyFull := n.lastValue("kvd_disk_nearly_full") == 1
-		return n.findingIf(nearlyFull, "%.0f MiB free", n.lastValue(freeBytesMetric)/mib)
+		return findingIf(nearlyFull, "the disk is nearly full, with %.0f MiB free", n.lastValue(freeBytesMetric)/mib)
 	}),
 	"KvdDiskFills": forEachNode(func(n *nodeSamples) string {
 		used, free := n.lastValue(fileBytesMetric), n.lastValue(freeBytesMetric)
-		return n.findingIf(used > 0.7*(used+free), "%.0f%% used", 100*used/(used+free))
+		return findingIf(used > 0.7*(used+free), "%.0f%% of the disk space is used", 100*used/(used+free))
 	}),
 	"KvdMovesWait": forEachNode(func(n *nodeSamples) string {
 		slowShare := n.overflowShare("kvd_move_wait_seconds", 10*time.Minute)
-		return n.findingIf(slowShare > 0.01, "slot moves are delaying writes")
+		return findingIf(slowShare > 0.01, "slot moves are delaying writes")
 	}),
 	"KvdReplicaStale": forEachNode(func(n *nodeSamples) string {
 		stale := n.holdsThroughout("kvd_shard_staleness_seconds", time.Minute, magnitudeAbove(10))
-		return n.findingIf(stale, "%s behind", formatSeconds(n.lastValue("kvd_shard_staleness_seconds")))
+		return findingIf(stale, "a replica is %s behind", formatSeconds(n.lastValue("kvd_shard_staleness_seconds")))
 	}),
-	"KvdDiskSlow": func(c *Cluster) (found []string) {
+	"KvdDiskSlow": func(c *Cluster) []string {
+		var groups nodeGroups
 		for _, n := range c.Health.Status.Nodes {
-			if n.Slow != "" {
-				found = append(found, n.ID+": "+n.Slow)
-			}
+			groups.add(n.ID, n.Slow)
 		}
-		return found
+		return groups.lines(len(c.Health.Status.Nodes))
 	},
 	"KvdCPUStarved": forEachNode(func(n *nodeSamples) string {
 		const period = 2 * time.Minute
 		share := n.sumOfIncreases("kvd_cpu_wait_seconds_total", period) / period.Seconds()
-		return n.findingIf(share > 0.25, "waits for a CPU %.0f%% of the time", 100*share)
+		return findingIf(share > 0.25, "waits for a CPU %.0f%% of the time", 100*share)
 	}),
 	"KvdWritesQueue": forEachNode(func(n *nodeSamples) string {
 		backlogged := n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20))
-		return n.findingIf(backlogged, "%.0f MiB queued", n.lastValue("kvd_shard_queue_bytes")/mib)
+		return findingIf(backlogged, "%.0f MiB of writes are queued", n.lastValue("kvd_shard_queue_bytes")/mib)
 	}),
 	"KvdCheckpointsSlow": forEachNode(func(n *nodeSamples) string {
 		nearlyFull := n.holdsThroughout("kvd_store_memtable_share", time.Minute, magnitudeAbove(0.8))
-		return n.findingIf(nearlyFull, "memtables are %.0f%% full", 100*n.lastValue("kvd_store_memtable_share"))
+		return findingIf(nearlyFull, "memtables are %.0f%% full", 100*n.lastValue("kvd_store_memtable_share"))
 	}),
 	"KvdLogGrows": forEachNode(func(n *nodeSamples) string {
 		manySegments := n.holdsThroughout("kvd_nodelog_segments", 15*time.Minute, magnitudeAbove(5))
 		logBytes := n.lastValue("kvd_nodelog_bytes")
 		mostlyGarbage := logBytes > 3*n.lastValue("kvd_nodelog_live_bytes")
-		return n.findingIf(manySegments && mostlyGarbage, "the Raft log is %.0f MiB", logBytes/mib)
+		return findingIf(manySegments && mostlyGarbage, "the Raft log is %.0f MiB", logBytes/mib)
 	}),
 	"KvdReadsFail": forEachNode(func(n *nodeSamples) string {
 		failed := n.sumOfIncreases("kvd_shard_read_round_failures_total", time.Minute)
 		recurring := failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed
-		return n.findingIf(recurring, "%.0f failures in the last minute", failed)
+		return findingIf(recurring, "%.0f failures to confirm leadership for reads in the last minute", failed)
 	}),
 	"KvdClockWrong": forEachNode(func(n *nodeSamples) string {
 		skewed := n.holdsThroughout("kvd_clock_offset_seconds", time.Minute, magnitudeAbove(1))
 		offset := math.Abs(n.lastValue("kvd_clock_offset_seconds"))
-		return n.findingIf(skewed, "offset of %s", formatSeconds(offset))
-	}),
-	"KvdCertificateEnds": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_certificate_warning") == 1, "see the Nodes page for details")
+		return findingIf(skewed, "the clock is off by %s", formatSeconds(offset))
 	}),
 	// Require two samples, because a node that has just started may still be resolving old transactions.
 	"KvdTxnInDoubt": forEachNode(func(n *nodeSamples) string {
 		inDoubt := n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10))
-		return n.findingIf(inDoubt, "in doubt for %s", formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
+		return findingIf(inDoubt, "a transaction has been in doubt for %s", formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
 	}),
 	"KvdTxnTorn": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "see the node's error log")
-	}),
-	"KvdReplicaCorrupt": forEachNode(func(n *nodeSamples) string {
-		unresolved := n.lastValue("kvd_replicas_corrupt") > 0 || n.lastValue("kvd_shards_differing") > 0
-		return n.findingIf(unresolved, "see the Nodes page for details")
-	}),
-	"KvdReplicaRepaired": forEachNode(func(n *nodeSamples) string {
-		repairs := n.lastValue("kvd_replicas_repaired")
-		return n.findingIf(repairs > 0, "%.0f repaired in 24 hours", repairs)
+		return findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "a transaction was applied only in part: see the node's error log")
 	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
-		return n.findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
-	}),
-	"KvdLeaseLimit": forEachNode(func(n *nodeSamples) string {
-		usage := n.lastValue("kvd_lease_limit_usage_ratio")
-		return n.findingIf(usage > 0.8, "%.0f%% of a lease limit used", 100*usage)
+		return findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
 	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
-	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "lines dropped"),
-	"KvdAuditLogFails": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_audit_failing") == 1, "the audit log is not writable")
-	}),
-	"KvdAuditLinesLost": lossRule("kvd_audit_dropped_total", "records dropped"),
+	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "log lines dropped"),
+	"KvdAuditLinesLost":     lossRule("kvd_audit_dropped_total", "audit records dropped"),
 }
 
 const mib = 1 << 20
 
 // forEachNode applies a rule to each node.
 func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []string {
-	return func(c *Cluster) (found []string) {
+	return func(c *Cluster) []string {
+		var groups nodeGroups
 		for i := range c.Nodes {
-			if text := find((*nodeSamples)(&c.Nodes[i])); text != "" {
-				found = append(found, text)
-			}
+			groups.add(c.Nodes[i].Node, find((*nodeSamples)(&c.Nodes[i])))
 		}
-		return found
+		return groups.lines(len(c.Nodes))
 	}
 }
 
-// findingIf returns a message prefixed with the node's ID if condition is true, and "" otherwise.
-func (n *nodeSamples) findingIf(condition bool, format string, args ...any) string {
+// findingIf returns a message if condition is true, and "" otherwise.
+func findingIf(condition bool, format string, args ...any) string {
 	if !condition {
 		return ""
 	}
-	return n.Node + ": " + fmt.Sprintf(format, args...)
+	return fmt.Sprintf(format, args...)
+}
+
+// requestProblems names the shards whose requests recently failed or took over a second, whatever the cause.
+func requestProblems(st client.Status) (found []string) {
+	for _, s := range st.Shards {
+		shard := fmt.Sprintf("shard %d", s.ID)
+		if s.Leader != "" {
+			shard += ", now led by " + s.Leader
+		}
+		if s.FailedCalls > 0 {
+			found = append(found, fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls))
+		}
+		if s.SlowestCall > 0 {
+			slowest := s.SlowestCall.Round(100 * time.Millisecond)
+			found = append(found, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, slowest))
+		}
+	}
+	return found
 }
 
 // gatewayProblems describes failed and slow requests at a node's gateways. Shard metrics miss requests that never reach a
@@ -226,14 +231,14 @@ func (n *nodeSamples) gatewayProblems() string {
 	if slow := n.overflowShare("kvd_gateway_request_duration_seconds", 2*time.Minute); slow > 0.05 {
 		problems = append(problems, fmt.Sprintf("%.0f%% of gateway requests take over 1 second", 100*slow))
 	}
-	return n.findingIf(len(problems) > 0, "%s", strings.Join(problems, ", "))
+	return findingIf(len(problems) > 0, "%s", strings.Join(problems, ", "))
 }
 
 // lossRule returns a rule that fires when a counter of losses increases.
 func lossRule(metric, description string) func(*Cluster) []string {
 	return forEachNode(func(n *nodeSamples) string {
 		count := n.sumOfIncreases(metric, 10*time.Minute)
-		return n.findingIf(count > 0, "%.0f %s in 10 minutes", count, description)
+		return findingIf(count > 0, "%.0f %s in 10 minutes", count, description)
 	})
 }
 
@@ -264,7 +269,7 @@ func shardsWithoutSpare(c *Cluster) []string {
 			ids = append(ids, s.ID)
 		}
 	}
-	return shardFinding(ids, c)
+	return shardFinding(ids, c, "one failure away from losing quorum")
 }
 
 func shardsWithoutLeader(c *Cluster) []string {
@@ -274,13 +279,13 @@ func shardsWithoutLeader(c *Cluster) []string {
 			ids = append(ids, s.ID)
 		}
 	}
-	return shardFinding(ids, c)
+	return shardFinding(ids, c, "no leader")
 }
 
 // maxListedShards bounds how many shards a finding lists.
 const maxListedShards = 10
 
-func shardFinding(ids []uint32, c *Cluster) []string {
+func shardFinding(ids []uint32, c *Cluster, problem string) []string {
 	if len(ids) == 0 {
 		return nil
 	}
@@ -293,14 +298,15 @@ func shardFinding(ids []uint32, c *Cluster) []string {
 
 	switch {
 	case len(ids) == len(c.Health.Status.Shards):
-		return []string{"all shards"}
+		names = "all shards"
 	case len(ids) == 1:
-		return []string{"shard " + names}
+		names = "shard " + names
 	case len(ids) > len(listed):
-		return []string{fmt.Sprintf("shards %s and %d more", names, len(ids)-len(listed))}
+		names = fmt.Sprintf("shards %s and %d more", names, len(ids)-len(listed))
 	default:
-		return []string{"shards " + names}
+		names = "shards " + names
 	}
+	return []string{names + ": " + problem}
 }
 
 func downNodes(c *Cluster) (found []string) {
@@ -309,11 +315,11 @@ func downNodes(c *Cluster) (found []string) {
 			continue
 		}
 
-		text := n.ID
+		text := n.ID + ": unreachable"
 		if c.Members != nil {
 			for _, m := range c.Members.Nodes {
 				if m.ID == n.ID && m.Heard > 0 {
-					text += ", unreachable for " + formatDuration(m.Heard)
+					text += " for " + formatDuration(m.Heard)
 				}
 			}
 		}
@@ -322,24 +328,26 @@ func downNodes(c *Cluster) (found []string) {
 	return found
 }
 
-func oldBackups(c *Cluster) (found []string) {
-	newest := time.Duration(math.MaxInt64)
-	for i := range c.Archives {
-		a := &c.Archives[i]
-		if !a.OfBackups() || a.Revision == 0 {
+// OldBackups returns the continuous backups that are older than maxContinuousAge. If there are none, it returns the newest
+// backup of any kind, provided that it is older than maxAge.
+func OldBackups(reports []client.ArchiveReport, maxContinuousAge, maxAge time.Duration) (old []client.ArchiveReport) {
+	var newest client.ArchiveReport
+	for _, report := range reports {
+		if report.Revision == 0 || !report.OfBackups() {
 			continue
 		}
-		newest = min(newest, a.Age())
-		if a.Follows && a.Age() > 30*time.Minute {
-			found = append(found, fmt.Sprintf("%s, %s old", a.Archive, formatDuration(a.Age())))
+		if report.Revision > newest.Revision {
+			newest = report
+		}
+		if report.Follows && report.Age() > maxContinuousAge {
+			old = append(old, report)
 		}
 	}
 
-	allOld := newest != math.MaxInt64 && newest > 26*time.Hour
-	if len(found) == 0 && allOld {
-		found = append(found, fmt.Sprintf("the latest backup is %s old", formatDuration(newest)))
+	if len(old) == 0 && newest.Revision != 0 && newest.Age() > maxAge {
+		old = append(old, newest)
 	}
-	return found
+	return old
 }
 
 // formatDuration returns a duration in its largest unit, such as "3 hours".

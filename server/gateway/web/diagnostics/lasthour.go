@@ -22,6 +22,11 @@ type HourSummary struct {
 		Failed   Values `json:"failed"`
 		MedianMS Values `json:"median_ms"` // p50 latency
 		SlowMS   Values `json:"slow_ms"`   // p99 latency
+
+		// These are set only for a single node. They are the history of the fields of Node.
+		CPU         Values `json:"cpu,omitempty"`
+		MemoryBytes Values `json:"memory_bytes,omitempty"`
+		SyncMS      Values `json:"sync_ms,omitempty"`
 	} `json:"figures"`
 	Nodes    []Node    `json:"nodes"`
 	Silences []Silence `json:"silences"`
@@ -82,7 +87,29 @@ const (
 )
 
 // SummarizeHour adds up the samples of all nodes.
-func SummarizeHour(nodes []client.NodeMetrics) HourSummary {
+func SummarizeHour(nodes []client.NodeMetrics) HourSummary { return summarize(nodes, nodes) }
+
+// SummarizeNodeHour is like SummarizeHour, but its figures are those of one node. ok is false if there is no such node.
+func SummarizeNodeHour(nodes []client.NodeMetrics, id string) (_ HourSummary, ok bool) {
+	index := slices.IndexFunc(nodes, func(n client.NodeMetrics) bool { return n.Node == id })
+	if index < 0 {
+		return HourSummary{}, false
+	}
+	node := nodes[index : index+1]
+	out := summarize(nodes, node)
+
+	f := &out.Figures
+	f.CPU = perSecond(sumNamed(node, "process_cpu_seconds_total"), out.EveryMS)
+	f.MemoryBytes = sumNamed(node, "process_resident_memory_bytes")
+	seconds, counts := sumNamed(node, appendSecondsMetric), sumNamed(node, appendCountMetric)
+	for i := range min(len(seconds), len(counts)) {
+		f.SyncMS = append(f.SyncMS, 1000*seconds[i]/counts[i]) // NaN without writes
+	}
+	return out, true
+}
+
+// summarize returns the state of all nodes, and the sums of the selected nodes' figures.
+func summarize(nodes, selected []client.NodeMetrics) HourSummary {
 	out := HourSummary{Nodes: make([]Node, len(nodes)), Silences: findSilences(nodes)}
 	for i := range nodes {
 		n := (*nodeSamples)(&nodes[i])
@@ -91,22 +118,25 @@ func SummarizeHour(nodes []client.NodeMetrics) HourSummary {
 	}
 
 	f := &out.Figures
-	rates := map[string]*Values{
-		"reads":   &f.Reads,
-		"writes":  &f.Writes,
-		"refused": &f.Refused,
-		"failed":  &f.Failed,
-	}
-	for name, rate := range rates {
-		values := sumFigures(nodes, func(series client.TimeSeries) bool { return series.Name == name })
-		// Convert counts per sample to counts per second.
-		for i := range values {
-			values[i] *= 1000 / float64(out.EveryMS)
-		}
-		*rate = values
-	}
-	f.MedianMS, f.SlowMS = callDurationPercentiles(nodes)
+	f.Reads = perSecond(sumNamed(selected, "reads"), out.EveryMS)
+	f.Writes = perSecond(sumNamed(selected, "writes"), out.EveryMS)
+	f.Refused = perSecond(sumNamed(selected, "refused"), out.EveryMS)
+	f.Failed = perSecond(sumNamed(selected, "failed"), out.EveryMS)
+	f.MedianMS, f.SlowMS = callDurationPercentiles(selected)
 	return out
+}
+
+// sumNamed is sumFigures for the time series with a name.
+func sumNamed(nodes []client.NodeMetrics, name string) Values {
+	return sumFigures(nodes, func(series client.TimeSeries) bool { return series.Name == name })
+}
+
+// perSecond converts increases per sample to increases per second, in place.
+func perSecond(values Values, everyMS int64) Values {
+	for i := range values {
+		values[i] *= 1000 / float64(everyMS)
+	}
+	return values
 }
 
 // summary returns the current state of a node.

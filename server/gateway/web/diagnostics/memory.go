@@ -56,6 +56,6 @@ func (n *nodeSamples) memoryPressure() string {
 	budget := n.lastValue(memoryBudgetMetric)
 	rejected := n.sumOfIncreases(memoryRejectedMetric, time.Minute)
 	nearlyFull := n.holdsThroughout(memoryUsedMetric, time.Minute, magnitudeAbove(0.7*budget))
-	return n.findingIf(rejected > 0 || nearlyFull, "%.0f%% of the budget used, %.0f rejections in the last minute",
+	return findingIf(rejected > 0 || nearlyFull, "%.0f%% of the memory budget used, %.0f rejections in the last minute",
 		100*n.lastValue(memoryUsedMetric)/budget, rejected)
 }

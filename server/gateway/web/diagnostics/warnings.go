@@ -1,0 +1,93 @@
+package diagnostics
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view"
+)
+
+// maxListedNodes is the cluster size above which a line about every node does not list them.
+const maxListedNodes = 10
+
+// nodeGroups collects what nodes report, so that a text appears once however many nodes repeat it.
+type nodeGroups struct {
+	texts       []string // in the order of their first report
+	nodesByText map[string][]string
+}
+
+// add ignores an empty text.
+func (g *nodeGroups) add(node, text string) {
+	if text == "" {
+		return
+	}
+	if g.nodesByText == nil {
+		g.nodesByText = map[string][]string{}
+	}
+	if g.nodesByText[text] == nil {
+		g.texts = append(g.texts, text)
+	}
+	g.nodesByText[text] = append(g.nodesByText[text], node)
+}
+
+// lines returns one line per text, such as "n1 n2: the disk is slow".
+func (g *nodeGroups) lines(clusterSize int) (lines []string) {
+	for _, text := range g.texts {
+		nodes := g.nodesByText[text]
+		names := strings.Join(nodes, " ")
+		if len(nodes) == clusterSize && clusterSize > maxListedNodes {
+			names = fmt.Sprintf("all %d nodes", clusterSize)
+		}
+		lines = append(lines, names+": "+view.OneLine(text))
+	}
+	return lines
+}
+
+// nodeWarnings returns the selected warnings in the nodes' status.
+func nodeWarnings(st client.Status, selects func(n *client.NodeStatus, text string) bool) []string {
+	var groups nodeGroups
+	for i := range st.Nodes {
+		n := &st.Nodes[i]
+		for _, text := range n.Warnings {
+			if selects(n, text) {
+				groups.add(n.ID, text)
+			}
+		}
+	}
+	return groups.lines(len(st.Nodes))
+}
+
+// warningRule returns the rule for an alert whose condition the nodes check themselves.
+func warningRule(alert string) func(*Cluster) []string {
+	return func(c *Cluster) []string {
+		return nodeWarnings(c.Health.Status, func(n *client.NodeStatus, text string) bool { return n.WarningAlerts[text] == alert })
+	}
+}
+
+// StatusWarnings returns the warnings that a status contains, whether or not they belong to an alert.
+func StatusWarnings(st client.Status) []string {
+	all := func(*client.NodeStatus, string) bool { return true }
+	return append(nodeWarnings(st, all), requestProblems(st)...)
+}
+
+// maxArchiveWarningAge is how long the warning of a one-off backup is shown. It covers weekly jobs.
+const maxArchiveWarningAge = 8 * 24 * time.Hour
+
+// findNotices returns the warnings that are in no finding. They include those of older nodes, which name no alerts, those
+// for the alerts of a newer release, and what backups and mirrors report about their certificates.
+func findNotices(c *Cluster) []string {
+	notices := []string{}
+	notices = append(notices, nodeWarnings(c.Health.Status, func(n *client.NodeStatus, text string) bool {
+		return alertRules[n.WarningAlerts[text]] == nil && text != n.Slow
+	})...)
+
+	for _, report := range c.Archives {
+		current := report.Follows || report.Age() < maxArchiveWarningAge
+		if report.Warning != "" && current {
+			notices = append(notices, view.OneLine(report.Archive+": "+report.Warning))
+		}
+	}
+	return notices
+}
