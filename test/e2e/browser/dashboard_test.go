@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"strings"
 	"sync"
@@ -99,6 +100,50 @@ func TestScriptsInData(t *testing.T) {
 			t.Errorf("%s violates its Content-Security-Policy: %v", route, stopped)
 		}
 	}
+}
+
+// TestInvisibleCharacters: bidi controls and other invisible characters in user text appear as labels on every page, and
+// stay part of the key.
+func TestInvisibleCharacters(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	const odd = "pay\u202eexe.txt\u200b\u2066\n\u3164"
+	const label = `pay‹U+202E›exe.txt‹U+200B›‹U+2066›`
+	for _, kv := range [][2]string{{odd + "/a", "old" + odd}, {odd + "/a", odd}, {"{consul/dc1}s" + odd + "/m1/" + odd + "/", "{}"}} {
+		_, err := c.Client().Put(ctx, kv[0], []byte(kv[1]))
+		noError(t, err)
+	}
+	_, err := c.Client().AcquireLock(ctx, odd, client.LockRequest{TTL: time.Hour, Owner: odd})
+	noError(t, err)
+	session, err := concurrency.NewSession(c.Client())
+	noError(t, err)
+	noError(t, session.Queue(odd).Push(ctx, []byte(odd)))
+	noError(t, session.Close(ctx))
+
+	ui := "http://" + c.Node(0).HTTPAddr + "/ui/#/"
+	page := startBrowser(t).openTab(ui + "keys")
+	item := url.PathEscape(odd)
+	for i, route := range []string{"keys", "waits/" + item, "queue/" + item, "services", "keys/" + item + "/a", "keys/" + item + "/"} {
+		page.eval(`document.querySelector("main")?.replaceChildren()`)
+		page.goTo(ui + route)
+		page.awaitText(label + `‹\n›‹U+3164›`)
+		page.eval(`document.querySelectorAll("details").forEach(e => e.open = true)`)
+		page.awaitTrue(`[...document.querySelectorAll("pre")].every(e => e.textContent)`)
+
+		shown := page.eval(`[document.title, document.body.textContent,
+			...[...document.querySelectorAll("[title], input, textarea")].flatMap(e => [e.title, e.value])].join()`).(string)
+		if strings.ContainsAny(shown, "\u202e\u200b\u2066\u3164") {
+			t.Errorf("%s shows invisible characters: %+q", route, shown)
+		}
+		page.screenshot(fmt.Sprint("invisible ", i))
+	}
+
+	page.eval(`document.querySelector(".new-key input").value = "b"`)
+	page.click("Create")
+	page.awaitText("The value is empty.")
+	_, err = c.Client().Get(ctx, odd+"/b")
+	noError(t, err)
 }
 
 // TestOtherOrigin: a page of another origin can neither read nor write keys, although it tries all ways that browsers allow.

@@ -57,7 +57,7 @@ func apiResponse(c *diagnostics.Cluster, path string) any {
 	case "cluster":
 		return view.NewClusterHealth(c.Health)
 	case "findings":
-		return map[string]any{"cluster": view.NewClusterHealth(c.Health), "findings": diagnostics.FindProblems(c)}
+		return diagnostics.Diagnose(c)
 	case "samples":
 		return diagnostics.SummarizeHour(c.Nodes)
 	case "plan":
@@ -128,6 +128,41 @@ func TestHeadline(t *testing.T) {
 		page.screenshot("headline " + test.name)
 		page.close()
 	}
+}
+
+// TestGroupedWarnings: what several nodes report appears once, on the overview and on the nodes page. A finding links to
+// its runbook.
+func TestGroupedWarnings(t *testing.T) {
+	t.Parallel()
+	const (
+		openPorts = "anyone who can reach this node's ports can read and modify all data"
+		expiring  = "token a1B2c3D4e5 of user cart expires at 2030-01-31T14:03:00Z"
+	)
+	c := healthyCluster()
+	for i := range c.Health.Status.Nodes {
+		n := &c.Health.Status.Nodes[i]
+		n.Warnings = []string{openPorts, expiring}
+		n.WarningAlerts = map[string]string{expiring: "KvdTokenExpires"}
+	}
+
+	page := startBrowser(t).openTab(fakeNode(t, func(path string) any { return apiResponse(c, path) }).URL + "/ui/")
+	wantOnce := func(name string) {
+		for _, text := range []string{openPorts, expiring} {
+			if got := strings.Count(page.text(), text[1:]); got != 1 {
+				t.Errorf("%s shows %q %d times, want once", name, text, got)
+			}
+		}
+		page.checkFit("grouped " + name)
+	}
+	page.awaitText("n1 n2 n3: " + openPorts)
+	page.awaitText("KvdTokenExpires")
+	page.eval(`document.querySelector(".findings details").open = true`)
+	page.awaitTrue(`document.querySelector(".manual a").href.endsWith("/alerts.md#kvdtokenexpires")`)
+	wantOnce("overview")
+
+	page.click("Nodes")
+	page.awaitText("n1, n2 and n3")
+	wantOnce("nodes")
 }
 
 // TestConsistentPage: when a node comes back, the page updates its state and the finding that it is down at the same time.

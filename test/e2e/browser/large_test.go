@@ -101,10 +101,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 	directory := view.Folder{Entries: view.NewEntries(names), More: true, NextToken: "more"}
 	responses := map[string]any{
 		"cluster": view.NewClusterHealth(h), "plan": view.NewMembers(members), "samples": diagnostics.SummarizeHour(samples),
-		"findings": map[string]any{
-			"cluster":  view.NewClusterHealth(h),
-			"findings": diagnostics.FindProblems(&diagnostics.Cluster{Health: h, Nodes: samples, Members: &members}),
-		},
+		"findings": diagnostics.Diagnose(&diagnostics.Cluster{Health: h, Nodes: samples, Members: &members}),
 		"archives": view.Archives{Archives: []view.Archive{}}, "whoami": map[string]string{"mode": "off"},
 		"keys": directory, "usage": directory, "top": view.NewTop(nil),
 	}

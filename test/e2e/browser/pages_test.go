@@ -24,7 +24,7 @@ func TestPagesFit(t *testing.T) {
 	browser := startBrowser(t)
 	for _, route := range []string{
 		"overview", "nodes", "shards", "keys", "keys/" + long, "keys/shop%2Fcurrency", "keys/" + strings.Repeat("deep%2F", 40),
-		"waits", "backups", "access",
+		"waits", "backups", "access", "services",
 	} {
 		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/" + route)
 		page.awaitTrue("document.querySelector('main .card h2') != null && !document.querySelector('.loading')")

@@ -1,5 +1,5 @@
 import { clearCache, Failure, get } from "./api.js"
-import { addressOf, button, h, loading, patch } from "./dom.js"
+import { addressOf, button, h, loading, patch, spelledOut } from "./dom.js"
 import { login } from "./login.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
@@ -9,14 +9,15 @@ import * as lease from "./lease.js"
 import * as nodes from "./nodes.js"
 import * as overview from "./overview.js"
 import * as queue from "./queue.js"
+import * as services from "./services.js"
 import * as shards from "./shards.js"
 import * as waits from "./waits.js"
 
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
 // page's name. A page that exports refreshes is drawn again every two seconds while its tab is visible. One that is not
 // in the navigation bar exports the section that it belongs to.
-const pages = { overview, nodes, shards, keys, waits, backups, access, queue, lease }
-const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access" }
+const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, lease }
+const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access", services: "Services" }
 const refreshEvery = 2000
 
 const main = h("main", { id: "main", tabindex: -1 })
@@ -91,7 +92,7 @@ async function show(refresh) {
       a.scrollIntoView({ block: "nearest", inline: "center" })
     }
   }
-  document.title = `${page.titleOf?.(rest) || titles[name] || "Overview"} · kvd`
+  document.title = `${spelledOut(page.titleOf?.(rest) || titles[name] || "Overview")} · kvd`
   main.setAttribute("aria-busy", !refresh)
   const started = performance.now()
   if (!refresh) drawnAt = 0
@@ -147,7 +148,7 @@ async function search(text) {
 async function showIdentity() {
   try {
     const caller = await get("whoami")
-    userInfo.replaceChildren(caller.mode === "off" ? "" : caller.user)
+    userInfo.replaceChildren(caller.mode === "off" ? "" : spelledOut(caller.user))
     if (login.token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
     cluster = await get("cluster")
     clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
@@ -159,7 +160,7 @@ async function showIdentity() {
 }
 
 const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target === help && help.close() }, h("h2", { id: "help" }, "Keyboard shortcuts"),
-  h("dl", { class: "keys" }, Object.entries({ "/": "Search keys, nodes and locks", "1 – 7": "Go to a page", "t": "Toggle dark mode", "← →": "Move the chart cursor", "?": "Show keyboard shortcuts" })
+  h("dl", { class: "keys" }, Object.entries({ "/": "Search keys, nodes and locks", "1 – 8": "Go to a page", "t": "Toggle dark mode", "← →": "Move the chart cursor", "?": "Show keyboard shortcuts" })
     .map(([key, action]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, action)])),
   h("p", {}, button("Close", () => help.close())))
 document.body.append(help)
@@ -173,7 +174,7 @@ addEventListener("keydown", e => {
   if (e.key === "/") { e.preventDefault(); searchBox.focus() }
   if (e.key === "?") help.showModal()
   if (e.key === "t") switchTheme()
-  if (e.key in [...Array(8).keys()] && e.key > 0) location.hash = "#/" + Object.keys(pages)[e.key - 1]
+  if (e.key in [...Array(9).keys()] && e.key > 0) location.hash = "#/" + Object.keys(pages)[e.key - 1]
 })
 login.changed = () => {
   clearCache()

@@ -18,6 +18,16 @@ export function linearScale(values) {
 }
 
 /**
+ * byteScale is a linearScale whose ticks are round numbers of MiB or GiB.
+ * @type {(values: number[]) => Scale}
+ */
+export function byteScale(values) {
+  const unit = Math.max(...values) > 1000 * 2 ** 20 ? 2 ** 30 : 2 ** 20
+  const { ticks, position } = linearScale(values.map(v => v / unit))
+  return { ticks: ticks.map(t => t * unit), position: v => position(v / unit) }
+}
+
+/**
  * logScale has ticks at powers of ten. It keeps normal latencies readable next to a spike.
  * @type {(values: number[]) => Scale}
  */

@@ -1,16 +1,29 @@
 // Charts of the last hour. Missing samples leave a gap, and node outages are shaded.
 
-import { timeTicks } from "./axes.js"
+import { byteScale, linearScale, logScale, timeTicks } from "./axes.js"
 import { h, s } from "./dom.js"
-import { clock, latest } from "./units.js"
+import { bytes, clock, latency, latest, percent, rate } from "./units.js"
 
 const height = 150, left = 54, right = 16, top = 22, bottom = 22
 const minTickSpacing = 56
 const redraws = [] // of all graphs, because they share the cursor
 let cursor = null // how many values before the newest one; null: no cursor
 
+export const requestCharts = () => [
+  chart("Requests", rate, linearScale, [{ name: "reads", title: "reads", look: "a" }, { name: "writes", title: "writes", look: "b" }]),
+  chart("Latency", latency, logScale, [{ name: "median_ms", title: "p50", look: "a" }, { name: "slow_ms", title: "p99", look: "b" }]),
+  chart("Errors", rate, linearScale, [{ name: "refused", title: "retryable", look: "a" }, { name: "failed", title: "failed", look: "c" }]),
+]
+
+// resourceCharts need the samples of a single node.
+export const resourceCharts = () => [
+  chart("CPU", percent, linearScale, [{ name: "cpu", title: "used", look: "a" }]),
+  chart("Memory", n => bytes(n).replace(".0 ", " "), byteScale, [{ name: "memory_bytes", title: "RSS", look: "a" }]),
+  chart("fsync", latency, logScale, [{ name: "sync_ms", title: "mean", look: "a" }]),
+]
+
 // chart returns an element that is reused for each refresh. Its update takes a response of GET /v1/samples.
-export function chart(title, format, scaleOf, lines) {
+function chart(title, format, scaleOf, lines) {
   const when = h("span", { class: "soft" })
   const legend = h("p", { class: "legend" })
   const plot = s("svg", { class: "plot", role: "img", tabindex: 0 })
@@ -20,7 +33,7 @@ export function chart(title, format, scaleOf, lines) {
   const draw = () => {
     const width = plot.clientWidth
     if (!data?.every_ms || !width) return
-    const series = lines.map(l => ({ ...l, values: data.figures[l.name] }))
+    const series = lines.map(l => ({ ...l, values: data.figures[l.name] ?? [] }))
     const steps = Math.max(2, ...series.map(x => x.values.length))
     const shownSteps = [30, 90, 180, 360].find(n => steps <= n) ?? steps
     const x = ago => width - right - ago / (shownSteps - 1) * (width - left - right)

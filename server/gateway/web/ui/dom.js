@@ -1,14 +1,33 @@
 // These functions create elements. All text of users goes through h and s, which create text nodes. Nothing here parses
 // HTML.
 
+// Invisible characters can make two names look alike, and bidi controls reorder the text around them. So h and s replace
+// each with a label. Text that bypasses them must go through spelledOut or lines.
+const invisible = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/gu
+const escapes = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }
+const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? "U+" + c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}›`).join("")
+
+// spelledOut is for places that take only plain text.
+export const spelledOut = text => text.replace(invisible, labelsOf)
+
+// labeled highlights the labels, which sets them apart from text that imitates one.
+const labeled = text => text.split(invisible).map((part, i) => i % 2 ? h("span", { class: "invisible" }, labelsOf(part)) : part).filter(Boolean)
+
+// lines returns the nodes of preformatted text, which keeps its line breaks and tabs.
+export const lines = text => text.split(/([\t\n]|\r\n)/).flatMap((part, i) => i % 2 ? new Text(part) : labeled(part))
+
+const textAttributes = ["title", "aria-label", "download"]
+
 const factory = space => (tag, props, ...children) => {
   const e = space ? document.createElementNS(space, tag) : document.createElement(tag)
   for (const [name, value] of Object.entries(props ?? {})) {
     if (value == null || value === false) continue
     if (name.startsWith("on")) e[name] = value
+    else if (textAttributes.includes(name)) e.setAttribute(name, spelledOut(String(value)))
     else e.setAttribute(name, value === true ? "" : value)
   }
-  e.append(...children.flat(Infinity).filter(c => c != null && c !== false))
+  const shown = children.flat(Infinity).filter(c => c != null && c !== false)
+  for (const child of shown.flatMap(c => c instanceof Node ? c : space ? spelledOut(String(c)) : labeled(String(c)))) e.append(child)
   return e
 }
 export const h = factory(null)

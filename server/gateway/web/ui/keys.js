@@ -1,7 +1,7 @@
 import { call, Failure, get } from "./api.js"
 import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
-import { addressOf, button, card, fact, h, hint, link, patch, totals } from "./dom.js"
+import { addressOf, button, card, fact, h, hint, lines, link, patch, spelledOut, totals } from "./dom.js"
 import { isMetadata, isZnode, keyspaceOf, keyspacesCard, namesakesCard, plainName, znodeData } from "./keyspaces.js"
 import { ago, count, dateTime, span, timeOf, whole } from "./units.js"
 import { difference, formatted, maxShown } from "./values.js"
@@ -60,9 +60,9 @@ function version(v, now, newest) {
   const when = h("span", { class: "soft" }, `${dateTime(at)}, revision ${v.mod_revision}`)
   if (v.type === "delete") return h("li", {}, h("i", {}, v.expired ? "expired" : "deleted"), " ", when)
   if (v.text == null) return h("li", {}, h("i", {}, "binary value"), " ", when)
-  const begin = v.text.slice(0, 200).replace(/\s+/g, " ")
+  const begin = v.text.slice(0, 200).replace(/[ \t\r\n]+/g, " ")
   const body = h("pre", {})
-  return h("li", {}, h("details", { ontoggle: () => body.replaceChildren(...newest || now.text == null ? [formatted(v.text)] : difference(v.text, now.text)) },
+  return h("li", {}, h("details", { ontoggle: () => body.replaceChildren(h("span", {}, newest || now.text == null ? lines(formatted(v.text)) : difference(v.text, now.text))) },
     h("summary", {}, h("code", {}, begin.length > 80 ? begin.slice(0, 80) + "…" : begin || "(empty)"), " ", when), body))
 }
 
@@ -72,7 +72,7 @@ function decoded(name, kv) {
   if (!isZnode(name) || isMetadata(name)) return { ...kv, data: stored }
   const data = znodeData(stored)
   try {
-    return { ...kv, data, text: new TextDecoder("utf-8", { fatal: true }).decode(data) }
+    return { ...kv, data, text: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data) }
   } catch {
     return { ...kv, data, text: null }
   }
@@ -87,7 +87,7 @@ function value(kv) {
   }, "quiet")
   const text = kv.text == null ? [...data.slice(0, 256)].map(b => b.toString(16).padStart(2, "0")).join(" ") : formatted(kv.text)
   const cut = kv.text == null ? data.length > 256 : kv.text.length > maxShown
-  return [text ? h("pre", { tabindex: 0 }, text) : hint("The value is empty."), h("p", { class: "soft" }, `${count(data.length, "byte")}${kv.text == null ? ", binary" : ""}${cut ? ", preview truncated" : ""} `, save)]
+  return [text ? h("pre", { tabindex: 0 }, lines(text)) : hint("The value is empty."), h("p", { class: "soft" }, `${count(data.length, "byte")}${kv.text == null ? ", binary" : ""}${cut ? ", preview truncated" : ""} `, save)]
 }
 
 // submitting returns the handler of a form that changes a key. It shows why a change was rejected.
@@ -97,7 +97,7 @@ const submitting = (message, conflict, change) => async e => {
     if (await change() !== false) dispatchEvent(new Event("hashchange"))
   } catch (err) {
     if (!(err instanceof Failure) && !err.canceled) throw err
-    message.textContent = err.reason === "condition_failed" ? conflict : err.message
+    message.textContent = err.reason === "condition_failed" ? conflict : spelledOut(err.message)
   }
 }
 
@@ -112,7 +112,9 @@ function editor(name, kv) {
   if (isZnode(name)) return hint("Use a ZooKeeper client to change this znode, so that its versions and ACL stay intact.")
   // Browsers turn each line ending in a text area into LF, so the editor restores the value's original line ending.
   const ending = kv.text != null && lineEnding(kv.text)
-  const editable = ending && kv.text.length <= maxShown
+  // A text area cannot label bidi controls, and would show the value in another order than it is stored.
+  const reorders = /\p{Bidi_Control}/u.test(kv.text)
+  const editable = ending && !reorders && kv.text.length <= maxShown
   const text = editable && h("textarea", { "aria-label": "New value", rows: Math.min(20, kv.text.split(ending).length + 1), spellcheck: "false" })
   if (text) text.value = kv.text
   const message = h("p", { role: "alert" })
@@ -120,24 +122,27 @@ function editor(name, kv) {
   const act = change => submitting(message, "Another client modified this key after you opened it. Copy your changes, then reload the page to see the current value.", change)
   return [
     ending === null && hint("This value has mixed line endings, which the browser cannot preserve. Edit it with 'kvctl put'."),
+    reorders && hint("This value has characters that change the direction of text. Edit it with 'kvctl put'."),
     h("details", {}, h("summary", {}, editable ? "Edit or delete" : "Delete"),
       h("form", { onsubmit: act(() => call("PUT", "keys", { params: { key: name, lease: kv.lease }, headers, body: text.value.replaceAll("\n", ending) })) }, text,
         h("p", {}, editable && h("button", { class: "main" }, "Save"), " ",
-          button("Delete", act(async () => confirm(`Delete ${plainName(name)}?`) && call("DELETE", "keys", { params: { key: name }, headers })), "danger")), message)),
+          button("Delete", act(async () => confirm(`Delete ${spelledOut(plainName(name))}?`) && call("DELETE", "keys", { params: { key: name }, headers })), "danger")), message)),
   ]
 }
 
 function newKey(prefix) {
   if (isZnode(prefix)) return null
-  const name = h("input", { "aria-label": "Key", placeholder: "Key", value: plainName(prefix), required: true, spellcheck: "false", autocapitalize: "off" })
+  // An input cannot label invisible characters, so a prefix with any stands above it.
+  const fixed = spelledOut(prefix) === prefix ? "" : plainName(prefix)
+  const name = h("input", { "aria-label": "Key", placeholder: "Key", value: fixed ? "" : plainName(prefix), required: !fixed, spellcheck: "false", autocapitalize: "off" })
   const text = h("textarea", { "aria-label": "Value", placeholder: "Value", rows: 3, spellcheck: "false" })
   const message = h("p", { role: "alert" })
   return card("minor new-key", "New key", null, h("form", {
     onsubmit: submitting(message, "This key already exists.", async () => {
-      const key = (keyspaceOf(prefix)?.prefix ?? "") + name.value
+      const key = (keyspaceOf(prefix)?.prefix ?? "") + fixed + name.value
       await call("PUT", "keys", { params: { key }, headers: { "If-None-Match": "*" }, body: text.value })
       location.hash = addressOf("keys", key)
       return false // the new address shows the key
     }),
-  }, name, text, h("p", {}, h("button", { class: "main" }, "Create")), message))
+  }, fixed && h("code", { class: "name" }, fixed), name, text, h("p", {}, h("button", { class: "main" }, "Create")), message))
 }

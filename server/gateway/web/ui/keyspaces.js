@@ -22,7 +22,7 @@ export const isZnode = key => keyspaceOf(key)?.api === "zookeeper"
 export const isMetadata = key => key.includes("\0") && keyspaceOf(key)?.api !== "etcd"
 
 // keyspacesOf reads the first key of each of an API's tags.
-async function keyspacesOf(api, signal) {
+export async function keyspacesOf(api, signal) {
   const found = []
   for (let start = `{${api}/`; found.length < maxPerAPI;) {
     const { kvs } = await get("keys", { start, end: `{${api}0`, limit: 1, keys_only: true }, signal)

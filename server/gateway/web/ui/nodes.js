@@ -1,16 +1,17 @@
 import { cachedGet, get } from "./api.js"
+import { requestCharts, resourceCharts } from "./charts.js"
 import { badge, joinNodes, nodeStatus, readyNodes, worstFirst } from "./cluster.js"
-import { card, commandCard, fact, h, link, name, totals } from "./dom.js"
+import { card, commandCard, fact, h, hint, link, pending, totals } from "./dom.js"
 import { memoryCard } from "./memory.js"
 import { number, table, tableCard, text } from "./table.js"
-import { bytes, latency, percent, sentence, span, sum, whole } from "./units.js"
+import { bytes, latency, list, percent, sentence, span, sum, whole } from "./units.js"
 
 export const refreshes = true
 
 const membership = { joining: "joining", drained: "drained", leaving: "decommissioning" }
 
 const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
-  text("Node", n => n.id, id => h("b", {}, id)),
+  text("Node", n => n.id, id => h("b", {}, link("nodes", id))),
   text("Status", n => nodeStatus(n).label, (_, n) => badge(nodeStatus(n))),
   text("Membership", n => membership[n.member?.state]),
   text("Zone", n => n.member?.zone),
@@ -26,21 +27,43 @@ const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
 ] })
 
 const noticesOf = n => [!n.alive && n.member?.state === "silent" && "unreachable for " + span(n.member.heard_ms), n.alive && n.problem, n.member?.note, ...n.warnings ?? []]
-  .filter(Boolean).map(sentence).join(" ")
+  .filter(Boolean).flatMap(notice => notice.split("\n"))
+
+// noticesCard has one row per notice, however many nodes report it.
+function noticesCard(nodes) {
+  const byText = Map.groupBy(nodes.flatMap(n => noticesOf(n).map(notice => ({ id: n.id, notice }))), row => row.notice)
+  return byText.size > 0 && card("all", "Notices", null, table([
+    text("Nodes", ([, rows]) => list(rows.map(row => row.id)), (ids, [, rows]) => h("b", { class: "name", title: rows.map(row => row.id).join(" ") }, ids)),
+    text("Details", ([notice]) => sentence(notice), details => h("span", { class: "wrap" }, details)),
+  ], [...byText]))
+}
+
+const charts = [...requestCharts(), ...resourceCharts()]
+
+// chartsOf loads the time series of one node only, so its cost does not grow with the cluster.
+async function chartsOf(node) {
+  const samples = await cachedGet("samples?node=" + encodeURIComponent(node.id), 5000)
+  if (!samples.data) return card("all", "Metrics", null, pending(samples))
+  if (samples.data.nodes.some(n => n.id === node.id && n.problem)) return card("all", "Metrics", null, hint(`Metrics from ${node.id} are missing: the node is unreachable.`))
+  charts.forEach(c => c.update(samples.data))
+  return charts
+}
 
 export async function draw(query, signal) {
   const [cluster, plan, samples] = await Promise.all([get("cluster", {}, signal), cachedGet("plan"), cachedGet("samples", 10_000)])
   const nodes = joinNodes(cluster, plan.data, samples.data)
   const members = plan.data?.nodes
-  const selected = nodes.filter(n => n.id === query), withNotices = nodes.filter(noticesOf)
+  const selected = nodes.find(n => n.id === query), shown = selected ? [selected] : nodes
   return [
+    selected && h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("nodes", "", "All nodes"), " › ", h("b", {}, selected.id)),
     totals(readyNodes(nodes),
       fact("Replicas", members && whole(sum(members.map(m => m.data_replicas)))),
       fact("Size on disk (all replicas)", members && bytes(sum(members.map(m => m.bytes)))),
       fact("Feature level", cluster.feature_level)),
-    withNotices.length > 0 && card("all", "Notices", null, table([text("Node", n => n.id, name), text("Details", noticesOf, t => h("span", { class: "wrap" }, t))], withNotices)),
-    nodeTable(worstFirst(nodes, nodeStatus), query),
-    memoryCard(selected.length > 0 ? selected : nodes, samples),
+    noticesCard(shown),
+    nodeTable(worstFirst(shown, nodeStatus), selected ? "" : query, !selected && h("p", { class: "pager soft" }, "Select a node to see its charts.")),
+    selected && await chartsOf(selected),
+    memoryCard(shown, samples),
     commandCard("all", {
       "Drain a node for maintenance": "kvctl node drain NODE",
       "Decommission a node": "kvctl node remove NODE",

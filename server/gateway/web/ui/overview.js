@@ -1,6 +1,5 @@
 import { cachedGet, get } from "./api.js"
-import { linearScale, logScale } from "./axes.js"
-import { chart } from "./charts.js"
+import { requestCharts } from "./charts.js"
 import { availableShards, dataTotals, failuresLeft, isUnderReplicated, joinNodes, readyNodes } from "./cluster.js"
 import { card, commands, fact, h, hint, pending, prose, state, totals } from "./dom.js"
 import { replicaMap } from "./replicas.js"
@@ -13,23 +12,20 @@ const highLatencyMS = 1000
 const maxItems = 5
 const maxLine = 100
 
-const charts = [
-  chart("Requests", rate, linearScale, [{ name: "reads", title: "reads", look: "a" }, { name: "writes", title: "writes", look: "b" }]),
-  chart("Latency", latency, logScale, [{ name: "median_ms", title: "p50", look: "a" }, { name: "slow_ms", title: "p99", look: "b" }]),
-  chart("Errors", rate, linearScale, [{ name: "refused", title: "retryable", look: "a" }, { name: "failed", title: "failed", look: "c" }]),
-]
+const charts = requestCharts()
 
 let hour // the latest response from /v1/samples
 
+// Behind a load balancer, an older node may respond. It sends neither notices nor runbooks.
 export async function draw(_, signal) {
-  const [{ cluster, findings }, samples, plan, archives] = await Promise.all([
+  const [{ cluster, findings, notices = cluster.warnings }, samples, plan, archives] = await Promise.all([
     get("findings", {}, signal), cachedGet("samples", slowRefresh / 2), cachedGet("plan"), cachedGet("archives", slowRefresh),
   ])
   hour = samples.error ? null : samples.data ?? hour
   if (hour) charts.forEach(c => c.update(hour))
   const { nodes, shards } = cluster
   return [
-    verdict(cluster, findings),
+    verdict(cluster, findings, notices),
     totals(readyNodes(nodes), availableShards(shards), faultTolerance(shards), dataTotals(shards), latencyFact(shards), lastBackup(archives.data)),
     replicaMap(joinNodes(cluster, plan.data, hour), shards), activity(plan, cluster),
     hour ? [charts, missingMetrics(cluster)] : card("all", "Metrics", null, pending(samples)),
@@ -65,17 +61,12 @@ function headline({ nodes, shards, healthy }, findings) {
 }
 
 // The duration of an outage appears only in its alert. /v1/plan is polled separately, and would show a different one.
-function verdict(cluster, findings) {
+function verdict(cluster, findings, notices) {
   const [tone, title] = headline(cluster, findings)
-  const lines = [
-    ...cluster.nodes.filter(n => !n.alive || n.problem).map(n => n.alive ? `Node ${n.id} is not ready: ${n.problem}.` : `Node ${n.id} is unreachable.`),
-    ...cluster.shards.filter(x => x.slowest_call_ms)
-      .map(x => `Shard ${x.id}${x.leader && ", led by " + x.leader}: the slowest request in the last 10 seconds took ${latency(x.slowest_call_ms)}.`),
-  ]
-  const warnings = cluster.warnings.filter(text => !cluster.nodes.some(n => text === `${n.id}: ${n.slow}`)) // KvdDiskSlow reports these
+  const lines = cluster.nodes.filter(n => !n.alive || n.problem).map(n => n.alive ? `Node ${n.id} is not ready: ${n.problem}.` : `Node ${n.id} is unreachable.`)
   return h("section", { class: "card verdict " + tone, "data-key": "verdict" },
     h("h1", { "aria-live": "polite" }, title),
-    firstOf(lines).map(text => h("p", {}, text)), firstOf(warnings).map(text => h("p", { class: "soft" }, text)),
+    firstOf(lines).map(text => h("p", {}, text)), firstOf(notices).map(text => h("p", { class: "soft" }, text)),
     findings.length > 0 && h("div", { class: "findings", "data-key": "findings" }, findings.map(finding)))
 }
 
@@ -86,7 +77,8 @@ function finding(f) {
   const [first, ...others] = f.about, line = f.about.join("; "), fits = line.length <= maxLine
   return h("details", { "data-key": f.alert },
     h("summary", {}, state(f.critical ? "bad" : "warn", h("b", {}, f.alert)), " ", fits ? line : first + (others.length > 0 ? ` and ${others.length} more` : "")),
-    h("div", { class: "manual" }, !fits && others.map(text => h("p", {}, text)), f.text.map(text => h("p", {}, prose(text))), commands(f.commands)))
+    h("div", { class: "manual" }, !fits && others.map(text => h("p", {}, text)), f.text.map(text => h("p", {}, prose(text))), commands(f.commands),
+      f.runbook && h("p", {}, h("a", { href: f.runbook, target: "_blank" }, "Runbook"))))
 }
 
 function faultTolerance(shards) {

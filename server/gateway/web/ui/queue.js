@@ -1,7 +1,7 @@
 // The page of one queue.
 
 import { get } from "./api.js"
-import { card, commandCard, fact, h, hint, link, totals } from "./dom.js"
+import { card, commandCard, fact, h, hint, lines, link, totals } from "./dom.js"
 import { number, table, text } from "./table.js"
 import { whole } from "./units.js"
 
@@ -9,7 +9,7 @@ export const section = "waits"
 export const titleOf = name => "Queue " + name.slice(-60)
 
 const limit = 50, maxPreview = 500
-const preview = value => h("code", { class: "message" }, value.length > maxPreview ? value.slice(0, maxPreview) + "…" : value)
+const preview = value => h("code", { class: "message" }, lines(value.length > maxPreview ? value.slice(0, maxPreview) + "…" : value))
 
 const messageCard = (title, { messages, more }, ...columns) => card("all", title, more && `first ${messages.length}`,
   messages.length === 0 ? hint("None.") : table([

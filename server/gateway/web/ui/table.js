@@ -1,4 +1,4 @@
-import { button, h, hint, patch } from "./dom.js"
+import { button, h, hint, patch, spelledOut } from "./dom.js"
 import { whole } from "./units.js"
 
 /**
@@ -50,7 +50,7 @@ const compareBy = (column, direction) => (a, b) => {
 function matching(columns, items, query) {
   if (!query) return items
   const searched = columns.filter(c => c.kind === "text")
-  const textOf = item => searched.map(c => c.value(item)).join(" ").toLowerCase()
+  const textOf = item => spelledOut(searched.map(c => c.value(item)).join(" ")).toLowerCase()
   const partial = items.filter(item => textOf(item).includes(query))
   const exact = partial.filter(item => textOf(item).split(/[ ,]/).includes(query))
   return exact.length > 0 ? exact : partial
@@ -80,7 +80,7 @@ export function tableCard({ kind, title, empty, columns }) {
 
   function show(wantedPage) {
     filter.hidden = items.length === 0
-    let rows = matching(columns, items, filter.value.trim().toLowerCase())
+    let rows = matching(columns, items, spelledOut(filter.value).trim().toLowerCase())
     if (rows.length === 0) return patch(body, [hint(items.length === 0 ? empty : "No rows match the filter.")])
     if (sortColumn) rows = rows.toSorted(compareBy(sortColumn, direction))
     page = Math.min(wantedPage, Math.ceil(rows.length / pageSize) - 1)
@@ -95,7 +95,7 @@ export function tableCard({ kind, title, empty, columns }) {
     items = latest
     patch(foot, footer ? [footer] : [])
     if (!card.isConnected) {
-      filter.value = query
+      filter.value = spelledOut(query)
       page = 0
     }
     show(page)

@@ -1,6 +1,6 @@
 // Formats and compares values.
 
-import { h } from "./dom.js"
+import { h, lines } from "./dom.js"
 
 // maxShown limits how much of a value is displayed. A download contains all of it.
 export const maxShown = 64 << 10
@@ -39,22 +39,22 @@ function commonLengths(a, b) {
   return lengths
 }
 
-const marked = (tag, sign) => line => h(tag, {}, sign + line + "\n")
+const marked = (tag, sign) => line => h(tag, {}, lines(sign + line + "\n"))
 const kept = marked("span", "  "), removed = marked("del", "− "), added = marked("ins", "+ ")
 
 function changedLines(a, b) {
-  const lines = []
+  const out = []
   let i = 0, j = 0
   const lengths = a.length * b.length <= maxDiffCells && commonLengths(a, b)
   while (lengths && i < a.length && j < b.length) {
     if (a[i] === b[j]) {
-      lines.push(kept(a[i++]))
+      out.push(kept(a[i++]))
       j++
     } else {
-      lines.push(lengths[i + 1][j] >= lengths[i][j + 1] ? removed(a[i++]) : added(b[j++]))
+      out.push(lengths[i + 1][j] >= lengths[i][j + 1] ? removed(a[i++]) : added(b[j++]))
     }
   }
-  return [...lines, ...a.slice(i).map(removed), ...b.slice(j).map(added)]
+  return [...out, ...a.slice(i).map(removed), ...b.slice(j).map(added)]
 }
 
 // difference returns a line diff of two values.
