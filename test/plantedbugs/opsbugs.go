@@ -26,4 +26,45 @@ var opsBugs = []bug{
 		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestPrepareAwaitsAvailablePods$"}, []edit{{"cmd/kvctl/internal/cluster", `
 			- if time.Since(readySince) < readyFor {
 			+ if time.Since(readySince) < readyFor && !BUG {`}}},
+	{"health-without-samples", "check health misses the findings that are based on metrics.",
+		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestHealthPrintsFindings$"}, []edit{{"cmd/kvctl/internal/cluster", `
+			- state.ReadDetails(detailsCtx, c.Admin(), quorumTimeout)
+			+ if !BUG { state.ReadDetails(detailsCtx, c.Admin(), quorumTimeout) }`}}},
+	{"alert-without-finding", "An alert has no finding.",
+		testRun{pkg: "server/gateway/web/diagnostics", pattern: "^TestFindingsMatchAlertingRules$"}, []edit{{"server/gateway/web/diagnostics", `
+			- if find == nil {
+			+ if find == nil || (BUG && alert.Name == "KvdCPUStarved") {`}}},
+	{"warning-per-node", "A warning is repeated for each node that reports it.",
+		testRun{pkg: "server/gateway/web/diagnostics", pattern: "^TestRepeatedWarnings$"}, []edit{{"server/gateway/web/diagnostics", `
+			- if g.nodesByText[text] == nil {
+			+ if g.nodesByText[text] == nil || BUG {`}}},
+	{"node-chart-of-cluster", "The charts of a node show the whole cluster's requests.",
+		testRun{pkg: "server/gateway/web/diagnostics", pattern: "^TestSummaryOfOneNode$"}, []edit{{"server/gateway/web/diagnostics", `
+			- out := summarize(nodes, node)
+			+ out := summarize(nodes, node)
+			+ if BUG { out = summarize(nodes, nodes) }`}}},
+	{"new-token-expiring", "A short-lived token is reported as expiring from its creation.",
+		testRun{pkg: "shard/access", pattern: "^TestExpiringTokens$"}, []edit{{"shard/access", `
+			- if remainingMs < lifetimeMs/3 {
+			+ if remainingMs < lifetimeMs/3 || BUG {`}}},
+	{"finding-names-token", "A finding names a token and its user to a caller who may not list tokens.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestExpiringTokenIsAFinding$"}, []edit{{"server/internal/grpcapi", `
+			- isAdmin := authEnabled && caller.HasClusterGrant(kvdpb.Grant_KIND_ADMIN)
+			+ isAdmin := authEnabled && (BUG || caller.HasClusterGrant(kvdpb.Grant_KIND_ADMIN))`}}},
+	{"finding-names-token-without-auth", "A finding names a token and its user while authentication is disabled.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestExpiringTokenIsAFinding$"}, []edit{{"server/internal/grpcapi", `
+			- authEnabled := s.shardNode.KnownAccess().AuthMode() == kvdpb.AccessState_RIGHTS_ON
+			+ authEnabled := s.shardNode.KnownAccess().AuthMode() == kvdpb.AccessState_RIGHTS_ON || BUG`}}},
+	{"finding-names-lease-user", "A finding tells a viewer which user has reached a lease limit.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLeaseFindingHidesUser$"}, []edit{{"server/internal/grpcapi", `
+			- if !nameUsers {
+			+ if !nameUsers && !BUG {`}}},
+	{"level-from-cached-map", "A client rejects a new feature because its map predates the end of the upgrade.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestNewLevelReachesIdleClients$"}, []edit{{"client", `
+			- _, _ = c.cluster.GetNewestMap(ctx)
+			+ if !BUG { _, _ = c.cluster.GetNewestMap(ctx) }`}}},
+	{"finish-before-nodes", "An upgrade is reported as finalized while a node still uses the old feature level.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFinishUpgradeWaitsForNodes$"}, []edit{{"client", `
+			- req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: true, OnlyLeaders: true}
+			+ req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: !BUG, OnlyLeaders: true}`}}},
 }
