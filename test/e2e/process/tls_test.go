@@ -7,9 +7,11 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -170,9 +172,13 @@ func TestClusterKey(t *testing.T) {
 	c.TLSDir = filepath.Join(dir, "alice")
 	k := newTLSKvctl(t, c)
 	k.runOK(t, "put", "k", "v")
-	// On a busy host there may be other warnings.
+	cpuWarning := regexp.MustCompile(`warning: .*waits for a CPU`) // depends on the host
+	warns := func(out string) bool { return strings.Contains(cpuWarning.ReplaceAllString(out, ""), "warning") }
 	out := k.runUntilOK(t, "check", "health")
-	if strings.Contains(out, "any local user") || strings.Contains(out, "certificate") || strings.Contains(out, "--insecure") {
+	for deadline := time.Now().Add(cluster.WaitTimeout); warns(out) && time.Now().Before(deadline); time.Sleep(time.Second) {
+		out = k.runUntilOK(t, "check", "health") // calls may have been slow during the start
+	}
+	if warns(out) {
 		t.Errorf("check health prints %q", out)
 	}
 
