@@ -2510,7 +2510,7 @@ type ShardRequest struct {
 	//	*ShardRequest_Wave
 	Op            isShardRequest_Op `protobuf_oneof:"op"`
 	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own latch
-	Impatient     bool              `protobuf:"varint,17,opt,name=impatient,proto3" json:"impatient,omitempty"`                        // with prepare: limit the wait for a latch; older nodes ignore this
+	LimitsWait    bool              `protobuf:"varint,17,opt,name=limits_wait,json=limitsWait,proto3" json:"limits_wait,omitempty"`    // with prepare: limit the wait for a latch; older nodes ignore this
 	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2682,9 +2682,9 @@ func (x *ShardRequest) GetClientLatch() uint64 {
 	return 0
 }
 
-func (x *ShardRequest) GetImpatient() bool {
+func (x *ShardRequest) GetLimitsWait() bool {
 	if x != nil {
-		return x.Impatient
+		return x.LimitsWait
 	}
 	return false
 }
@@ -5922,7 +5922,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x88\x06\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x8b\x06\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -5942,8 +5942,9 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
 	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12.\n" +
 	"\x04wave\x18\x10 \x01(\v2\x18.kvd.peer.v1.WaveRequestH\x00R\x04wave\x12!\n" +
-	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x1c\n" +
-	"\timpatient\x18\x11 \x01(\bR\timpatient\x12\x12\n" +
+	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x1f\n" +
+	"\vlimits_wait\x18\x11 \x01(\bR\n" +
+	"limitsWait\x12\x12\n" +
 	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
 	"\x02op\"\xf1\x05\n" +
 	"\n" +

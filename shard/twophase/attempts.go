@@ -101,14 +101,14 @@ func (a *attempts) hasEnded(id fsm.TxnID) bool {
 	return id.Term == a.term && a.live[id.Seq] == nil
 }
 
-// longestLiveTime returns the age of the oldest live attempt, or 0.
-func (a *attempts) longestLiveTime() time.Duration {
+// oldestLive returns the oldest live attempt, or nil. Its term may be over.
+func (a *attempts) oldestLive() *attempt {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if e := a.list.Front(); e != nil {
-		return time.Since(e.Value.(*attempt).since)
+		return e.Value.(*attempt)
 	}
-	return 0
+	return nil
 }
 
 // count returns the number of live attempts.

@@ -42,9 +42,10 @@ type Txn struct {
 	Slot             uint16 // slot in the deciding shard with which the outcome is stored for retries
 	ClientLatch      uint64 // ID of the client's latch, which is released with the transaction, or 0
 	FirstTryRevision uint64 // revision at the client's first try, if that was earlier than Group.FirstRev; otherwise 0
-	// Impatient makes the transaction fail with latch.ErrLocked if it conflicts with an older one, or has waited for
-	// impatientLatchWait.
+	// Impatient makes the transaction fail with latch.ErrLocked if it conflicts with an older one.
 	Impatient bool
+	// LimitsWait makes it fail in the same way once it has waited for a younger one for limitedLatchWait.
+	LimitsWait bool
 	// Parts maps each shard, including the deciding one, to its part.
 	Parts map[uint32]*logpb.Txn
 	// Slots, if set, are moved from the other shard to the deciding one.
@@ -241,7 +242,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 			Age:            fsm.AgeOf(header.Age),
 			Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
 			OwnClientLatch: txn.ClientLatch,
-		}, txn.Slots != nil, txn.Impatient)
+		}, txn.Slots != nil, txn.LimitsWait)
 		switch {
 		case errors.Is(err, latch.ErrDied), errors.Is(err, latch.ErrFull):
 			fail(0 /* code */, fmt.Errorf("%w: %w", errRetry, err))
@@ -267,7 +268,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		}
 		wg.Go(func() {
 			prepare := txn.prepareFor(header, part, featureLevel)
-			req := &peerpb.ShardRequest{ClientLatch: txn.ClientLatch, Impatient: txn.Impatient, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
+			req := &peerpb.ShardRequest{ClientLatch: txn.ClientLatch, LimitsWait: txn.LimitsWait, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 			if err != nil {
 				fail(0 /* code */, err)

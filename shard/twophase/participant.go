@@ -15,7 +15,7 @@ import (
 func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Prepare:
-		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch, req.Impatient)
+		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch, req.LimitsWait)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
 	case *peerpb.ShardRequest_Resolve:
 		err := t.resolve(ctx, op.Resolve)
@@ -35,7 +35,7 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 
 // prepare prepares this shard's part of a transaction that another shard decides, once its latch is granted. It is
 // idempotent. clientLatch is the number of the client's own latch, or 0.
-func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uint64, impatient bool) (*peerpb.PrepareReply, error) {
+func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uint64, limitsWait bool) (*peerpb.PrepareReply, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
@@ -54,7 +54,7 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 		Accesses:       accessesOf(prep.Txn, movesSlots),
 		OwnClientLatch: clientLatch,
 	}
-	err = t.acquireLatch(ctx, latches, latchReq, movesSlots, impatient)
+	err = t.acquireLatch(ctx, latches, latchReq, movesSlots, limitsWait)
 	switch {
 	case errors.Is(err, latch.ErrDied):
 		return &peerpb.PrepareReply{LostConflict: true}, nil

@@ -28,20 +28,20 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 // A much shorter limit would starve the move on a slow network, where transactions overlap all the time.
 const slotsLatchWait = time.Second
 
-// impatientLatchWait limits how long an impatient transaction waits for a younger one, which may be in doubt. Its client then
-// queues for the keys in a separate request, which delays no other transaction in its message.
-const impatientLatchWait = 100 * time.Millisecond
+// limitedLatchWait limits how long a transaction that may share its message waits for a younger one, which may be in doubt. Its
+// client then queues for the keys in a separate request, which delays no other transaction.
+const limitedLatchWait = 100 * time.Millisecond
 
 // acquireLatch acquires the latch for a part. A part that yields gets latch.ErrDied.
-func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, impatient bool) error {
+func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, limitsWait bool) error {
 	var wait time.Duration
 	switch {
 	case movesSlots:
 		wait = slotsLatchWait
 		req.EvictsClients = true
 		t.Hurry()
-	case impatient && req.OwnClientLatch == 0:
-		wait = impatientLatchWait
+	case limitsWait && req.OwnClientLatch == 0:
+		wait = limitedLatchWait
 	default:
 		return latches.Acquire(ctx, req)
 	}

@@ -92,7 +92,9 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 
 // isStalled reports whether an intent or an attempt has kept keys of this shard locked for overdueAfter.
 func (t *Txns) isStalled() bool {
-	return t.hasOverduePart.Load() || t.attempts.longestLiveTime() >= overdueAfter
+	oldest := t.attempts.oldestLive()
+	hasOverdueAttempt := oldest != nil && time.Since(oldest.since) >= overdueAfter && t.cfg.Replica.Leads(oldest.id.Term)
+	return hasOverdueAttempt || t.hasOverduePart.Load()
 }
 
 // sweep queries anchors about overdue parts until ctx is done, because the leader that should have sent the decision may

@@ -71,14 +71,14 @@ var growthBugs = []bug{
 	{"old-map-txn-starves", "A transaction that spans more shards than its client knows retries without ever taking a latch.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxnWithOldMapTakesItsTurn$"}, []edit{{"client/internal/cluster", `
 			- cl.failIfLocked = req.Impatient
-			+ cl.failIfLocked = req.Impatient && (mayWait || !BUG)`}}},
+			+ cl.failIfLocked = req.Impatient && (cl.mayTakeLong || !BUG)`}}},
 	{"increment-drops-ttl", "An increment makes a key with a TTL permanent.",
 		narrowSwarm("dense-keys", `dense keys: \[increment .* wrote `), []edit{{"fsm", `
 			  put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}
 			+ if BUG { put.Lease = 0 }`}}},
 	{"handover-stalls-calls", "A slot move blocks calls for longer than the manual allows.",
 		narrowSwarm("dense-keys,slot-moves,no-faults", "violation: .* took .*want at most"), []edit{{"shard/twophase", `
-			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, impatient bool) error {
+			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, limitsWait bool) error {
 			+ if BUG && movesSlots { defer time.Sleep(4 * time.Second) }`}}},
 	{"move-blocks-too-long", "A slot move that waits for a transaction in doubt blocks all writes for 3 s.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBlockedMoveYields$"}, []edit{{"shard/twophase", `

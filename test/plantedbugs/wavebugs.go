@@ -39,12 +39,12 @@ var waveBugs = []bug{
 			  return queueReadsAtRevision`}}},
 	{"older-txn-keeps-waiting", "A transaction waits for a younger one in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestOlderTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
-			  wait = impatientLatchWait
+			  wait = limitedLatchWait
 			+ if BUG { wait = time.Minute }`}}},
 	{"stuck-txns-fill-stream", "Transactions that wait for a down shard use up the messages of their stream.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnsLeaveStreamOpen$", wantMessage: "healthy shard took"}, []edit{{"client/internal/cluster", `
-			- case q.hasParticipants:
-			+ case q.hasParticipants && !BUG:`}}},
+			- return len(s.inFlight) >= maxInFlightWithTxns
+			+ return len(s.inFlight) >= maxInFlightWithTxns && !BUG`}}},
 	{"read-queues-behind-doubt", "A read that meets a lazy intent queues behind the reads of a key in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBlockedGetsDelayNoTransact$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
 			  const maxRetries = 3

@@ -74,8 +74,32 @@ type queueKey struct {
 	participants ShardSet // only for queueTxns
 }
 
+// streamLimit is a limit on the messages in flight that several queues of a stream share.
+type streamLimit uint8
+
+const (
+	noLimit           streamLimit = iota
+	limitBlockedByTxn             // maxInFlightBlockedByTxn
+	limitCrossShard               // maxInFlightWithTxns
+	streamLimitCount
+)
+
+func (k queueKey) streamLimit() streamLimit {
+	switch {
+	case k.kind.hasCallsBlockedByTxn():
+		return limitBlockedByTxn
+	case k.participants != 0 && k.participants != shardOfLease:
+		return limitCrossShard
+	default:
+		return noLimit
+	}
+}
+
 // ShardSet identifies a set of shards. The zero value is the empty set.
 type ShardSet uint64
+
+// shardOfLease gives all puts whose lease may be on another shard one queue.
+const shardOfLease ShardSet = math.MaxUint64
 
 // UnknownShard stands for any shard in a ShardSet.
 const UnknownShard = math.MaxUint32
@@ -93,14 +117,14 @@ func NewShardSet(ids []uint32) ShardSet {
 
 // batchQueue holds pending calls of one kind for one shard on one node. It is guarded by the node's mutex.
 type batchQueue struct {
-	kind            queueKind
-	shard           *Shard
-	head, tail      *call
-	count           int  // number of calls
-	approxBytes     int  // their total size
-	inFlight        int  // in-flight messages that count towards the window
-	inReadyQueues   bool // the queue is in Node.readyQueues
-	hasParticipants bool // see queueKey
+	kind          queueKind
+	shard         *Shard
+	head, tail    *call
+	count         int  // number of calls
+	approxBytes   int  // their total size
+	inFlight      int  // in-flight messages that count towards the window
+	inReadyQueues bool // the queue is in sender.readyQueues or sender.heldBack
+	limit         streamLimit
 	// sharedInFlight is the sum of inFlight over the queues that differ from this one only in their participants.
 	sharedInFlight *int
 }
@@ -117,7 +141,7 @@ func (q *batchQueue) isIdle() bool { return q.head == nil && q.inFlight == 0 && 
 func (q *batchQueue) maySend() bool {
 	switch {
 	case q.kind.hasCallsBlockedByTxn():
-		return q.head != nil // Node.makeReady checks maxInFlightBlockedByTxn, which all such queues of the node share
+		return q.head != nil // popReadyQueue checks maxInFlightBlockedByTxn, which all such queues of the node share
 	case q.kind == queueTxns:
 		return q.head != nil && (q.inFlight < minInFlightTxns || *q.sharedInFlight < maxInFlightTxns)
 	case q.head == nil || q.inFlight >= maxInFlightBatches:

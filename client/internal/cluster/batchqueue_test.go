@@ -52,3 +52,27 @@ func TestQueueBatchesCalls(t *testing.T) {
 		t.Errorf("after draining: %d calls of %d bytes", q.count, q.approxBytes)
 	}
 }
+
+// TestHeldBackQueuesTakeTurns: at a limit of the stream, a queue with a backlog does not starve another one.
+func TestHeldBackQueuesTakeTurns(t *testing.T) {
+	s := &sender{queues: make(map[queueKey]*batchQueue), inFlightBlockedByTxn: maxInFlightBlockedByTxn}
+	for id := range uint32(2) {
+		q := s.queueFor(&Shard{ID: id}, queueGetsBlockedByTxn, 0 /* participants */)
+		q.push(new(call))
+		s.makeReady(q)
+	}
+
+	for turn := range uint32(4) {
+		if q := s.popReadyQueue(); q != nil {
+			t.Fatalf("shard %d sends although the stream is at its limit", q.shard.ID)
+		}
+
+		s.inFlightBlockedByTxn--
+		q := s.popReadyQueue()
+		if q == nil || q.shard.ID != turn%2 {
+			t.Fatalf("turn %d: got the queue %+v, want that for shard %d", turn, q, turn%2)
+		}
+		s.inFlightBlockedByTxn++
+		s.makeReady(q)
+	}
+}

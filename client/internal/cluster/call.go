@@ -207,7 +207,7 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	// The node may have to query the shard that owns the lease.
 	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k)
 	if cl.mayTakeLong {
-		cl.participants = NewShardSet([]uint32{UnknownShard})
+		cl.participants = shardOfLease
 	}
 	cl.putOp.Put = &cl.put
 	cl.write.Op = &cl.putOp

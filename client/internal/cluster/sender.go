@@ -1,6 +1,10 @@
 package cluster
 
-import "github.com/kvd-io/kvd/internal/notify"
+import (
+	"slices"
+
+	"github.com/kvd-io/kvd/internal/notify"
+)
 
 // sender batches the calls of one user to one node. Each user of a proxy needs its own, because nodes authenticate streams.
 // The node's mutex guards the fields that change.
@@ -17,8 +21,9 @@ type sender struct {
 	readyQueues          []*batchQueue       // queues that may send, in FIFO order
 	inFlight             map[uint64]*message // by message ID
 	nextID               uint64
-	inFlightBlockedByTxn int  // in-flight messages with calls that wait for a transaction at the node
-	hasHeldBackQueues    bool // holdsBack has returned true since the last message ended
+	inFlightBlockedByTxn int // in-flight messages with calls that wait for a transaction at the node
+	// heldBack has the ready queues that wait for a limit of the stream, in FIFO order.
+	heldBack [streamLimitCount][]*batchQueue
 	// needsReconcile tells sendLoop to call reconcileMessages.
 	needsReconcile bool
 }
@@ -84,7 +89,7 @@ func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *bat
 		return q
 	}
 
-	q := &batchQueue{kind: kind, shard: sh, hasParticipants: participants != 0, sharedInFlight: new(int)}
+	q := &batchQueue{kind: kind, shard: sh, limit: key.streamLimit(), sharedInFlight: new(int)}
 	if participants != 0 {
 		q.sharedInFlight = s.queueFor(sh, kind, 0 /* participants */).sharedInFlight
 	}
@@ -95,7 +100,7 @@ func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *bat
 // makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
 // holds mu.
 func (s *sender) makeReady(q *batchQueue) bool {
-	if q.inReadyQueues || !q.maySend() || s.holdsBack(q) {
+	if q.inReadyQueues || !q.maySend() {
 		return false
 	}
 	q.inReadyQueues = true
@@ -103,16 +108,51 @@ func (s *sender) makeReady(q *batchQueue) bool {
 	return true
 }
 
-// holdsBack reports whether a limit of the stream keeps q from sending until another message ends. The caller holds mu.
-func (s *sender) holdsBack(q *batchQueue) (isHeldBack bool) {
-	switch {
-	case q.kind.hasCallsBlockedByTxn():
-		isHeldBack = s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
-	case q.hasParticipants:
-		isHeldBack = len(s.inFlight) >= maxInFlightWithTxns
+// isAt reports whether the stream has reached a limit. The caller holds mu.
+func (s *sender) isAt(limit streamLimit) bool {
+	switch limit {
+	case limitBlockedByTxn:
+		return s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
+	case limitCrossShard:
+		return len(s.inFlight) >= maxInFlightWithTxns
+	default:
+		return false
 	}
-	s.hasHeldBackQueues = s.hasHeldBackQueues || isHeldBack
-	return isHeldBack
+}
+
+// releasedLimit returns a limit that no longer holds back the queues that wait for it, or noLimit. The caller holds mu.
+func (s *sender) releasedLimit() streamLimit {
+	for limit := range streamLimitCount {
+		if len(s.heldBack[limit]) > 0 && !s.isAt(limit) {
+			return limit
+		}
+	}
+	return noLimit
+}
+
+// hasReadyQueue reports whether popReadyQueue may return a queue. The caller holds mu.
+func (s *sender) hasReadyQueue() bool { return len(s.readyQueues) > 0 || s.releasedLimit() != noLimit }
+
+// popReadyQueue returns the queue that sends next, or nil. Queues that were held back go first. The caller holds mu.
+func (s *sender) popReadyQueue() *batchQueue {
+	for s.hasReadyQueue() {
+		list := &s.readyQueues
+		if limit := s.releasedLimit(); limit != noLimit {
+			list = &s.heldBack[limit]
+		}
+		q := (*list)[0]
+		*list = slices.Delete(*list, 0, 1)
+
+		if q.head != nil && s.isAt(q.limit) {
+			s.heldBack[q.limit] = append(s.heldBack[q.limit], q)
+			continue
+		}
+		q.inReadyQueues = false
+		if q.head != nil {
+			return q
+		}
+	}
+	return nil
 }
 
 // isAtBlockedLimit reports whether a user's next call that waits for a transaction would first have to wait in the client.
@@ -120,7 +160,7 @@ func (n *Node) isAtBlockedLimit(owner *Cluster) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	s := n.senders[owner]
-	return s != nil && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
+	return s != nil && s.isAt(limitBlockedByTxn)
 }
 
 func (s *sender) wakeSender() { notify.Wake(s.wake) }
@@ -144,7 +184,7 @@ func (s *sender) stop() {
 // node charges each stream to its memory budget. The caller holds mu.
 func (s *sender) checkIdle() (busy bool) {
 	busy = len(s.inFlight) > 0
-	unused := !busy && !s.used && len(s.readyQueues) == 0
+	unused := !busy && !s.used && !s.hasReadyQueue()
 	if unused && s.owner != s.cluster {
 		s.stop()
 	}

@@ -55,9 +55,9 @@ func (c *Cluster) BatchesReads() bool {
 	return supported && !c.cfg.Unary && !c.isOccasionalRead()
 }
 
-// ReadShards executes reads on their shards' leaders, in one message per node if they fit. It retries failed reads, but
-// does not follow moved slots (see ErrSlotsMoved). After any other error, the requests may still be queued and must not be
-// modified.
+// ReadShards executes reads on their shards' leaders, in one message per node if they fit and are not isolated. It retries
+// failed reads, but does not follow moved slots (see ErrSlotsMoved). After any other error, the requests may still be queued and
+// must not be modified.
 func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*ShardRead) (err error) {
 	if err := ctx.Err(); err != nil {
 		return &DeadlineError{CtxErr: err}
@@ -88,7 +88,7 @@ func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*S
 	return nil
 }
 
-// sendReads queues a call for each node, in a queue of the call's first shard.
+// sendReads queues a call for each node or isolated shard, in a queue of the call's first shard.
 func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
 	type destination struct {
 		node  *Node
@@ -135,6 +135,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 	var (
 		failed   []*ShardRead // one for each shard
 		outcomes []Outcome
+		locked   []*ShardRead
 	)
 	for callIndex, cl := range calls {
 		if abandoned, _ := cl.wait(r.Ctx); abandoned {
@@ -161,7 +162,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 				}
 				continue
 			case nodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED && !read.blockedByTxn:
-				read.blockedByTxn = !r.retriesLockedRead(read.replica.Node)
+				locked = append(locked, read)
 			case !slices.ContainsFunc(failed, sameShard):
 				failed = append(failed, read)
 				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, resp))
@@ -169,6 +170,12 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 			retries = append(retries, read)
 		}
 		r.cluster.freeCall(cl)
+	}
+
+	if err == nil && len(locked) > 0 && !r.retriesLockedRead(locked[0].replica.Node) {
+		for _, read := range locked {
+			read.blockedByTxn = true
+		}
 	}
 	if err != nil || len(failed) == 0 {
 		return retries, err

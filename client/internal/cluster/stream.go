@@ -53,7 +53,7 @@ func (s *sender) sendLoop() {
 // sendNext sends a message, and reports whether there may be more to send.
 func (s *sender) sendNext() bool {
 	s.mu.Lock()
-	waiting := len(s.readyQueues) > 0
+	waiting := s.hasReadyQueue()
 	closed := s.stopped
 	reconcile := s.needsReconcile && s.stream != nil
 	s.needsReconcile = false
@@ -131,33 +131,28 @@ func (s *sender) formNext() *message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	for len(s.readyQueues) > 0 {
-		q := s.readyQueues[0]
-		s.readyQueues = append(s.readyQueues[:0], s.readyQueues[1:]...)
-		q.inReadyQueues = false
-		if q.head == nil || s.holdsBack(q) {
-			continue
-		}
-
-		m := q.formMessage(s.cluster.revision.Load())
-		if m != nil {
-			q.addInFlight(1)
-			m.inWindow = true
-			if q.kind.hasCallsBlockedByTxn() {
-				s.inFlightBlockedByTxn++
-			}
-			s.cluster.setRouting(&m.header)
-			m.sentTick = s.cluster.tick.Load()
-			m.req.TimeoutMs = m.timeoutMillis()
-			s.nextID++
-			m.id = s.nextID
-			m.req.Id = s.nextID
-			s.cluster.markSent(m)
-		}
-		s.makeReady(q)
-		return m
+	q := s.popReadyQueue()
+	if q == nil {
+		return nil
 	}
-	return nil
+
+	m := q.formMessage(s.cluster.revision.Load())
+	if m != nil {
+		q.addInFlight(1)
+		m.inWindow = true
+		if q.kind.hasCallsBlockedByTxn() {
+			s.inFlightBlockedByTxn++
+		}
+		s.cluster.setRouting(&m.header)
+		m.sentTick = s.cluster.tick.Load()
+		m.req.TimeoutMs = m.timeoutMillis()
+		s.nextID++
+		m.id = s.nextID
+		m.req.Id = s.nextID
+		s.cluster.markSent(m)
+	}
+	s.makeReady(q)
+	return m
 }
 
 const (
@@ -215,23 +210,15 @@ func (s *sender) failUnsentMessage(m *message, cause error) {
 // leaveWindow removes the message from its queue's in-flight window, so that the next one may be sent. The caller holds
 // mu.
 func (s *sender) leaveWindow(m *message) {
-	ready := false
 	if m.inWindow {
 		m.inWindow = false
 		m.queue.addInFlight(-1)
 		if m.queue.kind.hasCallsBlockedByTxn() {
 			s.inFlightBlockedByTxn--
 		}
-		ready = s.makeReady(m.queue)
+		s.makeReady(m.queue)
 	}
-
-	if s.hasHeldBackQueues {
-		s.hasHeldBackQueues = false
-		for _, q := range s.queues {
-			ready = s.makeReady(q) || ready
-		}
-	}
-	if ready {
+	if s.hasReadyQueue() {
 		s.wakeSender()
 	}
 }
@@ -385,6 +372,7 @@ func (s *sender) failQueued(cause error) {
 		q.inReadyQueues = false
 	}
 	s.readyQueues = s.readyQueues[:0]
+	clear(s.heldBack[:])
 	s.mu.Unlock()
 
 	denial := accessError(cause)

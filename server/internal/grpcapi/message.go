@@ -112,6 +112,10 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		if err == nil {
 			err = m.admitLeasesOfWrite(op, t)
 		}
+		if t != nil {
+			t.sharesMessage = !m.waitForTxns
+		}
+
 		switch {
 		case err != nil:
 			results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}

@@ -254,6 +254,7 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 		ClientLatch:      t.req.Hold,
 		FirstTryRevision: t.req.Since,
 		Impatient:        t.req.Impatient,
+		LimitsWait:       t.req.Impatient && t.sharesMessage,
 		Slot:             uint16(t.command.GetSlot()),
 		Parts:            t.partByShard,
 	}

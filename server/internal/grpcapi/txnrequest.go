@@ -42,6 +42,7 @@ type txn struct {
 	attachesLeases    bool                     // a put attaches its key to a lease
 	singleShardOnly   bool                     // it writes keys that only transactions of a single shard may write
 	fromMirror        bool                     // see authz.Caller.IsMirror
+	sharesMessage     bool                     // other operations may be waiting for it
 	featureLevel      uint32                   // the cluster's feature level
 	copiedOwners      map[*logpb.KeyTTL]string // see setTTLOwner
 	partByShard       map[uint32]*logpb.Txn    // set by splitTxn
