@@ -247,9 +247,9 @@ func (f *file) beginTx(writable bool) (*bbolt.Tx, error) {
 	return tx, nil
 }
 
-// abandon closes the file when bbolt cannot. It leaves the memory map in place, because after a panic in bbolt there may
-// still be readers.
+// abandon closes the file when bbolt cannot.
 func (f *file) abandon() {
+	f.closeErr = f.maps.detach()
 	if f.handle != nil {
 		_ = syscall.Flock(int(f.handle.Fd()), syscall.LOCK_UN)
 		_ = f.handle.Close()

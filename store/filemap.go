@@ -76,6 +76,18 @@ func (m *fileMap) unmap() (err error) {
 	return err
 }
 
+// detach makes all maps inaccessible, so that they no longer keep the file's disk space in use. Their addresses stay reserved, so
+// a stray reader gets a fault and never sees another file.
+func (m *fileMap) detach() (err error) {
+	const flags = unix.MAP_FIXED | unix.MAP_PRIVATE | unix.MAP_ANON
+	for _, mapping := range m.mappings {
+		_, mapErr := unix.MmapPtr(-1 /* fd */, 0 /* offset */, unsafe.Pointer(&mapping[0]), uintptr(len(mapping)), unix.PROT_NONE, flags)
+		err = errors.Join(err, mapErr)
+	}
+	m.mappings = nil
+	return err
+}
+
 // mapFile maps the first size bytes of a file, as bbolt does.
 func mapFile(h *os.File, size int64) ([]byte, error) {
 	mapping, err := unix.Mmap(int(h.Fd()), 0, int(size), unix.PROT_READ, unix.MAP_SHARED)
