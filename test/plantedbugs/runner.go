@@ -133,7 +133,7 @@ func (t testRun) parseOutput(out io.Reader) (v result) {
 		case failed:
 			test, _, _ = strings.Cut(test, " ")
 			v.firstFailure = strings.TrimSpace(t.pkg + " " + test + ": " + complaint)
-			v.caught = v.caught || t.wantMessage == ""
+			v.caught = v.caught || t.wantMessage == "" || (scan.Scan() && strings.HasPrefix(scan.Text(), assertionPanic))
 			return v
 		case strings.HasPrefix(line, "panic:"):
 			v.firstFailure = t.pkg + ": " + line

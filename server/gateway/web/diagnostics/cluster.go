@@ -17,7 +17,7 @@ type Cluster struct {
 	Archives []client.ArchiveReport
 }
 
-// ReadDetails sets all fields but Health. It ignores errors, which Health explains, and waits at most quorumTimeout for the
+// ReadDetails sets all fields but Health. It ignores errors, which Health or a notice explains, and waits at most quorumTimeout for the
 // data that requires a quorum. It needs only the view permission.
 func (c *Cluster) ReadDetails(ctx context.Context, admin *client.Admin, quorumTimeout time.Duration) {
 	quorumCtx, cancel := context.WithTimeout(ctx, quorumTimeout)

@@ -369,3 +369,14 @@ func TestPercentilesWithDifferentBounds(t *testing.T) {
 		t.Errorf("got medians %v, want two, with the slow requests in the second", median)
 	}
 }
+
+// TestMissingMetrics: a node that returns its status but not its metrics does not look free of problems.
+func TestMissingMetrics(t *testing.T) {
+	c := healthyCluster()
+	c.Nodes = []client.NodeMetrics{{Node: "n1", Err: client.ErrUnavailable}}
+
+	want := []string{"n1: the node did not return its metrics, so findings may be missing"}
+	if got := Diagnose(c).Notices; !slices.Equal(got, want) {
+		t.Errorf("got the notices %q, want %q", got, want)
+	}
+}

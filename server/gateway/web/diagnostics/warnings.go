@@ -2,6 +2,7 @@ package diagnostics
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -82,6 +83,7 @@ func findNotices(c *Cluster) []string {
 	notices = append(notices, nodeWarnings(c.Health.Status, func(n *client.NodeStatus, text string) bool {
 		return alertRules[n.WarningAlerts[text]] == nil && text != n.Slow
 	})...)
+	notices = append(notices, nodesWithoutMetrics(c)...)
 
 	for _, report := range c.Archives {
 		current := report.Follows || report.Age() < maxArchiveWarningAge
@@ -90,4 +92,16 @@ func findNotices(c *Cluster) []string {
 		}
 	}
 	return notices
+}
+
+// nodesWithoutMetrics names the reachable nodes that have not returned their metrics in time, as a starved node may not.
+func nodesWithoutMetrics(c *Cluster) []string {
+	var groups nodeGroups
+	for _, metrics := range c.Nodes {
+		isReachable := func(n client.NodeStatus) bool { return n.ID == metrics.Node && n.Alive }
+		if metrics.Err != nil && slices.ContainsFunc(c.Health.Status.Nodes, isReachable) {
+			groups.add(metrics.Node, "the node did not return its metrics, so findings may be missing")
+		}
+	}
+	return groups.lines(len(c.Health.Status.Nodes))
 }
