@@ -69,7 +69,7 @@ func (s *Store) discard(discarded discardedFile) {
 		case <-s.stop: // the operating system frees the rest when the handle is closed
 			return
 		}
-		// A broken file may stay mapped, and reading its truncated pages would crash.
+		// In fallback mode a broken file stays mapped, and reading its truncated pages would crash.
 		if discarded.file.isBroken() {
 			return
 		}

@@ -182,7 +182,9 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 		return fmt.Errorf("%w: %d bytes long, %d are in use", ErrCorrupt, info.Size(), needed)
 	}
 	if m.freelistPage != boltNoFreelist {
-		return nil
+		// bbolt panics on a corrupt free list after it has mapped the file, and nothing could then release that map.
+		_, err := newPageWalker(handle, m).readFreelist()
+		return err
 	}
 
 	// Read the file sequentially into the page cache, because the pages of a tree are scattered.

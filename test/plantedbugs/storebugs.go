@@ -6,6 +6,10 @@ var storeBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestDedupeRecordsSurviveRestart$"}, []edit{{"store", `
 			+ if BUG { return nil }
 			  b := w.tx.Bucket(dedupeBucket)`}}},
+	{"freelist-not-checked", "A file with a corrupt free list stays mapped, so its space is never freed.",
+		testRun{pkg: "store", pattern: "^TestRejectedFileIsUnmapped$", wantMessage: "stays mapped"}, []edit{{"store", `
+			+ if BUG { return nil }
+			  _, err := newPageWalker(handle, m).readFreelist()`}}},
 	{"dedupe-lost-at-install", "A replica that installs a snapshot has no records of executed writes.",
 		determinismTest, []edit{{"store", `
 			+ if BUG { s.dedupe.Reset() }
