@@ -176,6 +176,7 @@ func TestRevokeOnSlowDisks(t *testing.T) {
 		c := Start(t, Config{Shards: 2, Latency: 100 * time.Microsecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
 		app, ctx := c.Connect("app", client.Config{}), timeoutContext(t, time.Minute)
 		lease, err := app.Grant(ctx, time.Hour)
 		for i := 0; i < 10 && err == nil; i++ {
@@ -240,6 +241,7 @@ func TestWatchOnSlowDisks(t *testing.T) {
 		c := Start(t, Config{Shards: 2, Latency: 100 * time.Microsecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
 		app := c.Connect("app", client.Config{})
 
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)

@@ -37,7 +37,7 @@ func withTxnFleet(t *testing.T, cfg Config, clients int, test func(t *testing.T,
 		defer f.running.Wait()
 		defer cancel()
 		f.WaitReady(time.Minute, f.Names()...)
-		time.Sleep(4 * time.Second)
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
 		f.setSyncDelays(500 * time.Microsecond)
 
 		m, err := f.Connect("admin", client.Config{}).Admin().ClusterMap(ctx)
