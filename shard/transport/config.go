@@ -240,8 +240,8 @@ type ReplicaConfig struct {
 	// Leads reports whether the replica is the leader in term and its group includes replica id. While this holds, requests to
 	// an unavailable replica wait instead of failing. Default: false.
 	Leads func(term uint64, id string) bool
-	// Campaigns reports whether the replica is a candidate in term. While this holds, its vote requests are retried, and
-	// it grants no pre-vote for that term. Default: false.
+	// Campaigns reports whether the replica is a candidate in term. While this holds, vote requests are retried. Default:
+	// false.
 	Campaigns func(term uint64) bool
 	// StaleLeader returns the ID of a lost leader that Raft still follows, which makes it reject candidates, or "" (the
 	// default).

@@ -70,6 +70,23 @@ func (s *ballots) setOutstanding(id string, outstanding bool) {
 // AwaitsVote reports whether a voter has yet to respond to this replica's request for a vote or a pre-vote.
 func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstanding }
 
+// requestsVotesIn reports whether this replica is waiting for votes in a term. Raft stays a candidate after that election has failed,
+// and requests pre-votes for the next term. These do not count, because they do not tell a voter about the term that it has missed.
+func (r *Replica) requestsVotesIn(term uint64) bool {
+	if !r.cfg.Campaigns(term) {
+		return false
+	}
+
+	r.ballots.mu.Lock()
+	defer r.ballots.mu.Unlock()
+	for _, b := range r.ballots.byVoter {
+		if b.latest.Term == term {
+			return true
+		}
+	}
+	return false
+}
+
 // IsVoting reports whether this replica has yet to respond to a candidate's request for its vote.
 func (r *Replica) IsVoting() bool { return r.voteRequests.Load() > 0 }
 
@@ -198,7 +215,7 @@ func (t *Transport) handleVote(c *conn, voteKind kind, id uint64, body []byte) e
 			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: vote.Granted})
 		case *raft.RequestPreVoteResponse:
 			// Raft grants a pre-vote even for the term in which it is a candidate itself, which would split the votes.
-			granted := vote.Granted && !r.cfg.Campaigns(req.Term)
+			granted := vote.Granted && !r.requestsVotesIn(req.Term)
 			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: granted})
 		default:
 			c.sendFailure(id, fmt.Errorf("unexpected raft response %T", resp))

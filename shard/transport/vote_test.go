@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 	dto "github.com/prometheus/client_model/go"
 
+	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
@@ -144,21 +145,31 @@ func TestRejectedPreVote(t *testing.T) {
 	}
 }
 
-// TestPreVoteOfRival: a candidate grants a pre-vote only for a later term than its own.
+// TestPreVoteOfRival: a candidate rejects a pre-vote only while it waits for votes in that term. Otherwise a replica that has
+// missed the term could never be elected.
 func TestPreVoteOfRival(t *testing.T) {
-	for rivalTerm, want := range map[uint64]bool{5: true, 6: false} {
+	for name, test := range map[string]struct {
+		rivalTerm, requestTerm uint64
+		want                   bool
+	}{
+		"votes in an earlier term":     {5, 5, true},
+		"pre-votes for the same term":  {5, 6, true},
+		"votes in the same term":       {6, 6, false},
+		"pre-votes after its election": {6, 7, true},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			v := startTestElection(t)
-			v.rivalTerm.Store(rivalTerm)
-			v.openVoter(func(rpc raft.RPC) { rpc.Respond(&raft.RequestPreVoteResponse{Term: 6, Granted: true}, nil) })
+			v.rivalTerm.Store(test.rivalTerm)
+			rival := v.openVoter(func(rpc raft.RPC) { rpc.Respond(&raft.RequestPreVoteResponse{Term: 6, Granted: true}, nil) })
+			defer rival.ballots.begin("c", &peerpb.VoteRequest{Term: test.requestTerm})()
 			time.AfterFunc(time.Second, func() { v.ended.Store(true) })
 
 			var got raft.RequestPreVoteResponse
 			if err := v.candidate.RequestPreVote("b", "", &raft.RequestPreVoteRequest{Term: 6}, &got); err != nil {
 				t.Fatal(err)
 			}
-			if got.Granted != want {
-				t.Errorf("rival in term %d: got granted=%v for term 6, want %v", rivalTerm, got.Granted, want)
+			if got.Granted != test.want {
+				t.Errorf("the rival requests %s: got granted=%v, want %v", name, got.Granted, test.want)
 			}
 		})
 	}

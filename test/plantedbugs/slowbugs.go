@@ -49,8 +49,12 @@ var slowDiskBugs = []bug{
 			  timeout := timing.Raft(g.cfg.Timing).ElectionOnSlowDisks(g.longestElectionWrite(longestWrite))`}}},
 	{"rival-gets-pre-vote", "A candidate encourages a second one in its own term, and they split the votes.",
 		testRun{pkg: "shard/transport", pattern: "^TestPreVoteOfRival$"}, []edit{{"shard/transport", `
-			- granted := vote.Granted && !r.cfg.Campaigns(req.Term)
-			+ granted := vote.Granted && (BUG || !r.cfg.Campaigns(req.Term))`}}},
+			- granted := vote.Granted && !r.requestsVotesIn(req.Term)
+			+ granted := vote.Granted && (BUG || !r.requestsVotesIn(req.Term))`}}},
+	{"failed-candidate-blocks", "A candidate whose election has failed rejects the pre-votes of a better one forever.",
+		testRun{pkg: "shard/transport", pattern: "^TestPreVoteOfRival$"}, []edit{{"shard/transport", `
+			- if b.latest.Term == term {
+			+ if b.latest.Term == term || BUG {`}}},
 	{"voter-campaigns", "A replica stands for election while its slow disk stores its vote for another one.",
 		testRun{pkg: "shard/transport", pattern: "^TestIsVoting$"}, []edit{{"shard/transport", `
 			- r.voteRequests.Add(1)
