@@ -1,5 +1,5 @@
 // Package invariant asserts the relations that the protocols rely on. The checks run in builds with the tag "invariants" or the race
-// detector, which includes all tests that make runs. Other builds compile them out.
+// detector, as used by CI and by "make test". Other builds compile them out.
 //
 // The compiler still evaluates arguments that call functions, so guard an expensive check with Enabled. An assertion is for
 // what the code itself guarantees, never for input from a client, a peer of another release, or a disk.
