@@ -21,7 +21,7 @@ func showCluster(ctx context.Context, c *call) error {
 	return c.respond(view.NewClusterHealth(health))
 }
 
-// showSamples responds with the cluster's metrics for the last hour, or with ?node= those of one node.
+// showSamples responds with the cluster's metrics for the last hour, or with one node's if ?node= is set.
 func showSamples(ctx context.Context, c *call) error {
 	metrics, err := c.client.Admin().Metrics(ctx, diagnostics.HourFigures...)
 	if err != nil {

@@ -89,7 +89,7 @@ const (
 // SummarizeHour adds up the samples of all nodes.
 func SummarizeHour(nodes []client.NodeMetrics) HourSummary { return summarize(nodes, nodes) }
 
-// SummarizeNodeHour is like SummarizeHour, but its figures are those of one node. ok is false if there is no such node.
+// SummarizeNodeHour is like SummarizeHour, but sums only one node's metrics. ok is false if there is no such node.
 func SummarizeNodeHour(nodes []client.NodeMetrics, id string) (_ HourSummary, ok bool) {
 	index := slices.IndexFunc(nodes, func(n client.NodeMetrics) bool { return n.Node == id })
 	if index < 0 {
