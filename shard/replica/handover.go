@@ -44,6 +44,10 @@ const (
 	slowLogPreemptAfter = time.Minute
 	// handOverWaitTimeout limits the wait for transactions that block a hand-over.
 	handOverWaitTimeout = 30 * time.Second
+	// A hand-over follows a pause of entriesPerHandOverPause log entries, or at most maxHandOverPause, which includes the copy.
+	// Each hand-over can cost a transaction its attempt, and with little data to copy there would be no time for another.
+	entriesPerHandOverPause = 64
+	maxHandOverPause        = 3 * time.Second
 )
 
 var (
@@ -62,6 +66,12 @@ var errSlotTooSlow = fmt.Errorf("it has too many leases and locks to copy within
 // that has nothing to do with the slots.
 var errSlowLog = fmt.Errorf("waiting for the shard's commit latency to drop below %v, because slots are unavailable during a transfer",
 	handOverMaxEntryTime)
+
+// timeUntilHandOver returns how much of the pause before the next hand-over remains.
+func (v *mover) timeUntilHandOver() time.Duration {
+	pause := min(entriesPerHandOverPause*v.lastEntryTime, maxHandOverPause)
+	return pause - time.Since(v.pausedSince)
+}
 
 // takeOverSlots makes this shard the owner of the next batch of slots. They have no owner in the meantime, so a failure
 // halves the next batch. After a success it grows by only a quarter, because twice the size would soon fail again. A slot
@@ -103,6 +113,7 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 
 	v.handOverErr = nil
 	v.retryPause = 0
+	v.pausedSince = time.Now()
 	v.batchSize += (v.batchSize + 3) / 4
 	delete(v.failedSlots, first)
 

@@ -69,7 +69,7 @@ func (r *Replica) takeSlots(ctx context.Context, _ uint64) {
 			err = r.giveUpMoves(ctx, m, want)
 		} else {
 			if current == nil || current.move.Id != want.Id {
-				current = &mover{replica: r}
+				current = &mover{replica: r, pausedSince: time.Now()}
 			}
 			current.move = want
 			err = current.run(ctx)
@@ -118,6 +118,7 @@ type mover struct {
 	handOverErr   error                 // error of the last hand-over, or nil
 	retryPause    time.Duration         // backoff after the last failure
 	retryAt       time.Time             // no hand-over starts earlier
+	pausedSince   time.Time             // start of the move, or end of its last successful hand-over
 	lastEntryTime time.Duration         // commit latency of the last piece of the copy
 	slowLogSince  time.Time             // since when that latency has been too high for a hand-over, or zero
 }
@@ -187,18 +188,22 @@ func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
 		}
 		began := time.Now()
 		changes, more, err := v.copyPage(ctx)
+		var pause time.Duration
 		switch {
 		case err != nil:
 			return err
 		case changes && !more:
-			return v.takeOverSlots(ctx)
+			pause = v.timeUntilHandOver()
+			if pause <= 0 {
+				return v.takeOverSlots(ctx)
+			}
 		case changes && v.lastEntryTime <= handOverMaxEntryTime:
 			continue // a throttled copy might never catch up with a busy shard
+		default:
+			// Throttle the copy to leave half of the time to other writes.
+			pause = min(time.Since(began), max(v.lastEntryTime, movePauseMin))
 		}
 
-		// Throttle the copy to leave half of the time to other writes.
-		maxPause := max(v.lastEntryTime, movePauseMin)
-		pause := min(time.Since(began), maxPause)
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():

@@ -11,6 +11,10 @@ var growthBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestSlotsMoveUnderClientLatches$"}, []edit{{"shard/twophase", `
 			- req.EvictsClients = true
 			+ req.EvictsClients = !BUG`}}},
+	{"hand-overs-without-pause", "Hand-overs follow each other so closely that a slow transaction loses every attempt.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHandOversLeavePauses$", wantMessage: "followed each other"}, []edit{{"shard/replica", `
+			- if pause <= 0 {
+			+ if pause <= 0 || BUG {`}}},
 	{"evicted-waiter-fails", "A client that waits for a latch during a slot move is told that the leader has changed.",
 		testRun{pkg: "shard/latch", pattern: "^TestEvictedWaiterQueuesAgain$"}, []edit{{"shard/latch", `
 			- l.evicted = true

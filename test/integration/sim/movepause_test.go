@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -80,6 +82,38 @@ func TestMoveDoesNotStallTransact(t *testing.T) {
 			time.Sleep(time.Second)
 			noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
 			report(fmt.Sprintf("while %d shard was added and %d removed in %.1f s", change.Add, len(change.Remove), time.Since(began).Seconds()))
+		}
+	})
+}
+
+// TestHandOversLeavePauses: with nothing to copy and a slow network, hand-overs still leave time for a transaction between them.
+func TestHandOversLeavePauses(t *testing.T) {
+	const concurrentMoves, wantPause = 2, 2 * time.Second
+	var mu sync.Mutex
+	var handOvers []time.Time // there are no other transactions
+	cfg := Config{Shards: 2, Latency: 23 * time.Millisecond, OnTxnStep: func(_ string, step shard.TxnStep) {
+		mu.Lock()
+		defer mu.Unlock()
+		if step == twophase.StepDecided {
+			handOvers = append(handOvers, time.Now())
+		}
+	}}
+
+	withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Add: 3}, false /* dryRun */)
+		noError(t, err)
+		time.Sleep(time.Second)
+		noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
+
+		mu.Lock()
+		defer mu.Unlock()
+		if len(handOvers) <= concurrentMoves {
+			t.Fatalf("got %d hand-overs, want more than %d", len(handOvers), concurrentMoves)
+		}
+		for i, later := range handOvers[concurrentMoves:] {
+			if took := later.Sub(handOvers[i]); took < wantPause {
+				t.Errorf("%d hand-overs followed each other within %v, want at least %v", concurrentMoves+1, took, wantPause)
+			}
 		}
 	})
 }
