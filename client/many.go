@@ -100,7 +100,7 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 	if !o.snapshot && c.cluster.BatchesReads() {
 		res, err = c.getBatched(ctx, r.Deadline, &set)
 		contended = errors.Is(err, errContended)
-		needsFallback := contended || cluster.IsErrSlotsMoved(err) || errors.Is(err, ErrCompacted)
+		needsFallback := contended || cluster.NeedsUnbatchedRead(err) || errors.Is(err, ErrCompacted)
 		if !needsFallback {
 			return res, err
 		}

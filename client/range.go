@@ -252,7 +252,7 @@ func (s *scan) begin() error {
 	anyReplica := o.Stale || (o.preferReplica && s.client.cluster.PrefersReplica())
 	batchable := !anyReplica && !o.countOnly && !s.restarted
 	if batchable && s.client.cluster.BatchesReads() {
-		if err := s.beginBatchedAt(groups, s.readRevision); !cluster.IsErrSlotsMoved(err) {
+		if err := s.beginBatchedAt(groups, s.readRevision); !cluster.NeedsUnbatchedRead(err) {
 			return err
 		}
 	}
@@ -272,7 +272,7 @@ func (s *scan) beginAtOneRevision(groups []slotGroup) error {
 			err = s.beginValidated(groups)
 		}
 		s.contended = errors.Is(err, errContended)
-		needsFallback := s.contended || cluster.IsErrSlotsMoved(err) || errors.Is(err, ErrCompacted)
+		needsFallback := s.contended || cluster.NeedsUnbatchedRead(err) || errors.Is(err, ErrCompacted)
 		if !needsFallback {
 			return err
 		}

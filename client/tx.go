@@ -196,7 +196,7 @@ func (tx *Tx) readKey(key string) (KeyValue, error) {
 		}
 	}
 
-	o := cluster.ReadOptions{AtRevision: tx.readRevision, Instant: first, SkipLeaderProof: first && tx.skipLeaderProof}
+	o := cluster.ReadOptions{AtRevision: tx.readRevision, Instant: first, SkipLeaderProof: first && tx.skipLeaderProof, ForTxn: true}
 	res, err := tx.client.cluster.Get(tx.ctx, key, &o)
 	if err != nil {
 		return KeyValue{}, tx.checkReadError(err)
@@ -521,7 +521,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	}
 
 	if c.cluster.BatchesReads() {
-		if err := tx.checkBatched(sets); !cluster.IsErrSlotsMoved(err) {
+		if err := tx.checkBatched(sets); !cluster.NeedsUnbatchedRead(err) {
 			return err
 		}
 	}

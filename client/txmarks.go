@@ -68,7 +68,7 @@ func (tx *Tx) readSinceMark(key string, keySlot uint16) (*kvdpb.ShardReadResult,
 	}}
 	err := c.ReadShards(tx.ctx, c.Deadline(tx.ctx), []*cluster.ShardRead{read})
 	switch {
-	case cluster.IsErrSlotsMoved(err):
+	case cluster.NeedsUnbatchedRead(err):
 		return nil, nil
 	case err != nil:
 		return nil, err

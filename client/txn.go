@@ -395,7 +395,8 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	operation.ClusterEra = era
 	operation.FailIfLocked = req.Impatient
 
-	if c.canBatch(&operation) && !IsIdempotent(ctx) {
+	// A transaction with a latch waits for its keys without a limit, so it must not share a message.
+	if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
 		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, c.participantsOf(&t, operation.Slot))

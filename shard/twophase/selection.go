@@ -92,7 +92,7 @@ func (w *waves) noteClientLatch(blind bool) {
 }
 
 // noteStalledParticipant is called when a shard reports isStalled.
-func (w *waves) noteStalledParticipant() { w.selection.stalledUntil.extend(overdueAfter) }
+func (w *waves) noteStalledParticipant() { w.selection.stalledUntil.extend(OverdueAfter) }
 
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.

@@ -25,9 +25,9 @@ import (
 const (
 	// sweepInterval is how often a leader checks for overdue parts, while any are prepared.
 	sweepInterval = 100 * time.Millisecond
-	// overdueAfter is how long a shard's part of a transaction must have been prepared before the shard queries the anchor,
+	// OverdueAfter is how long a shard's part of a transaction must have been prepared before the shard queries the anchor,
 	// the shard that decides the transaction, for the decision.
-	overdueAfter = 200 * time.Millisecond
+	OverdueAfter = 200 * time.Millisecond
 	// The floor of an anchor is the lowest id of its attempts that may still be live. Other shards reject all attempts below
 	// it, and so need not remember which of them have ended. If an anchor sends no new floor for queryFloorAfter, it is
 	// queried for one.
@@ -55,7 +55,7 @@ func newSweepState() *sweepState {
 	}
 }
 
-// overdue returns the parts that have been prepared for at least overdueAfter, by anchor. The map also has each anchor
+// overdue returns the parts that have been prepared for at least OverdueAfter, by anchor. The map also has each anchor
 // that must be queried for its floor, with an empty list if none of its parts is overdue.
 func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.FinishedAttempts) map[uint32][]*logpb.TxnID {
 	now := time.Now()
@@ -68,7 +68,7 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 			s.preparedSince[p.ID] = now
 			since = now
 		}
-		if now.Sub(since) >= overdueAfter && !p.IsCommitted() {
+		if now.Sub(since) >= OverdueAfter && !p.IsCommitted() {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
@@ -90,10 +90,10 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 	return byAnchor
 }
 
-// isStalled reports whether an intent or an attempt has kept keys of this shard locked for overdueAfter.
+// isStalled reports whether an intent or an attempt has kept keys of this shard locked for OverdueAfter.
 func (t *Txns) isStalled() bool {
 	oldest := t.attempts.oldestLive()
-	hasOverdueAttempt := oldest != nil && time.Since(oldest.since) >= overdueAfter && t.cfg.Replica.Leads(oldest.id.Term)
+	hasOverdueAttempt := oldest != nil && time.Since(oldest.since) >= OverdueAfter && t.cfg.Replica.Leads(oldest.id.Term)
 	return hasOverdueAttempt || t.hasOverduePart.Load()
 }
 

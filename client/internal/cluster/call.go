@@ -52,6 +52,7 @@ type call struct {
 	kind          opKind
 	allowStale    bool
 	preferReplica bool // see Retry.PreferReplica
+	isTxnRead     bool // see ReadOptions.ForTxn
 	// blockedByTxn is set if a transaction held the key during the last attempt. The next attempt is sent in a separate
 	// message, which blocks on the node.
 	blockedByTxn bool
@@ -144,6 +145,7 @@ type ReadOptions struct {
 	AtRevision      uint64 // revision to read at, or 0 for the latest
 	Instant         bool   // return a revision at which the key always reads the same
 	SkipLeaderProof bool   // the leader need not confirm its leadership, because the caller validates the result later
+	ForTxn          bool   // a locked key is read with a unary RPC rather than behind other blocked calls
 }
 
 // newCallPool returns a pool of calls. It is not global, because a channel that was made in a synctest bubble must not
@@ -171,6 +173,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.firstRev = 0
 	cl.allowStale = false
 	cl.preferReplica = false
+	cl.isTxnRead = false
 	cl.blockedByTxn = false
 	cl.mayTakeLong = false
 	cl.participants = 0
@@ -256,6 +259,7 @@ func (cl *call) setGet(key string, o *ReadOptions) {
 	cl.get.Unproven = o.SkipLeaderProof
 	cl.allowStale = o.Stale
 	cl.preferReplica = o.PreferReplica
+	cl.isTxnRead = o.ForTxn
 }
 
 // requiredRevision returns the revision that a conditional write expects, or nil if the write is unconditional.

@@ -29,6 +29,15 @@ func IsErrSlotsMoved(err error) bool {
 	return errors.Is(err, ErrSlotsMoved) && !errors.As(err, &deadlineErr)
 }
 
+// errBlockedLimit means that a batched read has found a key locked, and would have to queue behind maxInFlightBlockedByTxn other
+// calls. These may be waiting for a transaction in doubt, whereas most keys are released within milliseconds.
+var errBlockedLimit = errors.New("too many calls are waiting for transactions")
+
+// NeedsUnbatchedRead reports whether the reads of a failed ReadShards must be repeated with separate requests.
+func NeedsUnbatchedRead(err error) bool {
+	return IsErrSlotsMoved(err) || errors.Is(err, errBlockedLimit)
+}
+
 // ErrorConstructors constructs the error types that package client defines.
 type ErrorConstructors struct {
 	// ClassifyNodeError returns what to do after a node's error, and the client's error for it.

@@ -59,7 +59,6 @@ type Retry struct {
 	attempts                int
 	attemptsWithoutResponse int
 	redirectsInRow          int
-	lockedReadRetries       int           // see retriesLockedRead
 	redirectedTo            *Node         // target of the latest redirect
 	justPaused              bool          // the latest attempt followed a backoff
 	outageTime              time.Duration // total time for which the shard has been unavailable

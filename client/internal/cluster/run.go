@@ -5,7 +5,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -67,7 +66,7 @@ func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.T
 	cl := c.newCall(opTxn)
 	cl.clusterEra = era
 	cl.participants = participants
-	cl.mayTakeLong = participants != 0 || req.Hold != 0 // it may wait for other transactions, so it must not delay puts
+	cl.mayTakeLong = participants != 0 // it may wait for other transactions, so it must not delay puts
 	cl.failIfLocked = req.Impatient
 	if err := cl.setTxn(home, req); err != nil {
 		c.freeCall(cl)
@@ -118,6 +117,9 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 
 	err = c.runBatched(ctx, cl, deadline, trace)
 	c.admission.leave(weight)
+	if errors.Is(err, errBlockedLimit) {
+		return c.runUnary(ctx, cl, trace)
+	}
 	return err
 }
 
@@ -134,7 +136,7 @@ func (c *Cluster) bypassesBatching(ctx context.Context, cl *call) bool {
 }
 
 // runBatched executes a call over a Batch stream. This is the hot path: most calls succeed in the first iteration, which
-// does not allocate.
+// does not allocate. After errBlockedLimit, the caller still owns the call.
 func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, trace *traceRecorder) error {
 	r := Retry{
 		cluster:  c,
@@ -165,9 +167,11 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return nil
 		case resp.nodeErr == nil:
 			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
-		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
-			// Later attempts wait at the node.
-			cl.blockedByTxn = cl.isWrite() || !r.retriesLockedRead(rep.Node)
+		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn(rep.Node):
+			if cl.isTxnRead && rep.Node.isAtBlockedLimit(c) {
+				return errBlockedLimit
+			}
+			cl.blockedByTxn = true // later attempts wait at the node
 			continue
 		default:
 			outcome = c.NodeOutcome(resp.nodeErr)
@@ -179,25 +183,19 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 	}
 }
 
-// retriesLockedRead backs off and returns true if a read that found its key locked should not wait at the node yet. It would queue
-// behind calls that may be waiting for a transaction in doubt, whereas most keys are released within milliseconds.
-func (r *Retry) retriesLockedRead(n *Node) bool {
-	const maxRetries = 3
-	if r.lockedReadRetries >= maxRetries || !n.isAtBlockedLimit(r.cluster) {
+// shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node n.
+func (r *Retry) shouldBlockOnTxn(n *Node) bool {
+	cl := r.call
+	switch {
+	case cl.blockedByTxn || r.PreferReplica:
 		return false
+	case !cl.failIfLocked || r.maybeExecuted: // a write that may have been executed has to learn its outcome
+		return true
+	default:
+		// A transaction in a queue for fast calls was rejected without any wait. But it had better ask for a latch than queue
+		// behind calls that may be waiting for a transaction in doubt.
+		return !cl.mayTakeLong && !n.isAtBlockedLimit(r.cluster)
 	}
-	r.lockedReadRetries++
-	return notify.Pause(r.Ctx, r.NextPause()) == nil
-}
-
-// shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node.
-func (r *Retry) shouldBlockOnTxn() bool {
-	if r.call.blockedByTxn || r.PreferReplica {
-		return false
-	}
-	// A write that may have been executed has to learn its outcome, even with failIfLocked. A call in a queue for fast calls
-	// was rejected without any wait.
-	return !r.call.failIfLocked || r.maybeExecuted || !r.call.mayTakeLong
 }
 
 // attemptBatched returns these errors if the context is done before the attempt completes. The node then owns the call.

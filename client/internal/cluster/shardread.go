@@ -56,8 +56,8 @@ func (c *Cluster) BatchesReads() bool {
 }
 
 // ReadShards executes reads on their shards' leaders, in one message per node if they fit and are not isolated. It retries
-// failed reads, but does not follow moved slots (see ErrSlotsMoved). After any other error, the requests may still be queued and
-// must not be modified.
+// failed reads, but does not follow moved slots (see NeedsUnbatchedRead). After any other error, the requests may still be queued
+// and must not be modified.
 func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*ShardRead) (err error) {
 	if err := ctx.Err(); err != nil {
 		return &DeadlineError{CtxErr: err}
@@ -172,9 +172,10 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 		r.cluster.freeCall(cl)
 	}
 
-	if err == nil && len(locked) > 0 && !r.retriesLockedRead(locked[0].replica.Node) {
-		for _, read := range locked {
-			read.blockedByTxn = true
+	for _, read := range locked {
+		read.blockedByTxn = true
+		if err == nil && read.replica.Node.isAtBlockedLimit(r.cluster) {
+			err = errBlockedLimit
 		}
 	}
 	if err != nil || len(failed) == 0 {

@@ -214,19 +214,30 @@ func (s *service) executeTxn(
 	return out, nil
 }
 
-// proposeTxnInTurn executes a single-shard transaction as one command, and waits while others have its keys.
+// proposeTxnInTurn executes a single-shard transaction as one command, and waits while others have its keys. If that would
+// delay the rest of its message, the outcome is fsm.Blocked instead.
 func proposeTxnInTurn(ctx context.Context, r *shard.Replica, g *logpb.Group, seq uint64, t *txn) (*fsm.Outcome, error) {
 	layout := r.Store().LayoutRevision()
 	if err := r.Lessor().EnsureAttachments(ctx, t.command); err != nil {
 		return nil, err
 	}
 
-	out, err := r.ProposeInTurn(ctx, &logpb.Group{
+	group := &logpb.Group{
 		ClientId: g.ClientId,
 		Acked:    g.Acked,
 		FirstRev: g.FirstRev,
 		Commands: []*logpb.Command{{Seq: seq, Op: &logpb.Command_Txn{Txn: t.command}}},
-	}, t.req.Hold)
+	}
+	if t.sharesMessage && t.req.Hold == 0 {
+		outcomes, err := r.Propose(ctx, group)
+		if err != nil {
+			return nil, err
+		}
+		outcomes[0].CorrectForLayout(layout, r.Store().LayoutRevision())
+		return &outcomes[0], nil
+	}
+
+	out, err := r.ProposeInTurn(ctx, group, t.req.Hold)
 	if err == nil {
 		out.CorrectForLayout(layout, r.Store().LayoutRevision())
 	}
