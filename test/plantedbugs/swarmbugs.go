@@ -53,6 +53,7 @@ var swarmBugs = []string{
 const (
 	orderedFeatures   = "dense-keys,blind-bursts,step-delays,sudden-faults,clock-skew,small-limits"
 	sequencerFeatures = "dense-keys,blind-bursts,step-delays,uneven-links,clock-skew"
+	transferFeatures  = "dense-keys,blind-bursts,leader-transfers,clock-skew"
 )
 
 // narrowSwarmBugs breaks each safety rule of marks, lazy cleanup, waves and ordered writes. The swarm must find these bugs from
@@ -67,8 +68,8 @@ var narrowSwarmBugs = map[string]string{
 	"ordered-commit-aborted":      sequencerFeatures,
 	"ordered-commit-not-stored":   sequencerFeatures,
 	"ordered-revisions-fall":      sequencerFeatures,
-	"orders-share-keys":           sequencerFeatures,
-	"revision-of-other-sequencer": sequencerFeatures,
+	"orders-share-keys":           transferFeatures,
+	"revision-of-other-sequencer": transferFeatures,
 }
 
 // swarmTestFor returns the swarm that searches for a bug.

@@ -54,12 +54,15 @@ func (r *runningNodes) list() []*server.Node {
 	return slices.Collect(maps.Values(r.byName))
 }
 
+// shardNodeOf uses reflection, because an accessor would become part of the released API of package server.
+func shardNodeOf(n *server.Node) *shard.Node {
+	return (*shard.Node)(reflect.ValueOf(n).Elem().FieldByName("shardNode").UnsafePointer())
+}
+
 // leaders returns the replicas that believe that they lead a data shard.
 func (r *runningNodes) leaders() (leaders []*shard.Replica) {
 	for _, n := range r.list() {
-		// An accessor would become part of the released API of package server.
-		shardNode := (*shard.Node)(reflect.ValueOf(n).Elem().FieldByName("shardNode").UnsafePointer())
-		for _, replica := range shardNode.Replicas() {
+		for _, replica := range shardNodeOf(n).Replicas() {
 			if replica.ID() != 0 && replica.IsLeader() && replica.Store().State().Slots != nil {
 				leaders = append(leaders, replica)
 			}

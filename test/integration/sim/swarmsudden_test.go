@@ -16,6 +16,7 @@ var _ = registerFeatures(
 	disturbance(feature{name: "sudden-faults", percent: 55}, (*swarm).strikeNodes),
 	disturbance(feature{name: "lost-responses", percent: 45, needs: []string{"short-dedupe"}}, (*swarm).loseResponses),
 	disturbance(feature{name: "uneven-links", percent: 50}, (*swarm).varyLatencies),
+	disturbance(feature{name: "leader-transfers", percent: 35, needs: []string{blindBursts}}, (*swarm).transferLeaders),
 	feature{name: "failed-handovers", percent: 35, needs: []string{"slot-moves"}, excludes: []string{noFaults}},
 )
 
@@ -159,4 +160,18 @@ func (s *swarm) varyLatencies(ctx context.Context, rng *rand.Rand) {
 	})
 	sleepFor(ctx, durationBelow(rng, 3*time.Second))
 	forEachLink(nodes, nodes, func(from, to string) { s.cluster.Net.SetLatency(from, to, s.config.Latency) })
+}
+
+// transferLeaders has a node give up its leaderships during a burst. A sequencer then changes without a pause in the waves.
+func (s *swarm) transferLeaders(ctx context.Context, rng *rand.Rand) {
+	if !sleepFor(ctx, time.Second+durationBelow(rng, 2*time.Second)) {
+		return
+	}
+	s.shared.registers.StartBurst()
+	sleepFor(ctx, durationBelow(rng, s.shared.registers.BurstLength))
+	defer s.activeSince("leader-transfers", time.Now())
+
+	if nodes := s.nodes.list(); len(nodes) > 0 {
+		_ = shardNodeOf(nodes[rng.IntN(len(nodes))]).HandOverLeadership(ctx) // it may fail during other faults
+	}
 }
