@@ -400,13 +400,15 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
 		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, c.participantsOf(&t, operation.Slot))
-		if err != nil {
+		switch {
+		case errors.Is(err, errRetryAlone) && blockedWithoutEffect(err): // continue below
+		case err != nil:
 			return res, err
-		}
-		if batched.Txn == nil {
+		case batched.Txn == nil:
 			return res, &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
+		default:
+			return t.newResult(batched.Txn), nil
 		}
-		return t.newResult(batched.Txn), nil
 	}
 
 	var resp *kvdpb.TxnResponse

@@ -141,13 +141,6 @@ func (r *Replica) observeLatchWait(t time.Duration) { r.metrics.latchWait.Observ
 
 // acquireLatch acquires a latch. It fails with the same errors as LatchKeys.
 func (r *Replica) acquireLatch(ctx context.Context, l *Leadership, req latch.Request) error {
-	// In the queue, a request would keep others from all its keys for as long as one of them is in doubt.
-	if req.AlwaysWaits {
-		if err := r.awaitOverdueIntents(ctx, req.Accesses); err != nil {
-			return err
-		}
-	}
-
 	waitCtx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()

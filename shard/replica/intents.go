@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
-	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/shard/twophase"
 )
@@ -45,16 +44,6 @@ func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, 
 		return fmt.Errorf("%w: %w", latch.ErrLocked, err)
 	}
 	return err
-}
-
-// awaitOverdueIntents is AwaitIntents for the transactions that were prepared so long ago that they may be in doubt.
-func (r *Replica) awaitOverdueIntents(ctx context.Context, accesses []conflict.Access) error {
-	now := r.cfg.Clock.Now()
-	age := revision.FromDuration(twophase.OverdueAfter)
-	if now <= age {
-		return nil
-	}
-	return r.AwaitIntents(ctx, accesses, now-age)
 }
 
 // HasConflict reports whether a transaction prepared at or below revision upTo (at any revision if upTo is 0) conflicts

@@ -101,16 +101,6 @@ func (a *attempts) hasEnded(id fsm.TxnID) bool {
 	return id.Term == a.term && a.live[id.Seq] == nil
 }
 
-// oldestLive returns the oldest live attempt, or nil. Its term may be over.
-func (a *attempts) oldestLive() *attempt {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if e := a.list.Front(); e != nil {
-		return e.Value.(*attempt)
-	}
-	return nil
-}
-
 // count returns the number of live attempts.
 func (a *attempts) count() int {
 	a.mu.Lock()

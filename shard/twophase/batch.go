@@ -3,6 +3,7 @@ package twophase
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 
@@ -15,6 +16,9 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
 )
+
+// ErrSendAlone is latch.ErrLocked for a transaction with LimitsWait that would get further tries if it delayed no others.
+var ErrSendAlone = fmt.Errorf("%w: send it on its own", latch.ErrLocked)
 
 // Result is what Execute would return for one transaction of a batch.
 type Result struct {
@@ -266,6 +270,8 @@ func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcom
 	switch {
 	case isConflict && b.mayRetryInWave(ctx, txn):
 		b.blocked = append(b.blocked, txn)
+	case isConflict && txn.LimitsWait && b.waitsForQueue(txn):
+		b.setResult(txn, nil /* out */, ErrSendAlone)
 	case errors.Is(err, errRetry):
 		b.retryAlone(ctx, txn, err)
 	default:
@@ -289,7 +295,18 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 	if b.key.blind {
 		w.noteBlindConflict()
 	}
-	return w.allowsTry(b.try+1, b.key.blind)
+
+	limit := maxWaveTries
+	if !txn.LimitsWait && b.waitsForQueue(txn) {
+		limit = maxBlindTries
+	}
+	return w.allowsTry(b.try+1, limit, b.key.blind)
+}
+
+// waitsForQueue reports whether a transaction should let a queue of client latches drain, instead of joining it.
+func (b *batch) waitsForQueue(txn *batchedTxn) bool {
+	w := b.waves.Load()
+	return w != nil && b.key.blind && txn.ClientLatch == 0 && w.hasBlindQueue()
 }
 
 // retryAlone makes a transaction leave the batch. cause wraps errRetry.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"sync"
 	"time"
 
@@ -33,11 +32,6 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 	start := time.Now()
 	results, wave := b.sendPrepares(ctx, txns)
 	prepared.nextWaveEnded = wave.nextEnded
-
-	isStalled := func(r roundResult) bool { return len(r.replies) > 0 && r.replies[0].Stalled }
-	if w := b.waves.Load(); w != nil && slices.ContainsFunc(results, isStalled) {
-		w.noteStalledParticipant()
-	}
 
 	var aborts []*resolution
 	for i, txn := range txns {

@@ -25,7 +25,7 @@ import (
 //
 // The participant confirms a resolve only once it is in the log, because a new leader does not have the queue.
 
-// MaxLazyDelay is how long a lazy proposal waits for a log entry that is needed anyway. It is below OverdueAfter, so that the
+// MaxLazyDelay is how long a lazy proposal waits for a log entry that is needed anyway. It is below overdueAfter, so that the
 // wait causes no inquiry.
 const MaxLazyDelay = 100 * time.Millisecond
 

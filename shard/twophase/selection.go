@@ -27,7 +27,7 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
-	// maxBlindTries replaces it while blind transactions are queued; see allowsTry. They take about half a second.
+	// maxBlindTries replaces it while blind transactions are queued; see hasBlindQueue. They take about half a second.
 	maxBlindTries = 16
 	// latchedTime is how long a transaction with a client latch suggests that more of its kind are queued.
 	latchedTime = 200 * time.Millisecond
@@ -51,7 +51,6 @@ type sequencerSelection struct {
 	orderedUntil      deadline
 	blindLatchesUntil deadline
 	otherLatchesUntil deadline
-	stalledUntil      deadline // a participant has reported isStalled
 	wanted            chan struct{}
 	givenUp           chan struct{}
 	chosen            atomic.Pointer[chosenSequencer] // nil if none is known to respond
@@ -91,23 +90,17 @@ func (w *waves) noteClientLatch(blind bool) {
 	}
 }
 
-// noteStalledParticipant is called when a shard reports isStalled.
-func (w *waves) noteStalledParticipant() { w.selection.stalledUntil.extend(OverdueAfter) }
-
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
-//
-// These would then queue too, so a queue of blind transactions would never end. If there seems to be one, they give it time to end,
-// unless it may be waiting for a stalled transaction: the tries delay the other transactions in the client's message.
-func (w *waves) allowsTry(try int, blind bool) bool {
+func (w *waves) allowsTry(try, limit int, blind bool) bool {
+	return try <= limit && w.requestWaves(blind) && !w.selection.searchFailed.Load()
+}
+
+// hasBlindQueue reports whether blind transactions seem to be queued for latches, and no others. Those that they block would queue
+// too, so the queue would never end unless these give it time to.
+func (w *waves) hasBlindQueue() bool {
 	s := &w.selection
-	onlyBlindLatches := !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed()
-	limit := maxWaveTries
-	mayBeStalled := !s.stalledUntil.hasPassed() || w.isStalled()
-	if blind && onlyBlindLatches && !mayBeStalled && s.chosen.Load() != nil {
-		limit = maxBlindTries
-	}
-	return try <= limit && w.requestWaves(blind) && !s.searchFailed.Load()
+	return !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed() && s.chosen.Load() != nil
 }
 
 // chooseRoute returns the route for a batch.

@@ -34,11 +34,6 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	clientLatches := req.Resolve.GetClientLatches()
 	t.markResolving(latches, resolves)
 	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
-	if len(latched) < len(replies) && t.isStalled() {
-		for _, reply := range replies {
-			reply.Stalled = true
-		}
-	}
 	if len(latched) == 0 {
 		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, req.Resolve)
 	}

@@ -3,7 +3,6 @@ package twophase
 import (
 	"context"
 	"maps"
-	"slices"
 	"sync"
 	"time"
 
@@ -25,9 +24,9 @@ import (
 const (
 	// sweepInterval is how often a leader checks for overdue parts, while any are prepared.
 	sweepInterval = 100 * time.Millisecond
-	// OverdueAfter is how long a shard's part of a transaction must have been prepared before the shard queries the anchor,
+	// overdueAfter is how long a shard's part of a transaction must have been prepared before the shard queries the anchor,
 	// the shard that decides the transaction, for the decision.
-	OverdueAfter = 200 * time.Millisecond
+	overdueAfter = 200 * time.Millisecond
 	// The floor of an anchor is the lowest id of its attempts that may still be live. Other shards reject all attempts below
 	// it, and so need not remember which of them have ended. If an anchor sends no new floor for queryFloorAfter, it is
 	// queried for one.
@@ -55,7 +54,7 @@ func newSweepState() *sweepState {
 	}
 }
 
-// overdue returns the parts that have been prepared for at least OverdueAfter, by anchor. The map also has each anchor
+// overdue returns the parts that have been prepared for at least overdueAfter, by anchor. The map also has each anchor
 // that must be queried for its floor, with an empty list if none of its parts is overdue.
 func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.FinishedAttempts) map[uint32][]*logpb.TxnID {
 	now := time.Now()
@@ -68,7 +67,7 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 			s.preparedSince[p.ID] = now
 			since = now
 		}
-		if now.Sub(since) >= OverdueAfter && !p.IsCommitted() {
+		if now.Sub(since) >= overdueAfter && !p.IsCommitted() {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
@@ -90,13 +89,6 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 	return byAnchor
 }
 
-// isStalled reports whether an intent or an attempt has kept keys of this shard locked for OverdueAfter.
-func (t *Txns) isStalled() bool {
-	oldest := t.attempts.oldestLive()
-	hasOverdueAttempt := oldest != nil && time.Since(oldest.since) >= OverdueAfter && t.cfg.Replica.Leads(oldest.id.Term)
-	return hasOverdueAttempt || t.hasOverduePart.Load()
-}
-
 // sweep queries anchors about overdue parts until ctx is done, because the leader that should have sent the decision may
 // have failed.
 func (t *Txns) sweep(ctx context.Context) {
@@ -114,7 +106,6 @@ func (t *Txns) sweep(ctx context.Context) {
 		intents := t.cfg.Replica.Intents().All()
 		ended := t.cfg.Replica.Intents().FinishedByAnchor()
 		overdue := state.overdue(intents, ended)
-		t.hasOverduePart.Store(len(slices.Concat(slices.Collect(maps.Values(overdue))...)) > 0)
 		if len(intents)+len(ended) > 0 {
 			t.queryAnchors(ctx, overdue)
 			continue

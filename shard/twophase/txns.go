@@ -83,15 +83,14 @@ type Config struct {
 // resolves its parts of the others. Its methods are safe for concurrent use, and need a replica that leads unless they say
 // otherwise.
 type Txns struct {
-	cfg            Config
-	metrics        *shardMetrics
-	attempts       attempts
-	resolver       *resolver
-	laziness       laziness
-	waves          atomic.Pointer[waves]     // nil on followers
-	sequencer      atomic.Pointer[sequencer] // nil on followers
-	hasOverduePart atomic.Bool               // as of the last sweep
-	partPrepared   chan struct{}             // signalled when a part is prepared, or an ended attempt is recorded
+	cfg          Config
+	metrics      *shardMetrics
+	attempts     attempts
+	resolver     *resolver
+	laziness     laziness
+	waves        atomic.Pointer[waves]     // nil on followers
+	sequencer    atomic.Pointer[sequencer] // nil on followers
+	partPrepared chan struct{}             // signalled when a part is prepared, or an ended attempt is recorded
 }
 
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.

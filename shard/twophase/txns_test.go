@@ -121,7 +121,7 @@ func TestSlowCoordinator(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.onStep = func(_ uint32, step string) {
 			if step == StepDecide {
-				time.Sleep(10 * OverdueAfter)
+				time.Sleep(10 * overdueAfter)
 			}
 		}
 		if out, err := s.coordinators[1].Execute(t.Context(), s.txn()); err != nil || out.Code != fsm.OK {

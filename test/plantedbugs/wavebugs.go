@@ -47,12 +47,12 @@ var waveBugs = []bug{
 			+ return len(s.inFlight) >= maxInFlightWithTxns && !BUG`}}},
 	{"read-queues-behind-doubt", "A read that meets a lazy intent queues behind the reads of a key in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBlockedGetsDelayNoTransact$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
-			- if cl.isTxnRead && rep.Node.isAtBlockedLimit(c) {
-			+ if cl.isTxnRead && rep.Node.isAtBlockedLimit(c) && !BUG {`}}},
+			- return r.skippedBacklogs < maxGetRetries
+			+ return r.skippedBacklogs < maxGetRetries && !BUG`}}},
 	{"txn-queues-behind-doubt", "A single-shard transaction that meets an intent queues behind the puts of a key in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBlockedPutsDelayNoTxn$", wantMessage: "Txn took"}, []edit{{"client/internal/cluster", `
-			- return !cl.mayTakeLong && !n.isAtBlockedLimit(r.cluster)
-			+ return !cl.mayTakeLong && (BUG || !n.isAtBlockedLimit(r.cluster))`}}},
+			- return r.call.failIfLocked && !r.maybeExecuted
+			+ return r.call.failIfLocked && !r.maybeExecuted && !BUG`}}},
 	{"lease-txn-waits-in-message", "A transaction with a lease waits for a key in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaseTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"server/internal/grpcapi", `
 			- if t.sharesMessage && t.req.Hold == 0 {
@@ -61,10 +61,6 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchedTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"client", `
 			- if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
 			+ if c.canBatch(&operation) && !IsIdempotent(ctx) && (req.Hold == 0 || BUG) {`}}},
-	{"waiter-spreads-doubt", "A transaction that waits for a key in doubt keeps others from its other keys.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestWaiterSparesItsOtherKeys$", wantMessage: "Txn took"}, []edit{{"shard/replica", `
-			- if now <= age {
-			+ if now <= age || BUG {`}}},
 
 	// Waves
 	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
@@ -73,8 +69,8 @@ var waveBugs = []bug{
 			+ if !BUG { limit = maxBlindTries }`}}},
 	{"tries-during-doubt", "Blind transactions delay their messages to let a queue drain that waits for a transaction in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDoubtSparesColdKeysOfClient$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
-			  mayBeStalled := !s.stalledUntil.hasPassed() || w.isStalled()
-			+ if BUG { mayBeStalled = false }`}}},
+			- if !txn.LimitsWait && b.waitsForQueue(txn) {
+			+ if (!txn.LimitsWait || BUG) && b.waitsForQueue(txn) {`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
@@ -107,8 +103,8 @@ var waveBugs = []bug{
 		orderedCommitTest, []edit{{"fsm", `
 			- if in != nil && (in.resolved || in.commitRevision != 0) {
 			+ if in != nil && (in.resolved || (in.commitRevision != 0 && !BUG)) {`}, {"shard/twophase", `
-			- if now.Sub(since) >= OverdueAfter && !p.IsCommitted() {
-			+ if now.Sub(since) >= OverdueAfter && (!p.IsCommitted() || BUG) {`}}},
+			- if now.Sub(since) >= overdueAfter && !p.IsCommitted() {
+			+ if now.Sub(since) >= overdueAfter && (!p.IsCommitted() || BUG) {`}}},
 	{"ordered-commit-not-stored", "A restart loses the revision of a committed intent that waits for another one.",
 		orderedCommitTest, []edit{{"fsm", `
 			- r.fsm.store.Records(store.Intents).PutMessage(in.id.recordKey(intentKeyPrefix), in.narrowed)

@@ -56,6 +56,8 @@ type call struct {
 	// blockedByTxn is set if a transaction held the key during the last attempt. The next attempt is sent in a separate
 	// message, which blocks on the node.
 	blockedByTxn bool
+	// skipsBacklog makes such an attempt fail with errBacklog if it cannot be sent now.
+	skipsBacklog bool
 	// mayTakeLong routes the call to a queue for slow calls, such as transactions and puts whose lease is on another shard.
 	mayTakeLong bool
 	// participants are the other shards that the call may wait for, as far as the client knows.
@@ -175,6 +177,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.preferReplica = false
 	cl.isTxnRead = false
 	cl.blockedByTxn = false
+	cl.skipsBacklog = false
 	cl.mayTakeLong = false
 	cl.participants = 0
 	cl.failIfLocked = false

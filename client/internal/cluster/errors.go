@@ -29,13 +29,13 @@ func IsErrSlotsMoved(err error) bool {
 	return errors.Is(err, ErrSlotsMoved) && !errors.As(err, &deadlineErr)
 }
 
-// errBlockedLimit means that a batched read has found a key locked, and would have to queue behind maxInFlightBlockedByTxn other
+// errBacklog means that a call has found a key locked, and would have to queue behind maxInFlightBlockedByTxn other blocked
 // calls. These may be waiting for a transaction in doubt, whereas most keys are released within milliseconds.
-var errBlockedLimit = errors.New("too many calls are waiting for transactions")
+var errBacklog = errors.New("too many calls are waiting for transactions")
 
 // NeedsUnbatchedRead reports whether the reads of a failed ReadShards must be repeated with separate requests.
 func NeedsUnbatchedRead(err error) bool {
-	return IsErrSlotsMoved(err) || errors.Is(err, errBlockedLimit)
+	return IsErrSlotsMoved(err) || errors.Is(err, errBacklog)
 }
 
 // ErrorConstructors constructs the error types that package client defines.

@@ -59,6 +59,7 @@ type Retry struct {
 	attempts                int
 	attemptsWithoutResponse int
 	redirectsInRow          int
+	skippedBacklogs         int           // see maySkipBacklog
 	redirectedTo            *Node         // target of the latest redirect
 	justPaused              bool          // the latest attempt followed a backoff
 	outageTime              time.Duration // total time for which the shard has been unavailable

@@ -117,7 +117,7 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 
 	err = c.runBatched(ctx, cl, deadline, trace)
 	c.admission.leave(weight)
-	if errors.Is(err, errBlockedLimit) {
+	if errors.Is(err, errBacklog) {
 		return c.runUnary(ctx, cl, trace)
 	}
 	return err
@@ -136,7 +136,7 @@ func (c *Cluster) bypassesBatching(ctx context.Context, cl *call) bool {
 }
 
 // runBatched executes a call over a Batch stream. This is the hot path: most calls succeed in the first iteration, which
-// does not allocate. After errBlockedLimit, the caller still owns the call.
+// does not allocate. After errBacklog, the caller still owns the call.
 func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, trace *traceRecorder) error {
 	r := Retry{
 		cluster:  c,
@@ -146,8 +146,10 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 	}
 	r.setCall(cl)
 
+	var locked *kvdpb.Error // why the call is blocked
 	for {
 		hadIdentity := cl.seqSpace != nil // an earlier attempt may have been sent
+		cl.skipsBacklog = cl.blockedByTxn && r.maySkipBacklog()
 		sh, rep, err := r.Route(cl.slot, nil /* pinned */)
 		if err != nil {
 			return r.endFailedCall(err)
@@ -160,6 +162,19 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 		}
 
 		resp := &cl.response
+		if resp.localErr != nil && errors.Is(resp.localErr, errBacklog) {
+			if cl.isTxnRead {
+				return errBacklog
+			}
+			// A transaction ends, so that its caller asks for a latch. A get backs off, and tries its key again.
+			cl.blockedByTxn = false
+			r.skippedBacklogs++
+			if err := r.BackOff(sh, rep, r.adjustOutcome(c.NodeOutcome(locked))); err != nil {
+				return r.endFailedCall(err)
+			}
+			continue
+		}
+
 		trace.addAttempt(resp.sentAt, resp.header)
 		var outcome Outcome
 		switch {
@@ -167,11 +182,9 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return nil
 		case resp.nodeErr == nil:
 			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
-		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn(rep.Node):
-			if cl.isTxnRead && rep.Node.isAtBlockedLimit(c) {
-				return errBlockedLimit
-			}
+		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
 			cl.blockedByTxn = true // later attempts wait at the node
+			locked = resp.nodeErr
 			continue
 		default:
 			outcome = c.NodeOutcome(resp.nodeErr)
@@ -183,19 +196,23 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 	}
 }
 
-// shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node n.
-func (r *Retry) shouldBlockOnTxn(n *Node) bool {
-	cl := r.call
-	switch {
-	case cl.blockedByTxn || r.PreferReplica:
+// shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node.
+func (r *Retry) shouldBlockOnTxn() bool {
+	if r.call.blockedByTxn || r.PreferReplica {
 		return false
-	case !cl.failIfLocked || r.maybeExecuted: // a write that may have been executed has to learn its outcome
-		return true
-	default:
-		// A transaction in a queue for fast calls was rejected without any wait. But it had better ask for a latch than queue
-		// behind calls that may be waiting for a transaction in doubt.
-		return !cl.mayTakeLong && !n.isAtBlockedLimit(r.cluster)
 	}
+	// A write that may have been executed has to learn its outcome, even with failIfLocked. A call in a queue for fast calls
+	// was rejected without any wait.
+	return !r.call.failIfLocked || r.maybeExecuted || !r.call.mayTakeLong
+}
+
+// maySkipBacklog reports whether a blocked call has an alternative to queuing behind others; see errBacklog.
+func (r *Retry) maySkipBacklog() bool {
+	const maxGetRetries = 3 // enough for a lazy resolve, which the first attempt has hurried
+	if r.call.kind == opGet {
+		return r.skippedBacklogs < maxGetRetries
+	}
+	return r.call.failIfLocked && !r.maybeExecuted
 }
 
 // attemptBatched returns these errors if the context is done before the attempt completes. The node then owns the call.

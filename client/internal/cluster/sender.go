@@ -56,6 +56,12 @@ func (r *Replica) enqueue(owner *Cluster, cl *call) {
 	}
 
 	s := n.senderFor(owner)
+	if cl.skipsBacklog && s.hasBacklog() {
+		n.mu.Unlock()
+		cl.fail(errBacklog, nil /* cause */, false /* sent */)
+		return
+	}
+
 	q := r.queues[kind]
 	switch {
 	case kind == queueTxns && cl.participants != 0:
@@ -155,12 +161,17 @@ func (s *sender) popReadyQueue() *batchQueue {
 	return nil
 }
 
-// isAtBlockedLimit reports whether a user's next call that waits for a transaction would first have to wait in the client.
-func (n *Node) isAtBlockedLimit(owner *Cluster) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	s := n.senders[owner]
-	return s != nil && s.isAt(limitBlockedByTxn)
+// hasBacklog reports whether one more call that is blocked by a transaction would have to wait in the client. The caller holds mu.
+func (s *sender) hasBacklog() bool {
+	blocked := s.inFlightBlockedByTxn
+	for _, queues := range [][]*batchQueue{s.readyQueues, s.heldBack[limitBlockedByTxn]} {
+		for _, q := range queues {
+			if q.kind.hasCallsBlockedByTxn() {
+				blocked += q.count
+			}
+		}
+	}
+	return blocked >= maxInFlightBlockedByTxn
 }
 
 func (s *sender) wakeSender() { notify.Wake(s.wake) }

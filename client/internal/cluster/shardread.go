@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -120,6 +121,7 @@ func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
 		cl.reads = append(cl.reads, read)
 		cl.approxBytes += size
 		cl.blockedByTxn = cl.blockedByTxn || read.blockedByTxn
+		cl.skipsBacklog = cl.blockedByTxn
 	}
 
 	for _, cl := range calls {
@@ -135,7 +137,6 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 	var (
 		failed   []*ShardRead // one for each shard
 		outcomes []Outcome
-		locked   []*ShardRead
 	)
 	for callIndex, cl := range calls {
 		if abandoned, _ := cl.wait(r.Ctx); abandoned {
@@ -143,6 +144,11 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 			continue
 		}
 		resp := &cl.response
+		if errors.Is(resp.localErr, errBacklog) {
+			err = cmp.Or(err, errBacklog)
+			r.cluster.freeCall(cl)
+			continue
+		}
 		if callIndex == len(calls)-1 {
 			trace.addAttempt(resp.sentAt, resp.header)
 		}
@@ -162,7 +168,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 				}
 				continue
 			case nodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED && !read.blockedByTxn:
-				locked = append(locked, read)
+				read.blockedByTxn = true
 			case !slices.ContainsFunc(failed, sameShard):
 				failed = append(failed, read)
 				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, resp))
@@ -172,12 +178,6 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 		r.cluster.freeCall(cl)
 	}
 
-	for _, read := range locked {
-		read.blockedByTxn = true
-		if err == nil && read.replica.Node.isAtBlockedLimit(r.cluster) {
-			err = errBlockedLimit
-		}
-	}
 	if err != nil || len(failed) == 0 {
 		return retries, err
 	}

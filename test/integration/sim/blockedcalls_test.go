@@ -156,15 +156,47 @@ func TestLeaseTxnDelaysNoOthers(t *testing.T) {
 	})
 }
 
-// TestWaiterSparesItsOtherKeys: transactions that wait for the key in doubt do not keep other clients from their second key.
-func TestWaiterSparesItsOtherKeys(t *testing.T) {
-	withSlowAnchor(t, 2, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
-		for range 3 {
-			f.running.Go(func() { _ = f.putAll(f.clients[0], false /* conditional */, key(2, 1), key(2, 0)) })
-			time.Sleep(500 * time.Millisecond)
+// TestTxnsAmongBlockedCalls: transactions on a hot key are rejected in the same response as many calls for the key in doubt.
+func TestTxnsAmongBlockedCalls(t *testing.T) {
+	for _, writes := range []bool{false, true} {
+		t.Run(fmt.Sprint("writes=", writes), func(t *testing.T) {
+			withSlowAnchor(t, 9, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+				cl := f.clients[0]
+				stuck := func() { _, _ = cl.Get(f.ctx, key(2, 0)) }
+				txn := func() error { return f.transact(cl, false /* writes */, key(2, 7)) }
+				if writes {
+					stuck = func() { _, _ = cl.Put(f.ctx, key(2, 0), nil) }
+					txn = func() error { return f.putAll(cl, false /* conditional */, key(2, 7), key(2, 8)) }
+				}
+				f.keepWriting(f.clients[1:], key(1, 7), key(2, 7))
 
-			checkPrompt(t, "the Txn", func() error { return f.putAll(f.clients[1], false /* conditional */, key(2, 1), key(1, 1)) })
-			checkPrompt(t, "the Transact", func() error { return f.transact(f.clients[1], true /* writes */, key(2, 1), key(1, 1)) })
+				var callers sync.WaitGroup
+				defer callers.Wait()
+				for i := range 200 {
+					f.running.Go(stuck)
+					if i%40 == 20 {
+						callers.Go(func() { checkPrompt(t, "the transaction", txn) })
+					}
+				}
+			})
+		})
+	}
+}
+
+// TestBlockedGetsDelayNoGet: a get that meets the lazy intent of its client's last commit does not queue behind gets of a key in doubt.
+func TestBlockedGetsDelayNoGet(t *testing.T) {
+	withSlowAnchor(t, 1, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		cl := f.clients[0]
+		for range 200 {
+			f.running.Go(func() { _, _ = cl.Get(f.ctx, key(2, 0)) })
 		}
+		time.Sleep(100 * time.Millisecond)
+
+		noError(t, f.putAll(cl, false /* conditional */, key(1, 7), key(2, 7)))
+		time.Sleep(30 * time.Millisecond)
+		checkPrompt(t, "the Get", func() error {
+			_, err := cl.Get(f.ctx, key(2, 7))
+			return err
+		})
 	})
 }

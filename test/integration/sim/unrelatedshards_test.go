@@ -303,3 +303,37 @@ func TestOldestTxnOnSlowDisks(t *testing.T) {
 		}
 	})
 }
+
+// TestSlowShardSparesColdKeys: a client's transactions on unused keys do not wait for its blind writes to a hot key, which another
+// client writes together with a slow shard.
+func TestSlowShardSparesColdKeys(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 2, func(t *testing.T, f *txnFleet) {
+		for _, node := range f.replicasByShard()[3] {
+			f.Disk(node).SetSyncDelay(60 * time.Millisecond)
+		}
+		defer f.setSyncDelays(0)
+
+		ctx, stop := context.WithCancel(f.ctx)
+		load := &txnFleet{Cluster: f.Cluster, ctx: ctx, owners: f.owners}
+		defer load.running.Wait()
+		defer stop()
+		writeHotKey := func(cl *client.Client, otherShard uint32) {
+			for sleepFor(ctx, rand.N(40*time.Millisecond)) {
+				_ = load.putAll(cl, false /* conditional */, f.keyOn(1, "hot"), f.keyOn(otherShard, "hot"))
+			}
+		}
+		load.running.Go(func() { writeHotKey(f.clients[1], 3) })
+		for range 16 {
+			load.running.Go(func() { writeHotKey(f.clients[0], 2) })
+		}
+
+		var used atomic.Int64
+		cold := load.start(slices.Repeat(f.clients[:1], 8), 100, func(f *txnFleet, cl *client.Client) error {
+			name := fmt.Sprint("cold", used.Add(1))
+			return f.putAll(cl, false /* conditional */, f.keyOn(1, name), f.keyOn(2, name))
+		})
+		if slowest := slices.Max(cold.measure(t, 3*time.Second)); slowest > 250*time.Millisecond {
+			t.Errorf("a transaction on unused keys took %v, want at most 250ms", slowest)
+		}
+	})
+}
