@@ -166,7 +166,8 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			if cl.isTxnRead {
 				return errBacklog
 			}
-			// A transaction ends, so that its caller asks for a latch. A get backs off, and tries its key again.
+			// A transaction ends, so that its caller asks for a latch. If it may have been executed, it backs off and tries its
+			// keys again, as a get does.
 			cl.blockedByTxn = false
 			r.skippedBacklogs++
 			if err := r.BackOff(sh, rep, r.adjustOutcome(c.NodeOutcome(locked))); err != nil {
@@ -212,7 +213,7 @@ func (r *Retry) maySkipBacklog() bool {
 	if r.call.kind == opGet {
 		return r.skippedBacklogs < maxGetRetries
 	}
-	return r.call.failIfLocked && !r.maybeExecuted
+	return r.call.failIfLocked
 }
 
 // attemptBatched returns these errors if the context is done before the attempt completes. The node then owns the call.

@@ -200,3 +200,38 @@ func TestBlockedGetsDelayNoGet(t *testing.T) {
 		})
 	})
 }
+
+// TestBlockedPutsDelayNoResentTxn: a transaction that may have been executed does not queue behind puts of a key in doubt.
+func TestBlockedPutsDelayNoResentTxn(t *testing.T) {
+	withSlowAnchor(t, 2, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
+		cl, leader := f.clients[0], f.leaderOfShard(2)
+		for range 400 {
+			f.running.Go(func() { _, _ = cl.Put(f.ctx, key(2, 0), nil) })
+		}
+		time.Sleep(50 * time.Millisecond)
+
+		// The second attempt of this transaction latches the key for a moment.
+		f.running.Go(func() {
+			_, _ = f.clients[1].Transact(f.ctx, func(tx *client.Tx) error {
+				if _, err := tx.Get(key(2, 7)); err != nil {
+					put(t, f.clients[1], key(2, 7), "conflict")
+				} else {
+					time.Sleep(100 * time.Millisecond)
+				}
+				return tx.Put(key(2, 7), nil)
+			})
+		})
+		time.Sleep(20 * time.Millisecond)
+
+		f.Net.Block("app1", leader)
+		time.AfterFunc(2*time.Millisecond, func() {
+			f.Net.ResetConns("app1", leader)
+			f.Net.Unblock("app1", leader)
+		})
+		began := time.Now()
+		noError(t, f.putAll(cl, false /* conditional */, key(2, 7), key(1, 8)))
+		if took := time.Since(began); took > time.Second {
+			t.Errorf("the Txn took %v, want at most 1s", took)
+		}
+	})
+}
