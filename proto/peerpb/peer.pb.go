@@ -4713,6 +4713,7 @@ type RoundReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One reply per prepare, or none if the participant declined them all.
 	Prepares      []*PrepareReply `protobuf:"bytes,1,rep,name=prepares,proto3" json:"prepares,omitempty"`
+	ServedNs      int64           `protobuf:"varint,2,opt,name=served_ns,json=servedNs,proto3" json:"served_ns,omitempty"` // how long the participant has worked on the round
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4752,6 +4753,13 @@ func (x *RoundReply) GetPrepares() []*PrepareReply {
 		return x.Prepares
 	}
 	return nil
+}
+
+func (x *RoundReply) GetServedNs() int64 {
+	if x != nil {
+		return x.ServedNs
+	}
+	return 0
 }
 
 // WaveRequest asks a sequencer to merge an anchor's rounds with those of other anchors, and to send them.
@@ -6094,10 +6102,11 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\fRoundRequest\x125\n" +
 	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
 	"\bprepares\x18\x02 \x01(\fR\bprepares\x12'\n" +
-	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"C\n" +
+	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"`\n" +
 	"\n" +
 	"RoundReply\x125\n" +
-	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\"\xb0\x01\n" +
+	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\x12\x1b\n" +
+	"\tserved_ns\x18\x02 \x01(\x03R\bservedNs\"\xb0\x01\n" +
 	"\vWaveRequest\x12\x16\n" +
 	"\x06anchor\x18\x01 \x01(\rR\x06anchor\x12\"\n" +
 	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x121\n" +

@@ -59,7 +59,9 @@ func (v *resolver) prepare(ctx context.Context, shard uint32, call *prepareCall)
 		replies = v.awaitSharedRound(ctx, call)
 	} else {
 		v.metrics.countPrepares(viaRound, len(call.clientLatches))
-		replies, err = callRound(ctx, v.cfg.Replica, shard, &peerpb.RoundRequest{Prepares: call.group, PrepareLatches: call.clientLatches})
+		var round *peerpb.RoundReply
+		round, err = callRound(ctx, v.cfg.Replica, shard, &peerpb.RoundRequest{Prepares: call.group, PrepareLatches: call.clientLatches})
+		replies = round.GetPrepares()
 	}
 
 	if err == nil && len(replies) == 0 {
@@ -122,7 +124,8 @@ func (v *resolver) sendSharedRound(ctx context.Context, shard uint32, resolve *p
 		c.addTo(req)
 	}
 
-	replies, err := callRound(ctx, v.cfg.Replica, shard, req)
+	reply, err := callRound(ctx, v.cfg.Replica, shard, req)
+	replies := reply.GetPrepares()
 	if len(replies) == 0 {
 		failCalls(calls)
 		return err
@@ -141,8 +144,8 @@ func failCalls(calls []*prepareCall) {
 	}
 }
 
-// callRound sends a round. It returns a reply for each prepare, or none if the participant declined them all.
-func callRound(ctx context.Context, r Replica, shard uint32, req *peerpb.RoundRequest) ([]*peerpb.PrepareReply, error) {
+// callRound sends a round. The result has a reply for each prepare, or none if the participant declined them all.
+func callRound(ctx context.Context, r Replica, shard uint32, req *peerpb.RoundRequest) (*peerpb.RoundReply, error) {
 	reply, err := r.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: req}})
 	if err != nil {
 		return nil, err
@@ -156,5 +159,5 @@ func callRound(ctx context.Context, r Replica, shard uint32, req *peerpb.RoundRe
 	if !declined && len(round.Prepares) != len(req.PrepareLatches) {
 		return nil, ErrUnexpectedResponse
 	}
-	return round.Prepares, nil
+	return round, nil
 }

@@ -30,6 +30,8 @@ const (
 	medianMargin  = time.Millisecond
 	fastestMargin = 5 * time.Millisecond
 	lateMargin    = 10 * time.Millisecond
+	// It is also slow if a round spends most of its time in transit, and more than maxTransitTime. Its anchors may be closer to it.
+	maxTransitTime = 2 * maxRoundTrip
 	// maxSlowRounds is the number of slow rounds in a row after which waves leave a participant out.
 	maxSlowRounds = 3
 	// largeWavePrepares is the size from which a wave is likely to be followed by another.
@@ -235,9 +237,9 @@ func (m *mergedRound) add(source roundSource, round *peerpb.RoundRequest) {
 // at which these have prepared a part.
 func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxRevision uint64) {
 	type response struct {
-		round   *mergedRound
-		replies []*peerpb.PrepareReply
-		err     error
+		round *mergedRound
+		reply *peerpb.RoundReply
+		err   error
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -246,8 +248,8 @@ func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxR
 	for _, round := range rounds {
 		s.rounds.Go(func() {
 			stack.Grow()
-			replies, err := callRound(ctx, s.cfg.Replica, round.shard, round.req)
-			responses <- response{round, replies, err}
+			reply, err := callRound(ctx, s.cfg.Replica, round.shard, round.req)
+			responses <- response{round, reply, err}
 		})
 	}
 
@@ -257,9 +259,11 @@ func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxR
 	for received := 1; received <= len(rounds); received++ {
 		resp := <-responses
 		took := time.Since(start)
-		s.recordSpeed(resp.round.shard, resp.err == nil && took <= slowAfter)
+		served := time.Duration(resp.reply.GetServedNs())
+		isFar := took-served > max(maxTransitTime, served)
+		s.recordSpeed(resp.round.shard, resp.err == nil && took <= slowAfter && !isFar)
 		if resp.err == nil {
-			maxRevision = max(maxRevision, resp.round.distribute(resp.replies))
+			maxRevision = max(maxRevision, resp.round.distribute(resp.reply.Prepares))
 		}
 
 		if received == 1 {

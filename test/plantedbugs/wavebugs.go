@@ -51,8 +51,8 @@ var waveBugs = []bug{
 			+ return r.skippedBacklogs < maxGetRetries && !BUG`}}},
 	{"txn-queues-behind-doubt", "A single-shard transaction that meets an intent queues behind the puts of a key in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBlockedPutsDelayNoTxn$", wantMessage: "Txn took"}, []edit{{"client/internal/cluster", `
-			- return r.call.failIfLocked && !r.maybeExecuted
-			+ return r.call.failIfLocked && !r.maybeExecuted && !BUG`}}},
+			- return r.call.failIfLocked
+			+ return r.call.failIfLocked && !BUG`}}},
 	{"lease-txn-waits-in-message", "A transaction with a lease waits for a key in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaseTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"server/internal/grpcapi", `
 			- if t.sharesMessage && t.req.Hold == 0 {
@@ -79,6 +79,10 @@ var waveBugs = []bug{
 		slowShardTest.withMessage("slowest transaction"), []edit{{"shard/twophase", `
 			+ if BUG && !req.Probe { timeout = time.Minute }
 			  ctx, cancel := context.WithTimeout(w.ctx, timeout)`}}},
+	{"wave-over-slow-link", "Rounds keep going through a sequencer that is far from their participant.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSequencerFarFromParticipant$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
+			- isFar := took-served > max(maxTransitTime, served)
+			+ isFar := took-served > max(maxTransitTime, served) && !BUG`}}},
 	{"wave-waits-for-participant", "A slow participant delays every wave.",
 		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
 			- if p.rounds >= maxSlowRounds {

@@ -337,3 +337,28 @@ func TestSlowShardSparesColdKeys(t *testing.T) {
 		}
 	})
 }
+
+// TestSequencerFarFromParticipant: transactions on shards 2 and 3 are not delayed by a slow link between shards 1 and 3.
+func TestSequencerFarFromParticipant(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 24, func(t *testing.T, f *txnFleet) {
+		sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
+		f.Net.SetLatency(sequencer, participant, 20*time.Millisecond)
+		f.Net.SetLatency(participant, sequencer, 20*time.Millisecond)
+
+		var used atomic.Int64
+		writeTo := func(anchor, other uint32) txnLoad {
+			return func(f *txnFleet, cl *client.Client) error {
+				name := fmt.Sprint("k", used.Add(1))
+				return f.putAll(cl, true /* conditional */, f.keyOn(anchor, name), f.keyOn(other, name))
+			}
+		}
+		load := f.start(f.clients[:12], 0, writeTo(2, 3))
+		f.start(f.clients[12:], 0, writeTo(3, 2))
+		time.Sleep(300 * time.Millisecond)
+
+		took := load.measure(t, 300*time.Millisecond)
+		if median := took[len(took)/2]; median > 20*time.Millisecond {
+			t.Errorf("got a median of %v, want at most 20ms", median)
+		}
+	})
+}
