@@ -49,6 +49,9 @@ func startUpgradeFinish(s *swarm) {
 	})
 }
 
+// floodsLeases reports whether the run creates thousands of leases, because each TTL is one until the upgrade has finished.
+func (s *swarm) floodsLeases() bool { return s.has("ttl-flood") && s.has("upgrade-finish") }
+
 // ttlFlood writes bursts of keys with short TTLs, and checks when and how each one disappears.
 type ttlFlood struct {
 	swarm *swarm
