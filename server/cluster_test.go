@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
@@ -32,6 +33,9 @@ var testTiming = shard.Timing{
 	LeaderLease: 25 * time.Millisecond,
 	Commit:      50 * time.Millisecond,
 }
+
+// patientTiming is for several nodes, which share one process. On a busy host, its pauses exceed the default election timeout.
+var patientTiming = shard.Timing(timing.ForElectionTimeout(2 * time.Second))
 
 // testTimeout bounds every wait in a test.
 const testTimeout = time.Minute
@@ -84,9 +88,9 @@ func newCluster(t *testing.T, n int) *cluster {
 }
 
 func (c *cluster) config(name string) server.Config {
-	timing := testTiming
+	raftTiming := testTiming
 	if len(c.peers) > 1 {
-		timing = shard.DefaultTiming
+		raftTiming = patientTiming
 	}
 	return server.Config{
 		Name:           name,
@@ -96,7 +100,7 @@ func (c *cluster) config(name string) server.Config {
 		ListenPeer:     c.peers[name],
 		InitialCluster: c.peers,
 		Shards:         2,
-		Timing:         timing,
+		Timing:         raftTiming,
 		MaxMemory:      4 << 30, // the default would follow the heap limit of the tests
 		Version:        "test",
 		Listen:         c.listenOnHeldPort,
