@@ -150,6 +150,9 @@ func startKeyFlood(s *swarm) {
 		})
 	}
 
+	if !s.has(noFaults) { // several leader changes can let the flood fill the table, which then rejects keys for a minute
+		s.slowWork = append(s.slowWork, keyFlood)
+	}
 	neighbor := connect("neighbor")
 	s.clients.run(func(ctx context.Context) {
 		for i := 0; sleepFor(ctx, 3*time.Second); i++ {
