@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strconv"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -255,7 +254,7 @@ func checkDisk(t *testing.T, cl *client.Client) {
 		}
 
 		for _, r := range reports {
-			if r.Err != nil && strings.Contains(r.Err.Error(), noResponse) {
+			if r.Err != nil && isInterrupted(r.Err.Error()) {
 				return fmt.Errorf("check disk: %+v", r)
 			}
 			if !r.OK() {

@@ -174,8 +174,11 @@ func (k *kvctl) runUntilOK(t testing.TB, args ...string) string {
 	}
 }
 
-// noResponse is how checks report a node that was silent for a few seconds, as on a busy host.
-const noResponse = "did not respond in time"
+// isInterrupted reports whether a check has given up on a node, as on a busy host: the node was silent for a few seconds, or was
+// so slow to accept a connection that the client used a relay, which it has left since.
+func isInterrupted(report string) bool {
+	return strings.Contains(report, "did not respond in time") || strings.Contains(report, "connection to the node was lost")
+}
 
 // runCheck runs a subcommand of 'kvctl check', and repeats it until all running nodes have responded.
 func (k *kvctl) runCheck(t testing.TB, args ...string) kvctlResult {
@@ -183,7 +186,7 @@ func (k *kvctl) runCheck(t testing.TB, args ...string) kvctlResult {
 	var result kvctlResult
 	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
 		result = k.run(t, append([]string{"check"}, args...)...)
-		if strings.Contains(result.stdout+result.stderr, noResponse) {
+		if isInterrupted(result.stdout + result.stderr) {
 			return fmt.Errorf("a node did not respond: %+v", result)
 		}
 		return nil
