@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -224,7 +225,12 @@ func (b *batch) decideAttempts(ctx context.Context, prepared preparedAttempts) {
 		commands[i] = b.decideCommand(txn.Txn, txn.decision)
 	}
 
+	start := time.Now()
 	outcomes, proposeErr := b.proposeDecisions(ctx, txns[0].Group, commands, prepared.maxRevision, prepared.nextWaveEnded)
+	if w := b.waves.Load(); w != nil {
+		w.noteDecision(time.Since(start), prepared.nextWaveEnded != nil)
+	}
+
 	if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 		// The decisions may still commit, so the attempts stay live until the term is over (invariant 11).
 		for _, txn := range txns {

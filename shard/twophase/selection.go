@@ -14,6 +14,8 @@ import (
 //   - It is busy, both as an anchor and as a participant. Then there are rounds of other anchors to merge with.
 //   - Its blind transactions conflict, which they do not if a sequencer orders them.
 //
+// It uses none while its own log entries take longer than a wave waits for a round, as they do in an overloaded cluster.
+//
 // All anchors try the shards in the same order, and so agree on a sequencer without talking to each other. If they disagree, waves
 // are smaller and blind transactions conflict, but nothing is wrong. An anchor probes a sequencer before it sends it
 // transactions, and gives it up as soon as it is slow.
@@ -55,6 +57,7 @@ type sequencerSelection struct {
 	givenUp           chan struct{}
 	chosen            atomic.Pointer[chosenSequencer] // nil if none is known to respond
 	searchFailed      atomic.Bool                     // the last search has found none
+	slowDecisions     atomic.Int64                    // in a row; see noteDecision
 	lostTime          time.Duration                   // see isTooSlow; only the sending goroutine uses it
 }
 
@@ -80,6 +83,16 @@ func (dl *deadline) hasPassed() bool {
 
 // noteBlindConflict makes the next blind transactions ordered.
 func (w *waves) noteBlindConflict() { w.selection.orderedUntil.extend(orderedTime) }
+
+// noteDecision records how long the anchor has taken to log decisions. A lazy one has also waited for a wave, which says nothing
+// about the log.
+func (w *waves) noteDecision(took time.Duration, lazy bool) {
+	if took > maxRoundTime && !lazy {
+		w.selection.slowDecisions.Add(1)
+	} else {
+		w.selection.slowDecisions.Store(0)
+	}
+}
 
 // noteClientLatch is called for a transaction whose client has queued for its keys.
 func (w *waves) noteClientLatch(blind bool) {
@@ -124,7 +137,8 @@ func (w *waves) chooseRoute(blind bool) route {
 func (w *waves) requestWaves(blind bool) bool {
 	s := &w.selection
 	isUseful := !s.busyUntil.hasPassed() || (blind && !s.orderedUntil.hasPassed())
-	if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
+	isLogSlow := s.slowDecisions.Load() >= maxSlowRounds
+	if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
 		return false
 	}
 	notify.Wake(s.wanted)

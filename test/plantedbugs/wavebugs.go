@@ -83,6 +83,10 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestSequencerFarFromParticipant$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
 			- isFar := took-served > max(maxTransitTime, served)
 			+ isFar := took-served > max(maxTransitTime, served) && !BUG`}}},
+	{"waves-on-slow-logs", "An overloaded cluster tries each transaction in a wave that cannot wait for it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSlowLogsUseNoWaves$", wantMessage: "want none"}, []edit{{"shard/twophase", `
+			- isLogSlow := s.slowDecisions.Load() >= maxSlowRounds
+			+ isLogSlow := s.slowDecisions.Load() >= maxSlowRounds && !BUG`}}},
 	{"wave-waits-for-participant", "A slow participant delays every wave.",
 		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
 			- if p.rounds >= maxSlowRounds {

@@ -165,3 +165,32 @@ func TestSequencerLosesQuorum(t *testing.T) {
 		}
 	})
 }
+
+// TestSlowLogsUseNoWaves: if every round is too slow for a wave, attempts in waves would only have to be repeated.
+func TestSlowLogsUseNoWaves(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 4}, 64, func(t *testing.T, f *txnFleet) {
+		preparesInWaves := func(d time.Duration) (count float64) {
+			total := func() (sum float64) {
+				for _, node := range f.Names() {
+					sum += f.Metric(node, "kvd_txn_prepares_total", "wave") + f.Metric(node, "kvd_txn_prepares_total", "ordered")
+				}
+				return sum
+			}
+			before := total()
+			time.Sleep(d)
+			return total() - before
+		}
+
+		f.setSyncDelays(60 * time.Millisecond)
+		f.start(f.clients, 0, putTwoKeys)
+		time.Sleep(time.Second)
+		if n := preparesInWaves(2 * time.Second); n > 0 {
+			t.Errorf("got %v prepares in waves on slow disks, want none", n)
+		}
+
+		f.setSyncDelays(2 * time.Millisecond)
+		if n := preparesInWaves(400 * time.Millisecond); n < 100 {
+			t.Errorf("got %v prepares in waves after the disks have recovered, want at least 100", n)
+		}
+	})
+}
