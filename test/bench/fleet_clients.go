@@ -18,8 +18,8 @@ type fleetClient interface {
 	getMany(ctx context.Context, keys []string) error
 	put(ctx context.Context, key string, value []byte) error
 	putBoth(ctx context.Context, first, second string, value []byte) error
-	// replaceBoth is putBoth, on the condition that both keys exist.
-	replaceBoth(ctx context.Context, first, second string, value []byte) error
+	// replaceAll puts the keys atomically, on the condition that they all exist.
+	replaceAll(ctx context.Context, keys []string, value []byte) error
 	// readBoth reads one key after the other, from one snapshot.
 	readBoth(ctx context.Context, first, second string) error
 	increment(ctx context.Context, key string) error
@@ -70,11 +70,14 @@ func (c kvdFleetClient) putBoth(ctx context.Context, first, second string, value
 	return err
 }
 
-func (c kvdFleetClient) replaceBoth(ctx context.Context, first, second string, value []byte) error {
-	res, err := c.Txn(ctx, client.Txn{
-		If:   []client.Compare{client.IfVersion(first, client.Greater, 0), client.IfVersion(second, client.Greater, 0)},
-		Then: []client.Op{client.OpPut(first, value), client.OpPut(second, value)},
-	})
+func (c kvdFleetClient) replaceAll(ctx context.Context, keys []string, value []byte) error {
+	var txn client.Txn
+	for _, key := range keys {
+		txn.If = append(txn.If, client.IfVersion(key, client.Greater, 0))
+		txn.Then = append(txn.Then, client.OpPut(key, value))
+	}
+
+	res, err := c.Txn(ctx, txn)
 	if err == nil && !res.Succeeded {
 		return errMissingKey
 	}
@@ -164,11 +167,15 @@ func (c etcdFleetClient) putBoth(ctx context.Context, first, second string, valu
 	return err
 }
 
-func (c etcdFleetClient) replaceBoth(ctx context.Context, first, second string, value []byte) error {
-	resp, err := c.Txn(ctx).
-		If(clientv3.Compare(clientv3.Version(first), ">", 0), clientv3.Compare(clientv3.Version(second), ">", 0)).
-		Then(clientv3.OpPut(first, string(value)), clientv3.OpPut(second, string(value))).
-		Commit()
+func (c etcdFleetClient) replaceAll(ctx context.Context, keys []string, value []byte) error {
+	var compares []clientv3.Cmp
+	var puts []clientv3.Op
+	for _, key := range keys {
+		compares = append(compares, clientv3.Compare(clientv3.Version(key), ">", 0))
+		puts = append(puts, clientv3.OpPut(key, string(value)))
+	}
+
+	resp, err := c.Txn(ctx).If(compares...).Then(puts...).Commit()
 	if err == nil && !resp.Succeeded {
 		return errMissingKey
 	}

@@ -2,9 +2,9 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
@@ -49,12 +49,18 @@ func fleetRows() []row {
 		return c.transfer(ctx, from, to)
 	})
 
-	putBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.putBoth(ctx, a, b, fleetValue) })
-	replaceBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error {
-		return c.replaceBoth(ctx, a, b, fleetValue)
+	putBoth := withKeysApart(2, randomFleetKey, func(ctx context.Context, c fleetClient, keys []string) error {
+		return c.putBoth(ctx, keys[0], keys[1], fleetValue)
 	})
-	readBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.readBoth(ctx, a, b) })
-	updateBoth := withKeysApart(func(ctx context.Context, c fleetClient, a, b string) error { return c.transfer(ctx, a, b) })
+	readBoth := withKeysApart(2, randomFleetKey, func(ctx context.Context, c fleetClient, keys []string) error {
+		return c.readBoth(ctx, keys[0], keys[1])
+	})
+	updateBoth := withKeysApart(2, randomFleetKey, func(ctx context.Context, c fleetClient, keys []string) error {
+		return c.transfer(ctx, keys[0], keys[1])
+	})
+	replaceAll := func(ctx context.Context, c fleetClient, keys []string) error {
+		return c.replaceAll(ctx, keys, fleetValue)
+	}
 
 	const singleKeyAim = 1.9
 	return []row{
@@ -72,7 +78,9 @@ func fleetRows() []row {
 		newRow("watch", "watch event, no tag, 20 puts/s", 0.8, fleetLoad{clients: 128, rate: 20, watchPrefix: "config/"}),
 		newRow("increment", "increment one key", 40, closed(32, increment)),
 		newRow("txn", "2-shard txn", 1.4, closed(64, putBoth)),
-		newRow("txn-if", "conditional 2-shard txn", 1.3, closed(64, replaceBoth)),
+		newRow("txn-if", "conditional 2-shard txn", 1.3, closed(64, withKeysApart(2, randomFleetKey, replaceAll))),
+		newRow("txn-if-3", "conditional 3-shard txn", 0, closed(64, withKeysApart(3, randomFleetKey, replaceAll))),
+		newRow("txn-if-skewed", "conditional 2-shard txn, skewed keys", 0, closed(64, withKeysApart(2, skewedFleetKey, replaceAll))),
 		newRow("transact-read", "`Transact` that reads 2 keys", 2.1, closed(64, readBoth)),
 		newRow("transact-update", "`Transact` that updates 2 keys", 1.6, closed(64, updateBoth)),
 		newRow("txn-hot", "put 2 of 8 hot keys", 1.25, closed(32, hotPuts)),
@@ -85,6 +93,14 @@ func fleetRows() []row {
 
 func fleetKey(i int) string  { return fmt.Sprintf("k/%08d", i) }
 func randomFleetKey() string { return fleetKey(rand.N(fleetKeys)) }
+
+// skewedFleetKey draws a fifth of the keys from the first percent.
+func skewedFleetKey() string {
+	if rand.N(5) == 0 {
+		return fleetKey(rand.N(fleetKeys / 100))
+	}
+	return randomFleetKey()
+}
 
 func contendedPair() (first, second string) {
 	order := rand.Perm(fleetContendedKeys)
@@ -120,8 +136,8 @@ func prepareList(directoryFormat string) prepareFunc {
 	})
 }
 
-// withKeysApart returns a workload that repeats an operation on two keys, which in kvd are on different shards.
-func withKeysApart(operation func(ctx context.Context, c fleetClient, first, second string) error) prepareFunc {
+// withKeysApart returns a workload that repeats an operation on count keys from draw, which in kvd are on different shards.
+func withKeysApart(count int, draw func() string, operation func(ctx context.Context, c fleetClient, keys []string) error) prepareFunc {
 	return func(ctx context.Context, c fleetClient) (fleetWorkload, error) {
 		apart := func(first, second string) bool { return first != second }
 		if k, ok := c.(kvdFleetClient); ok {
@@ -133,12 +149,17 @@ func withKeysApart(operation func(ctx context.Context, c fleetClient, first, sec
 		}
 
 		return withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {
+			var keys []string
 			for range 100 {
-				if first, second := randomFleetKey(), randomFleetKey(); apart(first, second) {
-					return operation(ctx, c, first, second)
+				key := draw()
+				if !slices.ContainsFunc(keys, func(other string) bool { return !apart(key, other) }) {
+					keys = append(keys, key)
+				}
+				if len(keys) == count {
+					return operation(ctx, c, keys)
 				}
 			}
-			return errors.New("found no keys on different shards: use --shards 2 or more")
+			return fmt.Errorf("found no keys on different shards: use --shards %d or more", count)
 		})(ctx, c)
 	}
 }
