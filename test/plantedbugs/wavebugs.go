@@ -73,8 +73,8 @@ var waveBugs = []bug{
 			+ if (!txn.LimitsWait || BUG) && b.waitsForQueue(txn) {`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
-			- if !isUseful || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
-			+ if !isUseful || (w.cfg.Replica.FeatureLevel() < level.TxnWaves && !BUG) {`}}},
+			- if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
+			+ if !isUseful || isLogSlow || (w.cfg.Replica.FeatureLevel() < level.TxnWaves && !BUG) {`}}},
 	{"wave-waits-for-sequencer", "Transactions stall while their sequencer is down.",
 		slowShardTest.withMessage("slowest transaction"), []edit{{"shard/twophase", `
 			+ if BUG && !req.Probe { timeout = time.Minute }
