@@ -91,20 +91,23 @@ type batch struct {
 	try          int
 	route        route
 	participants []uint32      // shards that prepare, which include this one if the attempts are ordered
+	missedWave   bool          // a participant of an ordered try has not responded to the sequencer
 	blocked      []*batchedTxn // transactions for the next try
 }
 
 // batchedTxn is a transaction of a batch.
 type batchedTxn struct {
 	*Txn
-	age    fsm.Age
-	result *Result
+	age      fsm.Age
+	result   *Result
+	tryLimit int // raised above maxWaveTries while it lets a queue drain
 
 	// These fields describe the current attempt.
 	id             fsm.TxnID
 	floor          uint64
 	decision       *logpb.Decide
 	mayHaveIntents bool
+	youngestQueued uint64 // see latch.Table.YoungestClientLatch; the maximum over the shards that have blocked it
 }
 
 // ExecuteBatch is Execute for transactions with the same Group and BatchKey. They are prepared by one round per participant, and
@@ -121,7 +124,7 @@ func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Re
 	results := make([]Result, len(txns))
 	pending := make([]*batchedTxn, len(txns))
 	for i, txn := range txns {
-		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i]}
+		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i], tryLimit: maxWaveTries}
 	}
 
 	b := &batch{Txns: t, key: key, term: term, latches: t.cfg.Replica.Latches(term)}
@@ -138,6 +141,7 @@ func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Re
 // attemptAll makes one attempt at each transaction, and returns those that need another try in this batch.
 func (b *batch) attemptAll(ctx context.Context, txns []*batchedTxn) (blocked []*batchedTxn) {
 	b.try++
+	b.missedWave = false
 	b.blocked = nil
 	b.chooseRoute(txns)
 	if len(b.participants) == 0 {
@@ -157,13 +161,9 @@ func (b *batch) attemptAll(ctx context.Context, txns []*batchedTxn) (blocked []*
 // chooseRoute decides whether the next attempts travel in a wave, and whether they are ordered.
 func (b *batch) chooseRoute(txns []*batchedTxn) {
 	b.route = route{}
+	// Others are waiting for the keys of a client latch, and a wave takes longer than a round.
 	hasClientLatch := slices.ContainsFunc(txns, func(txn *batchedTxn) bool { return txn.ClientLatch != 0 })
-	switch w := b.waves.Load(); {
-	case w == nil:
-	case hasClientLatch:
-		// Others are waiting for its keys, and a wave takes longer than a round.
-		w.noteClientLatch(b.key.blind)
-	default:
+	if w := b.waves.Load(); w != nil && !hasClientLatch {
 		if len(b.key.shards) == 1 {
 			w.noteBlindConflict()
 		}
@@ -191,19 +191,22 @@ func (b *batch) beginAttempt(ctx context.Context, txn *batchedTxn) bool {
 	}
 	txn.decision = &logpb.Decide{Id: txn.id.PB(), Participants: b.participants}
 	txn.mayHaveIntents = false
+	txn.youngestQueued = 0
 	b.cfg.OnStep(StepBegun)
 	if b.route.isOrdered() {
 		return true // this shard's round acquires the latch
 	}
 
+	accesses := fsm.AccessesOf(txn.Parts[b.cfg.Shard])
 	err := b.latches.TryAcquire(latch.Request{
 		ID:             latch.ID{Txn: txn.id},
 		Age:            txn.age,
-		Accesses:       fsm.AccessesOf(txn.Parts[b.cfg.Shard]),
+		Accesses:       accesses,
 		OwnClientLatch: txn.ClientLatch,
 	})
 	switch {
 	case errors.Is(err, latch.ErrDied):
+		txn.youngestQueued = b.latches.YoungestClientLatch(accesses)
 		b.endAttempt(ctx, txn, nil /* out */, errDied)
 	case errors.Is(err, latch.ErrLocked):
 		b.endAttempt(ctx, txn, nil /* out */, errBlocked)
@@ -302,17 +305,24 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 		w.noteBlindConflict()
 	}
 
-	limit := maxWaveTries
-	if !txn.LimitsWait && b.waitsForQueue(txn) {
-		limit = maxBlindTries
+	switch {
+	case !txn.LimitsWait && b.waitsForQueue(txn):
+		txn.tryLimit = min(max(b.try+triesAfterQueue, maxWaveTries), maxBlindTries)
+	case txn.youngestQueued != 0:
+		txn.tryLimit = maxWaveTries
 	}
-	return w.allowsTry(b.try+1, limit, b.key.blind)
+	return w.allowsTry(b.try+1, txn.tryLimit, b.key.blind)
 }
 
-// waitsForQueue reports whether a transaction should let a queue of client latches drain, instead of joining it.
+// waitsForQueue reports whether a transaction should let the client latches on its keys drain, instead of joining their queue. If
+// all blind transactions joined it, it would never end, and none would be ordered again.
+//
+// Waiting is pointless if the transaction cannot be ordered afterward, or if a younger latch shows that the queue is being refilled.
 func (b *batch) waitsForQueue(txn *batchedTxn) bool {
 	w := b.waves.Load()
-	return w != nil && b.key.blind && txn.ClientLatch == 0 && w.hasBlindQueue()
+	canBeOrdered := w != nil && w.selection.chosen.Load() != nil && b.key.blind && !b.missedWave
+	isQueueOlder := txn.youngestQueued != 0 && txn.youngestQueued <= txn.age.Revision
+	return canBeOrdered && isQueueOlder && txn.ClientLatch == 0
 }
 
 // retryAlone makes a transaction leave the batch. cause wraps errRetry.

@@ -84,6 +84,7 @@ func (b *batch) sendPrepares(ctx context.Context, txns []*batchedTxn) (results [
 		case b.route.isOrdered():
 			// The sequencer has assigned the revisions before this part was prepared.
 			results[i].err = errRetryAlone
+			b.missedWave = true
 		default:
 			missing = append(missing, i)
 		}
@@ -136,6 +137,7 @@ func (txn *batchedTxn) countVotes(results []roundResult, index int) (maxRevision
 			reply := result.replies[index]
 			partErr = roundError(reply)
 			maxRevision = max(maxRevision, reply.Revision)
+			txn.youngestQueued = max(txn.youngestQueued, reply.YoungestQueued)
 			txn.decision.CompareFailed = txn.decision.CompareFailed || fsm.Code(reply.Code) == fsm.ElseExecuted
 		}
 		txn.mayHaveIntents = txn.mayHaveIntents || partErr == nil || result.err != nil

@@ -29,10 +29,10 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
-	// maxBlindTries replaces it while blind transactions are queued; see hasBlindQueue. They take about half a second.
-	maxBlindTries = 16
-	// latchedTime is how long a transaction with a client latch suggests that more of its kind are queued.
-	latchedTime = 200 * time.Millisecond
+	// A blind transaction gets up to maxBlindTries while it lets a queue drain, which take about half a second. Of these,
+	// triesAfterQueue follow the last one that has met the queue. See batch.waitsForQueue.
+	maxBlindTries   = 16
+	triesAfterQueue = 2
 
 	// probeInterval is the time between two selections, while an anchor wants waves.
 	probeInterval = time.Second
@@ -49,16 +49,14 @@ const (
 
 // sequencerSelection tracks whether an anchor wants waves, and from which sequencer.
 type sequencerSelection struct {
-	busyUntil         deadline
-	orderedUntil      deadline
-	blindLatchesUntil deadline
-	otherLatchesUntil deadline
-	wanted            chan struct{}
-	givenUp           chan struct{}
-	chosen            atomic.Pointer[chosenSequencer] // nil if none is known to respond
-	searchFailed      atomic.Bool                     // the last search has found none
-	slowDecisions     atomic.Int64                    // in a row; see noteDecision
-	lostTime          time.Duration                   // see isTooSlow; only the sending goroutine uses it
+	busyUntil     deadline
+	orderedUntil  deadline
+	wanted        chan struct{}
+	givenUp       chan struct{}
+	chosen        atomic.Pointer[chosenSequencer] // nil if none is known to respond
+	searchFailed  atomic.Bool                     // the last search has found none
+	slowDecisions atomic.Int64                    // in a row; see noteDecision
+	lostTime      time.Duration                   // see isTooSlow; only the sending goroutine uses it
 }
 
 type chosenSequencer struct {
@@ -94,26 +92,10 @@ func (w *waves) noteDecision(took time.Duration, lazy bool) {
 	}
 }
 
-// noteClientLatch is called for a transaction whose client has queued for its keys.
-func (w *waves) noteClientLatch(blind bool) {
-	if blind {
-		w.selection.blindLatchesUntil.extend(latchedTime)
-	} else {
-		w.selection.otherLatchesUntil.extend(latchedTime)
-	}
-}
-
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
 func (w *waves) allowsTry(try, limit int, blind bool) bool {
 	return try <= limit && w.requestWaves(blind) && !w.selection.searchFailed.Load()
-}
-
-// hasBlindQueue reports whether blind transactions seem to be queued for latches, and no others. Those that they block would queue
-// too, so the queue would never end unless these give it time to.
-func (w *waves) hasBlindQueue() bool {
-	s := &w.selection
-	return !s.blindLatchesUntil.hasPassed() && s.otherLatchesUntil.hasPassed() && s.chosen.Load() != nil
 }
 
 // chooseRoute returns the route for a batch.

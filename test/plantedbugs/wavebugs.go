@@ -65,12 +65,16 @@ var waveBugs = []bug{
 	// Waves
 	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
-			- limit = maxBlindTries
-			+ if !BUG { limit = maxBlindTries }`}}},
+			- return canBeOrdered && isQueueOlder && txn.ClientLatch == 0
+			+ return canBeOrdered && isQueueOlder && txn.ClientLatch == 0 && !BUG`}}},
+	{"waits-for-refilled-queue", "Blind transactions use all their tries to let a queue drain that others keep joining.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHotKeysFarFromSequencer$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
+			- isQueueOlder := txn.youngestQueued != 0 && txn.youngestQueued <= txn.age.Revision
+			+ isQueueOlder := txn.youngestQueued != 0 && (txn.youngestQueued <= txn.age.Revision || BUG)`}}},
 	{"tries-during-doubt", "Blind transactions delay their messages to let a queue drain that waits for a transaction in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDoubtSparesColdKeysOfClient$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
-			- if !txn.LimitsWait && b.waitsForQueue(txn) {
-			+ if (!txn.LimitsWait || BUG) && b.waitsForQueue(txn) {`}}},
+			- case !txn.LimitsWait && b.waitsForQueue(txn):
+			+ case (!txn.LimitsWait || BUG) && b.waitsForQueue(txn):`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
