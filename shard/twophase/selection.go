@@ -29,9 +29,9 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
-	// A blind transaction gets up to maxBlindTries while it lets a queue drain, which take about half a second. Of these,
+	// A blind transaction gets up to maxBlindTries while it lets a queue drain, which delay it by less than 200 ms. Of these,
 	// triesAfterQueue follow the last one that has met the queue. See batch.waitsForQueue.
-	maxBlindTries   = 16
+	maxBlindTries   = 8
 	triesAfterQueue = 2
 
 	// probeInterval is the time between two selections, while an anchor wants waves.
@@ -41,6 +41,8 @@ const (
 	probeTries   = 3
 	// maxLostTime is how long consecutive slow round trips may take in all, before an anchor gives up its sequencer.
 	maxLostTime = 60 * time.Millisecond
+	// avoidTime is how long an anchor avoids the sequencer that it has given up, which may pass a probe between two stalls.
+	avoidTime = 2 * time.Second
 	// maxCandidates is the number of shards that an anchor tries.
 	maxCandidates = 4
 	// attemptsPerSequencer is the number of concurrent attempts in the cluster for which anchors use one more sequencer.
@@ -53,15 +55,21 @@ type sequencerSelection struct {
 	orderedUntil  deadline
 	wanted        chan struct{}
 	givenUp       chan struct{}
-	chosen        atomic.Pointer[chosenSequencer] // nil if none is known to respond
-	searchFailed  atomic.Bool                     // the last search has found none
-	slowDecisions atomic.Int64                    // in a row; see noteDecision
-	lostTime      time.Duration                   // see isTooSlow; only the sending goroutine uses it
+	chosen        atomic.Pointer[chosenSequencer]  // nil if none is known to respond
+	avoided       atomic.Pointer[avoidedSequencer] // the last one that was given up, or nil
+	searchFailed  atomic.Bool                      // the last search has found none
+	slowDecisions atomic.Int64                     // in a row; see noteDecision
+	lostTime      time.Duration                    // see isTooSlow; only the sending goroutine uses it
 }
 
 type chosenSequencer struct {
 	shard uint32
 	order uint64
+}
+
+type avoidedSequencer struct {
+	shard uint32
+	until time.Time
 }
 
 // deadline is a point in time that is safe for concurrent use. The zero value has passed.
@@ -173,6 +181,7 @@ func (w *waves) selectSequencers() {
 
 // giveUp makes the anchor send its rounds directly, until it has found a sequencer again.
 func (s *sequencerSelection) giveUp(chosen *chosenSequencer) {
+	s.avoided.Store(&avoidedSequencer{shard: chosen.shard, until: time.Now().Add(avoidTime)})
 	if s.chosen.CompareAndSwap(chosen, nil) {
 		notify.Wake(s.givenUp)
 	}
@@ -184,9 +193,13 @@ func (w *waves) findSequencer(current *chosenSequencer) *chosenSequencer {
 	first := w.firstCandidate(len(shards))
 	for i := range min(len(shards), maxCandidates) {
 		shard := shards[(first+i)%len(shards)]
+		if avoided := w.selection.avoided.Load(); avoided != nil && avoided.shard == shard && time.Now().Before(avoided.until) {
+			continue
+		}
 		if current != nil && current.shard == shard {
 			return current // its waves show whether it is still fast
 		}
+
 		for range probeTries {
 			reply, err := w.callSequencer(shard, &peerpb.WaveRequest{Anchor: w.cfg.Shard, Probe: true}, maxRoundTrip)
 			if err == nil {

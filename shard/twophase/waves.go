@@ -260,7 +260,12 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 		w.lastReply = reply
 	}
 
-	held := time.Duration(reply.HeldNs)
+	// If the sequencer has reached none of the participants, the time that it has waited for them is lost too.
+	var held time.Duration
+	if len(req.Rounds) == 0 || slices.Contains(reply.Answered, true) {
+		held = time.Duration(reply.HeldNs)
+	}
+
 	switch {
 	case w.selection.isTooSlow(time.Since(start)-held, held):
 		w.selection.giveUp(chosen)

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard"
@@ -362,39 +361,4 @@ func TestSequencerFarFromParticipant(t *testing.T) {
 			t.Errorf("got a median of %v, want at most 20ms", median)
 		}
 	})
-}
-
-// TestHotKeysFarFromSequencer: shard 1 cannot order the blind transactions of shards 2 and 3, because its link to shard 3 is slow.
-// They queue for latches, and take at most one short retry longer than they do without waves.
-func TestHotKeysFarFromSequencer(t *testing.T) {
-	run := func(t *testing.T, featureLevel uint32, clients, anchors int) (took []time.Duration) {
-		withTxnFleet(t, Config{Nodes: 9, Shards: 3, BootstrapLevel: &featureLevel}, clients, func(t *testing.T, f *txnFleet) {
-			f.setSyncDelays(2 * time.Millisecond)
-			sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
-			f.Net.SetLatency(sequencer, participant, 20*time.Millisecond)
-			f.Net.SetLatency(participant, sequencer, 20*time.Millisecond)
-
-			keys := []string{f.keyOn(2, "hot"), f.keyOn(3, "hot")}
-			load := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
-				first := slices.Index(f.clients, cl) % anchors
-				return f.putAll(cl, false /* conditional */, keys[first], keys[1-first])
-			})
-			time.Sleep(time.Second)
-			took = load.measure(t, 2*time.Second)
-		})
-		return took
-	}
-
-	for _, tc := range []struct{ clients, anchors int }{{24, 2}, {24, 1}, {4, 2}} {
-		t.Run(fmt.Sprintf("%d clients on %d anchors", tc.clients, tc.anchors), func(t *testing.T) {
-			without := run(t, level.TxnWaves-1, tc.clients, tc.anchors)
-			with := run(t, level.TxnWaves, tc.clients, tc.anchors)
-			if got, want := with[len(with)-1], without[len(without)-1]+250*time.Millisecond; got > want {
-				t.Errorf("the slowest transaction took %v, want at most %v", got, want)
-			}
-			if got, want := len(with), len(without)*3/4; got < want {
-				t.Errorf("got %d transactions, want at least %d", got, want)
-			}
-		})
-	}
 }

@@ -1,0 +1,98 @@
+package sim
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// These tests check that waves that cannot help delay a transaction by at most one short retry. Its keys are on shards 2 and 3.
+
+// compareToNoWaves measures a load at the feature level before waves and at theirs, and returns the numbers of transactions.
+func compareToNoWaves(t *testing.T, nodes, clients int, measure func(t *testing.T, f *txnFleet, keys []string) []time.Duration) (without, with int) {
+	var took [2][]time.Duration
+	for i, featureLevel := range []uint32{level.TxnWaves - 1, level.TxnWaves} {
+		withTxnFleet(t, Config{Nodes: nodes, Shards: 3, BootstrapLevel: &featureLevel}, clients, func(t *testing.T, f *txnFleet) {
+			f.setSyncDelays(2 * time.Millisecond)
+			took[i] = measure(t, f, []string{f.keyOn(2, "hot"), f.keyOn(3, "hot")})
+		})
+	}
+
+	got, want := slices.Max(took[1]), slices.Max(took[0])+250*time.Millisecond
+	t.Logf("the slowest of %d transactions took %v, and without waves %v of %d", len(took[1]), got, slices.Max(took[0]), len(took[0]))
+	if got > want {
+		t.Errorf("the slowest transaction took %v, want at most %v", got, want)
+	}
+	return len(took[0]), len(took[1])
+}
+
+// putBlindly returns a load that writes two keys, with one or both of their shards as anchors.
+func putBlindly(keys []string, anchors int) txnLoad {
+	return func(f *txnFleet, cl *client.Client) error {
+		first := slices.Index(f.clients, cl) % anchors
+		return f.putAll(cl, false /* conditional */, keys[first], keys[1-first])
+	}
+}
+
+// TestHotKeysFarFromSequencer: shard 1 cannot order the transactions, because its link to shard 3 is slow.
+func TestHotKeysFarFromSequencer(t *testing.T) {
+	for _, tc := range []struct{ clients, anchors int }{{24, 2}, {24, 1}, {4, 2}} {
+		t.Run(fmt.Sprintf("%d clients on %d anchors", tc.clients, tc.anchors), func(t *testing.T) {
+			without, with := compareToNoWaves(t, 9, tc.clients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+				sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
+				f.Net.SetLatency(sequencer, participant, 20*time.Millisecond)
+				f.Net.SetLatency(participant, sequencer, 20*time.Millisecond)
+
+				load := f.start(f.clients, 0, putBlindly(keys, tc.anchors))
+				time.Sleep(time.Second)
+				return load.measure(t, 2*time.Second)
+			})
+			if want := without * 3 / 4; with < want {
+				t.Errorf("got %d transactions, want at least %d", with, want)
+			}
+		})
+	}
+}
+
+// TestStutteringSequencer: the leader of shard 1 stalls for 140 ms at a time, and responds quickly for 20 ms in between.
+func TestStutteringSequencer(t *testing.T) {
+	compareToNoWaves(t, 9, 8, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+		sequencer := f.leaderOfShard(1)
+		load := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
+			first := rand.N(2)
+			return f.putAll(cl, false /* conditional */, keys[first], keys[1-first])
+		})
+		time.Sleep(300 * time.Millisecond)
+
+		f.running.Go(func() {
+			for sleepFor(f.ctx, 20*time.Millisecond) {
+				f.Net.SetPaused(sequencer, true)
+				time.Sleep(140 * time.Millisecond)
+				f.Net.SetPaused(sequencer, false)
+			}
+		})
+		return load.measure(t, 3*time.Second)
+	})
+}
+
+// TestIdleClientsRefillQueue: the clients in the queue were idle before, so they look older than a transaction that came first.
+func TestIdleClientsRefillQueue(t *testing.T) {
+	compareToNoWaves(t, 3, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+		f.setSyncDelays(5 * time.Millisecond)
+		for i, cl := range f.clients[1:] {
+			pauses := rand.New(rand.NewPCG(uint64(i), 0)) // the same at both levels
+			f.running.Go(func() {
+				for sleepFor(f.ctx, time.Duration(600+pauses.IntN(600))*time.Millisecond) {
+					_ = f.putAll(cl, true /* conditional */, keys...)
+				}
+			})
+		}
+		time.Sleep(2 * time.Second)
+		return f.start(f.clients[:1], 0, putBlindly(keys, 1)).measure(t, 4*time.Second)
+	})
+}
