@@ -154,9 +154,9 @@ func (s *routing) currentSeqSpace() *seqSpace {
 	defer s.mu.Unlock()
 	if s.seqSpace != nil {
 		s.seqSpace.mu.Lock()
-		full := s.seqSpace.full()
+		replace := s.seqSpace.needsReplacement()
 		s.seqSpace.mu.Unlock()
-		if !full {
+		if !replace {
 			return s.seqSpace
 		}
 	}

@@ -11,6 +11,10 @@ import (
 // cluster's deduplication state per sequence space. A full space is replaced by a new one.
 const seqWindow = 8192
 
+// stuckWindow replaces seqWindow behind a write with an unknown outcome. Most are never settled, and the cluster would keep the
+// records of all later writes in the space until they expire.
+const stuckWindow = 16
+
 // seqSpace is a sequence space: a client ID and the sequence numbers that identify its writes. Each shard has a current
 // space, which numbers new writes.
 //
@@ -27,6 +31,7 @@ type seqSpace struct {
 	mu               sync.Mutex // guards the fields below
 	next             uint64     // the next number; the first is 1
 	lowestUnfinished uint64     // the lowest number that may still be sent; equal to next if there is none
+	lastUnsettled    uint64     // the highest number of a write that has ended with an unknown outcome
 	// finished is a circular bitmap of the numbers in [lowestUnfinished, next), indexed modulo seqWindow.
 	finished [seqWindow / 64]uint64
 }
@@ -44,6 +49,19 @@ func newSeqSpace() *seqSpace {
 
 // full reports whether no number can be issued until a write finishes.
 func (s *seqSpace) full() bool { return s.next-s.lowestUnfinished >= seqWindow }
+
+// needsReplacement reports whether new writes should use another space. The caller holds mu.
+func (s *seqSpace) needsReplacement() bool {
+	isStuck := s.lowestUnfinished <= s.lastUnsettled && s.next-s.lowestUnfinished >= stuckWindow
+	return isStuck || s.full()
+}
+
+// noteUnsettled records that a write will stay unfinished, unless its caller settles it.
+func (s *seqSpace) noteUnsettled(seq uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lastUnsettled = max(s.lastUnsettled, seq)
+}
 
 // issue returns the next number. The caller holds mu, and the space is not full.
 func (s *seqSpace) issue() uint64 {

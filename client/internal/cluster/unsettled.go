@@ -32,6 +32,7 @@ func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
 	if invariant.Enabled {
 		invariant.Check(cl.identity().Acked < cl.seq, "C2: a write with an unknown outcome is not acknowledged")
 	}
+	cl.seqSpace.noteUnsettled(cl.seq)
 
 	key := bytes.Clone(cl.key())
 	if len(key) == 0 && cl.shard == nil { // the cluster keeps the record by slot, so any key of the slot will do
