@@ -84,6 +84,7 @@ type batch struct {
 	*Txns
 	key     BatchKey
 	term    uint64
+	began   time.Time
 	latches *latch.Table
 	retries sync.WaitGroup // transactions that have left the batch
 
@@ -127,7 +128,7 @@ func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Re
 		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i], tryLimit: maxWaveTries}
 	}
 
-	b := &batch{Txns: t, key: key, term: term, latches: t.cfg.Replica.Latches(term)}
+	b := &batch{Txns: t, key: key, term: term, began: time.Now(), latches: t.cfg.Replica.Latches(term)}
 	defer b.retries.Wait()
 	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
 		pending = b.attemptAll(ctx, pending)
@@ -276,10 +277,11 @@ func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcom
 	b.metrics.countAttempt(out, err)
 
 	isConflict := errors.Is(err, errDied) || errors.Is(err, errBlocked)
+	hasTime := time.Since(b.began) < maxWaveTime
 	switch {
-	case isConflict && b.mayRetryInWave(ctx, txn):
+	case isConflict && b.mayRetryInWave(ctx, txn) && hasTime:
 		b.blocked = append(b.blocked, txn)
-	case isConflict && txn.LimitsWait && b.waitsForQueue(txn):
+	case isConflict && txn.LimitsWait && b.waitsForQueue(txn) && hasTime:
 		b.setResult(txn, nil /* out */, ErrSendAlone)
 	case errors.Is(err, errRetry):
 		b.retryAlone(ctx, txn, err)
@@ -307,7 +309,7 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 
 	switch {
 	case !txn.LimitsWait && b.waitsForQueue(txn):
-		txn.tryLimit = min(max(b.try+triesAfterQueue, maxWaveTries), maxBlindTries)
+		txn.tryLimit = max(b.try+triesAfterQueue, maxWaveTries)
 	case txn.youngestQueued != 0:
 		txn.tryLimit = maxWaveTries
 	}

@@ -1,6 +1,7 @@
 package twophase
 
 import (
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -29,10 +30,11 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
 	maxWaveTries = 5
-	// A blind transaction gets up to maxBlindTries while it lets a queue drain, which delay it by less than 200 ms. Of these,
-	// triesAfterQueue follow the last one that has met the queue. See batch.waitsForQueue.
-	maxBlindTries   = 8
+	// A blind transaction gets more while it lets a queue drain, and triesAfterQueue follow the last one that has met the queue. See
+	// batch.waitsForQueue.
 	triesAfterQueue = 2
+	// maxWaveTime ends all tries, so that the delays of a sequencer or a queue cannot add up.
+	maxWaveTime = 100 * time.Millisecond
 
 	// probeInterval is the time between two selections, while an anchor wants waves.
 	probeInterval = time.Second
@@ -41,7 +43,7 @@ const (
 	probeTries   = 3
 	// maxLostTime is how long consecutive slow round trips may take in all, before an anchor gives up its sequencer.
 	maxLostTime = 60 * time.Millisecond
-	// avoidTime is how long an anchor avoids the sequencer that it has given up, which may pass a probe between two stalls.
+	// avoidTime is how long an anchor avoids a sequencer that it has given up, which may pass a probe between two stalls.
 	avoidTime = 2 * time.Second
 	// maxCandidates is the number of shards that an anchor tries.
 	maxCandidates = 4
@@ -55,21 +57,16 @@ type sequencerSelection struct {
 	orderedUntil  deadline
 	wanted        chan struct{}
 	givenUp       chan struct{}
-	chosen        atomic.Pointer[chosenSequencer]  // nil if none is known to respond
-	avoided       atomic.Pointer[avoidedSequencer] // the last one that was given up, or nil
-	searchFailed  atomic.Bool                      // the last search has found none
-	slowDecisions atomic.Int64                     // in a row; see noteDecision
-	lostTime      time.Duration                    // see isTooSlow; only the sending goroutine uses it
+	chosen        atomic.Pointer[chosenSequencer] // nil if none is known to respond
+	avoidedUntil  sync.Map                        // a time.Time for each shard that was given up
+	searchFailed  atomic.Bool                     // the last search has found none
+	slowDecisions atomic.Int64                    // in a row; see noteDecision
+	lostTime      time.Duration                   // see isTooSlow; only the sending goroutine uses it
 }
 
 type chosenSequencer struct {
 	shard uint32
 	order uint64
-}
-
-type avoidedSequencer struct {
-	shard uint32
-	until time.Time
 }
 
 // deadline is a point in time that is safe for concurrent use. The zero value has passed.
@@ -181,10 +178,16 @@ func (w *waves) selectSequencers() {
 
 // giveUp makes the anchor send its rounds directly, until it has found a sequencer again.
 func (s *sequencerSelection) giveUp(chosen *chosenSequencer) {
-	s.avoided.Store(&avoidedSequencer{shard: chosen.shard, until: time.Now().Add(avoidTime)})
+	s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
 	if s.chosen.CompareAndSwap(chosen, nil) {
 		notify.Wake(s.givenUp)
 	}
+}
+
+func (s *sequencerSelection) avoids(shard uint32) bool {
+	value, _ := s.avoidedUntil.Load(shard)
+	until, _ := value.(time.Time)
+	return time.Now().Before(until)
 }
 
 // findSequencer returns the first candidate that responds quickly, or nil. current may be nil.
@@ -193,7 +196,7 @@ func (w *waves) findSequencer(current *chosenSequencer) *chosenSequencer {
 	first := w.firstCandidate(len(shards))
 	for i := range min(len(shards), maxCandidates) {
 		shard := shards[(first+i)%len(shards)]
-		if avoided := w.selection.avoided.Load(); avoided != nil && avoided.shard == shard && time.Now().Before(avoided.until) {
+		if w.selection.avoids(shard) {
 			continue
 		}
 		if current != nil && current.shard == shard {

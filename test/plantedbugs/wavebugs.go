@@ -93,8 +93,8 @@ var waveBugs = []bug{
 			+ isLogSlow := s.slowDecisions.Load() >= maxSlowRounds && !BUG`}}},
 	{"stalled-sequencer-chosen", "An anchor returns at once to the sequencer that it has given up.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStutteringSequencer$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			- s.avoided.Store(&avoidedSequencer{shard: chosen.shard, until: time.Now().Add(avoidTime)})
-			+ if !BUG { s.avoided.Store(&avoidedSequencer{shard: chosen.shard, until: time.Now().Add(avoidTime)}) }`}}},
+			- s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
+			+ if !BUG { s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime)) }`}}},
 	{"wave-waits-for-participant", "A slow participant delays every wave.",
 		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
 			- if p.rounds >= maxSlowRounds {

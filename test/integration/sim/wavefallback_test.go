@@ -11,15 +11,16 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// These tests check that waves that cannot help delay a transaction by at most one short retry. Its keys are on shards 2 and 3.
+// These tests check that waves that cannot help delay a transaction by at most one short retry. Its keys are on the last two shards.
 
 // compareToNoWaves measures a load at the feature level before waves and at theirs, and returns the numbers of transactions.
-func compareToNoWaves(t *testing.T, nodes, clients int, measure func(t *testing.T, f *txnFleet, keys []string) []time.Duration) (without, with int) {
+func compareToNoWaves(t *testing.T, cfg Config, clients int, measure func(t *testing.T, f *txnFleet, keys []string) []time.Duration) (without, with int) {
 	var took [2][]time.Duration
 	for i, featureLevel := range []uint32{level.TxnWaves - 1, level.TxnWaves} {
-		withTxnFleet(t, Config{Nodes: nodes, Shards: 3, BootstrapLevel: &featureLevel}, clients, func(t *testing.T, f *txnFleet) {
+		cfg.BootstrapLevel = &featureLevel
+		withTxnFleet(t, cfg, clients, func(t *testing.T, f *txnFleet) {
 			f.setSyncDelays(2 * time.Millisecond)
-			took[i] = measure(t, f, []string{f.keyOn(2, "hot"), f.keyOn(3, "hot")})
+			took[i] = measure(t, f, []string{f.keyOn(uint32(cfg.Shards-1), "hot"), f.keyOn(uint32(cfg.Shards), "hot")})
 		})
 	}
 
@@ -43,7 +44,7 @@ func putBlindly(keys []string, anchors int) txnLoad {
 func TestHotKeysFarFromSequencer(t *testing.T) {
 	for _, tc := range []struct{ clients, anchors int }{{24, 2}, {24, 1}, {4, 2}} {
 		t.Run(fmt.Sprintf("%d clients on %d anchors", tc.clients, tc.anchors), func(t *testing.T) {
-			without, with := compareToNoWaves(t, 9, tc.clients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+			without, with := compareToNoWaves(t, Config{Nodes: 9, Shards: 3}, tc.clients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
 				sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
 				f.Net.SetLatency(sequencer, participant, 20*time.Millisecond)
 				f.Net.SetLatency(participant, sequencer, 20*time.Millisecond)
@@ -59,30 +60,50 @@ func TestHotKeysFarFromSequencer(t *testing.T) {
 	}
 }
 
-// TestStutteringSequencer: the leader of shard 1 stalls for 140 ms at a time, and responds quickly for 20 ms in between.
+// TestStutteringSequencer: the leaders of the other shards stall again and again, and respond quickly in between.
 func TestStutteringSequencer(t *testing.T) {
-	compareToNoWaves(t, 9, 8, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
-		sequencer := f.leaderOfShard(1)
-		load := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
-			first := rand.N(2)
-			return f.putAll(cl, false /* conditional */, keys[first], keys[1-first])
-		})
-		time.Sleep(300 * time.Millisecond)
+	const ms = time.Millisecond
+	for _, tc := range []struct {
+		name                       string
+		shards, conditionalClients int
+		stall, gap                 time.Duration
+	}{
+		{name: "one", shards: 3, stall: 140 * ms, gap: 20 * ms},
+		{name: "two", shards: 4, stall: 140 * ms, gap: 20 * ms},
+		{name: "too briefly to be given up", shards: 3, conditionalClients: 2, stall: 52 * ms, gap: 6 * ms},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			cfg := Config{Nodes: 3 * tc.shards, Shards: tc.shards}
+			compareToNoWaves(t, cfg, 8+tc.conditionalClients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+				put := func(conditional bool) txnLoad {
+					return func(f *txnFleet, cl *client.Client) error {
+						first := rand.N(2)
+						return f.putAll(cl, conditional, keys[first], keys[1-first])
+					}
+				}
+				load := f.start(f.clients[:8], 0, put(false /* conditional */))
+				f.start(f.clients[8:], 10 /* perSecond */, put(true /* conditional */))
+				time.Sleep(300 * ms)
 
-		f.running.Go(func() {
-			for sleepFor(f.ctx, 20*time.Millisecond) {
-				f.Net.SetPaused(sequencer, true)
-				time.Sleep(140 * time.Millisecond)
-				f.Net.SetPaused(sequencer, false)
-			}
+				for shard := 1; shard <= tc.shards-2; shard++ {
+					leader := f.leaderOfShard(shard)
+					f.running.Go(func() {
+						for sleepFor(f.ctx, tc.gap) {
+							f.Net.SetPaused(leader, true)
+							time.Sleep(tc.stall)
+							f.Net.SetPaused(leader, false)
+						}
+					})
+				}
+				return load.measure(t, 3*time.Second)
+			})
 		})
-		return load.measure(t, 3*time.Second)
-	})
+	}
 }
 
 // TestIdleClientsRefillQueue: the clients in the queue were idle before, so they look older than a transaction that came first.
 func TestIdleClientsRefillQueue(t *testing.T) {
-	compareToNoWaves(t, 3, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+	compareToNoWaves(t, Config{Nodes: 3, Shards: 3}, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
 		f.setSyncDelays(5 * time.Millisecond)
 		for i, cl := range f.clients[1:] {
 			pauses := rand.New(rand.NewPCG(uint64(i), 0)) // the same at both levels
