@@ -8,8 +8,8 @@ var clientBugs = []bug{
 			  src.count = p.count`}}},
 	{"unknown-write-pins-records", "After a write with an unknown outcome, a client acknowledges none of its next 8,000 writes.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestUnknownOutcomePinsFewRecords$", wantMessage: "dedupe records"}, []edit{{"client/internal/cluster", `
-			- return isStuck || s.full()
-			+ return (isStuck && !BUG) || s.full()`}}},
+			- if s.lowestUnfinished > s.lastUnsettled {
+			+ if s.lowestUnfinished > s.lastUnsettled || BUG {`}}},
 	{"validated-since-revision", "A batched read is validated against its own revision instead of the marks of its shards.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$", wantMessage: "first write"}, []edit{{"client", `
 			- if !lacksMark {

@@ -152,15 +152,16 @@ type routing struct {
 func (s *routing) currentSeqSpace() *seqSpace {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.seqSpace != nil {
-		s.seqSpace.mu.Lock()
-		replace := s.seqSpace.needsReplacement()
-		s.seqSpace.mu.Unlock()
-		if !replace {
-			return s.seqSpace
-		}
+	if s.seqSpace == nil {
+		s.seqSpace = newSeqSpace()
 	}
-	s.seqSpace = newSeqSpace()
+
+	s.seqSpace.mu.Lock()
+	replace := s.seqSpace.needsReplacement()
+	s.seqSpace.mu.Unlock()
+	if replace {
+		s.seqSpace = newReplacementSpace()
+	}
 	return s.seqSpace
 }
 

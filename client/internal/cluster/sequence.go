@@ -5,15 +5,16 @@ import (
 	"encoding/binary"
 	"math/bits"
 	"sync"
+	"time"
 )
 
 // seqWindow is the maximum distance between the lowest outstanding sequence number and the next one. It bounds the
 // cluster's deduplication state per sequence space. A full space is replaced by a new one.
 const seqWindow = 8192
 
-// stuckWindow replaces seqWindow behind a write with an unknown outcome. Most are never settled, and the cluster would keep the
-// records of all later writes in the space until they expire.
-const stuckWindow = 16
+// maxStuckTime is how long a write with an unknown outcome may keep a space from acknowledging later ones. Most such writes are
+// never settled, and the cluster would keep the records of all that follow until they expire.
+const maxStuckTime = time.Second
 
 // seqSpace is a sequence space: a client ID and the sequence numbers that identify its writes. Each shard has a current
 // space, which numbers new writes.
@@ -32,6 +33,8 @@ type seqSpace struct {
 	next             uint64     // the next number; the first is 1
 	lowestUnfinished uint64     // the lowest number that may still be sent; equal to next if there is none
 	lastUnsettled    uint64     // the highest number of a write that has ended with an unknown outcome
+	stuckAt          uint64     // lowestUnfinished, when needsReplacement last found it at or below lastUnsettled
+	stuckSince       time.Time  // when it first found that value
 	// finished is a circular bitmap of the numbers in [lowestUnfinished, next), indexed modulo seqWindow.
 	finished [seqWindow / 64]uint64
 }
@@ -47,13 +50,28 @@ func newSeqSpace() *seqSpace {
 	return s
 }
 
+// newReplacementSpace is newSeqSpace for a client that has written before. It skips and acknowledges the first number, because a
+// shard counts the writes of a client that has acknowledged nothing against its user's share of new clients.
+func newReplacementSpace() *seqSpace {
+	s := newSeqSpace()
+	s.finish(s.issue())
+	return s
+}
+
 // full reports whether no number can be issued until a write finishes.
 func (s *seqSpace) full() bool { return s.next-s.lowestUnfinished >= seqWindow }
 
 // needsReplacement reports whether new writes should use another space. The caller holds mu.
 func (s *seqSpace) needsReplacement() bool {
-	isStuck := s.lowestUnfinished <= s.lastUnsettled && s.next-s.lowestUnfinished >= stuckWindow
-	return isStuck || s.full()
+	if s.lowestUnfinished > s.lastUnsettled {
+		return s.full()
+	}
+
+	if s.stuckAt != s.lowestUnfinished {
+		s.stuckAt = s.lowestUnfinished
+		s.stuckSince = time.Now()
+	}
+	return time.Since(s.stuckSince) >= maxStuckTime || s.full()
 }
 
 // noteUnsettled records that a write will stay unfinished, unless its caller settles it.
