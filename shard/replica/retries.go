@@ -95,6 +95,9 @@ func (r *Replica) MaxFloorForMemos() uint64 {
 	now := r.cfg.Clock.Now()
 	floor := now - min(now, revision.FromDuration(r.memoRetention()))
 
+	// While revisions are ahead of the clocks, they rise only with writes. Records expire in real time nevertheless.
+	floor = max(floor, r.proposer.beyondMemoRetention.Load())
+
 	// A restore raises the floor without dropping a memo, and compacts the history to exactly that revision. The number of
 	// records alone proves nothing: it falls when slots move or clients acknowledge their writes.
 	state := r.store.State()

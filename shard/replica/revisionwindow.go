@@ -40,10 +40,13 @@ func (w *revisionWindow) add(now time.Time, revision uint64) {
 }
 
 // newestExpired returns the newest revision that was added at least length ago; 0 if there is none.
-func (w *revisionWindow) newestExpired(now time.Time) uint64 {
+func (w *revisionWindow) newestExpired(now time.Time) uint64 { return w.newestOlderThan(w.length, now) }
+
+// newestOlderThan is newestExpired for an age up to the window's length.
+func (w *revisionWindow) newestOlderThan(age time.Duration, now time.Time) uint64 {
 	var revision uint64
 	for _, s := range w.samples {
-		if now.Sub(s.takenAt) < w.length {
+		if now.Sub(s.takenAt) < age {
 			break
 		}
 		revision = s.revision

@@ -10,6 +10,10 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestUnknownOutcomePinsFewRecords$", wantMessage: "dedupe records"}, []edit{{"client/internal/cluster", `
 			- if s.lowestUnfinished > s.lastUnsettled {
 			+ if s.lowestUnfinished > s.lastUnsettled || BUG {`}}},
+	{"keys-rejected-after-jump", "A shard rejects all idempotency keys while its revisions are ahead of the time.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeysAfterClockJump$", wantMessage: "a new key was rejected"}, []edit{{"shard/replica", `
+			- floor = max(floor, r.proposer.beyondMemoRetention.Load())
+			+ if !BUG { floor = max(floor, r.proposer.beyondMemoRetention.Load()) }`}}},
 	{"validated-since-revision", "A batched read is validated against its own revision instead of the marks of its shards.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$", wantMessage: "first write"}, []edit{{"client", `
 			- if !lacksMark {

@@ -112,3 +112,23 @@ func TestIdempotencyKeyAfterRestore(t *testing.T) {
 		}
 	})
 }
+
+// TestIdempotencyKeysAfterClockJump: keys keep working while revisions are far ahead of the corrected clocks.
+func TestIdempotencyKeysAfterClockJump(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, Retention: shard.DefaultRetention}
+	cfg.Retention.History = time.Hour
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		c.JumpClock("n1", time.Hour)
+		_, err := cl.Put(t.Context(), "k", nil)
+		noError(t, err)
+		c.JumpClock("n1", -time.Hour)
+
+		// The first entry after the pause expires all records.
+		time.Sleep(cfg.Retention.Dedupe + time.Second)
+		for i := range 3 {
+			if _, err := cl.ClaimIdempotencyKey(t.Context(), fmt.Sprint(i), 0 /* fingerprint */); err != nil {
+				t.Fatalf("a new key was rejected: %v", err)
+			}
+		}
+	})
+}
