@@ -3,7 +3,6 @@ package twophase
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -17,9 +16,6 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
 )
-
-// ErrSendAlone is latch.ErrLocked for a transaction with LimitsWait that would get further tries if it delayed no others.
-var ErrSendAlone = fmt.Errorf("%w: send it on its own", latch.ErrLocked)
 
 // Result is what Execute would return for one transaction of a batch.
 type Result struct {
@@ -99,16 +95,14 @@ type batch struct {
 // batchedTxn is a transaction of a batch.
 type batchedTxn struct {
 	*Txn
-	age      fsm.Age
-	result   *Result
-	tryLimit int // raised above maxWaveTries while it lets a queue drain
+	age    fsm.Age
+	result *Result
 
 	// These fields describe the current attempt.
 	id             fsm.TxnID
 	floor          uint64
 	decision       *logpb.Decide
 	mayHaveIntents bool
-	youngestQueued uint64 // see latch.Table.YoungestClientLatch; the maximum over the shards that have blocked it
 }
 
 // ExecuteBatch is Execute for transactions with the same Group and BatchKey. They are prepared by one round per participant, and
@@ -125,7 +119,7 @@ func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Re
 	results := make([]Result, len(txns))
 	pending := make([]*batchedTxn, len(txns))
 	for i, txn := range txns {
-		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i], tryLimit: maxWaveTries}
+		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i]}
 	}
 
 	b := &batch{Txns: t, key: key, term: term, began: time.Now(), latches: t.cfg.Replica.Latches(term)}
@@ -192,22 +186,19 @@ func (b *batch) beginAttempt(ctx context.Context, txn *batchedTxn) bool {
 	}
 	txn.decision = &logpb.Decide{Id: txn.id.PB(), Participants: b.participants}
 	txn.mayHaveIntents = false
-	txn.youngestQueued = 0
 	b.cfg.OnStep(StepBegun)
 	if b.route.isOrdered() {
 		return true // this shard's round acquires the latch
 	}
 
-	accesses := fsm.AccessesOf(txn.Parts[b.cfg.Shard])
 	err := b.latches.TryAcquire(latch.Request{
 		ID:             latch.ID{Txn: txn.id},
 		Age:            txn.age,
-		Accesses:       accesses,
+		Accesses:       fsm.AccessesOf(txn.Parts[b.cfg.Shard]),
 		OwnClientLatch: txn.ClientLatch,
 	})
 	switch {
 	case errors.Is(err, latch.ErrDied):
-		txn.youngestQueued = b.latches.YoungestClientLatch(accesses)
 		b.endAttempt(ctx, txn, nil /* out */, errDied)
 	case errors.Is(err, latch.ErrLocked):
 		b.endAttempt(ctx, txn, nil /* out */, errBlocked)
@@ -277,12 +268,9 @@ func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcom
 	b.metrics.countAttempt(out, err)
 
 	isConflict := errors.Is(err, errDied) || errors.Is(err, errBlocked)
-	hasTime := time.Since(b.began) < maxWaveTime
 	switch {
-	case isConflict && b.mayRetryInWave(ctx, txn) && hasTime:
+	case isConflict && b.mayRetryInWave(ctx, txn):
 		b.blocked = append(b.blocked, txn)
-	case isConflict && txn.LimitsWait && b.waitsForQueue(txn) && hasTime:
-		b.setResult(txn, nil /* out */, ErrSendAlone)
 	case errors.Is(err, errRetry):
 		b.retryAlone(ctx, txn, err)
 	default:
@@ -307,24 +295,11 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 		w.noteBlindConflict()
 	}
 
-	switch {
-	case !txn.LimitsWait && b.waitsForQueue(txn):
-		txn.tryLimit = max(b.try+triesAfterQueue, maxWaveTries)
-	case txn.youngestQueued != 0:
-		txn.tryLimit = maxWaveTries
-	}
-	return w.allowsTry(b.try+1, txn.tryLimit, b.key.blind)
-}
-
-// waitsForQueue reports whether a transaction should let the client latches on its keys drain, instead of joining their queue. If
-// all blind transactions joined it, it would never end, and none would be ordered again.
-//
-// Waiting is pointless if the transaction cannot be ordered afterward, or if a younger latch shows that the queue is being refilled.
-func (b *batch) waitsForQueue(txn *batchedTxn) bool {
-	w := b.waves.Load()
-	canBeOrdered := w != nil && w.selection.chosen.Load() != nil && b.key.blind && !b.missedWave
-	isQueueOlder := txn.youngestQueued != 0 && txn.youngestQueued <= txn.age.Revision
-	return canBeOrdered && isQueueOlder && txn.ClientLatch == 0
+	// A blind transaction that can be ordered uses all its time. If it joined a queue of client latches at once, so would those that
+	// it blocks, and the queue would never end.
+	canBeOrdered := b.key.blind && !b.missedWave
+	hasTries := b.try < maxWaveTries || canBeOrdered
+	return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
 }
 
 // retryAlone makes a transaction leave the batch. cause wraps errRetry.

@@ -137,7 +137,6 @@ func (txn *batchedTxn) countVotes(results []roundResult, index int) (maxRevision
 			reply := result.replies[index]
 			partErr = roundError(reply)
 			maxRevision = max(maxRevision, reply.Revision)
-			txn.youngestQueued = max(txn.youngestQueued, reply.YoungestQueued)
 			txn.decision.CompareFailed = txn.decision.CompareFailed || fsm.Code(reply.Code) == fsm.ElseExecuted
 		}
 		txn.mayHaveIntents = txn.mayHaveIntents || partErr == nil || result.err != nil

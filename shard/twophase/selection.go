@@ -28,11 +28,8 @@ const (
 	// orderedTime is how long blind transactions are ordered after one has conflicted.
 	orderedTime = time.Second
 
-	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves.
+	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves, unless it is blind.
 	maxWaveTries = 5
-	// A blind transaction gets more while it lets a queue drain, and triesAfterQueue follow the last one that has met the queue. See
-	// batch.waitsForQueue.
-	triesAfterQueue = 2
 	// maxWaveTime ends all tries, so that the delays of a sequencer or a queue cannot add up.
 	maxWaveTime = 100 * time.Millisecond
 
@@ -99,8 +96,8 @@ func (w *waves) noteDecision(took time.Duration, lazy bool) {
 
 // allowsTry reports whether a transaction that has conflicted may make a further attempt in a wave. Otherwise its client queues for
 // a latch. That guarantees its turn, but costs entries of its own, and blocks the ordered transactions on these keys.
-func (w *waves) allowsTry(try, limit int, blind bool) bool {
-	return try <= limit && w.requestWaves(blind) && !w.selection.searchFailed.Load()
+func (w *waves) allowsTry(blind bool) bool {
+	return w.requestWaves(blind) && !w.selection.searchFailed.Load()
 }
 
 // chooseRoute returns the route for a batch.

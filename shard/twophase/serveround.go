@@ -102,22 +102,16 @@ func tryLatches(
 	latched = make([]int, 0, len(prepares))
 	for i, c := range prepares {
 		p := c.GetPrepare()
-		accesses := fsm.AccessesOf(p.Txn)
 		err := latches.TryAcquire(latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
 			Age:            fsm.AgeOf(p.Age),
-			Accesses:       accesses,
+			Accesses:       fsm.AccessesOf(p.Txn),
 			OwnClientLatch: clientLatches[i],
 			Order:          p.Order,
 		})
-
-		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked)}
-		switch {
-		case err == nil:
+		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
+		if err == nil {
 			latched = append(latched, i)
-		case errors.Is(err, latch.ErrDied):
-			replies[i].LostConflict = true
-			replies[i].YoungestQueued = latches.YoungestClientLatch(accesses)
 		}
 	}
 	return replies, latched

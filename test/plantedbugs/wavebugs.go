@@ -65,16 +65,12 @@ var waveBugs = []bug{
 	// Waves
 	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
-			- return canBeOrdered && isQueueOlder && txn.ClientLatch == 0
-			+ return canBeOrdered && isQueueOlder && txn.ClientLatch == 0 && !BUG`}}},
-	{"waits-for-refilled-queue", "Blind transactions use all their tries to let a queue drain that others keep joining.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestHotKeysFarFromSequencer$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			- isQueueOlder := txn.youngestQueued != 0 && txn.youngestQueued <= txn.age.Revision
-			+ isQueueOlder := txn.youngestQueued != 0 && (txn.youngestQueued <= txn.age.Revision || BUG)`}}},
+			- canBeOrdered := b.key.blind && !b.missedWave
+			+ canBeOrdered := b.key.blind && !b.missedWave && !BUG`}}},
 	{"tries-during-doubt", "Blind transactions delay their messages to let a queue drain that waits for a transaction in doubt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDoubtSparesColdKeysOfClient$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
-			- case !txn.LimitsWait && b.waitsForQueue(txn):
-			+ case (!txn.LimitsWait || BUG) && b.waitsForQueue(txn):`}}},
+			- return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
+			+ return hasTries && (time.Since(b.began) < maxWaveTime || BUG) && w.allowsTry(b.key.blind)`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {
@@ -92,7 +88,7 @@ var waveBugs = []bug{
 			- isLogSlow := s.slowDecisions.Load() >= maxSlowRounds
 			+ isLogSlow := s.slowDecisions.Load() >= maxSlowRounds && !BUG`}}},
 	{"stalled-sequencer-chosen", "An anchor returns at once to the sequencer that it has given up.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStutteringSequencer$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestStutteringSequencer$", wantMessage: "want at"}, []edit{{"shard/twophase", `
 			- s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
 			+ if !BUG { s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime)) }`}}},
 	{"wave-waits-for-participant", "A slow participant delays every wave.",

@@ -74,7 +74,7 @@ func TestStutteringSequencer(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			cfg := Config{Nodes: 3 * tc.shards, Shards: tc.shards}
-			compareToNoWaves(t, cfg, 8+tc.conditionalClients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+			without, with := compareToNoWaves(t, cfg, 8+tc.conditionalClients, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
 				put := func(conditional bool) txnLoad {
 					return func(f *txnFleet, cl *client.Client) error {
 						first := rand.N(2)
@@ -97,12 +97,15 @@ func TestStutteringSequencer(t *testing.T) {
 				}
 				return load.measure(t, 3*time.Second)
 			})
+			if with < without {
+				t.Errorf("got %d transactions, want at least %d", with, without)
+			}
 		})
 	}
 }
 
-// TestIdleClientsRefillQueue: the clients in the queue were idle before, so they look older than a transaction that came first.
-func TestIdleClientsRefillQueue(t *testing.T) {
+// TestQueueThatNeverDrains: conditional transactions keep refilling the queue that a blind one is waiting out.
+func TestQueueThatNeverDrains(t *testing.T) {
 	compareToNoWaves(t, Config{Nodes: 3, Shards: 3}, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
 		f.setSyncDelays(5 * time.Millisecond)
 		for i, cl := range f.clients[1:] {
