@@ -399,14 +399,20 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
+		deadline := c.cluster.Deadline(ctx)
 		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, c.participantsOf(&t, operation.Slot))
-		if err != nil {
+		switch {
+		case errors.Is(err, errRetryAlone) && blockedWithoutEffect(err):
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithDeadline(ctx, deadline) // for the request below
+			defer cancel()
+		case err != nil:
 			return res, err
-		}
-		if batched.Txn == nil {
+		case batched.Txn == nil:
 			return res, &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
+		default:
+			return t.newResult(batched.Txn), nil
 		}
-		return t.newResult(batched.Txn), nil
 	}
 
 	var resp *kvdpb.TxnResponse

@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
 
 var (
@@ -26,6 +27,8 @@ var (
 	ErrOutcomeUnknown = consensus.ErrOutcomeUnknown
 	// ErrLocked means that a conflicting transaction took too long. Nothing was done.
 	ErrLocked = latch.ErrLocked
+	// ErrSendAlone is an ErrLocked after which the transaction should be sent in a request of its own.
+	ErrSendAlone = twophase.ErrSendAlone
 	// ErrNoQuorum means that too few voters responded in time. The operation had no effect.
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.

@@ -3,6 +3,7 @@ package twophase
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -16,6 +17,9 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
 )
+
+// ErrSendAlone is latch.ErrLocked for a transaction with LimitsWait that would get further tries if it delayed no others.
+var ErrSendAlone = fmt.Errorf("%w: send it on its own", latch.ErrLocked)
 
 // Result is what Execute would return for one transaction of a batch.
 type Result struct {
@@ -268,8 +272,11 @@ func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcom
 	b.metrics.countAttempt(out, err)
 
 	isConflict := errors.Is(err, errDied) || errors.Is(err, errBlocked)
+	mayRetry := isConflict && b.mayRetryInWave(ctx, txn)
 	switch {
-	case isConflict && b.mayRetryInWave(ctx, txn):
+	case mayRetry && txn.LimitsWait && b.try >= maxWaveTries:
+		b.setResult(txn, nil /* out */, ErrSendAlone)
+	case mayRetry:
 		b.blocked = append(b.blocked, txn)
 	case errors.Is(err, errRetry):
 		b.retryAlone(ctx, txn, err)
@@ -285,7 +292,7 @@ func (b *batch) releaseOwnLatch(txn *batchedTxn) {
 	}
 }
 
-// mayRetryInWave is called after a conflict, and reports whether the transaction gets another try in this batch.
+// mayRetryInWave is called after a conflict, and reports whether the transaction gets another try in a wave.
 func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 	w := b.waves.Load()
 	if w == nil || txn.ClientLatch != 0 || ctx.Err() != nil {
@@ -297,8 +304,8 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 
 	// A blind transaction that can be ordered uses all its time. If it joined a queue of client latches at once, so would those that
 	// it blocks, and the queue would never end.
-	canBeOrdered := b.key.blind && !b.missedWave
-	hasTries := b.try < maxWaveTries || canBeOrdered
+	letsQueueDrain := b.key.blind && !b.missedWave
+	hasTries := b.try < maxWaveTries || letsQueueDrain
 	return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
 }
 

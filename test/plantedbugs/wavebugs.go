@@ -65,12 +65,16 @@ var waveBugs = []bug{
 	// Waves
 	{"latch-queue-never-drains", "Once blind transactions queue for latches, they are never ordered again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchQueueDrains$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
-			- canBeOrdered := b.key.blind && !b.missedWave
-			+ canBeOrdered := b.key.blind && !b.missedWave && !BUG`}}},
-	{"tries-during-doubt", "Blind transactions delay their messages to let a queue drain that waits for a transaction in doubt.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestDoubtSparesColdKeysOfClient$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
+			- hasTries := b.try < maxWaveTries || letsQueueDrain
+			+ hasTries := b.try < maxWaveTries || (letsQueueDrain && !BUG)`}}},
+	{"tries-in-shared-message", "Blind transactions use all their time although others wait for their message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHotBurstSparesColdKeys$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
+			- case mayRetry && txn.LimitsWait && b.try >= maxWaveTries:
+			+ case mayRetry && txn.LimitsWait && b.try >= maxWaveTries && !BUG:`}}},
+	{"blind-tries-too-long", "A blind transaction keeps trying for a second while others queue for its keys.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueThatNeverDrains$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
 			- return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
-			+ return hasTries && (time.Since(b.began) < maxWaveTime || BUG) && w.allowsTry(b.key.blind)`}}},
+			+ return hasTries && (time.Since(b.began) < maxWaveTime || BUG && time.Since(b.began) < time.Second) && w.allowsTry(b.key.blind)`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {

@@ -180,6 +180,7 @@ func Convert(err error) *kvdpb.Error {
 		for _, target := range row.errors {
 			if errors.Is(err, target) {
 				pb.Reason = row.Reason
+				pb.RetryAlone = errors.Is(err, shard.ErrSendAlone)
 				if errors.Is(err, shard.ErrNoSpace) {
 					pb.RetryAfterMs = uint32(diskFullRetryDelay / time.Millisecond)
 				} else if row.Reason == kvdpb.Reason_REASON_OVERLOADED {

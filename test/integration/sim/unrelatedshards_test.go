@@ -362,3 +362,63 @@ func TestSequencerFarFromParticipant(t *testing.T) {
 		}
 	})
 }
+
+// TestHotBurstSparesColdKeys: a writer that needs a down shard keeps the keys of some transactions locked. Those on unused keys share
+// messages with them.
+func TestHotBurstSparesColdKeys(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 2, func(t *testing.T, f *txnFleet) {
+		f.setSyncDelays(5 * time.Millisecond)
+		for _, node := range f.replicasByShard()[3] {
+			f.Crash(node)
+		}
+		time.Sleep(2 * time.Second)
+		f.running.Go(func() {
+			for sleepFor(f.ctx, 5*time.Millisecond) {
+				_ = f.putAll(f.clients[1], false /* conditional */, f.keyOn(1, "hot"), f.keyOn(2, "hot"), f.keyOn(3, "hot"))
+			}
+		})
+
+		cl := f.clients[0]
+		cold := new(latencies)
+		for burst := range 10 {
+			time.Sleep(200 * time.Millisecond)
+			put(t, cl, f.keyOn(2, "fresh"), "")
+			ctx, cancel := context.WithCancel(f.ctx)
+			blocked := &txnFleet{Cluster: f.Cluster, ctx: ctx, owners: f.owners}
+			send := func(group *sync.WaitGroup, call func()) {
+				group.Go(call)
+				time.Sleep(100 * time.Microsecond)
+			}
+
+			// The first ones fill the client's window.
+			var measured sync.WaitGroup
+			for n := range 16 {
+				name := fmt.Sprint("stuck", burst, "/", n)
+				send(&f.running, func() { _ = blocked.putAll(cl, false /* conditional */, f.keyOn(1, name), f.keyOn(3, name)) })
+			}
+			for n := range 30 {
+				send(&f.running, func() { _ = blocked.putAll(cl, false /* conditional */, f.keyOn(1, "hot"), f.keyOn(2, "hot")) })
+				if n < 20 {
+					continue
+				}
+				send(&measured, func() {
+					name, began := fmt.Sprint("cold", burst, "/", n), time.Now()
+					if err := f.putAll(cl, false /* conditional */, f.keyOn(1, name), f.keyOn(2, name)); err != nil {
+						t.Error(err)
+					}
+					cold.mu.Lock()
+					defer cold.mu.Unlock()
+					cold.took = append(cold.took, time.Since(began))
+				})
+			}
+			measured.Wait()
+			cancel()
+		}
+
+		took := cold.measure(t, 0)
+		t.Logf("median %v, slowest %v", took[len(took)/2], slices.Max(took))
+		if median := took[len(took)/2]; median > 125*time.Millisecond {
+			t.Errorf("got a median of %v, want at most 125ms", median)
+		}
+	})
+}
