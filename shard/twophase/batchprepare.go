@@ -93,6 +93,11 @@ func (b *batch) sendPrepares(ctx context.Context, txns []*batchedTxn) (results [
 		return results, wave
 	}
 
+	// Even if the direct prepares are blocked, those of the wave may still arrive and succeed.
+	for _, txn := range txns {
+		txn.mayHaveIntents = b.route.waves != nil
+	}
+
 	// The last round uses this goroutine.
 	var rounds sync.WaitGroup
 	for k, i := range missing {

@@ -95,6 +95,10 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestStutteringSequencer$", wantMessage: "want at"}, []edit{{"shard/twophase", `
 			- s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
 			+ if !BUG { s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime)) }`}}},
+	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
+			- txn.mayHaveIntents = b.route.waves != nil
+			+ txn.mayHaveIntents = b.route.waves != nil && !BUG`}}},
 	{"wave-waits-for-participant", "A slow participant delays every wave.",
 		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
 			- if p.rounds >= maxSlowRounds {

@@ -104,6 +104,45 @@ func TestStutteringSequencer(t *testing.T) {
 	}
 }
 
+// TestLateWave: a prepare is blocked on the direct path, and its copy from shard 1 arrives when the key is free again.
+func TestLateWave(t *testing.T) {
+	compareToNoWaves(t, Config{Nodes: 9, Shards: 3}, 22, func(t *testing.T, f *txnFleet, _ []string) (took []time.Duration) {
+		f.setSyncDelays(5 * time.Millisecond)
+		tags := []string{1: f.keyOn(1, "tag"), 2: f.keyOn(2, "tag"), 3: f.keyOn(3, "tag")}
+		key := func(shard int, name any) string { return fmt.Sprintf("{%s}%v", tags[shard], name) }
+		keepBusy := func(f *txnFleet, cl *client.Client) error {
+			number := slices.Index(f.clients, cl)
+			return f.putAll(cl, true /* conditional */, key(1+number%2, number), key(2-number%2, number))
+		}
+		f.start(f.clients[2:], 0, keepBusy)
+		time.Sleep(200 * time.Millisecond)
+
+		sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
+		for trial := range 20 {
+			noError(t, f.putAll(f.clients[0], true /* conditional */, key(2, "warm"), key(3, "warm")))
+			f.Net.SetLatency(sequencer, participant, 45*time.Millisecond)
+
+			hot := key(3, fmt.Sprint("hot", trial))
+			rivalErr := make(chan error, 1)
+			time.AfterFunc(time.Duration(18+trial)*time.Millisecond, func() {
+				rivalErr <- f.putAll(f.clients[1], true /* conditional */, hot, key(2, "rival"))
+			})
+			began := time.Now()
+			noError(t, f.putAll(f.clients[0], true /* conditional */, key(2, "own"), hot))
+			took = append(took, time.Since(began))
+			noError(t, <-rivalErr)
+
+			f.Net.SetLatency(sequencer, participant, 250*time.Microsecond)
+			time.Sleep(120 * time.Millisecond)
+		}
+
+		if swept := f.Metric(participant, "kvd_txn_settled_total", "aborted"); swept > 0 {
+			t.Errorf("the sweep had to abort %v intents, want none", swept)
+		}
+		return took
+	})
+}
+
 // TestQueueThatNeverDrains: conditional transactions keep refilling the queue that a blind one is waiting out.
 func TestQueueThatNeverDrains(t *testing.T) {
 	compareToNoWaves(t, Config{Nodes: 3, Shards: 3}, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
