@@ -38,7 +38,8 @@ const (
 	// maxRoundTrip excludes a sequencer that is too slow or too far away. It gets probeTries, because this node may be the slow one.
 	maxRoundTrip = 5 * time.Millisecond
 	probeTries   = 3
-	// maxLostTime is how long consecutive slow round trips may take in all, before an anchor gives up its sequencer.
+	// maxLostTime is how long slow round trips may take in all, before an anchor gives up its sequencer. Quick requests earn back
+	// half of their duration, so a sequencer may lose a third of the time.
 	maxLostTime = 60 * time.Millisecond
 	// avoidTime is how long an anchor avoids a sequencer that it has given up, which may pass a probe between two stalls.
 	avoidTime = 2 * time.Second
@@ -133,7 +134,7 @@ func (w *waves) requestWaves(blind bool) bool {
 // anchor should give up the sequencer. A round trip that is short compared with the wave only shows that the CPUs are busy.
 func (s *sequencerSelection) isTooSlow(roundTrip, held time.Duration) bool {
 	if roundTrip <= max(maxRoundTrip, held/3) {
-		s.lostTime = 0
+		s.lostTime = max(0, s.lostTime-(roundTrip+held)/2)
 		return false
 	}
 

@@ -95,6 +95,10 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestStutteringSequencer$", wantMessage: "want at"}, []edit{{"shard/twophase", `
 			- s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
 			+ if !BUG { s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime)) }`}}},
+	{"stalls-forgotten", "One quick wave makes an anchor keep a sequencer that is stalled most of the time.",
+		testRun{pkg: "shard/twophase", pattern: "^TestRepeatedStalls$", wantMessage: "given up: got false"}, []edit{{"shard/twophase", `
+			- s.lostTime = max(0, s.lostTime-(roundTrip+held)/2)
+			+ s.lostTime = max(0, s.lostTime-(roundTrip+held)/2); if BUG { s.lostTime = 0 }`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil
