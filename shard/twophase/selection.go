@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
 // A wave saves log entries, but takes a round trip longer than a round. So an anchor uses waves only in two cases:
@@ -202,7 +201,7 @@ func (w *waves) findSequencer(current *chosenSequencer) *chosenSequencer {
 		}
 
 		for range probeTries {
-			reply, err := w.callSequencer(shard, &peerpb.WaveRequest{Anchor: w.cfg.Shard, Probe: true}, maxRoundTrip)
+			reply, err := w.probe(shard, maxRoundTrip)
 			if err == nil {
 				return &chosenSequencer{shard: shard, order: reply.Order}
 			}

@@ -44,6 +44,7 @@ type waves struct {
 	newBatch  chan struct{}
 	selection sequencerSelection
 	lastReply *peerpb.WaveReply // only for assertions, in the sending goroutine
+	repliedAt time.Time         // of the last wave; only in the sending goroutine
 
 	mu          sync.Mutex // guards what follows
 	batches     []*waveBatch
@@ -247,7 +248,7 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 	}
 
 	start := time.Now()
-	reply, err := w.callSequencer(chosen.shard, req, waveTimeout)
+	reply, err := w.sendWave(chosen.shard, req)
 	if err != nil {
 		w.cfg.Logger.Debug("transaction sequencer does not respond", "sequencer", chosen.shard, "error", err)
 		w.selection.giveUp(chosen)
@@ -273,6 +274,27 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 		w.selection.chosen.CompareAndSwap(chosen, &chosenSequencer{shard: chosen.shard, order: reply.Order})
 	}
 	return reply
+}
+
+// sendWave is callSequencer for a wave. After a pause it probes first, which fails sooner. Otherwise anchors would wait for a failed
+// sequencer one after the other, and so would a transaction that needs the keys of their transactions.
+func (w *waves) sendWave(shard uint32, req *peerpb.WaveRequest) (*peerpb.WaveReply, error) {
+	if time.Since(w.repliedAt) > maxRoundTime {
+		if _, err := w.probe(shard, maxRoundTime); err != nil {
+			return nil, err
+		}
+	}
+
+	reply, err := w.callSequencer(shard, req, waveTimeout)
+	if err == nil {
+		w.repliedAt = time.Now()
+	}
+	return reply, err
+}
+
+// probe sends a request that a sequencer answers at once.
+func (w *waves) probe(shard uint32, timeout time.Duration) (*peerpb.WaveReply, error) {
+	return w.callSequencer(shard, &peerpb.WaveRequest{Anchor: w.cfg.Shard, Probe: true}, timeout)
 }
 
 // callSequencer sends a request to the leader of a shard, and checks that the reply matches it.

@@ -99,6 +99,10 @@ var waveBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestRepeatedStalls$", wantMessage: "given up: got false"}, []edit{{"shard/twophase", `
 			- s.lostTime = max(0, s.lostTime-(roundTrip+held)/2)
 			+ s.lostTime = max(0, s.lostTime-(roundTrip+held)/2); if BUG { s.lostTime = 0 }`}}},
+	{"idle-sequencer-not-probed", "Anchors wait for a failed sequencer one after the other.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestAnchorsTimeOutTogether$", wantMessage: "want at most"}, []edit{{"shard/twophase", `
+			- if time.Since(w.repliedAt) > maxRoundTime {
+			+ if time.Since(w.repliedAt) > maxRoundTime && !BUG {`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -140,6 +141,50 @@ func TestLateWave(t *testing.T) {
 			t.Errorf("the sweep had to abort %v intents, want none", swept)
 		}
 		return took
+	})
+}
+
+// TestAnchorsTimeOutTogether: shard 1 fails while two anchors are idle. A transaction of anchor 2 then needs a key from one that
+// anchor 3 has sent later.
+func TestAnchorsTimeOutTogether(t *testing.T) {
+	compareToNoWaves(t, Config{Nodes: 9, Shards: 3}, 24, func(t *testing.T, f *txnFleet, _ []string) []time.Duration {
+		key := func(shard uint32, name any) string { return fmt.Sprintf("{%s}%v", f.keyOn(shard, "tag"), name) }
+		putOwnKeys := func(clients []*client.Client, anchor, participant uint32, callers *sync.WaitGroup) {
+			for _, cl := range clients {
+				number := slices.Index(f.clients, cl)
+				callers.Go(func() { noError(t, f.putAll(cl, true /* conditional */, key(anchor, number), key(participant, number))) })
+			}
+		}
+		makeAnchor3Busy := func() {
+			var callers sync.WaitGroup
+			defer callers.Wait()
+			putOwnKeys(f.clients[2:8], 2, 3, &callers)
+			callers.Wait() // their intents remain for a while
+			putOwnKeys(f.clients[8:], 3, 2, &callers)
+			time.Sleep(500 * time.Microsecond)
+			noError(t, f.putAll(f.clients[1], true /* conditional */, key(3, "shared"), key(2, "rival")))
+		}
+
+		// Both anchors choose shard 1.
+		sequencerNodes, all := f.replicasByShard()[1], f.clients
+		f.clients = all[:3]
+		contend(t, f, key(2, "hot1"), key(3, "hot2"))
+		f.clients = all
+		makeAnchor3Busy()
+		time.Sleep(200 * time.Millisecond)
+		for _, node := range sequencerNodes {
+			f.Crash(node)
+		}
+
+		var later sync.WaitGroup
+		defer later.Wait()
+		later.Go(func() {
+			time.Sleep(130 * time.Millisecond)
+			makeAnchor3Busy()
+		})
+		began := time.Now()
+		noError(t, f.putAll(f.clients[0], false /* conditional */, key(2, "own"), key(3, "shared")))
+		return []time.Duration{time.Since(began)}
 	})
 }
 
