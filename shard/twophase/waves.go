@@ -247,13 +247,18 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 		w.cfg.OnStep(StepSendDecision)
 	}
 
+	var reply *peerpb.WaveReply
+	err := w.probeIfIdle(chosen.shard)
 	start := time.Now()
-	reply, err := w.sendWave(chosen.shard, req)
+	if err == nil {
+		reply, err = w.callSequencer(chosen.shard, req, waveTimeout)
+	}
 	if err != nil {
 		w.cfg.Logger.Debug("transaction sequencer does not respond", "sequencer", chosen.shard, "error", err)
 		w.selection.giveUp(chosen)
 		return nil
 	}
+	w.repliedAt = time.Now()
 
 	if invariant.Enabled {
 		isSameSequencer := reply.Order == w.lastReply.GetOrder()
@@ -276,20 +281,13 @@ func (w *waves) send(req *peerpb.WaveRequest, hasResolves bool) *peerpb.WaveRepl
 	return reply
 }
 
-// sendWave is callSequencer for a wave. After a pause it probes first, which fails sooner. Otherwise anchors would wait for a failed
-// sequencer one after the other, and so would a transaction that needs the keys of their transactions.
-func (w *waves) sendWave(shard uint32, req *peerpb.WaveRequest) (*peerpb.WaveReply, error) {
+// probeIfIdle detects a failed sequencer sooner than a wave does. Otherwise anchors would wait for it one after the other, and so
+// would a transaction that needs the keys of their transactions.
+func (w *waves) probeIfIdle(shard uint32) (err error) {
 	if time.Since(w.repliedAt) > maxRoundTime {
-		if _, err := w.probe(shard, maxRoundTime); err != nil {
-			return nil, err
-		}
+		_, err = w.probe(shard, maxRoundTime)
 	}
-
-	reply, err := w.callSequencer(shard, req, waveTimeout)
-	if err == nil {
-		w.repliedAt = time.Now()
-	}
-	return reply, err
+	return err
 }
 
 // probe sends a request that a sequencer answers at once.
