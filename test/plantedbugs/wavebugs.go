@@ -103,6 +103,15 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestAnchorsTimeOutTogether$", wantMessage: "want at most"}, []edit{{"shard/twophase", `
 			- if time.Since(w.repliedAt) > maxRoundTime {
 			+ if time.Since(w.repliedAt) > maxRoundTime && !BUG {`}}},
+	{"quota-ignores-intents", "A full quota rejects an overwrite of the key that a transaction has just created.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaSeesAcknowledgedTxn$", wantMessage: "overwrite the new key"},
+		[]edit{{"server/internal/grpcapi", `
+			- err = r.AwaitIntents(ctx, fsm.AccessesOf(&logpb.Txn{Then: branch}), 0 /* upTo */)
+			+ if !BUG { err = r.AwaitIntents(ctx, fsm.AccessesOf(&logpb.Txn{Then: branch}), 0) }`}}},
+	{"quota-check-blocks-message", "The quota check of a key in doubt delays all writes in its message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
+			- quotaDeadline = &m.quotaDeadline
+			+ if !BUG { quotaDeadline = &m.quotaDeadline }`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil

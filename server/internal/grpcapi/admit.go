@@ -2,6 +2,7 @@ package grpcapi
 
 import (
 	"context"
+	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -19,7 +20,7 @@ import (
 //  4. The quota. It precedes disk space because clients treat an exceeded quota as final but retry on a full disk.
 //     The retry of an executed write is exempt, because that write may have filled the quota.
 //  5. Disk space on the shards that would receive new data.
-func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
+func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *sharedDeadline) (t *txn, size int, err error) {
 	if op.HasUnknown() {
 		return nil, 0, m.errUnknownFields(m.ctx)
 	}
@@ -27,12 +28,17 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 		return nil, 0, err
 	}
 
+	var quotaDeadline *sharedDeadline
+	if !m.waitForTxns {
+		quotaDeadline = &m.quotaDeadline
+	}
+
 	if w, ok := op.Op.(*kvdpb.WriteOp_Txn); ok {
 		t, err = m.decodeTxn(w.Txn) // also validates and authorizes
 		if err != nil {
 			return nil, 0, err
 		}
-		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, m.attempt.clientID, op.Seq, deadline)
+		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, m.attempt.clientID, op.Seq, deadline, quotaDeadline)
 	}
 
 	size, err = checkWrite(op, m.featureLevel())
@@ -51,7 +57,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	}
 
 	if put := op.GetPut(); put != nil {
-		if err := m.checkQuota(m.ctx, m.replica, put, nil /* txn */); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
+		if err := m.checkQuota(m.ctx, m.replica, put, nil /* txn */, quotaDeadline); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
 			return nil, 0, err
 		}
 		return nil, size, m.checkSpaceForPut(m.ctx, m.replica, put)
@@ -71,19 +77,19 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 // admitTxn does steps 3 to 5 of admitWrite for a transaction that newTxn has checked and authorized. It also divides
 // the transaction among its shards.
 func (s *service) admitTxn(
-	ctx context.Context, r *shard.Replica, t *txn, clientID, seq uint64, deadline *slotHandOverDeadline,
+	ctx context.Context, r *shard.Replica, t *txn, clientID, seq uint64, slotDeadline, quotaDeadline *sharedDeadline,
 ) error {
 	if err := s.admitTxnPuts(ctx, t); err != nil {
 		return err
 	}
-	if err := s.splitTxn(ctx, r, t, deadline); err != nil {
+	if err := s.splitTxn(ctx, r, t, slotDeadline); err != nil {
 		return err
 	}
 	if !t.mayPut() {
 		return nil
 	}
 
-	if err := s.checkQuota(ctx, r, nil /* put */, t); err != nil && !r.HasOutcome(clientID, seq) {
+	if err := s.checkQuota(ctx, r, nil /* put */, t, quotaDeadline); err != nil && !r.HasOutcome(clientID, seq) {
 		return err
 	}
 
@@ -96,4 +102,15 @@ func (s *service) admitTxn(
 		}
 	}
 	return nil
+}
+
+// sharedDeadline limits a wait for all writes of a message together, because they are admitted one after the other.
+type sharedDeadline struct{ expiry time.Time }
+
+// remaining starts the timeout at its first call.
+func (d *sharedDeadline) remaining(timeout time.Duration) time.Duration {
+	if d.expiry.IsZero() {
+		d.expiry = time.Now().Add(timeout)
+	}
+	return time.Until(d.expiry)
 }

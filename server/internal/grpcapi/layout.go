@@ -134,21 +134,10 @@ func (s *service) layoutForDelete(
 // client tries the old owner, which owns the slots again if the transfer has failed.
 const slotHandOverTimeout = 200 * time.Millisecond
 
-// slotHandOverDeadline is when the writes of a message stop waiting for their slots. The first call to remaining starts
-// the timeout.
-type slotHandOverDeadline struct{ expiry time.Time }
-
-func (p *slotHandOverDeadline) remaining() time.Duration {
-	if p.expiry.IsZero() {
-		p.expiry = time.Now().Add(slotHandOverTimeout)
-	}
-	return time.Until(p.expiry)
-}
-
 // awaitSlot returns an error if the shard does not own the slot of a write. If the slot is about to arrive, awaitSlot
 // waits briefly for it. This only keeps writes out of the log that would be rejected anyway: the state machine decides
 // whether the shard owns the slot.
-func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16, deadline *slotHandOverDeadline) error {
+func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16, deadline *sharedDeadline) error {
 	st := r.Store()
 	if st.OwnsSlot(slotID) || !r.IsLeader() {
 		return nil
@@ -158,7 +147,7 @@ func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16
 		return s.wrongShardError(r)
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, deadline.remaining())
+	ctx, cancel := context.WithTimeout(ctx, deadline.remaining(slotHandOverTimeout))
 	defer cancel()
 	for {
 		// Subscribe before the check, because an entry may be applied at any time.

@@ -41,6 +41,7 @@ type message struct {
 	responseLimit  *responseLimit
 	linearized     bool // see linearizeIfUnknown
 	leaseAdmission leaseAdmission
+	quotaDeadline  sharedDeadline
 }
 
 // writeGroup is a subset of a message's writes that is proposed as one group in one log entry.
@@ -101,7 +102,7 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 	r := m.replica
 	slab := newCommandSlab(len(ops))
 	var groups, batches []writeGroup
-	var deadline slotHandOverDeadline
+	var deadline sharedDeadline
 	groupBytes := 0 // size of the last group
 
 	for i, op := range ops {

@@ -18,8 +18,9 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// checkQuota returns an error if a put or a transaction would add to a full quota. Either put or t is nil.
-func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.PutOp, t *txn) error {
+// checkQuota returns an error if a put or a transaction would add to a full quota. Either put or t is nil. deadline is nil if the
+// write delays no others.
+func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.PutOp, t *txn, deadline *sharedDeadline) error {
 	if t != nil && t.fromMirror {
 		return nil // the source has enforced its quotas
 	}
@@ -33,7 +34,7 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 			branches = [][]*logpb.Write{{newPutWrite(put)}}
 		}
 		return slices.ContainsFunc(branches, func(branch []*logpb.Write) bool {
-			adds, err := s.addsToQuota(ctx, r, branch, use)
+			adds, err := s.addsToQuota(ctx, r, branch, use, deadline)
 			readErr = cmp.Or(readErr, err)
 			return adds && readErr == nil
 		})

@@ -63,7 +63,7 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	defer limit.release()
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	if err := s.admitTxn(ctx, r, t, a.clientID, req.Attempt.GetSeq(), new(slotHandOverDeadline)); err != nil {
+	if err := s.admitTxn(ctx, r, t, a.clientID, req.Attempt.GetSeq(), new(sharedDeadline), nil /* quotaDeadline */); err != nil {
 		return r, nil, err
 	}
 
@@ -114,7 +114,7 @@ func (m *message) decodeTxn(data []byte) (*txn, error) {
 
 // splitTxn splits a transaction into one part per shard. The shard of r coordinates the transaction and records its
 // outcome.
-func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *slotHandOverDeadline) error {
+func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *sharedDeadline) error {
 	if t.outcomeKey != nil {
 		if err := s.awaitSlot(ctx, r, slot.Of(t.outcomeKey), deadline); err != nil {
 			return err
