@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
@@ -154,6 +155,7 @@ func (s *service) admitLeases(ctx context.Context, c *authz.Caller, r *shard.Rep
 		if err := s.linearize(ctx, r); err != nil {
 			return err
 		}
+		r.FlushIntents(ctx, conflict.Everything()) // acknowledged transactions may have attached or deleted keys
 		a.caughtUp = true
 	}
 	if isAnsweredFromRecords(r, w) {
