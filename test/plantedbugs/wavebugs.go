@@ -106,8 +106,13 @@ var waveBugs = []bug{
 	{"quota-ignores-intents", "A full quota rejects an overwrite of the key that a transaction has just created.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaSeesAcknowledgedTxn$", wantMessage: "overwrite the new key"},
 		[]edit{{"server/internal/grpcapi", `
-			- err = r.AwaitIntents(ctx, fsm.AccessesOf(&logpb.Txn{Then: branch}), 0 /* upTo */)
-			+ if !BUG { err = r.AwaitIntents(ctx, fsm.AccessesOf(&logpb.Txn{Then: branch}), 0) }`}}},
+			- case isLocal && r.HasConflict(0 /* upTo */, accesses...):
+			+ case !BUG && isLocal && r.HasConflict(0, accesses...):`}}},
+	{"lease-limit-ignores-intents", "The lease limit rejects an overwrite of the key that a transaction has just attached.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLeaseLimitSeesAcknowledgedTxn$", wantMessage: "overwrite the attached key"},
+		[]edit{{"server/internal/grpcapi", `
+			- r.FlushIntents(ctx, conflict.Everything()) // acknowledged transactions may have attached or deleted keys
+			+ if !BUG { r.FlushIntents(ctx, conflict.Everything()) }`}}},
 	{"quota-check-blocks-message", "The quota check of a key in doubt delays all writes in its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
 			- quotaDeadline = &m.quotaDeadline

@@ -38,6 +38,9 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *sharedDeadline) (t *tx
 		if err != nil {
 			return nil, 0, err
 		}
+		if t.req.Hold != 0 {
+			quotaDeadline = nil // released clients take a latch instead of resending a transaction alone
+		}
 		return t, t.sizeBytes, m.admitTxn(m.ctx, m.replica, t, m.attempt.clientID, op.Seq, deadline, quotaDeadline)
 	}
 

@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -56,7 +57,47 @@ func TestQuotaSeesAcknowledgedTxn(t *testing.T) {
 	})
 }
 
-// TestQuotaOfKeyInDoubt: checking the quota for a key that is in doubt does not delay the same client's other transactions.
+// TestLeaseLimitSeesAcknowledgedTxn: a transaction has taken the last space for leased keys, and is not resolved yet.
+func TestLeaseLimitSeesAcknowledgedTxn(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 1, Shards: 2}, 1, func(t *testing.T, f *txnFleet) {
+		cl := f.clients[0]
+		lease, err := cl.Grant(f.ctx, time.Hour)
+		noError(t, err)
+		key := func(shard uint32, i int) string { return f.quotaKey(shard, 10000+i) + strings.Repeat("k", 3900) }
+		attach := func(key string) error {
+			_, err := cl.Put(f.ctx, key, nil, client.WithLease(lease))
+			return err
+		}
+		noError(t, attach(key(2, 0)))
+
+		shrinkBudgets(f.Cluster)
+		attached := 0
+		for range 3 { // the usage is counted in the background
+			for err = attach(key(1, attached)); err == nil; err = attach(key(1, attached)) {
+				attached++
+			}
+			time.Sleep(2 * time.Second)
+		}
+		if !errors.Is(err, client.ErrLeaseLimit) {
+			t.Fatalf("got %v, want ErrLeaseLimit", err)
+		}
+		_, err = cl.Delete(f.ctx, key(1, 0))
+		noError(t, err)
+		time.Sleep(time.Second)
+
+		ops := []client.Op{client.OpPut(f.keyOn(1, "anchor"), nil), client.OpPut(key(2, 1), nil, client.WithLease(lease))}
+		_, err = cl.Txn(f.ctx, client.Txn{Then: ops})
+		noError(t, err)
+		time.Sleep(10 * time.Millisecond)
+		_ = attach(key(1, 0)) // takes the space too, if it is not counted yet
+		time.Sleep(5 * time.Millisecond)
+		if err := attach(key(2, 1)); err != nil {
+			t.Errorf("overwrite the attached key: %.60v", err)
+		}
+	})
+}
+
+// TestQuotaOfKeyInDoubt: checking the quota for a key that is in doubt does not delay the same client's other writes.
 func TestQuotaOfKeyInDoubt(t *testing.T) {
 	var stallsDecision atomic.Bool
 	cfg := Config{Nodes: 9, Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
@@ -66,7 +107,7 @@ func TestQuotaOfKeyInDoubt(t *testing.T) {
 	}}
 	withTxnFleet(t, cfg, 2, func(t *testing.T, f *txnFleet) {
 		cl, inDoubt := f.clients[1], f.quotaKey(2, 0)
-		noError(t, f.putAll(cl, false /* conditional */, f.quotaKey(1, 0), inDoubt, f.quotaKey(3, 0)))
+		noError(t, f.putAll(cl, false /* conditional */, f.quotaKey(1, 0), inDoubt, f.quotaKey(2, 1), f.quotaKey(3, 0)))
 		f.fillQuota(t)
 
 		anchorNodes := f.replicasByShard()[3]
@@ -89,6 +130,14 @@ func TestQuotaOfKeyInDoubt(t *testing.T) {
 			callers.Go(func() {
 				if putBoth(f.quotaKey(1, 0), inDoubt) == nil {
 					t.Error("a transaction has written the key in doubt")
+				}
+			})
+			for range 2 { // enough to fill the client's slots for blocked calls
+				callers.Go(func() { _, _ = cl.Put(timeoutContext(t, 3*time.Second), inDoubt, nil) })
+			}
+			callers.Go(func() {
+				if _, err := cl.Put(timeoutContext(t, 250*time.Millisecond), f.quotaKey(2, 1), nil); err != nil {
+					t.Errorf("overwrite another key: %v", err)
 				}
 			})
 			callers.Go(func() {
