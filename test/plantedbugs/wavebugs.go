@@ -111,8 +111,8 @@ var waveBugs = []bug{
 	{"lease-limit-ignores-intents", "The lease limit rejects an overwrite of the key that a transaction has just attached.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaseLimitSeesAcknowledgedTxn$", wantMessage: "overwrite the attached key"},
 		[]edit{{"server/internal/grpcapi", `
-			- r.FlushIntents(ctx, conflict.Everything()) // acknowledged transactions may have attached or deleted keys
-			+ if !BUG { r.FlushIntents(ctx, conflict.Everything()) }`}}},
+			- if !a.flushed {
+			+ if !a.flushed && !BUG {`}}},
 	{"quota-check-blocks-message", "The quota check of a key in doubt delays all writes in its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
 			- quotaDeadline = &m.quotaDeadline

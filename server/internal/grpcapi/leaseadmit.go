@@ -132,6 +132,7 @@ type leaseAdmission struct {
 	user     uint64 // 0 if the caller has no limits of its own
 	bytes    int
 	caughtUp bool // the replica has led and was current since the request arrived
+	flushed  bool // the request has waited for the intents that existed when it arrived
 }
 
 // admitLeases returns an error if a write would exceed a lease limit. The caller must be authorized for the write. r is the
@@ -155,22 +156,30 @@ func (s *service) admitLeases(ctx context.Context, c *authz.Caller, r *shard.Rep
 		if err := s.linearize(ctx, r); err != nil {
 			return err
 		}
-		r.FlushIntents(ctx, conflict.Everything()) // acknowledged transactions may have attached or deleted keys
 		a.caughtUp = true
 	}
 	if isAnsweredFromRecords(r, w) {
 		return nil
 	}
 
+	exact := w
 	var err error
-	w.needs, err = s.actualNeeds(ctx, w.needs)
+	exact.needs, err = s.actualNeeds(ctx, w.needs)
 	if err != nil {
 		return err
 	}
-	exceeded, ok := s.reserveLeases(a, w)
+	exceeded, ok := s.reserveLeases(a, exact)
 	if ok {
 		return nil
 	}
+
+	// Acknowledged transactions may have attached or deleted keys. Only a rejection waits for them, because some may be in doubt.
+	if !a.flushed {
+		r.FlushIntents(ctx, conflict.Everything())
+		a.flushed = true
+		return s.admitLeases(ctx, c, r, a, w)
+	}
+
 	s.leaseLimits.rejected.WithLabelValues(string(exceeded.limit)).Inc()
 	return apierr.LeaseLimitErrorf("the request would exceed %s", exceeded.describe())
 }

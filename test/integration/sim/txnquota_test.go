@@ -94,6 +94,14 @@ func TestLeaseLimitSeesAcknowledgedTxn(t *testing.T) {
 		if err := attach(key(2, 1)); err != nil {
 			t.Errorf("overwrite the attached key: %.60v", err)
 		}
+
+		// A write that is admitted anyway does not wait for the intents on other keys.
+		noError(t, f.putAll(cl, false /* conditional */, f.keyOn(1, "anchor"), f.keyOn(2, "other")))
+		waits := f.samples("kvd_txn_wait_seconds")
+		noError(t, attach(key(2, 1)))
+		if got := f.samples("kvd_txn_wait_seconds") - waits; got > 0 {
+			t.Errorf("an overwrite has waited for intents %v times, want 0", got)
+		}
 	})
 }
 
