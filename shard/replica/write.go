@@ -2,10 +2,12 @@ package replica
 
 import (
 	"context"
+	"slices"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
+	queuekeys "github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/store"
@@ -116,16 +118,21 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 	}
 }
 
-// proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,
+// proposeWithLatch acquires the latches for the accesses, waits for the prepared transactions that conflict with them,
 // and then proposes the command.
 func (r *Replica) proposeWithLatch(
 	ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, ownLatch uint64,
 ) (*fsm.Outcome, error) {
+	latched := accesses
+	if take := g.Commands[0].GetTake(); take != nil {
+		latched = r.narrowToQueueHead(ctx, queuekeys.Prefix(take.Prefix), accesses)
+	}
+
 	latchID := l.Latches.NewWriteID()
 	req := latch.Request{
 		ID:             latchID,
 		Age:            latch.YoungestAge,
-		Accesses:       accesses,
+		Accesses:       latched,
 		AlwaysWaits:    true,
 		OwnClientLatch: ownLatch,
 	}
@@ -143,6 +150,22 @@ func (r *Replica) proposeWithLatch(
 		return nil, err
 	}
 	return &outcomes[0], nil
+}
+
+// narrowToQueueHead returns the accesses of a take, with only the first of the waiting messages instead of all. A latch on all
+// would wait for every transaction that pushes, and all later ones would wait for that latch.
+func (r *Replica) narrowToQueueHead(ctx context.Context, prefix queuekeys.Prefix, accesses []conflict.Access) []conflict.Access {
+	from, to := prefix.Range(queuekeys.Waiting)
+	isWaitingRange := func(a conflict.Access) bool { return a.IsRange && string(a.Start) == from }
+	narrowed := slices.DeleteFunc(slices.Clone(accesses), isWaitingRange)
+	narrowed = append(narrowed, conflict.Key([]byte(from), true /* write */))
+
+	// Correctness does not depend on latches, so an error can be ignored.
+	head, _ := r.store.Range(ctx, store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: 1, KeysOnly: true})
+	for _, v := range head.Versions {
+		narrowed = append(narrowed, conflict.Key(v.Key, true /* write */))
+	}
+	return narrowed
 }
 
 // CloseForRestore makes the shard give up its slots, by an entry whose revisions are higher than above. The outcome is

@@ -117,6 +117,10 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
 			- quotaDeadline = &m.quotaDeadline
 			+ if !BUG { quotaDeadline = &m.quotaDeadline }`}}},
+	{"take-latches-whole-queue", "A pop makes all transactional pushes wait for one that is stuck.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStuckPushDelaysNoOthers$", wantMessage: "the slowest push"}, []edit{{"shard/replica", `
+			- if take := g.Commands[0].GetTake(); take != nil {
+			+ if take := g.Commands[0].GetTake(); take != nil && !BUG {`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil
