@@ -111,28 +111,33 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil {
 			return nil, err
 		}
-		out, err := r.proposeWithLatch(ctx, l, g, accesses, ownLatch)
+
+		latched := accesses
+		if take := g.Commands[0].GetTake(); take != nil {
+			latched = r.narrowToQueueHead(ctx, take, accesses)
+		}
+		out, err := r.proposeWithLatch(ctx, l, g, latched, ownLatch)
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
+		}
+
+		// A take has not latched all of its keys. It must wait for the others without the latch, which could cause a deadlock.
+		if err := r.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
+			return nil, err
 		}
 	}
 }
 
-// proposeWithLatch acquires the latches for the accesses, waits for the prepared transactions that conflict with them,
+// proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,
 // and then proposes the command.
 func (r *Replica) proposeWithLatch(
 	ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, ownLatch uint64,
 ) (*fsm.Outcome, error) {
-	latched := accesses
-	if take := g.Commands[0].GetTake(); take != nil {
-		latched = r.narrowToQueueHead(ctx, queuekeys.Prefix(take.Prefix), accesses)
-	}
-
 	latchID := l.Latches.NewWriteID()
 	req := latch.Request{
 		ID:             latchID,
 		Age:            latch.YoungestAge,
-		Accesses:       latched,
+		Accesses:       accesses,
 		AlwaysWaits:    true,
 		OwnClientLatch: ownLatch,
 	}
@@ -152,20 +157,28 @@ func (r *Replica) proposeWithLatch(
 	return &outcomes[0], nil
 }
 
-// narrowToQueueHead returns the accesses of a take, with only the first of the waiting messages instead of all. A latch on all
+// narrowToQueueHead returns the accesses of a take, with only the waiting messages that it would deliver now. A latch on all
 // would wait for every transaction that pushes, and all later ones would wait for that latch.
-func (r *Replica) narrowToQueueHead(ctx context.Context, prefix queuekeys.Prefix, accesses []conflict.Access) []conflict.Access {
-	from, to := prefix.Range(queuekeys.Waiting)
+func (r *Replica) narrowToQueueHead(ctx context.Context, take *logpb.Take, accesses []conflict.Access) []conflict.Access {
+	from, to := queuekeys.Prefix(take.Prefix).Range(queuekeys.Waiting)
 	isWaitingRange := func(a conflict.Access) bool { return a.IsRange && string(a.Start) == from }
 	narrowed := slices.DeleteFunc(slices.Clone(accesses), isWaitingRange)
-	narrowed = append(narrowed, conflict.Key([]byte(from), true /* write */))
+	narrowed = append(narrowed, conflict.Key([]byte(from), true /* write */)) // conflicts with ranges over all messages
 
-	// Correctness does not depend on latches, so an error can be ignored.
-	head, _ := r.store.Range(ctx, store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: 1, KeysOnly: true})
-	for _, v := range head.Versions {
-		narrowed = append(narrowed, conflict.Key(v.Key, true /* write */))
+	// Correctness does not depend on latches, so an error only ends the search.
+	opts := store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: int(take.Count), KeysOnly: true}
+	for {
+		page, _ := r.store.Range(ctx, opts)
+		for _, v := range page.Versions {
+			narrowed = append(narrowed, conflict.Key(v.Key, true /* write */))
+		}
+
+		opts.Start = page.Next
+		opts.Limit -= len(page.Versions)
+		if !page.More || opts.Limit <= 0 {
+			return narrowed
+		}
 	}
-	return narrowed
 }
 
 // CloseForRestore makes the shard give up its slots, by an entry whose revisions are higher than above. The outcome is

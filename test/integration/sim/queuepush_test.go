@@ -4,13 +4,28 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
 )
+
+// queueNameOn returns the name of a queue on the given shard.
+func (f *txnFleet) queueNameOn(shard uint32) string {
+	for i := 0; ; i++ {
+		if name := fmt.Sprint("jobs", i); f.shardOf(concurrency.QueuePrefix(name)) == shard {
+			return name
+		}
+	}
+}
 
 // queueOn returns a client's handle for a queue on the given shard.
 func (f *txnFleet) queueOn(t *testing.T, cl *client.Client, shard uint32) *concurrency.Queue {
@@ -22,12 +37,21 @@ func (f *txnFleet) queueOn(t *testing.T, cl *client.Client, shard uint32) *concu
 		defer cancel()
 		_ = session.Close(ctx)
 	})
+	return session.Queue(f.queueNameOn(shard))
+}
 
-	for i := 0; ; i++ {
-		if name := fmt.Sprint("jobs", i); f.shardOf(concurrency.QueuePrefix(name)) == shard {
-			return session.Queue(name)
-		}
+// pushMessages pushes to the queue on a shard, and returns the keys of its waiting messages.
+func (f *txnFleet) pushMessages(t *testing.T, shard uint32, count int) (keys []string) {
+	q := f.queueOn(t, f.clients[0], shard)
+	for range count {
+		noError(t, q.Push(f.ctx, nil))
 	}
+
+	for kv, err := range f.clients[0].Range(f.ctx, client.Prefix(queue.PrefixOf(f.queueNameOn(shard)).Key(queue.Waiting, ""))) {
+		noError(t, err)
+		keys = append(keys, kv.Key)
+	}
+	return keys
 }
 
 // TestStuckPushDelaysNoOthers: one producer waits for a shard that is down. Others have to latch their keys now and then, so that
@@ -71,5 +95,79 @@ func TestStuckPushDelaysNoOthers(t *testing.T) {
 		if got := slices.Max(took); got > 250*time.Millisecond {
 			t.Errorf("the slowest push took %v, want at most 250ms", got)
 		}
+	})
+}
+
+// TestTakeAmongTxns: the second of the messages that a take needs always has an intent.
+func TestTakeAmongTxns(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 7, func(t *testing.T, f *txnFleet) {
+		f.setSyncDelays(3 * time.Millisecond)
+		exists := []client.Compare{client.IfExists(f.pushMessages(t, 2, 3)[1])}
+		f.start(f.clients[1:], 0, func(f *txnFleet, cl *client.Client) error {
+			time.Sleep(rand.N(5 * time.Millisecond))
+			_, err := cl.Txn(f.ctx, client.Txn{If: exists, Then: []client.Op{client.OpPut(f.keyOn(1, fmt.Sprint(rand.Int())), nil)}})
+			return err
+		})
+		time.Sleep(100 * time.Millisecond)
+
+		consumer, err := f.clients[0].QueueConsumer(f.ctx, f.queueNameOn(2))
+		noError(t, err)
+		if got, err := consumer.Take(timeoutContext(t, 250*time.Millisecond), 2, time.Minute, 0); len(got) != 2 {
+			t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
+		}
+	})
+}
+
+// TestTakeCausesNoDeadlock: a take gets its latch after a push is prepared. The push waits for a key of a transaction that counts
+// dead letters, and so waits for the take.
+func TestTakeCausesNoDeadlock(t *testing.T) {
+	var stallsDecision atomic.Bool
+	cfg := Config{Nodes: 3, Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepDecide && stallsDecision.CompareAndSwap(true, false) {
+			time.Sleep(30 * time.Millisecond)
+		}
+	}}
+	withTxnFleet(t, cfg, 4, func(t *testing.T, f *txnFleet) {
+		pusher, counter, checker := f.clients[0], f.clients[1], f.clients[2]
+		head := f.pushMessages(t, 2, 3)[1]
+		q := f.queueOn(t, f.clients[3], 2)
+		_, err := q.TryPop(f.ctx)
+		noError(t, err)
+		push, err := q.PushOps(f.ctx, nil)
+		noError(t, err)
+		for _, cl := range []*client.Client{pusher, counter, checker} { // from the oldest to the youngest
+			time.Sleep(10 * time.Millisecond)
+			put(t, cl, f.keyOn(1, "age"), "")
+		}
+
+		var callers sync.WaitGroup
+		defer callers.Wait()
+		start := func(name string, call func() error) {
+			callers.Go(func() {
+				began := time.Now()
+				err := call()
+				if took := time.Since(began); err != nil || took > 250*time.Millisecond {
+					t.Errorf("the %s took %v, want at most 250ms (error: %v)", name, took, err)
+				}
+			})
+			time.Sleep(5 * time.Millisecond)
+		}
+		startTxn := func(name string, cl *client.Client, txn client.Txn) {
+			start(name, func() error {
+				_, err := cl.Txn(f.ctx, txn)
+				return err
+			})
+		}
+
+		shared := client.OpPut(f.keyOn(1, "shared"), make([]byte, 65<<10)) // too large for a batch, which limits waits
+		countDead := client.OpCount(client.Prefix(queue.PrefixOf(f.queueNameOn(2)).Key(queue.Dead, "")))
+		stallsDecision.Store(true)
+		startTxn("check", checker, client.Txn{If: []client.Compare{client.IfExists(head)}, Then: []client.Op{client.OpPut(f.keyOn(3, "k"), nil)}})
+		start("pop", func() error {
+			_, err := q.TryPop(f.ctx)
+			return err
+		})
+		startTxn("count", counter, client.Txn{Then: []client.Op{shared, countDead}})
+		startTxn("push", pusher, client.Txn{Then: append([]client.Op{shared}, push...)})
 	})
 }
