@@ -2,12 +2,10 @@ package replica
 
 import (
 	"context"
-	"slices"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
-	queuekeys "github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/store"
@@ -111,19 +109,9 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil {
 			return nil, err
 		}
-
-		latched := accesses
-		if take := g.Commands[0].GetTake(); take != nil {
-			latched = r.narrowToQueueHead(ctx, take, accesses)
-		}
-		out, err := r.proposeWithLatch(ctx, l, g, latched, ownLatch)
+		out, err := r.proposeWithLatch(ctx, l, g, accesses, ownLatch)
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
-		}
-
-		// A take has not latched all of its keys. It must wait for the others without the latch, which could cause a deadlock.
-		if err := r.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
-			return nil, err
 		}
 	}
 }
@@ -155,30 +143,6 @@ func (r *Replica) proposeWithLatch(
 		return nil, err
 	}
 	return &outcomes[0], nil
-}
-
-// narrowToQueueHead returns the accesses of a take, with only the waiting messages that it would deliver now. A latch on all
-// would wait for every transaction that pushes, and all later ones would wait for that latch.
-func (r *Replica) narrowToQueueHead(ctx context.Context, take *logpb.Take, accesses []conflict.Access) []conflict.Access {
-	from, to := queuekeys.Prefix(take.Prefix).Range(queuekeys.Waiting)
-	isWaitingRange := func(a conflict.Access) bool { return a.IsRange && string(a.Start) == from }
-	narrowed := slices.DeleteFunc(slices.Clone(accesses), isWaitingRange)
-	narrowed = append(narrowed, conflict.Key([]byte(from), true /* write */)) // conflicts with ranges over all messages
-
-	// Correctness does not depend on latches, so an error only ends the search.
-	opts := store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: int(take.Count), KeysOnly: true}
-	for {
-		page, _ := r.store.Range(ctx, opts)
-		for _, v := range page.Versions {
-			narrowed = append(narrowed, conflict.Key(v.Key, true /* write */))
-		}
-
-		opts.Start = page.Next
-		opts.Limit -= len(page.Versions)
-		if !page.More || opts.Limit <= 0 {
-			return narrowed
-		}
-	}
 }
 
 // CloseForRestore makes the shard give up its slots, by an entry whose revisions are higher than above. The outcome is

@@ -117,18 +117,6 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
 			- quotaDeadline = &m.quotaDeadline
 			+ if !BUG { quotaDeadline = &m.quotaDeadline }`}}},
-	{"take-latches-whole-queue", "A pop makes all transactional pushes wait for one that is stuck.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStuckPushDelaysNoOthers$", wantMessage: "the slowest push"}, []edit{{"shard/replica", `
-			- if take := g.Commands[0].GetTake(); take != nil {
-			+ if take := g.Commands[0].GetTake(); take != nil && !BUG {`}}},
-	{"take-latches-one-message", "A take of several messages starves.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAmongTxns$", wantMessage: "want 2"}, []edit{{"shard/replica", `
-			- opts := store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: int(take.Count), KeysOnly: true}
-			+ opts := store.RangeOptions{Start: []byte(from), End: []byte(to), Limit: int(take.Count), KeysOnly: true}; if BUG { opts.Limit = 1 }`}}},
-	{"take-waits-under-latch", "A take holds its latch while it waits for a push, which may be waiting for that latch.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTakeCausesNoDeadlock$", wantMessage: "want at most"}, []edit{{"shard/replica", `
-			- defer l.Latches.Release(latchID)
-			+ defer l.Latches.Release(latchID); if BUG { accesses = fsm.AppendAccesses(nil, g.Commands[0]) }`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil
