@@ -42,6 +42,8 @@ const (
 	maxLostTime = 60 * time.Millisecond
 	// avoidTime is how long an anchor avoids a sequencer that it has given up, which may pass a probe between two stalls.
 	avoidTime = 2 * time.Second
+	// reselectDelay lets the transactions that a sequencer has delayed finish, before the next one can delay them again.
+	reselectDelay = waveTimeout
 	// maxCandidates is the number of shards that an anchor tries.
 	maxCandidates = 4
 	// attemptsPerSequencer is the number of concurrent attempts in the cluster for which anchors use one more sequencer.
@@ -56,7 +58,7 @@ type sequencerSelection struct {
 	givenUp       chan struct{}
 	chosen        atomic.Pointer[chosenSequencer] // nil if none is known to respond
 	avoidedUntil  sync.Map                        // a time.Time for each shard that was given up
-	searchFailed  atomic.Bool                     // the last search has found none
+	searchFailed  atomic.Bool                     // none was found, or the next search is delayed
 	slowDecisions atomic.Int64                    // in a row; see noteDecision
 	lostTime      time.Duration                   // see isTooSlow; only the sending goroutine uses it
 }
@@ -167,6 +169,8 @@ func (w *waves) selectSequencers() {
 		select {
 		case <-time.After(probeInterval):
 		case <-s.givenUp:
+			s.searchFailed.Store(true)
+			_ = notify.Pause(w.ctx, reselectDelay)
 		case <-w.ctx.Done():
 			return
 		}
