@@ -1,8 +1,12 @@
 package twophase
 
 import (
+	"context"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
 // TestRepeatedStalls: each stall of a sequencer is too short to give it up, and is followed by quick waves of 4 ms.
@@ -31,4 +35,30 @@ func TestRepeatedStalls(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestPauseBetweenSequencers: shard 1 stops responding, and the anchor moves on to shard 2.
+func TestPauseBetweenSequencers(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		hotKeys := func(int) *Txn { return f.newTxn(0, 3, 4) }
+		f.load(4, 100*time.Millisecond, hotKeys)
+
+		failed := time.Now()
+		var firstWaveAfter atomic.Int64
+		f.setIntercept(func(ctx context.Context, shard uint32, req *peerpb.ShardRequest, serve serveFunc) (*peerpb.ShardReply, error) {
+			if shard == 1 {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			if req.GetWave() != nil {
+				firstWaveAfter.CompareAndSwap(0, int64(time.Since(failed)))
+			}
+			return serve()
+		})
+		f.load(4, 500*time.Millisecond, hotKeys)
+
+		if got, want := time.Duration(firstWaveAfter.Load()), waveTimeout+reselectDelay; got < want {
+			t.Errorf("the next sequencer was used after %v, want at least %v", got, want)
+		}
+	})
 }

@@ -117,6 +117,10 @@ var waveBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOfKeyInDoubt$", wantMessage: "on other keys took"}, []edit{{"server/internal/grpcapi", `
 			- quotaDeadline = &m.quotaDeadline
 			+ if !BUG { quotaDeadline = &m.quotaDeadline }`}}},
+	{"next-sequencer-at-once", "A transaction meets the stalls of two sequencers.",
+		testRun{pkg: "shard/twophase", pattern: "^TestPauseBetweenSequencers$", wantMessage: "was used after"}, []edit{{"shard/twophase", `
+			- _ = notify.Pause(w.ctx, reselectDelay)
+			+ if !BUG { _ = notify.Pause(w.ctx, reselectDelay) }`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil
