@@ -38,9 +38,9 @@ func TestRecoveryOutlastsHistory(t *testing.T) {
 		left := c.loseNewShard()
 		plan := c.planRecovery(left...)
 		net.SetDefaultLatency(100 * time.Millisecond) // so that the partition begins before the shards have agreed
-		if err := c.nodes[plan.Shards[0].Node].Recover(t.Context(), plan, c.inspect(left...)); err != nil {
-			t.Fatal(err)
-		}
+		node, inspections := c.nodes[plan.Shards[0].Node], c.inspect(left...)
+		recoverErr := make(chan error, 1)
+		go func() { recoverErr <- node.Recover(t.Context(), plan, inspections) }() // it may return after they have agreed
 		r := c.leader(3)
 		net.Partition(left[:1], left[1:])
 
@@ -51,6 +51,9 @@ func TestRecoveryOutlastsHistory(t *testing.T) {
 
 		net.SetDefaultLatency(100 * time.Microsecond)
 		net.Heal()
+		if err := <-recoverErr; err != nil {
+			t.Fatal(err)
+		}
 		c.waitUntil(time.Minute, func() error {
 			if !r.Recovered() {
 				return errors.New("shard 3 has not recovered")
