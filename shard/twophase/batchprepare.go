@@ -93,7 +93,7 @@ func (b *batch) sendPrepares(ctx context.Context, txns []*batchedTxn) (results [
 		return results, wave
 	}
 
-	// Even if the direct prepares are blocked, those of the wave may still arrive and succeed.
+	// Even if the direct prepares are blocked, their copies in the wave may still arrive and succeed.
 	for _, txn := range txns {
 		txn.mayHaveIntents = b.route.waves != nil
 	}
