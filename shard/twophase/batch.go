@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// ErrSendAlone is latch.ErrLocked for a transaction with LimitsWait that would get further tries if it delayed no others.
+// ErrSendAlone is latch.ErrLocked for a write that could wait or try longer if it did not delay the rest of its message.
 var ErrSendAlone = fmt.Errorf("%w: send it on its own", latch.ErrLocked)
 
 // Result is what Execute would return for one transaction of a batch.
