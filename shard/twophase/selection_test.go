@@ -57,7 +57,7 @@ func TestPauseBetweenSequencers(t *testing.T) {
 		})
 		f.load(4, 500*time.Millisecond, hotKeys)
 
-		if got, want := time.Duration(firstWaveAfter.Load()), waveTimeout+reselectDelay; got < want {
+		if got, want := time.Duration(firstWaveAfter.Load()), 300*time.Millisecond; got < want {
 			t.Errorf("the next sequencer was used after %v, want at least %v", got, want)
 		}
 	})
