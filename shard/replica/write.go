@@ -113,6 +113,11 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
+
+		// The command may be blocked by a write that its latch has ignored.
+		for i := range accesses {
+			accesses[i].IgnoresKeyWrites = false
+		}
 	}
 }
 

@@ -25,6 +25,22 @@ var queueBugs = []bug{
 		testRun{pkg: "fsm", pattern: "^TestTakeWaitsForIntent$"}, []edit{{"fsm", `
 			- case r.fsm.intents.blocks(txn):
 			+ case r.fsm.intents.blocks(txn) && !BUG:`}}},
+	{"take-waits-for-pushes", "A pop makes all transactional pushes wait for one that is stuck.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnDelaysNoQueue$/^push$", wantMessage: "the slowest push"}, []edit{{"fsm", `
+			- waiting.IgnoresKeyWrites = true
+			+ waiting.IgnoresKeyWrites = !BUG`}}},
+	{"take-waits-for-dead-letters", "A pop that cannot create dead letters waits for a transaction that reads them.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnDelaysNoQueue$/^count$", wantMessage: "the slowest push"}, []edit{{"fsm", `
+			- if op.MaxAttempts > 0 {
+			+ if op.MaxAttempts > 0 || BUG {`}}},
+	{"take-latch-stays-narrow", "A pop starves while transactions overwrite its message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAmongTxns$/^overwrite$", wantMessage: "want 2"}, []edit{{"shard/replica", `
+			- accesses[i].IgnoresKeyWrites = false
+			+ if !BUG { accesses[i].IgnoresKeyWrites = false }`}}},
+	{"take-waits-beyond-latch", "A pop waits for pushes that have passed its latch, which can deadlock.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTakeCausesNoDeadlock$", wantMessage: "want at most"}, []edit{{"shard/replica", `
+			  defer l.Latches.Release(latchID)
+			+ if BUG { accesses = append([]conflict.Access(nil), accesses...); accesses[0].IgnoresKeyWrites = false }`}}},
 	{"retried-take-finds-empty", "A take whose response was lost reports an empty queue, and its message stays hidden.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAfterLostResponse$"}, []edit{{"client", `
 			- retry = true

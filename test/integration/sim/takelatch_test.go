@@ -2,8 +2,10 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -54,26 +56,100 @@ func (f *txnFleet) pushMessages(t *testing.T, shard uint32, count int) (keys []s
 
 // TestTakeAmongTxns: the second of the messages that a take needs always has an intent.
 func TestTakeAmongTxns(t *testing.T) {
-	withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 7, func(t *testing.T, f *txnFleet) {
-		f.setSyncDelays(3 * time.Millisecond)
-		exists := []client.Compare{client.IfExists(f.pushMessages(t, 2, 3)[1])}
-		f.start(f.clients[1:], 0, func(f *txnFleet, cl *client.Client) error {
-			time.Sleep(rand.N(5 * time.Millisecond))
-			_, err := cl.Txn(f.ctx, client.Txn{If: exists, Then: []client.Op{client.OpPut(f.keyOn(1, fmt.Sprint(rand.Int())), nil)}})
-			return err
-		})
-		time.Sleep(100 * time.Millisecond)
+	for _, access := range []string{"compare", "overwrite"} {
+		t.Run(access, func(t *testing.T) {
+			withTxnFleet(t, Config{Nodes: 3, Shards: 2}, 7, func(t *testing.T, f *txnFleet) {
+				f.setSyncDelays(3 * time.Millisecond)
+				message := f.pushMessages(t, 2, 3)[1]
+				f.start(f.clients[1:], 0, func(f *txnFleet, cl *client.Client) error {
+					time.Sleep(rand.N(5 * time.Millisecond))
+					txn := client.Txn{Then: []client.Op{client.OpPut(f.keyOn(1, fmt.Sprint(rand.Int())), nil)}}
+					if access == "compare" {
+						txn.If = []client.Compare{client.IfExists(message)}
+					} else {
+						txn.Then = append(txn.Then, client.OpPut(message, queue.Encode(0, nil)))
+					}
+					_, err := cl.Txn(f.ctx, txn)
+					return err
+				})
+				time.Sleep(100 * time.Millisecond)
 
-		consumer, err := f.clients[0].QueueConsumer(f.ctx, f.queueNameOn(2))
-		noError(t, err)
-		if got, err := consumer.Take(timeoutContext(t, 250*time.Millisecond), 2, time.Minute, 0); len(got) != 2 {
-			t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
-		}
-	})
+				consumer, err := f.clients[0].QueueConsumer(f.ctx, f.queueNameOn(2))
+				noError(t, err)
+				if got, err := consumer.Take(timeoutContext(t, 250*time.Millisecond), 2, time.Minute, 0); len(got) != 2 {
+					t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
+				}
+			})
+		})
+	}
 }
 
-// TestTakeCausesNoDeadlock: a push arrives while a take waits for its latch. The push needs a key of a transaction that counts dead
-// letters, and so waits for the take.
+// TestStuckTxnDelaysNoQueue: one transaction pushes, or counts the dead letters, and waits for a shard that is down. Another one counts
+// the messages in flight, so that pops need a latch now and then.
+func TestStuckTxnDelaysNoQueue(t *testing.T) {
+	for _, stuckOp := range []string{"push", "count"} {
+		t.Run(stuckOp, func(t *testing.T) {
+			withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 7, func(t *testing.T, f *txnFleet) {
+				producers, consumers, counter, stuck := f.clients[:3], f.clients[3:5], f.clients[5:6], f.clients[6]
+				queues := make(map[*client.Client]*concurrency.Queue)
+				for _, cl := range f.clients {
+					queues[cl] = f.queueOn(t, cl, 2)
+				}
+				count := func(part string) client.Op {
+					return client.OpCount(client.Prefix(queue.PrefixOf(f.queueNameOn(2)).Key(part, "")))
+				}
+
+				ops := []client.Op{count(queue.Dead), client.OpPut(f.keyOn(1, "report"), nil)}
+				if stuckOp == "push" {
+					var err error
+					ops, err = queues[stuck].PushOps(f.ctx, nil)
+					noError(t, err)
+				}
+				ops = append(ops, client.OpPut(f.keyOn(3, "order"), nil))
+				for _, node := range f.replicasByShard()[3] {
+					f.Crash(node)
+				}
+				f.running.Go(func() { _, _ = stuck.Txn(timeoutContext(t, 2*time.Second), client.Txn{Then: ops}) })
+
+				f.start(counter, 20 /* perSecond */, func(f *txnFleet, cl *client.Client) error {
+					_, err := cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpPut(f.keyOn(1, "gauge"), nil), count(queue.Taken)}})
+					return err
+				})
+				load := f.start(slices.Concat(producers, consumers), 200 /* perSecond */, func(f *txnFleet, cl *client.Client) error {
+					if slices.Contains(consumers, cl) {
+						return popAndAck(f.ctx, queues[cl])
+					}
+					_, err := cl.Transact(f.ctx, func(tx *client.Tx) error {
+						stock := f.keyOn(1, "stock")
+						if _, err := tx.Get(stock); err != nil && !errors.Is(err, client.ErrNotFound) {
+							return err
+						}
+						return errors.Join(tx.Put(stock, nil), queues[cl].PushTx(tx, nil))
+					})
+					return err
+				})
+				if got := slices.Max(load.measure(t, 2500*time.Millisecond)); got > 250*time.Millisecond {
+					t.Errorf("the slowest push or pop took %v, want at most 250ms", got)
+				}
+			})
+		})
+	}
+}
+
+// popAndAck consumes a message, if there is one.
+func popAndAck(ctx context.Context, q *concurrency.Queue) error {
+	m, err := q.TryPop(ctx)
+	switch {
+	case errors.Is(err, concurrency.ErrQueueEmpty):
+		return nil
+	case err != nil:
+		return err
+	}
+	return q.Ack(ctx, m.ID)
+}
+
+// TestTakeCausesNoDeadlock: a push arrives while a take waits for its latch. The push needs a key of a transaction that counts the messages
+// in flight, and so waits for the take.
 func TestTakeCausesNoDeadlock(t *testing.T) {
 	var stallsDecision atomic.Bool
 	cfg := Config{Nodes: 3, Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
@@ -114,14 +190,14 @@ func TestTakeCausesNoDeadlock(t *testing.T) {
 		}
 
 		shared := client.OpPut(f.keyOn(1, "shared"), make([]byte, 65<<10)) // too large for a batch, which limits waits
-		countDead := client.OpCount(client.Prefix(queue.PrefixOf(f.queueNameOn(2)).Key(queue.Dead, "")))
+		countTaken := client.OpCount(client.Prefix(queue.PrefixOf(f.queueNameOn(2)).Key(queue.Taken, "")))
 		stallsDecision.Store(true)
 		startTxn("check", checker, client.Txn{If: []client.Compare{client.IfExists(head)}, Then: []client.Op{client.OpPut(f.keyOn(3, "k"), nil)}})
 		start("pop", func() error {
 			_, err := q.TryPop(f.ctx)
 			return err
 		})
-		startTxn("count", counter, client.Txn{Then: []client.Op{shared, countDead}})
+		startTxn("count", counter, client.Txn{Then: []client.Op{shared, countTaken}})
 		startTxn("push", pusher, client.Txn{Then: append([]client.Op{shared}, push...)})
 	})
 }
