@@ -33,8 +33,6 @@ type Access struct {
 	End     []byte // exclusive end of the range, or empty if it is unbounded
 	IsRange bool
 	IsWrite bool
-	// IgnoresKeyWrites exempts a range from conflicts with writes of single keys.
-	IgnoresKeyWrites bool
 }
 
 // Key returns the access to a key.
@@ -80,9 +78,6 @@ func (a *Access) overlaps(other *Access) bool {
 	boundsOverlap := other.endsAfter(a.Start) && a.endsAfter(other.Start)
 	return boundsOverlap && !a.isEmptyRange() && !other.isEmptyRange()
 }
-
-// ignores reports whether the range is exempt from conflicts with an access to a single key.
-func (a *Access) ignores(isWrite bool) bool { return a.IgnoresKeyWrites && isWrite }
 
 func (a *Access) isEmptyRange() bool { return len(a.End) > 0 && bytes.Compare(a.Start, a.End) >= 0 }
 
@@ -157,7 +152,7 @@ func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 		if a.IsRange {
 			sharesKeys = r.access.overlaps(&a)
 		} else {
-			sharesKeys = r.access.contains(&a) && !r.access.ignores(a.IsWrite)
+			sharesKeys = r.access.contains(&a)
 		}
 		if sharesKeys && !yield(r.owner) {
 			return false
@@ -167,7 +162,7 @@ func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 	yieldOwners := func(holders []keyAccess[T]) bool {
 		for _, k := range holders {
 			eitherWrites := a.IsWrite || k.isWrite
-			if eitherWrites && !a.ignores(k.isWrite) && !yield(k.owner) {
+			if eitherWrites && !yield(k.owner) {
 				return false
 			}
 		}

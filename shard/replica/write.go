@@ -80,7 +80,6 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 // with latch.ErrLocked if it has waited too long.
 func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch uint64) (*fsm.Outcome, error) {
 	r.load.countCommands(g.Commands)
-	accesses := fsm.AppendAccesses(nil, g.Commands[0])
 	recorded, err := r.recordedOutcomes(ctx, g)
 	if err != nil {
 		return nil, err
@@ -94,7 +93,15 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		return &out, nil
 	}
 
-	if !l.Latches.ConflictsWithClientLatch(ownLatch, accesses...) {
+	latched := false
+	if l.Latches.HasClientLatches() {
+		accesses, err := r.accessesOf(ctx, g.Commands[0])
+		if err != nil {
+			return nil, err
+		}
+		latched = l.Latches.ConflictsWithClientLatch(ownLatch, accesses...)
+	}
+	if !latched {
 		outcomes, err := r.proposer.propose(ctx, g)
 		if err != nil {
 			return nil, err
@@ -109,16 +116,24 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil {
 			return nil, err
 		}
+		accesses, err := r.accessesOf(ctx, g.Commands[0])
+		if err != nil {
+			return nil, err
+		}
 		out, err := r.proposeWithLatch(ctx, l, g, accesses, ownLatch)
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
-
-		// The command may be blocked by a write that its latch has ignored.
-		for i := range accesses {
-			accesses[i].IgnoresKeyWrites = false
-		}
 	}
+}
+
+// accessesOf returns the accesses to latch for a command. For a take, these cover only the messages that it would get now. A latch on
+// its whole queue would wait for every transaction that pushes, even a stuck one, and all later pushes would wait for that latch.
+func (r *Replica) accessesOf(ctx context.Context, c *logpb.Command) ([]conflict.Access, error) {
+	if take := c.GetTake(); take != nil {
+		return r.queues.TakeAccesses(ctx, take)
+	}
+	return fsm.AppendAccesses(nil, c), nil
 }
 
 // proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,

@@ -25,22 +25,18 @@ var queueBugs = []bug{
 		testRun{pkg: "fsm", pattern: "^TestTakeWaitsForIntent$"}, []edit{{"fsm", `
 			- case r.fsm.intents.blocks(txn):
 			+ case r.fsm.intents.blocks(txn) && !BUG:`}}},
-	{"take-waits-for-pushes", "A pop makes all transactional pushes wait for one that is stuck.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnDelaysNoQueue$/^push$", wantMessage: "the slowest push"}, []edit{{"fsm", `
-			- waiting.IgnoresKeyWrites = true
-			+ waiting.IgnoresKeyWrites = !BUG`}}},
-	{"take-waits-for-dead-letters", "A pop that cannot create dead letters waits for a transaction that reads them.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnDelaysNoQueue$/^count$", wantMessage: "the slowest push"}, []edit{{"fsm", `
-			- if op.MaxAttempts > 0 {
-			+ if op.MaxAttempts > 0 || BUG {`}}},
-	{"take-latch-stays-narrow", "A pop starves while transactions overwrite its message.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAmongTxns$/^overwrite$", wantMessage: "want 2"}, []edit{{"shard/replica", `
-			- accesses[i].IgnoresKeyWrites = false
-			+ if !BUG { accesses[i].IgnoresKeyWrites = false }`}}},
+	{"take-latches-whole-queue", "A pop makes all transactional pushes wait for one that is stuck.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStuckTxnDelaysNoQueue$", wantMessage: "the slowest push"}, []edit{{"shard/replica", `
+			- if take := c.GetTake(); take != nil {
+			+ if take := c.GetTake(); take != nil && !BUG {`}}},
+	{"take-latches-first-message", "A pop starves while transactions use its second message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAmongTxns$", wantMessage: "want 2"}, []edit{{"shard/queues", `
+			+ if BUG { found = found[:min(1, len(found))] }
+			  return fsm.TakeAccesses(op, found), err`}}},
 	{"take-waits-beyond-latch", "A pop waits for pushes that have passed its latch, which can deadlock.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeCausesNoDeadlock$", wantMessage: "want at most"}, []edit{{"shard/replica", `
 			  defer l.Latches.Release(latchID)
-			+ if BUG { accesses = append([]conflict.Access(nil), accesses...); accesses[0].IgnoresKeyWrites = false }`}}},
+			+ if BUG { accesses = fsm.AppendAccesses(nil, g.Commands[0]) }`}}},
 	{"retried-take-finds-empty", "A take whose response was lost reports an empty queue, and its message stays hidden.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAfterLostResponse$"}, []edit{{"client", `
 			- retry = true

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -28,7 +29,7 @@ func (f *txnFleet) queueNameOn(shard uint32) string {
 }
 
 // queueOn returns a client's handle for a queue on the given shard.
-func (f *txnFleet) queueOn(t *testing.T, cl *client.Client, shard uint32) *concurrency.Queue {
+func (f *txnFleet) queueOn(t *testing.T, cl *client.Client, shard uint32, opts ...concurrency.QueueOption) *concurrency.Queue {
 	session, err := concurrency.NewSession(cl)
 	noError(t, err)
 	f.running.Go(func() {
@@ -37,7 +38,7 @@ func (f *txnFleet) queueOn(t *testing.T, cl *client.Client, shard uint32) *concu
 		defer cancel()
 		_ = session.Close(ctx)
 	})
-	return session.Queue(f.queueNameOn(shard))
+	return session.Queue(f.queueNameOn(shard), opts...)
 }
 
 // pushMessages pushes to the queue on a shard, and returns the keys of its waiting messages.
@@ -84,32 +85,38 @@ func TestTakeAmongTxns(t *testing.T) {
 	}
 }
 
-// TestStuckTxnDelaysNoQueue: one transaction pushes, or counts the dead letters, and waits for a shard that is down. Another one counts
+// TestStuckTxnDelaysNoQueue: a transaction uses keys of a queue that no pop needs, and waits for a shard that is down. Another one counts
 // the messages in flight, so that pops need a latch now and then.
 func TestStuckTxnDelaysNoQueue(t *testing.T) {
-	for _, stuckOp := range []string{"push", "count"} {
+	for _, stuckOp := range []string{"push", "count-dead", "compare-last"} {
 		t.Run(stuckOp, func(t *testing.T) {
 			withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 7, func(t *testing.T, f *txnFleet) {
 				producers, consumers, counter, stuck := f.clients[:3], f.clients[3:5], f.clients[5:6], f.clients[6]
 				queues := make(map[*client.Client]*concurrency.Queue)
 				for _, cl := range f.clients {
-					queues[cl] = f.queueOn(t, cl, 2)
+					queues[cl] = f.queueOn(t, cl, 2, concurrency.MaxAttempts(5))
 				}
 				count := func(part string) client.Op {
 					return client.OpCount(client.Prefix(queue.PrefixOf(f.queueNameOn(2)).Key(part, "")))
 				}
 
-				ops := []client.Op{count(queue.Dead), client.OpPut(f.keyOn(1, "report"), nil)}
-				if stuckOp == "push" {
-					var err error
-					ops, err = queues[stuck].PushOps(f.ctx, nil)
+				report, order := client.OpPut(f.keyOn(1, "report"), nil), client.OpPut(f.keyOn(3, "order"), nil)
+				var txn client.Txn
+				switch stuckOp {
+				case "push":
+					push, err := queues[stuck].PushOps(f.ctx, nil)
 					noError(t, err)
+					txn.Then = append(push, order)
+				case "count-dead":
+					txn.Then = []client.Op{count(queue.Dead), report, order}
+				case "compare-last":
+					last := queue.PrefixOf(f.queueNameOn(2)).Key(queue.Waiting, queue.Position(0, math.MaxInt64, 0))
+					txn = client.Txn{If: []client.Compare{client.IfMissing(last)}, Then: []client.Op{report, order}}
 				}
-				ops = append(ops, client.OpPut(f.keyOn(3, "order"), nil))
 				for _, node := range f.replicasByShard()[3] {
 					f.Crash(node)
 				}
-				f.running.Go(func() { _, _ = stuck.Txn(timeoutContext(t, 2*time.Second), client.Txn{Then: ops}) })
+				f.running.Go(func() { _, _ = stuck.Txn(timeoutContext(t, 2*time.Second), txn) })
 
 				f.start(counter, 20 /* perSecond */, func(f *txnFleet, cl *client.Client) error {
 					_, err := cl.Txn(f.ctx, client.Txn{Then: []client.Op{client.OpPut(f.keyOn(1, "gauge"), nil), count(queue.Taken)}})
