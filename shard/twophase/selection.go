@@ -177,10 +177,11 @@ func (w *waves) selectSequencers() {
 	}
 }
 
-// giveUp makes the anchor send its rounds directly, until it has found a sequencer again.
+// giveUp makes the anchor send its rounds directly, until it has found a sequencer again. It also drops one that was chosen
+// during the failed wave, which could otherwise delay the same transactions again.
 func (s *sequencerSelection) giveUp(chosen *chosenSequencer) {
 	s.avoidedUntil.Store(chosen.shard, time.Now().Add(avoidTime))
-	if s.chosen.CompareAndSwap(chosen, nil) {
+	if s.chosen.Swap(nil) != nil {
 		notify.Wake(s.givenUp)
 	}
 }

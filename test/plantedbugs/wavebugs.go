@@ -121,6 +121,10 @@ var waveBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestPauseBetweenSequencers$", wantMessage: "was used after"}, []edit{{"shard/twophase", `
 			- _ = notify.Pause(w.ctx, reselectDelay)
 			+ if !BUG { _ = notify.Pause(w.ctx, reselectDelay) }`}}},
+	{"new-sequencer-skips-pause", "A transaction also meets the stall of a sequencer that was chosen while it waited.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSequencerChosenDuringStall$", wantMessage: "the slowest"}, []edit{{"shard/twophase", `
+			+ if BUG && s.chosen.Load() != chosen { return }
+			  if s.chosen.Swap(nil) != nil {`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLateWave$", wantMessage: "want none"}, []edit{{"shard/twophase", `
 			- txn.mayHaveIntents = b.route.waves != nil

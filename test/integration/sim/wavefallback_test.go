@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -202,5 +203,37 @@ func TestQueueThatNeverDrains(t *testing.T) {
 		}
 		time.Sleep(2 * time.Second)
 		return f.start(f.clients[:1], 0, putBlindly(keys, 1)).measure(t, 4*time.Second)
+	})
+}
+
+// TestSequencerChosenDuringStall: the anchor returns to shard 1 while its wave waits for shard 2, and then shard 1 stalls again.
+func TestSequencerChosenDuringStall(t *testing.T) {
+	const ms = time.Millisecond
+	compareToNoWaves(t, Config{Nodes: 12, Shards: 4}, 12, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+		f.setSyncDelays(10 * ms)
+		first, second := f.leaderOfShard(1), f.leaderOfShard(2)
+		stall := func(node string) {
+			f.Net.SetPaused(node, true)
+			f.running.Go(func() {
+				time.Sleep(170 * ms)
+				f.Net.SetPaused(node, false)
+			})
+		}
+
+		f.start(f.clients[:4], 0, putBlindly(keys, 1))
+		var used atomic.Int64
+		cold := f.start(f.clients[4:], 100 /* perSecond */, func(f *txnFleet, cl *client.Client) error {
+			name := fmt.Sprint("cold", used.Add(1))
+			return f.putAll(cl, false, f.keyOn(3, name), f.keyOn(4, name))
+		})
+		time.Sleep(500 * ms)
+
+		stall(first)
+		time.Sleep(2225 * ms) // until just before the first selection that no longer avoids shard 1
+		cold.measuring.Store(true)
+		stall(second)
+		time.Sleep(151 * ms)
+		stall(first)
+		return cold.measure(t, 600*ms)
 	})
 }
