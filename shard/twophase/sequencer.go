@@ -256,7 +256,8 @@ func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxR
 	late := time.AfterFunc(maxRoundTime, cancel)
 	defer late.Stop()
 	slowAfter := maxRoundTime
-	for received := 1; received <= len(rounds); received++ {
+	logged, expected := 0, len(rounds)
+	for range rounds {
 		resp := <-responses
 		took := time.Since(start)
 		served := time.Duration(resp.reply.GetServedNs())
@@ -266,15 +267,27 @@ func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxR
 			maxRevision = max(maxRevision, resp.round.distribute(resp.reply.Prepares))
 		}
 
-		if received == 1 {
+		// A round without a log entry is much faster than a healthy participant can be with one.
+		if resp.err != nil || !resp.round.tookEntry(resp.reply) {
+			expected--
+			continue
+		}
+		logged++
+		if logged == 1 {
 			slowAfter = min(slowAfter, 4*took+fastestMargin)
 		}
-		if received == (len(rounds)+1)/2 {
+		if 2*logged >= expected {
 			slowAfter = min(slowAfter, 2*took+medianMargin)
 		}
 		late.Reset(min(slowAfter+lateMargin, maxRoundTime) - took)
 	}
 	return maxRevision
+}
+
+// tookEntry reports whether the participant has logged a part of the round. It does not if latches block all of it.
+func (m *mergedRound) tookEntry(reply *peerpb.RoundReply) bool {
+	isLogged := func(p *peerpb.PrepareReply) bool { return p.Revision != 0 }
+	return len(m.req.Resolve.Resolves) > 0 || slices.ContainsFunc(reply.Prepares, isLogged)
 }
 
 // distribute passes a participant's replies to the anchors, and returns their highest revision. Without replies, it has declined
