@@ -306,7 +306,11 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 	// it blocks, and the queue would never end.
 	letsQueueDrain := b.key.blind && !b.missedWave
 	hasTries := b.try < maxWaveTries || letsQueueDrain
-	return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
+	limit := maxWaveTime
+	if letsQueueDrain && !w.selection.drainingUntil.hasPassed() {
+		limit = maxDrainTime
+	}
+	return hasTries && time.Since(b.began) < limit && w.allowsTry(b.key.blind)
 }
 
 // retryAlone makes a transaction leave the batch. cause wraps errRetry.
@@ -325,7 +329,12 @@ func (b *batch) retryAlone(ctx context.Context, txn *batchedTxn, cause error) {
 // be blocked by that latch.
 func (b *batch) setResult(txn *batchedTxn, out *fsm.Outcome, err error) {
 	*txn.result = Result{out, err}
-	if err == nil && txn.ClientLatch != 0 {
-		b.latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
+	if err != nil || txn.ClientLatch == 0 {
+		return
+	}
+
+	b.latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
+	if w := b.waves.Load(); w != nil {
+		w.noteClientLatch(b.key.blind)
 	}
 }

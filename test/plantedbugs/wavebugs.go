@@ -7,6 +7,8 @@ var (
 	slowShardTest       = testRun{pkg: "shard/twophase", pattern: "^TestOtherShardIsSlow$"}
 )
 
+var longQueueTest = testRun{pkg: "test/integration/sim", pattern: "^TestLongQueueDrains$", wantMessage: "got a median"}
+
 // waveBugs are bugs in lazy cleanup, waves and ordered writes.
 var waveBugs = []bug{
 	// Lazy cleanup
@@ -73,8 +75,16 @@ var waveBugs = []bug{
 			+ case mayRetry && txn.LimitsWait && b.try >= maxWaveTries && !BUG:`}}},
 	{"blind-tries-too-long", "A blind transaction keeps trying for a second while others queue for its keys.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueThatNeverDrains$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			- return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
-			+ return hasTries && (time.Since(b.began) < maxWaveTime || BUG && time.Since(b.began) < time.Second) && w.allowsTry(b.key.blind)`}}},
+			  limit := maxWaveTime
+			+ if BUG { limit = time.Second }`}}},
+	{"long-queue-never-drains", "Blind transactions are never ordered again once their queue outlasts their usual tries.",
+		longQueueTest, []edit{{"shard/twophase", `
+			- limit = maxDrainTime
+			+ if !BUG { limit = maxDrainTime }`}}},
+	{"blocked-round-sets-pace", "Healthy participants count as slow next to one that rejects its round without a log entry.",
+		longQueueTest, []edit{{"shard/twophase", `
+			- if resp.err != nil || !resp.round.tookEntry(resp.reply) {
+			+ if resp.err != nil || !resp.round.tookEntry(resp.reply) && !BUG {`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWavesMergeRounds$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if !isUseful || isLogSlow || w.cfg.Replica.FeatureLevel() < level.TxnWaves {

@@ -189,6 +189,28 @@ func TestAnchorsTimeOutTogether(t *testing.T) {
 	})
 }
 
+// TestLongQueueDrains: one stall of the sequencer makes all clients queue for latches, for much longer than a transaction's usual tries.
+func TestLongQueueDrains(t *testing.T) {
+	withTxnFleet(t, Config{Nodes: 3, Shards: 4}, 50, func(t *testing.T, f *txnFleet) {
+		f.setSyncDelays(2 * time.Millisecond)
+		load := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
+			return f.putAll(cl, false /* conditional */, twoOfEightKeys()...)
+		})
+		time.Sleep(200 * time.Millisecond)
+
+		sequencer := f.leaderOfShard(1)
+		f.Net.SetPaused(sequencer, true)
+		time.Sleep(200 * time.Millisecond)
+		f.Net.SetPaused(sequencer, false)
+		time.Sleep(1500 * time.Millisecond)
+
+		took := load.measure(t, 300*time.Millisecond)
+		if median := took[len(took)/2]; median > 40*time.Millisecond {
+			t.Errorf("got a median of %v after the stall, want at most 40ms", median)
+		}
+	})
+}
+
 // TestQueueThatNeverDrains: conditional transactions keep refilling the queue that a blind one is waiting out.
 func TestQueueThatNeverDrains(t *testing.T) {
 	compareToNoWaves(t, Config{Nodes: 3, Shards: 3}, 81, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
