@@ -4,10 +4,9 @@ var (
 	orderedRevisionTest = testRun{pkg: "shard/twophase", pattern: "^TestOrderedRevisionIsFromItsWave$", wantMessage: "unusable"}
 	orderedCommitTest   = testRun{pkg: "fsm", pattern: "^TestOrderedCommitWaits$"}
 	lazyResolveTest     = testRun{pkg: "test/integration/sim", pattern: "^TestLazyResolveEndsWhenNeeded$"}
+	longQueueTest       = testRun{pkg: "test/integration/sim", pattern: "^TestLongQueueDrains$", wantMessage: "got a median"}
 	slowShardTest       = testRun{pkg: "shard/twophase", pattern: "^TestOtherShardIsSlow$"}
 )
-
-var longQueueTest = testRun{pkg: "test/integration/sim", pattern: "^TestLongQueueDrains$", wantMessage: "got a median"}
 
 // waveBugs are bugs in lazy cleanup, waves and ordered writes.
 var waveBugs = []bug{
