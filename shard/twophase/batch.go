@@ -102,6 +102,9 @@ type batchedTxn struct {
 	age    fsm.Age
 	result *Result
 
+	metQueueAt   time.Time // when client latches last blocked an ordered try
+	hasUsualTime bool      // their queue has ended early or a younger call has joined it, so maxDrainTime does not apply
+
 	// These fields describe the current attempt.
 	id             fsm.TxnID
 	floor          uint64
@@ -306,8 +309,10 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 	// it blocks, and the queue would never end.
 	letsQueueDrain := b.key.blind && !b.missedWave
 	hasTries := b.try < maxWaveTries || letsQueueDrain
+
+	// A long queue of older calls gets more time, which costs nothing: the transaction would wait for them in any case.
 	limit := maxWaveTime
-	if letsQueueDrain && !w.selection.drainingUntil.hasPassed() {
+	if letsQueueDrain && !txn.hasUsualTime && time.Since(txn.metQueueAt) < maxWaveTime {
 		limit = maxDrainTime
 	}
 	return hasTries && time.Since(b.began) < limit && w.allowsTry(b.key.blind)
@@ -329,12 +334,7 @@ func (b *batch) retryAlone(ctx context.Context, txn *batchedTxn, cause error) {
 // be blocked by that latch.
 func (b *batch) setResult(txn *batchedTxn, out *fsm.Outcome, err error) {
 	*txn.result = Result{out, err}
-	if err != nil || txn.ClientLatch == 0 {
-		return
-	}
-
-	b.latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
-	if w := b.waves.Load(); w != nil {
-		w.noteClientLatch(b.key.blind)
+	if err == nil && txn.ClientLatch != 0 {
+		b.latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
 	}
 }

@@ -31,8 +31,8 @@ const (
 	maxWaveTries = 5
 	// maxWaveTime ends the tries, so that the delays of a sequencer or a queue cannot add up.
 	maxWaveTime = 100 * time.Millisecond
-	// maxDrainTime replaces it while blind transactions seem to be waiting only for each other; see noteClientLatch.
-	maxDrainTime = 500 * time.Millisecond
+	// maxDrainTime replaces it while a blind transaction waits only for older calls; see batch.mayRetryInWave.
+	maxDrainTime = time.Second
 
 	// probeInterval is the time between two selections, while an anchor wants waves.
 	probeInterval = time.Second
@@ -56,7 +56,6 @@ const (
 type sequencerSelection struct {
 	busyUntil     deadline
 	orderedUntil  deadline
-	drainingUntil deadline
 	wanted        chan struct{}
 	givenUp       chan struct{}
 	chosen        atomic.Pointer[chosenSequencer] // nil if none is known to respond
@@ -88,16 +87,6 @@ func (dl *deadline) hasPassed() bool {
 
 // noteBlindConflict makes the next blind transactions ordered.
 func (w *waves) noteBlindConflict() { w.selection.orderedUntil.extend(orderedTime) }
-
-// noteClientLatch is called when a transaction whose client has queued for its keys is done. A queue of blind transactions ends if
-// new ones stay out of it for long enough. They lose no time by that, unless others keep joining it.
-func (w *waves) noteClientLatch(blind bool) {
-	if blind {
-		w.selection.drainingUntil.extend(maxDrainTime)
-	} else {
-		w.selection.drainingUntil.at.Store(nil)
-	}
-}
 
 // noteDecision records how long the anchor has taken to log decisions. A lazy one has also waited for a wave, which says nothing
 // about the log.

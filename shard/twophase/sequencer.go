@@ -284,7 +284,8 @@ func (s *sequencer) sendRounds(ctx context.Context, rounds []*mergedRound) (maxR
 	return maxRevision
 }
 
-// tookEntry reports whether the participant has logged a part of the round. It does not if latches block all of it.
+// tookEntry reports whether the participant has logged a part of the round. It does not if there are no resolves, and latches block
+// all prepares.
 func (m *mergedRound) tookEntry(reply *peerpb.RoundReply) bool {
 	isLogged := func(p *peerpb.PrepareReply) bool { return p.Revision != 0 }
 	return len(m.req.Resolve.Resolves) > 0 || slices.ContainsFunc(reply.Prepares, isLogged)

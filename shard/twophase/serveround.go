@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -102,16 +103,23 @@ func tryLatches(
 	latched = make([]int, 0, len(prepares))
 	for i, c := range prepares {
 		p := c.GetPrepare()
+		accesses := fsm.AccessesOf(p.Txn)
 		err := latches.TryAcquire(latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
 			Age:            fsm.AgeOf(p.Age),
-			Accesses:       fsm.AccessesOf(p.Txn),
+			Accesses:       accesses,
 			OwnClientLatch: clientLatches[i],
 			Order:          p.Order,
 		})
 		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
-		if err == nil {
+
+		switch {
+		case err == nil:
 			latched = append(latched, i)
+		case p.Order != 0:
+			if began := latches.YoungestClient(accesses); !began.IsZero() {
+				replies[i].QueueAgeNs = max(1, int64(time.Since(began)))
+			}
 		}
 	}
 	return replies, latched

@@ -80,6 +80,14 @@ var waveBugs = []bug{
 		longQueueTest, []edit{{"shard/twophase", `
 			- limit = maxDrainTime
 			+ if !BUG { limit = maxDrainTime }`}}},
+	{"drain-ignores-younger-calls", "A blind transaction waits a second for a queue that others keep refilling.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueThatNeverDrains$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
+			- txn.hasUsualTime = txn.hasUsualTime || isRefilled || isShort
+			+ txn.hasUsualTime = txn.hasUsualTime || isRefilled && !BUG || isShort`}}},
+	{"short-queue-gets-more-time", "A blind transaction keeps trying because of a queue that has ended.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestAnchorsDisagree$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
+			- isShort := !metQueue && elapsed < maxWaveTime
+			+ isShort := !metQueue && elapsed < maxWaveTime && !BUG`}}},
 	{"blocked-round-sets-pace", "Healthy participants count as slow next to one that rejects its round without a log entry.",
 		longQueueTest, []edit{{"shard/twophase", `
 			- if resp.err != nil || !resp.round.tookEntry(resp.reply) {

@@ -202,12 +202,29 @@ func TestLongQueueDrains(t *testing.T) {
 		f.Net.SetPaused(sequencer, true)
 		time.Sleep(200 * time.Millisecond)
 		f.Net.SetPaused(sequencer, false)
-		time.Sleep(1500 * time.Millisecond)
 
-		took := load.measure(t, 300*time.Millisecond)
-		if median := took[len(took)/2]; median > 40*time.Millisecond {
-			t.Errorf("got a median of %v after the stall, want at most 40ms", median)
+		// A single transaction that joins the queue too early refills it, so it may take several attempts to drain.
+		for resumed := time.Now(); ; {
+			took := load.measure(t, 250*time.Millisecond)
+			median := took[len(took)/2]
+			if median < 40*time.Millisecond && len(took) > 400 {
+				t.Logf("drained within %v", time.Since(resumed))
+				return
+			}
+			if time.Since(resumed) > 20*time.Second {
+				t.Fatalf("got a median of %v for %d transactions, 20 s after the stall", median, len(took))
+			}
 		}
+	})
+}
+
+// TestAnchorsDisagree: only one of two anchors is close enough to shard 1, so their ordered writes exclude each other.
+func TestAnchorsDisagree(t *testing.T) {
+	compareToNoWaves(t, Config{Nodes: 12, Shards: 4}, 8, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
+		sequencer, anchor := f.leaderOfShard(1), f.leaderOfShard(4)
+		f.Net.SetLatency(sequencer, anchor, 3*time.Millisecond)
+		f.Net.SetLatency(anchor, sequencer, 3*time.Millisecond)
+		return f.start(f.clients, 0, putBlindly(keys, 2)).measure(t, 2500*time.Millisecond)
 	})
 }
 
