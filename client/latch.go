@@ -61,7 +61,6 @@ type latchTarget struct {
 // latchOptions are the same for all shards of a latch.
 type latchOptions struct {
 	since     uint64        // highest revision that the client had seen before the first attempt
-	began     time.Time     // start of the failed attempt; optional
 	duration  time.Duration // time until the latch expires
 	exclusive bool          // the client is going to write, so the latch also excludes readers
 }
@@ -141,9 +140,6 @@ func (h *keyLatch) request(
 		req.Since = h.options.since
 		req.ForMs = uint32(h.options.duration.Milliseconds())
 		req.Patient = len(shards) == 1
-		if !h.options.began.IsZero() {
-			req.WaitedMs = uint32(time.Since(h.options.began).Milliseconds())
-		}
 		requests.Go(func() error {
 			return c.cluster.QueueAtLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				req.Header = leader.Header
@@ -174,7 +170,7 @@ func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, sinc
 		return keyLatch{}
 	}
 	// If the error persists, the next attempt at the transaction reports it.
-	opts := latchOptions{since: since, began: time.Now().Add(-took), duration: latchTime(took), exclusive: writes}
+	opts := latchOptions{since: since, duration: latchTime(took), exclusive: writes}
 	latch, _ := c.latchKeys(ctx, planForSpans(keys), opts)
 	return latch
 }

@@ -4475,14 +4475,12 @@ func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
 }
 
 type PrepareReply struct {
-	state        protoimpl.MessageState  `protogen:"open.v1"`
-	Code         uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                         // fsm.Code
-	Revision     uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                 // the revision of the Prepare
-	RangeCounts  []uint64                `protobuf:"varint,3,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"` // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
-	LostConflict bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // an older transaction holds the keys, so nothing was proposed
-	Rejections   *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
-	// If client latches block an ordered prepare: the nanoseconds since the youngest of their calls began, at least 1.
-	QueueAgeNs    int64 `protobuf:"varint,6,opt,name=queue_age_ns,json=queueAgeNs,proto3" json:"queue_age_ns,omitempty"`
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                         // fsm.Code
+	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                 // the revision of the Prepare
+	RangeCounts   []uint64                `protobuf:"varint,3,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"` // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
+	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // an older transaction holds the keys, so nothing was proposed
+	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4550,13 +4548,6 @@ func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
 		return x.Rejections
 	}
 	return nil
-}
-
-func (x *PrepareReply) GetQueueAgeNs() int64 {
-	if x != nil {
-		return x.QueueAgeNs
-	}
-	return 0
 }
 
 type ResolveRequest struct {
@@ -6094,7 +6085,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"registered\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\x04R\x05owner\"E\n" +
 	"\x0eLeaseDropReply\x123\n" +
-	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xe6\x01\n" +
+	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xc4\x01\n" +
 	"\fPrepareReply\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12!\n" +
@@ -6102,9 +6093,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\rlost_conflict\x18\x04 \x01(\bR\flostConflict\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
-	"rejections\x12 \n" +
-	"\fqueue_age_ns\x18\x06 \x01(\x03R\n" +
-	"queueAgeNs\"|\n" +
+	"rejections\"|\n" +
 	"\x0eResolveRequest\x12/\n" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12%\n" +
 	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\x12\x12\n" +

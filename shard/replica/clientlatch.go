@@ -29,7 +29,6 @@ type ClientLatch struct {
 	// deadlock as long as the client's other latches are all in shards with lower ids. The protocol calls it HoldRequest.Patient.
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
-	Waited      time.Duration // how long the client's call has taken so far, or 0 if that is unknown
 	JoinsSlice  bool          // see latch.Request
 }
 
@@ -52,7 +51,6 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 		Accesses:    h.Accesses,
 		AlwaysWaits: h.AlwaysWaits,
 		JoinsSlice:  h.JoinsSlice,
-		Began:       time.Now().Add(-h.Waited),
 	}
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err

@@ -102,9 +102,6 @@ type batchedTxn struct {
 	age    fsm.Age
 	result *Result
 
-	metQueueAt   time.Time // when client latches last blocked an ordered try
-	hasUsualTime bool      // their queue has ended early or a younger call has joined it, so maxDrainTime does not apply
-
 	// These fields describe the current attempt.
 	id             fsm.TxnID
 	floor          uint64
@@ -309,13 +306,7 @@ func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
 	// it blocks, and the queue would never end.
 	letsQueueDrain := b.key.blind && !b.missedWave
 	hasTries := b.try < maxWaveTries || letsQueueDrain
-
-	// A long queue of older calls gets more time, which costs nothing: the transaction would wait for them in any case.
-	limit := maxWaveTime
-	if letsQueueDrain && !txn.hasUsualTime && time.Since(txn.metQueueAt) < maxWaveTime {
-		limit = maxDrainTime
-	}
-	return hasTries && time.Since(b.began) < limit && w.allowsTry(b.key.blind)
+	return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
 }
 
 // retryAlone makes a transaction leave the batch. cause wraps errRetry.

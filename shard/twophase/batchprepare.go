@@ -37,7 +37,6 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 	for i, txn := range txns {
 		maxRevision, err := txn.countVotes(results, i)
 		if err != nil {
-			b.noteQueue(txn, results, i)
 			// If a delayed duplicate of a round creates an intent after all, the participant's sweep finds it.
 			if txn.mayHaveIntents {
 				aborts = append(aborts, newResolution(txn.decision.Id, nil /* out */, txn.Txn))
@@ -60,24 +59,6 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 	}
 	b.metrics.observePhase(phasePrepare, start, len(prepared.txns))
 	return prepared
-}
-
-// noteQueue records what the participants report about the client latches on a transaction's keys.
-func (b *batch) noteQueue(txn *batchedTxn, results []roundResult, index int) {
-	elapsed := time.Since(b.began)
-	var metQueue, isRefilled bool
-	for _, result := range results {
-		if result.err == nil && result.replies[index].QueueAgeNs != 0 {
-			metQueue = true
-			isRefilled = isRefilled || time.Duration(result.replies[index].QueueAgeNs) < elapsed
-		}
-	}
-
-	if metQueue {
-		txn.metQueueAt = time.Now()
-	}
-	isShort := !metQueue && elapsed < maxWaveTime
-	txn.hasUsualTime = txn.hasUsualTime || isRefilled || isShort
 }
 
 // sendPrepares returns the result of each participant. What a wave has not prepared goes to the participant directly.

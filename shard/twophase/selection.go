@@ -29,10 +29,8 @@ const (
 
 	// maxWaveTries is the number of attempts after which a transaction that keeps conflicting leaves the waves, unless it is blind.
 	maxWaveTries = 5
-	// maxWaveTime ends the tries, so that the delays of a sequencer or a queue cannot add up.
+	// maxWaveTime ends all tries, so that the delays of a sequencer or a queue cannot add up.
 	maxWaveTime = 100 * time.Millisecond
-	// maxDrainTime replaces it while a blind transaction waits only for older calls; see batch.mayRetryInWave.
-	maxDrainTime = time.Second
 
 	// probeInterval is the time between two selections, while an anchor wants waves.
 	probeInterval = time.Second

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -103,23 +102,16 @@ func tryLatches(
 	latched = make([]int, 0, len(prepares))
 	for i, c := range prepares {
 		p := c.GetPrepare()
-		accesses := fsm.AccessesOf(p.Txn)
 		err := latches.TryAcquire(latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
 			Age:            fsm.AgeOf(p.Age),
-			Accesses:       accesses,
+			Accesses:       fsm.AccessesOf(p.Txn),
 			OwnClientLatch: clientLatches[i],
 			Order:          p.Order,
 		})
 		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
-
-		switch {
-		case err == nil:
+		if err == nil {
 			latched = append(latched, i)
-		case p.Order != 0:
-			if began := latches.YoungestClient(accesses); !began.IsZero() {
-				replies[i].QueueAgeNs = max(1, int64(time.Since(began)))
-			}
 		}
 	}
 	return replies, latched

@@ -278,6 +278,31 @@ func TestOrderedRevisionIsFromItsWave(t *testing.T) {
 	}
 }
 
+// A participant is not slow just because another one finds its keys latched, and so responds without a log entry.
+func TestBlockedRoundSetsNoPace(t *testing.T) {
+	withFleet(t, func(t *testing.T, f *fleet) {
+		time.Sleep(time.Millisecond)
+		f.setIntercept(func(_ context.Context, shard uint32, _ *peerpb.ShardRequest, _ serveFunc) (*peerpb.ShardReply, error) {
+			prepare := &peerpb.PrepareReply{Code: uint32(fsm.Blocked)}
+			if shard == 3 {
+				time.Sleep(5 * time.Millisecond)
+				prepare = &peerpb.PrepareReply{Code: uint32(fsm.OK), Revision: 1}
+			}
+			round := &peerpb.RoundReply{Prepares: []*peerpb.PrepareReply{prepare}}
+			return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: round}}, nil
+		})
+
+		round := &peerpb.RoundRequest{PrepareLatches: []uint64{0}}
+		req := &peerpb.WaveRequest{Anchor: 4, Participants: []uint32{2, 3}, Rounds: []*peerpb.RoundRequest{round, round}}
+		for wave := range 2 * maxSlowRounds {
+			reply, err := f.coordinators[1].serveWave(t.Context(), req)
+			if err != nil || slices.Contains(reply.Answered, false) {
+				t.Fatalf("wave %d has left out a participant: got %v, %v", wave, reply.GetAnswered(), err)
+			}
+		}
+	})
+}
+
 // A sequencer's revisions rise, also for transactions on shards whose revisions are lower.
 func TestSequencerRevisionsRise(t *testing.T) {
 	s := new(sequencer)

@@ -4,7 +4,6 @@ var (
 	orderedRevisionTest = testRun{pkg: "shard/twophase", pattern: "^TestOrderedRevisionIsFromItsWave$", wantMessage: "unusable"}
 	orderedCommitTest   = testRun{pkg: "fsm", pattern: "^TestOrderedCommitWaits$"}
 	lazyResolveTest     = testRun{pkg: "test/integration/sim", pattern: "^TestLazyResolveEndsWhenNeeded$"}
-	longQueueTest       = testRun{pkg: "test/integration/sim", pattern: "^TestLongQueueDrains$", wantMessage: "got a median"}
 	slowShardTest       = testRun{pkg: "shard/twophase", pattern: "^TestOtherShardIsSlow$"}
 )
 
@@ -74,22 +73,10 @@ var waveBugs = []bug{
 			+ case mayRetry && txn.LimitsWait && b.try >= maxWaveTries && !BUG:`}}},
 	{"blind-tries-too-long", "A blind transaction keeps trying for a second while others queue for its keys.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueThatNeverDrains$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			  limit := maxWaveTime
-			+ if BUG { limit = time.Second }`}}},
-	{"long-queue-never-drains", "Blind transactions are never ordered again once their queue outlasts their usual tries.",
-		longQueueTest, []edit{{"shard/twophase", `
-			- limit = maxDrainTime
-			+ if !BUG { limit = maxDrainTime }`}}},
-	{"drain-ignores-younger-calls", "A blind transaction waits a second for a queue that others keep refilling.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueueThatNeverDrains$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			- txn.hasUsualTime = txn.hasUsualTime || isRefilled || isShort
-			+ txn.hasUsualTime = txn.hasUsualTime || isRefilled && !BUG || isShort`}}},
-	{"short-queue-gets-more-time", "A blind transaction keeps trying because of a queue that has ended.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestAnchorsDisagree$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
-			- isShort := !metQueue && elapsed < maxWaveTime
-			+ isShort := !metQueue && elapsed < maxWaveTime && !BUG`}}},
+			- return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
+			+ return hasTries && (time.Since(b.began) < maxWaveTime || BUG && time.Since(b.began) < time.Second) && w.allowsTry(b.key.blind)`}}},
 	{"blocked-round-sets-pace", "Healthy participants count as slow next to one that rejects its round without a log entry.",
-		longQueueTest, []edit{{"shard/twophase", `
+		testRun{pkg: "shard/twophase", pattern: "^TestBlockedRoundSetsNoPace$", wantMessage: "left out"}, []edit{{"shard/twophase", `
 			- if resp.err != nil || !resp.round.tookEntry(resp.reply) {
 			+ if resp.err != nil || !resp.round.tookEntry(resp.reply) && !BUG {`}}},
 	{"wave-to-older-node", "Waves are sent before all nodes support them.",

@@ -84,7 +84,6 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		Accesses:    accesses,
 		AlwaysWaits: req.Patient,
 		Duration:    time.Duration(req.ForMs) * time.Millisecond,
-		Waited:      time.Duration(req.WaitedMs) * time.Millisecond,
 	}
 	if req.Exclusive && !readOnly {
 		_, err = r.LatchKeys(ctx, latch)

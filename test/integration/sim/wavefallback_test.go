@@ -189,35 +189,6 @@ func TestAnchorsTimeOutTogether(t *testing.T) {
 	})
 }
 
-// TestLongQueueDrains: one stall of the sequencer makes all clients queue for latches, for much longer than a transaction's usual tries.
-func TestLongQueueDrains(t *testing.T) {
-	withTxnFleet(t, Config{Nodes: 3, Shards: 4}, 50, func(t *testing.T, f *txnFleet) {
-		f.setSyncDelays(2 * time.Millisecond)
-		load := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
-			return f.putAll(cl, false /* conditional */, twoOfEightKeys()...)
-		})
-		time.Sleep(200 * time.Millisecond)
-
-		sequencer := f.leaderOfShard(1)
-		f.Net.SetPaused(sequencer, true)
-		time.Sleep(200 * time.Millisecond)
-		f.Net.SetPaused(sequencer, false)
-
-		// A single transaction that joins the queue too early refills it, so it may take several attempts to drain.
-		for resumed := time.Now(); ; {
-			took := load.measure(t, 250*time.Millisecond)
-			median := took[len(took)/2]
-			if median < 40*time.Millisecond && len(took) > 400 {
-				t.Logf("drained within %v", time.Since(resumed))
-				return
-			}
-			if time.Since(resumed) > 20*time.Second {
-				t.Fatalf("got a median of %v for %d transactions, 20 s after the stall", median, len(took))
-			}
-		}
-	})
-}
-
 // TestAnchorsDisagree: only one of two anchors is close enough to shard 1, so their ordered writes exclude each other.
 func TestAnchorsDisagree(t *testing.T) {
 	compareToNoWaves(t, Config{Nodes: 12, Shards: 4}, 8, func(t *testing.T, f *txnFleet, keys []string) []time.Duration {
