@@ -45,9 +45,10 @@ const (
 	// handOverWaitTimeout limits the wait for transactions that block a hand-over.
 	handOverWaitTimeout = 30 * time.Second
 	// A hand-over follows a pause of entriesPerHandOverPause log entries, or at most maxHandOverPause, which includes the copy.
-	// Each hand-over can cost a transaction its attempt, and with little data to copy there would be no time for another.
+	// Each hand-over can cost a transaction its attempt, and with little data to copy there would be no time for another. The
+	// limit leaves the whole pause to round trips of up to 150 ms.
 	entriesPerHandOverPause = 64
-	maxHandOverPause        = 3 * time.Second
+	maxHandOverPause        = 10 * time.Second
 )
 
 var (

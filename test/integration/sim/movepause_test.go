@@ -88,10 +88,15 @@ func TestMoveDoesNotStallTransact(t *testing.T) {
 
 // TestHandOversLeavePauses: with nothing to copy and a slow network, hand-overs still leave time for a transaction between them.
 func TestHandOversLeavePauses(t *testing.T) {
-	const concurrentMoves, wantPause = 2, 2 * time.Second
+	t.Run("one continent", func(t *testing.T) { testHandOverPauses(t, 23*time.Millisecond, 2*time.Second) })
+	t.Run("several continents", func(t *testing.T) { testHandOverPauses(t, 62*time.Millisecond, 7*time.Second) })
+}
+
+func testHandOverPauses(t *testing.T, latency, wantPause time.Duration) {
+	const concurrentMoves = 2
 	var mu sync.Mutex
 	var handOvers []time.Time // there are no other transactions
-	cfg := Config{Shards: 2, Latency: 23 * time.Millisecond, OnTxnStep: func(_ string, step shard.TxnStep) {
+	cfg := Config{Shards: 2, Latency: latency, OnTxnStep: func(_ string, step shard.TxnStep) {
 		mu.Lock()
 		defer mu.Unlock()
 		if step == twophase.StepDecided {
