@@ -23,6 +23,8 @@ const (
 	minLatchTime    = timing.MinTxnLatch
 	maxLatchTime    = timing.MaxLatch
 	latchTimeFactor = 4
+	// A latch is renewed if acquiring it on the other shards has taken more than 1/latchRenewalDivisor of its duration.
+	latchRenewalDivisor = 3
 	// releaseTimeout bounds the release of a latch. If that fails, the latch expires.
 	releaseTimeout = 100 * time.Millisecond
 	// maxConcurrentLatchPasses limits the passes in which a latch is requested from several shards concurrently. After that,
@@ -85,10 +87,15 @@ func planForSpans(keys []span) latchPlan {
 //  3. Keep 1 and 2, but release 4 and 5, because the holder of 3 may be waiting for them.
 //  4. Start the next pass: wait for 3, then try 4 and 5.
 //
+// The latch on shards 1 and 2 runs out during the wait for 3. An attempt without it would fail, and meanwhile make the next client
+// wait just as long. So after a long wait, a writer tries all five shards in step 4, which renews the latch where it is held. It does
+// not renew during a wait, because an unavailable shard would then block the keys of the others.
+//
 // Slots may move during a wait, so each pass uses the newest routing table.
 func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOptions) (keyLatch, error) {
 	latch := keyLatch{id: rand.Uint64() | 1, options: o, requested: make(map[latchTarget]cluster.ShardConn)}
 	var highestHeld uint32
+	var heldSince time.Time // when the first shard last granted the latch
 	wait := true
 	for pass := 0; ; pass++ {
 		t := c.cluster.RoutingTable()
@@ -97,6 +104,11 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 		}
 		reqs := requestsFor(t)
 		shards := slices.SortedFunc(maps.Keys(reqs), byID)
+
+		runsOut := o.exclusive && time.Since(heldSince) > o.duration/latchRenewalDivisor
+		if runsOut && !wait && len(shards) > 1 {
+			highestHeld = 0
+		}
 		shards = slices.DeleteFunc(shards, func(sh *cluster.Shard) bool { return sh.ID <= highestHeld })
 		if len(shards) == 0 {
 			return latch, nil
@@ -111,6 +123,9 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 			return keyLatch{}, err
 		}
 
+		if highestHeld == 0 {
+			heldSince = time.Now()
+		}
 		if granted > 0 {
 			highestHeld = shards[granted-1].ID
 		}
@@ -124,9 +139,9 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 func (h *keyLatch) request(
 	ctx context.Context, c *Client, shards []*cluster.Shard, reqs map[*cluster.Shard]*kvdpb.HoldRequest,
 ) (granted int, err error) {
-	if invariant.Enabled {
+	if invariant.Enabled && len(shards) == 1 {
 		for target := range h.requested {
-			invariant.Check(target.shard.ID < shards[0].ID, "R9: a client holds latches only on shards below those that it requests")
+			invariant.Check(target.shard.ID < shards[0].ID, "R9: a client holds latches only on shards below the one that it waits for")
 		}
 	}
 

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// MaxClientLatchTime is the maximum lifetime of a client latch.
+// MaxClientLatchTime is the maximum lifetime of a client latch that is not renewed.
 const MaxClientLatchTime = timing.MaxLatch
 
 // ClientLatch excludes others from keys for a short time. A client requests one with the Hold RPC, after writers
@@ -34,7 +34,7 @@ type ClientLatch struct {
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
 // succeed, because the next leader does not know about the latch. Also, a write that is accepted just as the latch begins may
-// still happen during it. released is closed when the latch has ended.
+// still happen during it. A call for a latch that is granted renews it. released is closed when the latch has ended.
 //
 // It fails with latch.ErrLocked if others exclude the latch for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
@@ -55,8 +55,7 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
-	released = l.Latches.Done(id)
-	time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() { l.Latches.Release(id) })
+	released = l.Latches.ExpireAfter(id, min(h.Duration, MaxClientLatchTime))
 
 	// The latch only holds back new requests. Wait for the writes that are ahead of it: first those in the queue, and then
 	// the intents, which are the pending writes of prepared cross-shard transactions.
@@ -116,7 +115,8 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 		return found
 	}
 	commandConflicts := func(c *logpb.Command) bool {
-		return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts)
+		deletesUnnamedKeys := c.GetLease().GetDrop() != nil
+		return deletesUnnamedKeys || slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts)
 	}
 	return slices.DeleteFunc(proposals, func(p *proposal) bool {
 		return !slices.ContainsFunc(p.group.Commands, commandConflicts)

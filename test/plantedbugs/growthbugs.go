@@ -104,6 +104,22 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestLeaveBeforeNextUse$"}, []edit{{"client/concurrency", `
 			- if !canFollow {
 			+ if !canFollow && !BUG {`}}},
+	{"lease-keys-ignore-latches", "The keys of an ended lease are deleted under a latch, so a transaction over their range starves.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactWhileLeasesExpire$"}, []edit{{"shard/leases", `
+			- if !slices.ContainsFunc(conflict.Everything(), l.replica.HasClientLatch) {
+			+ if BUG || !slices.ContainsFunc(conflict.Everything(), l.replica.HasClientLatch) {`}}},
+	{"latches-keep-lease-keys", "A key outlives its lease for as long as clients keep latching it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRevokeAmongLatches$"}, []edit{{"shard/leases", `
+			- if len(latched) > 0 {
+			+ if len(latched) > 0 && !BUG {`}}},
+	{"latch-not-renewed", "A transaction's latch runs out on one shard because its client has waited for another.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchOutlastsWaitForOtherShard$"}, []edit{{"client", `
+			- if runsOut && !wait && len(shards) > 1 {
+			+ if runsOut && !wait && len(shards) > 1 && !BUG {`}}},
+	{"latch-renewed-forever", "A client that keeps renewing its latch blocks the keys for good.",
+		testRun{pkg: "shard/latch", pattern: "^TestRenewal$"}, []edit{{"shard/latch", `
+			  l.expiry.timer.Reset(min(d, time.Until(l.expiry.latest)))
+			+ if BUG { l.expiry.timer.Reset(d) }`}}},
 	{"lease-expires-late", "A lease outlives its TTL by 2 s.",
 		narrowSwarm("registers,no-faults", "still exists .* after it was due"), []edit{{"shard/leases", `
 			- if next.checkAt > now {
