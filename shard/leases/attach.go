@@ -285,7 +285,7 @@ func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (remai
 		}
 	}
 
-	latched, others := l.deferLatched(term, op)
+	latched, others := l.latched.deferLatched(term, op.Slots)
 	if len(others) == 0 {
 		return latched, nil
 	}

@@ -104,14 +104,18 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestLeaveBeforeNextUse$"}, []edit{{"client/concurrency", `
 			- if !canFollow {
 			+ if !canFollow && !BUG {`}}},
-	{"lease-keys-ignore-latches", "The keys of an ended lease are deleted under a latch, so a transaction over their range starves.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTransactWhileLeasesExpire$"}, []edit{{"shard/leases", `
-			- if !slices.ContainsFunc(conflict.Everything(), l.replica.HasClientLatch) {
-			+ if BUG || !slices.ContainsFunc(conflict.Everything(), l.replica.HasClientLatch) {`}}},
-	{"latches-keep-lease-keys", "A key outlives its lease for as long as clients keep latching it.",
+	{"key-lease-ignores-latches", "A key whose TTL is a lease expires under a latch, so a transaction over its range starves.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTransactWhileKeyLeasesExpire$"}, []edit{{"shard/leases", `
+			- return key, d.replica.HasClientLatch(key)
+			+ return key, d.replica.HasClientLatch(key) && !BUG`}}},
+	{"latches-keep-leased-key", "A key outlives its key lease for as long as clients keep latching it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRevokeAmongLatches$"}, []edit{{"shard/leases", `
-			- if len(latched) > 0 {
-			+ if len(latched) > 0 && !BUG {`}}},
+			- d.added <- drop
+			+ if !BUG { d.added <- drop }`}}},
+	{"latch-keeps-attachment", "A shard accepts puts with an ended lease while a client has latched one of the lease's keys.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchDoesNotExtendLease$"}, []edit{{"shard/leases", `
+			- if !lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot) {
+			+ if !BUG && (!lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot)) {`}}},
 	{"latch-not-renewed", "A transaction's latch runs out on one shard because its client has waited for another.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchOutlastsWaitForOtherShard$"}, []edit{{"client", `
 			- if runsOut && !wait && len(shards) > 1 {

@@ -26,13 +26,16 @@ func (s *swarm) revokeUnderLatches(ctx context.Context, cl *client.Client, _ int
 	}
 }
 
-// revokeUnderLatch attaches a key to a new lease, latches it, and revokes the lease. After an error, the lease expires.
+// revokeUnderLatch turns a key's TTL into a lease, latches the key, and revokes the lease. After an error, the key expires.
 func (s *swarm) revokeUnderLatch(ctx context.Context, cl *client.Client, key string) error {
-	lease, err := cl.Grant(ctx, s.shortTTL())
+	if _, err := cl.Put(ctx, key, nil, client.WithTTL(s.shortTTL())); err != nil {
+		return err
+	}
+	kv, err := cl.Get(ctx, key)
 	if err != nil {
 		return err
 	}
-	if _, err := cl.Put(ctx, key, nil, client.WithLease(lease)); err != nil {
+	if _, err := cl.KeepAlive(ctx, kv.Lease); err != nil {
 		return err
 	}
 
@@ -43,7 +46,7 @@ func (s *swarm) revokeUnderLatch(ctx context.Context, cl *client.Client, key str
 	}
 	defer latch.Release(ctx)
 
-	err = cl.Revoke(ctx, lease)
+	err = cl.Revoke(ctx, kv.Lease)
 	isOtherwiseFast := s.has(noFaults) && 20*s.commitTime() < timing.MinTxnLatch
 	if err == nil && isOtherwiseFast && time.Since(began) >= timing.MinTxnLatch {
 		s.reached(pathLatchedDrop)
