@@ -14,12 +14,12 @@ type expiry struct {
 }
 
 // ExpireAfter releases a granted latch after d. A later call renews the latch, for at most timing.MaxRenewedLatch in total. It
-// returns a channel that is closed when the latch is released.
+// returns a channel that is closed when the latch is released, or if it is not granted.
 func (t *Table) ExpireAfter(id ID, d time.Duration) (released <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	l := t.latches[id]
-	if l == nil {
+	if l == nil || l.blockerCount > 0 {
 		return closedChannel
 	}
 

@@ -34,7 +34,7 @@ type ClientLatch struct {
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
 // succeed, because the next leader does not know about the latch. Also, a write that is accepted just as the latch begins may
-// still happen during it. A call for a latch that is granted renews it. released is closed when the latch has ended.
+// still happen during it. released is closed when the latch has ended.
 //
 // It fails with latch.ErrLocked if others exclude the latch for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
@@ -127,6 +127,14 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 func (r *Replica) HasLatch(number uint64) bool {
 	l := r.Leadership()
 	return l != nil && l.Latches.IsGranted(latch.ID{ClientLatch: number})
+}
+
+// RenewLatch restarts the time of the client latch with the given number, if it is granted. A read latch still ends with its time
+// slice.
+func (r *Replica) RenewLatch(number uint64, d time.Duration) {
+	if l := r.Leadership(); l != nil {
+		l.Latches.ExpireAfter(latch.ID{ClientLatch: number}, min(d, MaxClientLatchTime))
+	}
 }
 
 // ReleaseLatch releases the client latch with the given number. It is a no-op for number 0.

@@ -118,8 +118,8 @@ var growthBugs = []bug{
 			+ if !BUG && (!lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot)) {`}}},
 	{"latch-not-renewed", "A transaction's latch runs out on one shard because its client has waited for another.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchOutlastsWaitForOtherShard$"}, []edit{{"client", `
-			- if runsOut && !wait && len(shards) > 1 {
-			+ if runsOut && !wait && len(shards) > 1 && !BUG {`}}},
+			- if !h.hasOldNode {
+			+ if !h.hasOldNode && !BUG {`}}},
 	{"latch-renewed-forever", "A client that keeps renewing its latch blocks the keys for good.",
 		testRun{pkg: "shard/latch", pattern: "^TestRenewal$"}, []edit{{"shard/latch", `
 			  l.expiry.timer.Reset(min(d, time.Until(l.expiry.latest)))

@@ -31,13 +31,14 @@ func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.Ho
 		return nil, s.statusError(err, r)
 	}
 	return &kvdpb.HoldResponse{
-		Header:  s.responseHeader(r.ID()),
-		Present: s.shardNode.Clock().Now(),
-		Applied: r.Store().Revision(),
+		Header:    s.responseHeader(r.ID()),
+		Present:   s.shardNode.Clock().Now(),
+		Applied:   r.Store().Revision(),
+		Renewable: true,
 	}, nil
 }
 
-// takeLatch acquires a client latch on keys, or releases it if the request lists no keys or ranges.
+// takeLatch acquires a client latch on keys, or renews or releases it if the request lists no keys or ranges.
 func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard.Replica, error) {
 	count := len(req.Keys) + len(req.Ranges)
 	switch {
@@ -67,7 +68,13 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	if err != nil {
 		return nil, err
 	}
-	if count == 0 {
+
+	duration := time.Duration(req.ForMs) * time.Millisecond
+	switch {
+	case count == 0 && req.Renew:
+		r.RenewLatch(req.Hold, duration)
+		return r, nil
+	case count == 0:
 		r.ReleaseLatch(req.Hold)
 		return r, nil
 	}
@@ -83,7 +90,7 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		Age:         fsm.Age{Revision: since, ClientID: req.Hold},
 		Accesses:    accesses,
 		AlwaysWaits: req.Patient,
-		Duration:    time.Duration(req.ForMs) * time.Millisecond,
+		Duration:    duration,
 	}
 	if req.Exclusive && !readOnly {
 		_, err = r.LatchKeys(ctx, latch)
