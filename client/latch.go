@@ -23,9 +23,7 @@ const (
 	minLatchTime    = timing.MinTxnLatch
 	maxLatchTime    = timing.MaxLatch
 	latchTimeFactor = 4
-	// A latch is renewed once waits for other shards have used 1/latchRenewalDivisor of its duration.
-	latchRenewalDivisor = 3
-	// releaseTimeout bounds the release or renewal of a latch. If that fails, the latch expires.
+	// releaseTimeout bounds the release of a latch. If that fails, the latch expires.
 	releaseTimeout = 100 * time.Millisecond
 	// maxConcurrentLatchPasses limits the passes in which a latch is requested from several shards concurrently. After that,
 	// the client acquires it shard by shard, which is slower but cannot starve.
@@ -49,8 +47,6 @@ type keyLatch struct {
 	latestRevision uint64
 	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
 	appliedRevision uint64
-	// hasOldNode is set if a node that cannot renew latches has granted this one.
-	hasOldNode bool
 }
 
 // granted reports whether the latch was obtained. It may have expired or been released since.
@@ -89,15 +85,10 @@ func planForSpans(keys []span) latchPlan {
 //  3. Keep 1 and 2, but release 4 and 5, because the holder of 3 may be waiting for them.
 //  4. Start the next pass: wait for 3, then try 4 and 5.
 //
-// The latch on shards 1 and 2 runs out during the wait for 3. An attempt without it would fail, and meanwhile make the next client
-// wait just as long. So a writer renews its latch after a long wait. It does not do so during the wait, because an unavailable
-// shard would then block the keys of the others.
-//
 // Slots may move during a wait, so each pass uses the newest routing table.
 func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOptions) (keyLatch, error) {
 	latch := keyLatch{id: rand.Uint64() | 1, options: o, requested: make(map[latchTarget]cluster.ShardConn)}
 	var highestHeld uint32
-	var heldSince time.Time // when the first shard granted or last renewed the latch
 	wait := true
 	for pass := 0; ; pass++ {
 		t := c.cluster.RoutingTable()
@@ -125,14 +116,6 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 		}
 		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return sh.ID > highestHeld })
 		wait = granted < len(shards) || pass >= 2*maxConcurrentLatchPasses
-
-		switch {
-		case pass == 0:
-			heldSince = time.Now()
-		case o.exclusive && time.Since(heldSince) > o.duration/latchRenewalDivisor:
-			heldSince = time.Now()
-			latch.renew(ctx)
-		}
 	}
 }
 
@@ -171,9 +154,6 @@ func (h *keyLatch) request(
 				}
 				h.latestRevision = max(h.latestRevision, resp.GetPresent())
 				h.appliedRevision = max(h.appliedRevision, resp.GetApplied())
-				if err == nil && !resp.Renewable {
-					h.hasOldNode = true
-				}
 				return resp.GetHeader(), err
 			})
 		})
@@ -217,46 +197,27 @@ func (h *keyLatch) release(ctx context.Context) {
 	h.releaseWhere(ctx, func(*cluster.Shard) bool { return true })
 }
 
-// releaseWhere releases the latch on the selected shards.
-func (h *keyLatch) releaseWhere(ctx context.Context, selected func(*cluster.Shard) bool) {
-	var leaders []cluster.ShardConn
-	for target, leader := range h.requested {
-		if selected(target.shard) {
-			delete(h.requested, target)
-			leaders = append(leaders, leader)
-		}
-	}
-	h.setTimeLeft(ctx, leaders, 0 /* d */)
-}
-
-// renew restarts the latch's time wherever it is still held. It acquires nothing, so it cannot wait, or lose a place in a queue.
-func (h *keyLatch) renew(ctx context.Context) {
-	if !h.hasOldNode {
-		h.setTimeLeft(ctx, slices.Collect(maps.Values(h.requested)), h.options.duration)
-	}
-}
-
-// setTimeLeft renews the latch for d, or releases it if d is 0. It does not look for the current leaders, because on a slow network
+// releaseWhere releases the latch on the selected shards. It does not look for the current leaders, because on a slow network
 // there is no time for a second request. For the same reason it sends all requests concurrently.
-func (h *keyLatch) setTimeLeft(ctx context.Context, leaders []cluster.ShardConn, d time.Duration) {
-	if len(leaders) == 0 {
+func (h *keyLatch) releaseWhere(ctx context.Context, selected func(*cluster.Shard) bool) {
+	if len(h.requested) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
 
-	var requests sync.WaitGroup
-	for _, leader := range leaders {
-		req := &kvdpb.HoldRequest{
-			Header: leader.Header,
-			Hold:   h.id,
-			Renew:  d > 0,
-			ForMs:  uint32(d.Milliseconds()),
+	var releases sync.WaitGroup
+	for target, leader := range h.requested {
+		if !selected(target.shard) {
+			continue
 		}
-		// Errors are ignored because the latch expires anyway.
-		requests.Go(func() { _, _ = leader.KV.Hold(ctx, req) })
+		delete(h.requested, target)
+		releases.Go(func() {
+			// Errors are ignored because the latch expires anyway.
+			_, _ = leader.KV.Hold(ctx, &kvdpb.HoldRequest{Header: leader.Header, Hold: h.id})
+		})
 	}
-	requests.Wait()
+	releases.Wait()
 }
 
 // latchRequests returns the keys to latch in each shard.

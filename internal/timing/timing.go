@@ -134,6 +134,4 @@ const (
 	MinTxnLatch = 500 * time.Millisecond
 	// MaxLatch is the longest latch that a client requests and that a node grants.
 	MaxLatch = 2 * time.Second
-	// MaxRenewedLatch limits the total time of a latch that its client renews after waiting for other shards.
-	MaxRenewedLatch = 3500 * time.Millisecond
 )

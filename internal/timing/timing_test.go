@@ -69,8 +69,7 @@ func TestOrderOfFixedDurations(t *testing.T) {
 		{FirstReadLatch, ReadTimeSlice, "a time slice is long enough for a read"},
 		{ReadTimeSlice, ClientAttempt / 2, "a write that waits for one time slice does not count as slow"},
 		{MinTxnLatch, MaxLatch, "a node grants the latch of a transaction in full"},
-		{MaxLatch, MaxRenewedLatch, "a renewal can extend the longest latch"},
-		{MaxRenewedLatch, LockedKeyWait, "a write outlasts the latch of a client that has died"},
+		{MaxLatch, LockedKeyWait, "a write outlasts the latch of a client that has died"},
 		{2 * LockedKeyWait, ClientRequest, "a request for locked keys gets a second attempt"},
 	})
 }

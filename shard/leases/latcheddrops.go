@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
-	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // maxLatchedDrops limits the keys that wait for their turn. Further ones are deleted despite their latches, because the cleaner
@@ -58,10 +57,10 @@ func (d *latchedDrops) deferLatched(term uint64, slots []*logpb.LeaseSlot) (defe
 	return deferred, others
 }
 
-// latchedKey returns the key of a key lease, if it is the only one in the lease's own slot, and a client has latched it.
+// latchedKey returns the key of a key lease, if it has no others, and a client has latched it.
 func (d *latchedDrops) latchedKey(s *logpb.LeaseSlot) (key conflict.Access, ok bool) {
 	lease, _ := d.replica.Leases().Get(s.Lease)
-	if !lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot) {
+	if !lease.ForKey || len(lease.Slots) > 1 {
 		return key, false
 	}
 	keys, more := d.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), 1 /* limit */)

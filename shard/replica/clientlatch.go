@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// MaxClientLatchTime is the maximum lifetime of a client latch that is not renewed.
+// MaxClientLatchTime is the maximum lifetime of a client latch.
 const MaxClientLatchTime = timing.MaxLatch
 
 // ClientLatch excludes others from keys for a short time. A client requests one with the Hold RPC, after writers
@@ -34,11 +34,11 @@ type ClientLatch struct {
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
 // succeed, because the next leader does not know about the latch. Also, a write that is accepted just as the latch begins may
-// still happen during it. released is closed when the latch has ended.
+// still happen during it. The channel is closed when the latch has ended.
 //
 // It fails with latch.ErrLocked if others exclude the latch for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
-func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan struct{}, err error) {
+func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (<-chan struct{}, error) {
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return nil, err
@@ -55,7 +55,14 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
-	released = l.Latches.ExpireAfter(id, min(h.Duration, MaxClientLatchTime))
+	released := l.Latches.Done(id)
+	time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() {
+		select {
+		case <-released: // the client may have requested another latch with this ID since
+		default:
+			l.Latches.Release(id)
+		}
+	})
 
 	// The latch only holds back new requests. Wait for the writes that are ahead of it: first those in the queue, and then
 	// the intents, which are the pending writes of prepared cross-shard transactions.
@@ -127,14 +134,6 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 func (r *Replica) HasLatch(number uint64) bool {
 	l := r.Leadership()
 	return l != nil && l.Latches.IsGranted(latch.ID{ClientLatch: number})
-}
-
-// RenewLatch restarts the time of the client latch with the given number, if it is granted. A read latch still ends with its time
-// slice.
-func (r *Replica) RenewLatch(number uint64, d time.Duration) {
-	if l := r.Leadership(); l != nil {
-		l.Latches.ExpireAfter(latch.ID{ClientLatch: number}, min(d, MaxClientLatchTime))
-	}
 }
 
 // ReleaseLatch releases the client latch with the given number. It is a no-op for number 0.

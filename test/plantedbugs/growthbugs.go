@@ -114,16 +114,12 @@ var growthBugs = []bug{
 			+ if !BUG { d.added <- drop }`}}},
 	{"latch-keeps-attachment", "A shard accepts puts with an ended lease while a client has latched one of the lease's keys.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchDoesNotExtendLease$"}, []edit{{"shard/leases", `
-			- if !lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot) {
-			+ if !BUG && (!lease.ForKey || slot.OfLease(s.Lease) != uint16(s.Slot)) {`}}},
-	{"latch-not-renewed", "A transaction's latch runs out on one shard because its client has waited for another.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLatchOutlastsWaitForOtherShard$"}, []edit{{"client", `
-			- if !h.hasOldNode {
-			+ if !h.hasOldNode && !BUG {`}}},
-	{"latch-renewed-forever", "A client that keeps renewing its latch blocks the keys for good.",
-		testRun{pkg: "shard/latch", pattern: "^TestRenewal$"}, []edit{{"shard/latch", `
-			  l.expiry.timer.Reset(min(d, time.Until(l.expiry.latest)))
-			+ if BUG { l.expiry.timer.Reset(d) }`}}},
+			- if !lease.ForKey || len(lease.Slots) > 1 {
+			+ if !BUG && (!lease.ForKey || len(lease.Slots) > 1) {`}}},
+	{"old-timer-ends-latch", "The timer of a released latch ends the next one with the same ID.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchRequestedAgain$"}, []edit{{"shard/replica", `
+			  time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() {
+			+ if BUG { l.Latches.Release(id) }`}}},
 	{"lease-expires-late", "A lease outlives its TTL by 2 s.",
 		narrowSwarm("registers,no-faults", "still exists .* after it was due"), []edit{{"shard/leases", `
 			- if next.checkAt > now {

@@ -31,14 +31,13 @@ func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.Ho
 		return nil, s.statusError(err, r)
 	}
 	return &kvdpb.HoldResponse{
-		Header:    s.responseHeader(r.ID()),
-		Present:   s.shardNode.Clock().Now(),
-		Applied:   r.Store().Revision(),
-		Renewable: true,
+		Header:  s.responseHeader(r.ID()),
+		Present: s.shardNode.Clock().Now(),
+		Applied: r.Store().Revision(),
 	}, nil
 }
 
-// takeLatch acquires a client latch on keys, or renews or releases it if the request lists no keys or ranges.
+// takeLatch acquires a client latch on keys, or releases it if the request lists no keys or ranges.
 func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard.Replica, error) {
 	count := len(req.Keys) + len(req.Ranges)
 	switch {
@@ -68,13 +67,7 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	if err != nil {
 		return nil, err
 	}
-
-	duration := time.Duration(req.ForMs) * time.Millisecond
-	switch {
-	case count == 0 && req.Renew:
-		r.RenewLatch(req.Hold, duration)
-		return r, nil
-	case count == 0:
+	if count == 0 {
 		r.ReleaseLatch(req.Hold)
 		return r, nil
 	}
@@ -90,7 +83,7 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		Age:         fsm.Age{Revision: since, ClientID: req.Hold},
 		Accesses:    accesses,
 		AlwaysWaits: req.Patient,
-		Duration:    duration,
+		Duration:    time.Duration(req.ForMs) * time.Millisecond,
 	}
 	if req.Exclusive && !readOnly {
 		_, err = r.LatchKeys(ctx, latch)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -52,30 +53,24 @@ func keepLatching(t *testing.T, c *Cluster, key string, clients int, turn time.D
 	}
 }
 
-// TestLatchOutlastsWaitForOtherShard: a retry succeeds although its client has spent most of the latch's time on the first shard
-// waiting for the second.
-func TestLatchOutlastsWaitForOtherShard(t *testing.T) {
-	withSettledCluster(t, Config{Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		hot, busy := tagOnShard(m, 1), tagOnShard(m, 2)
-		defer keepPutting(t, c, hot)()
-		other := c.Connect("other", client.Config{})
+// TestLatchRequestedAgain: a latch lasts its whole time although its client has released an earlier one with the same ID, as it
+// does to wait for a lower shard.
+func TestLatchRequestedAgain(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		hold := func(keys ...[]byte) {
+			req := &kvdpb.HoldRequest{Header: &kvdpb.Header{Shard: 1}, Hold: 7, Keys: keys, Exclusive: true, ForMs: 2000}
+			_, err := c.KV("n1").Hold(t.Context(), req)
+			noError(t, err)
+		}
+		hold([]byte("key"))
+		hold() // releases the latch
+		time.Sleep(time.Second)
 
-		runs := 0
-		_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
-			runs++
-			noError(t, readPrefixIn(tx, hot))
-			time.Sleep(200 * time.Millisecond) // so the next latch lasts 0.8 s
-
-			if runs == 1 {
-				_, err := other.Latch(t.Context(), 190*time.Millisecond, busy) // expires after 0.76 s
-				noError(t, err)
-			}
-			return tx.Put(busy, nil)
-		})
-
-		noError(t, err)
-		if runs != 2 {
-			t.Errorf("got %d runs, want 2", runs)
+		began := time.Now()
+		hold([]byte("key"))
+		put(t, cl, "key", "")
+		if took := time.Since(began).Round(100 * time.Millisecond); took != 2*time.Second {
+			t.Errorf("the latch delayed a put for %v, want 2s", took)
 		}
 	})
 }
@@ -116,22 +111,13 @@ func TestTransactWhileKeyLeasesExpire(t *testing.T) {
 func TestRevokeAmongLatches(t *testing.T) {
 	const clients, turn = 6, time.Second
 	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
-		leases := make(map[string]uint64)
-		for _, key := range []string{"k/latched", "k/free"} {
-			_, err := cl.Put(t.Context(), key, nil, client.WithTTL(time.Hour))
-			noError(t, err)
-			kv, err := cl.Get(t.Context(), key)
-			noError(t, err)
-			_, err = cl.KeepAlive(t.Context(), kv.Lease) // turns the TTL into a lease
-			noError(t, err)
-			leases[key] = kv.Lease
-		}
+		latched, free := putWithKeyLease(t, cl, "k/latched"), putWithKeyLease(t, cl, "k/free")
 		defer keepLatching(t, c, "k/latched", clients, turn)()
 
 		revoked := make(chan error, 1)
-		go func() { revoked <- cl.Revoke(timeoutContext(t, clients*turn+turn/2), leases["k/latched"]) }()
+		go func() { revoked <- cl.Revoke(timeoutContext(t, clients*turn+turn/2), latched) }()
 		time.Sleep(100 * time.Millisecond)
-		noError(t, cl.Revoke(timeoutContext(t, 100*time.Millisecond), leases["k/free"]))
+		noError(t, cl.Revoke(timeoutContext(t, 100*time.Millisecond), free))
 		wantKeys(t, cl, []string{"k/latched"}, "k/")
 
 		noError(t, <-revoked)
@@ -165,4 +151,52 @@ func TestLatchDoesNotExtendLease(t *testing.T) {
 			wantKeys(t, cl, nil, key)
 		}
 	})
+}
+
+// TestRevokeOfLatchedKeyDuringMove: a revocation succeeds although its slot moves while the key waits for a latch.
+func TestRevokeOfLatchedKeyDuringMove(t *testing.T) {
+	const clients, turn = 8, time.Second
+	withSettledCluster(t, Config{Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		key := tagOnShard(m, 1)
+		lease := putWithKeyLease(t, cl, key)
+		defer keepLatching(t, c, key, clients, turn)()
+
+		// Only the handover, which evicts the latches, lets it finish in time.
+		revoked := make(chan error, 1)
+		go func() { revoked <- cl.Revoke(timeoutContext(t, clients*turn/2), lease) }()
+		time.Sleep(100 * time.Millisecond)
+		wantKeys(t, cl, []string{key}, key)
+		_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{1}}, false /* dryRun */)
+		noError(t, err)
+
+		noError(t, <-revoked)
+		wantKeys(t, cl, nil, key)
+	})
+}
+
+// TestSharedKeyLeaseIgnoresLatches: the keys of a key lease are deleted together, although one of them is latched.
+func TestSharedKeyLeaseIgnoresLatches(t *testing.T) {
+	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		for _, prefix := range []string{"k/", "{tag}"} {
+			lease := putWithKeyLease(t, cl, prefix+"a")
+			_, err := cl.Put(t.Context(), prefix+"b", nil, client.WithLease(lease))
+			noError(t, err)
+			_, err = cl.Latch(t.Context(), time.Second, prefix+"a")
+			noError(t, err)
+
+			noError(t, cl.Revoke(timeoutContext(t, 100*time.Millisecond), lease))
+			wantKeys(t, cl, nil, prefix)
+		}
+	})
+}
+
+// putWithKeyLease puts a key with a TTL, and turns that into a lease.
+func putWithKeyLease(t *testing.T, cl *client.Client, key string) (lease uint64) {
+	_, err := cl.Put(t.Context(), key, nil, client.WithTTL(time.Hour))
+	noError(t, err)
+	kv, err := cl.Get(t.Context(), key)
+	noError(t, err)
+	_, err = cl.KeepAlive(t.Context(), kv.Lease)
+	noError(t, err)
+	return kv.Lease
 }
