@@ -265,8 +265,8 @@ func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseRegisterSlot) (*
 }
 
 // deleteAttached deletes the keys that are attached to ended leases in slots of this shard, and then the attachments.
-// It returns the slots that still have such keys: there were too many for one entry, a prepared transaction or a
-// client latch covers some of them, or the slot belongs to another shard.
+// It returns the slots that still have such keys: there were too many for one entry, a prepared transaction accesses
+// some of them, or the slot belongs to another shard.
 func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (remaining []*logpb.LeaseSlot, err error) {
 	term, err := l.replica.AwaitLeadership(ctx)
 	if err != nil {
@@ -285,16 +285,6 @@ func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (remai
 		}
 	}
 
-	latched, others := l.latched.deferLatched(term, op.Slots)
-	if len(others) == 0 {
-		return latched, nil
-	}
-	remaining, err = l.proposeDrop(ctx, term, layout, &logpb.LeaseDrop{Slots: others, Limit: op.Limit})
-	return append(latched, remaining...), err
-}
-
-// proposeDrop deletes keys for deleteAttached, and returns the slots that are not done.
-func (l *Lessor) proposeDrop(ctx context.Context, term, layout uint64, op *logpb.LeaseDrop) (remaining []*logpb.LeaseSlot, err error) {
 	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: op}})
 	if _, err := l.replica.Propose(ctx, cmd, 0 /* above */); err != nil {
 		return nil, err

@@ -122,8 +122,7 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 		return found
 	}
 	commandConflicts := func(c *logpb.Command) bool {
-		deletesUnnamedKeys := c.GetLease().GetDrop() != nil
-		return deletesUnnamedKeys || slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts)
+		return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts)
 	}
 	return slices.DeleteFunc(proposals, func(p *proposal) bool {
 		return !slices.ContainsFunc(p.group.Commands, commandConflicts)

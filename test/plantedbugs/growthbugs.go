@@ -104,18 +104,6 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestLeaveBeforeNextUse$"}, []edit{{"client/concurrency", `
 			- if !canFollow {
 			+ if !canFollow && !BUG {`}}},
-	{"key-lease-ignores-latches", "A key whose TTL is a lease expires under a latch, so a transaction over its range starves.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTransactWhileKeyLeasesExpire$"}, []edit{{"shard/leases", `
-			- return key, d.replica.HasClientLatch(key)
-			+ return key, d.replica.HasClientLatch(key) && !BUG`}}},
-	{"latches-keep-leased-key", "A key outlives its key lease for as long as clients keep latching it.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestRevokeAmongLatches$"}, []edit{{"shard/leases", `
-			- d.added <- drop
-			+ if !BUG { d.added <- drop }`}}},
-	{"latch-keeps-attachment", "A shard accepts puts with an ended lease while a client has latched one of the lease's keys.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLatchDoesNotExtendLease$"}, []edit{{"shard/leases", `
-			- if !lease.ForKey || len(lease.Slots) > 1 {
-			+ if !BUG && (!lease.ForKey || len(lease.Slots) > 1) {`}}},
 	{"old-timer-ends-latch", "The timer of a released latch ends the next one with the same ID.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchRequestedAgain$"}, []edit{{"shard/replica", `
 			  time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() {

@@ -145,3 +145,25 @@ func TestLatchDelaysOnlyItsKey(t *testing.T) {
 		puts.Wait()
 	})
 }
+
+// TestLatchRequestedAgain: a latch lasts its whole time although its client has released an earlier one with the same ID, as it
+// does to wait for a lower shard.
+func TestLatchRequestedAgain(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		hold := func(keys ...[]byte) {
+			req := &kvdpb.HoldRequest{Header: &kvdpb.Header{Shard: 1}, Hold: 7, Keys: keys, Exclusive: true, ForMs: 2000}
+			_, err := c.KV("n1").Hold(t.Context(), req)
+			noError(t, err)
+		}
+		hold([]byte("key"))
+		hold() // releases the latch
+		time.Sleep(time.Second)
+
+		began := time.Now()
+		hold([]byte("key"))
+		put(t, cl, "key", "")
+		if took := time.Since(began).Round(100 * time.Millisecond); took != 2*time.Second {
+			t.Errorf("the latch delayed a put for %v, want 2s", took)
+		}
+	})
+}

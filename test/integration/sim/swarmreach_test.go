@@ -75,7 +75,6 @@ var pathConditions = map[string][]string{
 	"write over quota":                                   {"quotas"},
 	"watch overflowed its buffer":                        {"small-pages"},
 	"long lease expired":                                 {noFaults},
-	pathLatchedDrop:                                      {noFaults},
 	pathSettledIncrement:                                 {"client-partitions"},
 	pathLeaseCheckpoint:                                  {"long-leases"},
 }

@@ -75,13 +75,7 @@ var _ = registerFeatures(
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	// Its checker needs every version of the keys, and the outcome of every write.
-	feature{
-		name:     denseKeys,
-		percent:  150,
-		excludes: []string{"short-history", "short-dedupe", "disk-faults"},
-		paths:    []string{pathLatchedDrop},
-		start:    startDense,
-	},
+	feature{name: denseKeys, percent: 150, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
 	feature{name: blindBursts, percent: 60, needs: []string{denseKeys}, excludes: []string{"slow-network"}, configure: useNearbyNodes, start: startBlindBursts},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
@@ -146,7 +140,6 @@ func startDense(s *swarm) {
 	s.runClients("dense-visitor", clientsPerWorkload, dense.Visit)
 	s.runClients("dense-holder", clientsPerWorkload, dense.WriteFenced)
 	s.runClients(denseKeys, denseClients, dense.Run)
-	s.runClients("latched-leases", 1, s.revokeUnderLatches)
 
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
 		defer watchers.stop()
