@@ -193,7 +193,8 @@ func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
 		case err != nil:
 			return err
 		case changes && !more:
-			pause = v.timeUntilHandOver()
+			// The pause rests on the latency of one entry, which may be an outlier, so a long one is measured again.
+			pause = min(v.timeUntilHandOver(), movePauseMax)
 			if pause <= 0 {
 				return v.takeOverSlots(ctx)
 			}
