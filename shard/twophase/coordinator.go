@@ -236,13 +236,14 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		}
 	}
 
+	local := latch.Request{
+		ID:             latch.ID{Txn: fsm.TxnIDOf(header.Id)},
+		Age:            fsm.AgeOf(header.Age),
+		Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
+		OwnClientLatch: txn.ClientLatch,
+	}
 	latchLocalPart := func() {
-		err := t.acquireLatch(ctx, latches, latch.Request{
-			ID:             latch.ID{Txn: fsm.TxnIDOf(header.Id)},
-			Age:            fsm.AgeOf(header.Age),
-			Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
-			OwnClientLatch: txn.ClientLatch,
-		}, txn.Slots != nil, txn.LimitsWait)
+		err := t.acquireLatch(ctx, latches, local, txn.Slots != nil, txn.LimitsWait)
 		switch {
 		case errors.Is(err, latch.ErrDied), errors.Is(err, latch.ErrFull):
 			fail(0 /* code */, fmt.Errorf("%w: %w", errRetry, err))
@@ -286,8 +287,14 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 
 	if txn.Slots == nil {
 		latchLocalPart()
+		wg.Wait()
+		return res
 	}
-	wg.Wait()
+
+	// An error here is not errRetry: the source would have to give up its slots again without a pause.
+	if released := awaitSource(&wg, latches, local.ID); released && res.err == nil {
+		res.err = t.acquireLatch(ctx, latches, local, true /* movesSlots */, false /* limitsWait */)
+	}
 	return res
 }
 

@@ -2,6 +2,7 @@ package twophase
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -28,6 +29,10 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 // A much shorter limit would starve the move on a slow network, where transactions overlap all the time.
 const slotsLatchWait = time.Second
 
+// slotsSourceWait limits how long a slot move keeps the destination latched while the source prepares, which includes the source's
+// own slotsLatchWait.
+const slotsSourceWait = 2 * slotsLatchWait
+
 // limitedLatchWait limits how long a transaction that may share its message waits for a younger one, which may be in doubt. Its
 // client then queues for the keys in a separate request, which delays no other transaction.
 const limitedLatchWait = 100 * time.Millisecond
@@ -49,6 +54,21 @@ func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch
 	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
 	defer cancel()
 	return latches.Acquire(ctx, req)
+}
+
+// awaitSource waits for the source of a slot move to prepare, and reports whether it has released the destination's latch
+// meanwhile. That latch blocks transactions that have no key on the source, which may be down. The attempt itself continues,
+// because a source that is only slow could never hand over its slots otherwise.
+func awaitSource(prepare *sync.WaitGroup, latches *latch.Table, id latch.ID) (released bool) {
+	done := latches.Done(id)
+	timer := time.AfterFunc(slotsSourceWait, func() { latches.Release(id) })
+	prepare.Wait()
+	if timer.Stop() {
+		return false
+	}
+
+	<-done // or the timer could release the caller's next latch
+	return true
 }
 
 // slotBytes returns the log encoding of s, or nil if s is nil.

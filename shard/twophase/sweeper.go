@@ -98,6 +98,8 @@ func (t *Txns) sweep(ctx context.Context) {
 		state.preparedSince[p.ID] = time.Time{}
 	}
 
+	var queries inquiries
+	defer queries.running.Wait()
 	for {
 		if notify.Pause(ctx, sweepInterval) != nil {
 			return
@@ -107,7 +109,7 @@ func (t *Txns) sweep(ctx context.Context) {
 		ended := t.cfg.Replica.Intents().FinishedByAnchor()
 		overdue := state.overdue(intents, ended)
 		if len(intents)+len(ended) > 0 {
-			t.queryAnchors(ctx, overdue)
+			t.queryAnchors(ctx, &queries, overdue)
 			continue
 		}
 
@@ -120,17 +122,26 @@ func (t *Txns) sweep(ctx context.Context) {
 	}
 }
 
-// queryAnchors queries anchors about attempts that they have started.
-func (t *Txns) queryAnchors(ctx context.Context, idsByAnchor map[uint32][]*logpb.TxnID) {
-	var wg sync.WaitGroup
+// inquiries are the sweep's running queries, at most one per anchor.
+type inquiries struct {
+	running sync.WaitGroup
+	anchors sync.Map // their shard IDs
+}
+
+// queryAnchors starts to query anchors about their attempts. It does not wait, because an anchor that is down must not delay the
+// next query to another.
+func (t *Txns) queryAnchors(ctx context.Context, queries *inquiries, idsByAnchor map[uint32][]*logpb.TxnID) {
 	for anchor, ids := range idsByAnchor {
-		wg.Go(func() {
+		if _, busy := queries.anchors.LoadOrStore(anchor, true); busy {
+			continue
+		}
+		queries.running.Go(func() {
+			defer queries.anchors.Delete(anchor)
 			if _, err := t.queryAnchor(ctx, anchor, ids, inquireTimeout); err != nil {
 				t.cfg.Logger.Debug("transaction coordinator is unreachable", "anchor", anchor, "transactions", len(ids), "error", err)
 			}
 		})
 	}
-	wg.Wait()
 }
 
 // queryAnchor queries an anchor and executes its verdicts. If it returns both verdicts and an error, executing them failed.

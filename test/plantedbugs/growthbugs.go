@@ -15,6 +15,14 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOversLeavePauses$", wantMessage: "followed each other"}, []edit{{"shard/replica", `
 			- if pause <= 0 {
 			+ if pause <= 0 || BUG {`}}},
+	{"source-blocks-destination", "A hand-over blocks its destination's transactions for as long as its source does not respond.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSourceWithoutQuorum$"}, []edit{{"shard/twophase", `
+			  timer := time.AfterFunc(slotsSourceWait, func() { latches.Release(id) })
+			+ if BUG { timer.Reset(time.Hour) }`}}},
+	{"sweep-waits-for-all-anchors", "An anchor that is down delays the recovery of other anchors' transactions.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRecoveryNextToDownAnchor$"}, []edit{{"shard/twophase", `
+			  t.queryAnchors(ctx, &queries, overdue)
+			+ if BUG { queries.running.Wait() }`}}},
 	{"evicted-waiter-fails", "A client that waits for a latch during a slot move is told that the leader has changed.",
 		testRun{pkg: "shard/latch", pattern: "^TestEvictedWaiterQueuesAgain$"}, []edit{{"shard/latch", `
 			- l.evicted = true

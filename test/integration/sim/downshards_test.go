@@ -1,0 +1,135 @@
+package sim
+
+import (
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
+	"github.com/kvd-io/kvd/test/harness/check"
+)
+
+// stepTrap lets a test inject a fault when a node next reaches a step of a transaction.
+type stepTrap struct {
+	step  shard.TxnStep
+	armed atomic.Pointer[chan string]
+}
+
+// arm returns a channel that receives the name of the node, which then pauses for a millisecond.
+func (s *stepTrap) arm() <-chan string {
+	reached := make(chan string, 1)
+	s.armed.Store(&reached)
+	return reached
+}
+
+func (s *stepTrap) onStep(node string, step shard.TxnStep) {
+	if step != s.step {
+		return
+	}
+	if reached := s.armed.Swap(nil); reached != nil {
+		*reached <- node
+		time.Sleep(time.Millisecond)
+	}
+}
+
+func (f *txnFleet) isolateEach(nodes []string) {
+	for _, node := range nodes {
+		f.Net.Partition([]string{node}, f.NamesExcept(node))
+	}
+}
+
+func (f *txnFleet) putsOn(name string, shards ...uint32) (txn client.Txn) {
+	for _, id := range shards {
+		txn.Then = append(txn.Then, client.OpPut(f.keyOn(id, name), nil))
+	}
+	return txn
+}
+
+// TestHandOverFromSourceWithoutQuorum: the source of a move loses its quorum as the handover begins. Transactions on the other
+// shards wait once, for no longer than for any handover, and the move finishes when the source is back.
+func TestHandOverFromSourceWithoutQuorum(t *testing.T) {
+	for _, outage := range []time.Duration{5 * time.Second, 45 * time.Second} {
+		t.Run(outage.String(), func(t *testing.T) {
+			trap := &stepTrap{step: twophase.StepBegun}
+			withTxnFleet(t, Config{Nodes: 9, Shards: 3, OnTxnStep: trap.onStep}, 1, func(t *testing.T, f *txnFleet) {
+				cl, source := f.clients[0], f.replicasByShard()[3]
+				put(t, cl, f.keyOn(3, "moves"), "")
+				reached := trap.arm()
+				_, _, err := cl.Admin().Reshard(f.ctx, client.ShardChange{Remove: []uint32{3}}, false /* dryRun */)
+				noError(t, err)
+				<-reached
+				f.isolateEach(source)
+				defer f.Net.Heal()
+
+				limit := maxHandoverPause
+				for end := time.Now().Add(outage); time.Now().Before(end); limit = 250 * time.Millisecond {
+					time.Sleep(200 * time.Millisecond)
+					_, err := cl.Txn(timeoutContext(t, limit), f.putsOn("stays", 1, 2))
+					noError(t, err)
+				}
+
+				f.Net.Heal()
+				noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
+				_, err = cl.Get(f.ctx, f.keyOn(3, "moves"))
+				noError(t, err)
+			})
+		})
+	}
+}
+
+// TestHandOverFromSlowSource: slots move although their source always takes longer to prepare than the destination stays latched.
+func TestHandOverFromSlowSource(t *testing.T) {
+	cfg := Config{Shards: 2, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepPrepare {
+			time.Sleep(3 * time.Second)
+		}
+	}}
+	withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		keys := putNumbered(t, cl, "k/", 9, "")
+		_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{2}}, false /* dryRun */)
+		noError(t, err)
+		time.Sleep(time.Second)
+
+		noError(t, check.AwaitNoMoves(timeoutContext(t, time.Minute), cl))
+		wantKeys(t, cl, keys, "k/")
+	})
+}
+
+// TestRecoveryNextToDownAnchor: a participant releases a key soon after its coordinator has crashed, although it also keeps
+// querying another anchor, which is down.
+func TestRecoveryNextToDownAnchor(t *testing.T) {
+	trap := &stepTrap{step: twophase.StepDecide}
+	withTxnFleet(t, Config{Nodes: 9, Shards: 3, OnTxnStep: trap.onStep}, 3, func(t *testing.T, f *txnFleet) {
+		runUntilDecision := func(cl *client.Client, txn client.Txn) (coordinator string) {
+			reached := trap.arm()
+			f.running.Go(func() { _, _ = cl.Txn(timeoutContext(t, 200*time.Millisecond), txn) })
+			return <-reached
+		}
+		down := f.replicasByShard()[3]
+		runUntilDecision(f.clients[0], f.putsOn("in doubt", 3, 2))
+		f.isolateEach(down)
+		defer f.Net.Heal()
+
+		// Each crash comes at another point of a query's timeout.
+		for i := range 4 {
+			time.Sleep(6*time.Second + time.Duration(i)*270*time.Millisecond)
+			name := fmt.Sprint("key", i)
+			put(t, f.clients[1], f.keyOn(1, name), "") // finds the leader
+
+			coordinator := runUntilDecision(f.clients[1], f.putsOn(name, 1, 2))
+			began := time.Now()
+			f.Crash(coordinator)
+			if _, err := f.clients[2].Get(f.ctx, f.keyOn(2, name)); !errors.Is(err, client.ErrNotFound) {
+				noError(t, err)
+			}
+			if took := time.Since(began); took > 1500*time.Millisecond {
+				t.Errorf("the key was released after %v, want at most 1.5s", took)
+			}
+			f.StartNode(coordinator)
+		}
+	})
+}
