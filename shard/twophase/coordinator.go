@@ -291,8 +291,10 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		return res
 	}
 
-	// An error here is not errRetry: the source would have to give up its slots again without a pause.
+	// The release has admitted the reads that were waiting, so a move that yielded to them would do so in every attempt. An error
+	// here is not errRetry, or the source would give up its slots again without a pause.
 	if released := awaitSource(&wg, latches, local.ID); released && res.err == nil {
+		local.AlwaysWaits = true
 		res.err = t.acquireLatch(ctx, latches, local, true /* movesSlots */, false /* limitsWait */)
 	}
 	return res

@@ -19,6 +19,10 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSourceWithoutQuorum$"}, []edit{{"shard/twophase", `
 			  timer := time.AfterFunc(slotsSourceWait, func() { latches.Release(id) })
 			+ if BUG { timer.Reset(time.Hour) }`}}},
+	{"slow-source-yields-to-reads", "A hand-over from a slow source loses every attempt to the readers of its destination.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSlowSource$"}, []edit{{"shard/twophase", `
+			- local.AlwaysWaits = true
+			+ local.AlwaysWaits = !BUG`}}},
 	{"sweep-waits-for-all-anchors", "An anchor that is down delays the recovery of other anchors' transactions.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRecoveryNextToDownAnchor$"}, []edit{{"shard/twophase", `
 			  t.queryAnchors(ctx, &queries, overdue)
@@ -29,8 +33,8 @@ var growthBugs = []bug{
 			+ l.evicted = !BUG`}}},
 	{"move-evicts-readers", "A slot move ends the latch of a cross-shard read, which then starves while slots move.",
 		testRun{pkg: "shard/latch", pattern: "^TestLatchStories$"}, []edit{{"shard/latch", `
-			- return waits || other.writes()
-			+ return waits || other.writes() || BUG`}}},
+			- return waits || other.writes() || req.AlwaysWaits
+			+ return waits || other.writes() || req.AlwaysWaits || BUG`}}},
 	{"joining-read-queues", "A read that joins a time slice waits behind the writes that wait for that slice.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestJoiningReadOvertakesWrites$", wantMessage: "waits behind the put"},
 		[]edit{{"server/internal/grpcapi", `

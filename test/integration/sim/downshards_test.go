@@ -1,8 +1,10 @@
 package sim
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -81,21 +83,53 @@ func TestHandOverFromSourceWithoutQuorum(t *testing.T) {
 	}
 }
 
-// TestHandOverFromSlowSource: slots move although their source always takes longer to prepare than the destination stays latched.
+// TestHandOverFromSlowSource: slots move although their source always takes longer to prepare than the destination stays latched,
+// and slow readers of hot keys are waiting there.
 func TestHandOverFromSlowSource(t *testing.T) {
-	cfg := Config{Shards: 2, OnTxnStep: func(_ string, step shard.TxnStep) {
+	cfg := Config{Shards: 3, OnTxnStep: func(_ string, step shard.TxnStep) {
 		if step == twophase.StepPrepare {
-			time.Sleep(3 * time.Second)
+			time.Sleep(2100 * time.Millisecond)
 		}
 	}}
-	withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
-		keys := putNumbered(t, cl, "k/", 9, "")
-		_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{2}}, false /* dryRun */)
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		moved := putNumbered(t, cl, tagOnShard(m, 3), 5, "")
+		ctx, stop := context.WithCancel(t.Context())
+		var load sync.WaitGroup
+		defer load.Wait()
+		defer stop()
+		repeat := func(pause time.Duration, call func()) {
+			load.Go(func() {
+				for sleepFor(ctx, pause) {
+					call()
+				}
+			})
+		}
+
+		hot := []string{tagOnShard(m, 1), tagOnShard(m, 2)}
+		for _, key := range hot {
+			put(t, cl, key, "")
+			repeat(150*time.Millisecond, func() { _, _ = cl.Put(ctx, key, nil) })
+		}
+		readSlowly := func(tx *client.Tx) error {
+			for _, key := range hot {
+				if _, err := tx.Get(key); err != nil {
+					return err
+				}
+				time.Sleep(200 * time.Millisecond)
+			}
+			return nil
+		}
+		for i := range 3 {
+			reader := c.Connect(fmt.Sprint("reader", i), client.Config{})
+			repeat(10*time.Millisecond, func() { _, _ = reader.Transact(ctx, readSlowly) })
+		}
+		time.Sleep(3 * time.Second)
+
+		_, _, err := cl.Admin().Reshard(ctx, client.ShardChange{Remove: []uint32{3}}, false /* dryRun */)
 		noError(t, err)
 		time.Sleep(time.Second)
-
-		noError(t, check.AwaitNoMoves(timeoutContext(t, time.Minute), cl))
-		wantKeys(t, cl, keys, "k/")
+		noError(t, check.AwaitNoMoves(timeoutContext(t, 30*time.Second), cl))
+		wantKeys(t, cl, moved, tagOnShard(m, 3))
 	})
 }
 
