@@ -150,7 +150,7 @@ func (s *sequencerSelection) isTooSlow(roundTrip, held time.Duration) bool {
 // selectSequencers keeps the choice current while waves are wanted, until the leadership ends.
 func (w *waves) selectSequencers() {
 	s := &w.selection
-	for {
+	for w.ctx.Err() == nil {
 		select {
 		case <-s.wanted:
 		default:
@@ -166,13 +166,37 @@ func (w *waves) selectSequencers() {
 		found := w.findSequencer(previous)
 		s.chosen.CompareAndSwap(previous, found) // unless a wave has changed it meanwhile
 		s.searchFailed.Store(found == nil)
-		select {
-		case <-time.After(probeInterval):
-		case <-s.givenUp:
+		if givenUp := w.monitorSequencer(); givenUp {
 			s.searchFailed.Store(true)
 			_ = notify.Pause(w.ctx, reselectDelay)
+		}
+	}
+}
+
+// monitorSequencer waits until the next selection is due, and probes the sequencer while the anchor sends no waves. An anchor may be
+// idle only because its clients wait for the keys in another anchor's stalled wave. If it missed that stall, its own wave would
+// delay the same clients during the next one.
+func (w *waves) monitorSequencer() (givenUp bool) {
+	s := &w.selection
+	due := time.After(probeInterval)
+	for {
+		select {
+		case <-time.After(maxRoundTime):
+		case <-s.givenUp:
+			return true
+		case <-due:
+			return false
 		case <-w.ctx.Done():
-			return
+			return false
+		}
+
+		chosen := s.chosen.Load()
+		if chosen == nil || w.isSending() {
+			continue
+		}
+		if _, err := w.probe(chosen.shard, maxRoundTime); err != nil {
+			s.giveUp(chosen)
+			due = nil // the next selection must wait for reselectDelay
 		}
 	}
 }

@@ -62,3 +62,49 @@ func TestPauseBetweenSequencers(t *testing.T) {
 		}
 	})
 }
+
+// stallSequencer makes shard 1 ignore requests for a while. It returns the number of waves that it gets from now on.
+func (f *fleet) stallSequencer(d time.Duration) *atomic.Int64 {
+	waves := new(atomic.Int64)
+	end := time.Now().Add(d)
+	f.setIntercept(func(ctx context.Context, shard uint32, req *peerpb.ShardRequest, serve serveFunc) (*peerpb.ShardReply, error) {
+		if shard == 1 && len(req.GetWave().GetRounds()) > 0 {
+			waves.Add(1)
+		}
+		if shard == 1 && time.Now().Before(end) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+		return serve()
+	})
+	return waves
+}
+
+// TestIdleAnchor: an anchor that has been idle keeps its sequencer only if that has not stalled.
+func TestIdleAnchor(t *testing.T) {
+	const ms = time.Millisecond
+	for _, tc := range []struct {
+		name             string
+		stall, nextTxnIn time.Duration
+		wantKept         bool
+	}{
+		{name: "no stall", nextTxnIn: 150 * ms, wantKept: true},
+		{name: "the stall is over", stall: 140 * ms, nextTxnIn: 150 * ms},
+		{name: "the stall has just begun", stall: 140 * ms},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			withFleet(t, func(t *testing.T, f *fleet) {
+				hotKeys := func(int) *Txn { return f.newTxn(0, 3, 4) }
+				f.load(4, 100*ms, hotKeys)
+				time.Sleep(100 * ms)
+
+				waves := f.stallSequencer(tc.stall)
+				time.Sleep(tc.nextTxnIn)
+				f.load(4, 100*ms, hotKeys)
+				if kept := waves.Load() > 0; kept != tc.wantKept {
+					t.Errorf("kept the sequencer: got %v, want %v", kept, tc.wantKept)
+				}
+			})
+		})
+	}
+}

@@ -133,6 +133,12 @@ func (w *waves) add(batch *waveBatch) bool {
 	return true
 }
 
+func (w *waves) isSending() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.sending
+}
+
 // enqueue is resolver.enqueue, but uses the next wave if there is one.
 func (w *waves) enqueue(participants []uint32, resolutions []*resolution) {
 	v := w.resolver

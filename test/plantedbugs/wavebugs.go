@@ -103,8 +103,12 @@ var waveBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestRepeatedStalls$", wantMessage: "given up: got false"}, []edit{{"shard/twophase", `
 			- s.lostTime = max(0, s.lostTime-(roundTrip+held)/2)
 			+ s.lostTime = max(0, s.lostTime-(roundTrip+held)/2); if BUG { s.lostTime = 0 }`}}},
+	{"idle-anchor-misses-stall", "A sequencer that stalls repeatedly delays the same transactions once for each anchor.",
+		testRun{pkg: "shard/twophase", pattern: "^TestIdleAnchor$", wantMessage: "kept the sequencer: got true"}, []edit{{"shard/twophase", `
+			- if chosen == nil || w.isSending() {
+			+ if chosen == nil || w.isSending() || BUG {`}}},
 	{"idle-sequencer-not-probed", "Anchors wait for a failed sequencer one after the other.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestAnchorsTimeOutTogether$", wantMessage: "want at most"}, []edit{{"shard/twophase", `
+		testRun{pkg: "shard/twophase", pattern: "^TestIdleAnchor$", wantMessage: "kept the sequencer: got true"}, []edit{{"shard/twophase", `
 			- if time.Since(w.repliedAt) > maxRoundTime {
 			+ if time.Since(w.repliedAt) > maxRoundTime && !BUG {`}}},
 	{"quota-ignores-intents", "A full quota rejects an overwrite of the key that a transaction has just created.",
