@@ -47,6 +47,10 @@ var opsBugs = []bug{
 		testRun{pkg: "shard/access", pattern: "^TestExpiringTokens$"}, []edit{{"shard/access", `
 			- if remainingMs < lifetimeMs/3 {
 			+ if remainingMs < lifetimeMs/3 || BUG {`}}},
+	{"outdated-node-rejects-token", "A node rejects a new token although it knows that its permissions are outdated.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestNewTokenOnRestartedNode$"}, []edit{{"server/internal/authz", `
+			- if isRejected {
+			+ if isRejected && !BUG {`}}},
 	{"finding-names-token", "A finding names a token and its user to a caller who may not list tokens.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestExpiringTokenIsAFinding$"}, []edit{{"server/internal/grpcapi", `
 			- isAdmin := authEnabled && caller.HasClusterGrant(kvdpb.Grant_KIND_ADMIN)

@@ -23,7 +23,7 @@ import (
 //   - A long-lived stream is reauthorized after each change: see longrequests.go.
 //
 // The methods for diagnosing and recovering a cluster without a quorum cannot wait for newer rules, and use the cached
-// ones.
+// ones for every caller that these can identify.
 
 // Authenticator identifies the caller of a request before any handler sees it. A request is authorized only on the node
 // that receives it from the client. Other nodes and the state machine do not check it again.
@@ -40,8 +40,6 @@ type RuleSource interface {
 	CurrentRules(ctx context.Context) (*access.Rules, error)
 	// CachedRules returns the newest rules that the node has.
 	CachedRules() *access.Rules
-	// IsRemoved reports whether the node has left its cluster, and so receives no more rules.
-	IsRemoved() bool
 	// MayForward reports whether the holder of a node certificate may act on behalf of users. gateway is set if it has
 	// identified itself as a gateway of that node.
 	MayForward(node string, gateway bool) bool
@@ -72,17 +70,22 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 // LocalCaller identifies the client of a request by the node's cached rules. It serves operators of a cluster that has
 // lost quorum and so cannot tell whether there are newer rules.
 func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
+	caller := a.cachedCaller(ctx)
+
+	// Outdated rules cannot tell an invalid token from a new one. Caller then waits, or returns an error that clients retry elsewhere.
+	isRejected := caller.loginErr != nil && !caller.onlyCountsDenials && caller.rules != access.Pending
+	if isRejected {
+		return a.Caller(ctx)
+	}
+	return caller
+}
+
+func (a *Authenticator) cachedCaller(ctx context.Context) *Caller {
 	rules := a.rules.CachedRules()
 	if rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return unrestrictedCaller
 	}
-
-	// A removed node cannot tell an invalid token from a new one. Caller then returns an error that clients retry elsewhere.
-	caller := a.Login(ctx).callerByRules(rules)
-	if caller.loginErr != nil && a.rules.IsRemoved() {
-		return a.Caller(ctx)
-	}
-	return caller
+	return a.Login(ctx).callerByRules(rules)
 }
 
 const (
@@ -127,7 +130,7 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 // rules only before a rejection, so the request must still be authorized. The returned context carries the login.
 func (l *Login) Verify(ctx context.Context) (context.Context, error) {
 	ctx = context.WithValue(ctx, loginKey{}, l)
-	if c := l.auth.LocalCaller(ctx); c.HasLogin() || c.onlyCountsDenials {
+	if c := l.auth.cachedCaller(ctx); c.HasLogin() || c.onlyCountsDenials {
 		return ctx, nil
 	}
 	if err := l.auth.Caller(ctx).RequireLoginUnlessObserving().Err(); err != nil {

@@ -210,8 +210,6 @@ func TestAuthorizationAllocatesNothing(t *testing.T) {
 	}
 }
 
-func (*testRules) IsRemoved() bool { return false }
-
 func (*testRules) MayForward(string, bool) bool { return true }
 
 // TestGatewayHostsHaveOwnShares: the unauthenticated hosts behind a gateway get separate fair shares, although they use one

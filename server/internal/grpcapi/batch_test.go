@@ -113,6 +113,4 @@ func TestUnauthenticatedStreamExecutesNothing(t *testing.T) {
 	})
 }
 
-func (fixedRules) IsRemoved() bool { return false }
-
 func (fixedRules) MayForward(string, bool) bool { return true }
