@@ -141,9 +141,10 @@ func (v *mover) executeHandOver(ctx context.Context, slots *slot.Set, first uint
 		Slot:  first,
 		Slots: slots,
 		Parts: map[uint32]*logpb.Txn{v.replica.id: {}, v.move.From: {}},
+
+		OnSlotsReleased: func() { releasedAt = time.Now() },
 		FinishCopy: func(ctx context.Context, above uint64) (*logpb.TakeSlots, error) {
-			releasedAt = time.Now()
-			ctx, cancel := context.WithTimeoutCause(ctx, limit, timeoutErr)
+			ctx, cancel := context.WithDeadlineCause(ctx, releasedAt.Add(limit), timeoutErr)
 			defer cancel()
 			take, err := v.copyRest(ctx, above, slots)
 			if ctx.Err() != nil {

@@ -50,6 +50,8 @@ type Txn struct {
 	Parts map[uint32]*logpb.Txn
 	// Slots, if set, are moved from the other shard to the deciding one.
 	Slots *slot.Set
+	// OnSlotsReleased is called as soon as the other shard has given up the slots. It is optional.
+	OnSlotsReleased func()
 	// FinishCopy is called before the decision, once the other shard has given up the slots; above is the revision at
 	// which it did. It copies the remaining data, and returns how the deciding shard takes over. An error ends the
 	// attempt.
@@ -291,9 +293,17 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		return res
 	}
 
-	// The release has admitted the reads that were waiting, so a move that yielded to them would do so in every attempt. An error
-	// here is not errRetry, or the source would give up its slots again without a pause.
-	if released := awaitSource(&wg, latches, local.ID); released && res.err == nil {
+	isLatchReleased := awaitSource(&wg, latches, local.ID)
+	if res.err != nil {
+		return res
+	}
+	if txn.OnSlotsReleased != nil {
+		txn.OnSlotsReleased()
+	}
+
+	// Releasing the latch has admitted the reads that were waiting, so a move that yielded to them would do so in every attempt.
+	// An error here is not errRetry, or the source would give up its slots again without a pause.
+	if isLatchReleased {
 		local.AlwaysWaits = true
 		res.err = t.acquireLatch(ctx, latches, local, true /* movesSlots */, false /* limitsWait */)
 	}

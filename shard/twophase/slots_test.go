@@ -2,6 +2,7 @@ package twophase
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -214,4 +215,48 @@ func TestSlotsStayMeanwhile(t *testing.T) {
 			t.Errorf("slots have moved: %v", out)
 		}
 	})
+}
+
+// TestSecondLatchOfMove: the destination is busy when a slow source has given up its slots. The caller learns of the release before
+// the wait for the destination, even if that wait fails.
+func TestSecondLatchOfMove(t *testing.T) {
+	const sourceTime = slotsSourceWait + 100*time.Millisecond
+	for _, tc := range []struct {
+		busy, wantWait time.Duration
+		wantErr        error
+	}{
+		{busy: slotsLatchWait / 2, wantWait: slotsLatchWait / 2},
+		{busy: 2 * slotsLatchWait, wantWait: slotsLatchWait, wantErr: latch.ErrDied},
+	} {
+		withShards(t, func(t *testing.T, s *shards) {
+			term, err := s.Shard(1).AwaitLeadership(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			latches := s.Shard(1).Latches(term)
+			s.onStep = func(_ uint32, step string) {
+				if step == StepPrepare {
+					time.Sleep(sourceTime)
+					rival := latch.ID{Txn: fsm.TxnID{Term: 99}}
+					latches.Grant(latch.Request{ID: rival, Accesses: conflict.Everything()})
+					time.AfterFunc(tc.busy, func() { latches.Release(rival) })
+				}
+			}
+
+			var releasedAt time.Time
+			txn := s.handOver(func() error { return nil })
+			txn.OnSlotsReleased = func() { releasedAt = time.Now() }
+			if _, err := s.coordinators[1].Execute(t.Context(), txn); !errors.Is(err, tc.wantErr) {
+				t.Errorf("busy for %v: got %v, want %v", tc.busy, err, tc.wantErr)
+			}
+			if waited := time.Since(releasedAt); waited.Round(100*time.Millisecond) != tc.wantWait {
+				t.Errorf("busy for %v: the release was reported %v before the end, want %v", tc.busy, waited, tc.wantWait)
+			}
+
+			time.Sleep(time.Second)
+			if owned, _ := s.Shard(2).Slots(); tc.wantErr != nil && !owned.Intersects(txn.Slots) {
+				t.Error("no shard owns the slot")
+			}
+		})
+	}
 }

@@ -23,6 +23,14 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSlowSource$"}, []edit{{"shard/twophase", `
 			- local.AlwaysWaits = true
 			+ local.AlwaysWaits = !BUG`}}},
+	{"second-latch-not-counted", "The wait for the destination's latch adds to the time for which slots have no owner.",
+		testRun{pkg: "shard/twophase", pattern: "^TestSecondLatchOfMove$"}, []edit{{"shard/twophase", `
+			  txn.OnSlotsReleased()
+			+ if BUG { defer txn.OnSlotsReleased() }`}}},
+	{"pause-measured-once", "One slow log entry delays a hand-over for as long as a slow network does.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverAfterSlowEntries$"}, []edit{{"shard/replica", `
+			  pause = min(v.timeUntilHandOver(), movePauseMax)
+			+ if BUG { pause = v.timeUntilHandOver() }`}}},
 	{"sweep-waits-for-all-anchors", "An anchor that is down delays the recovery of other anchors' transactions.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRecoveryNextToDownAnchor$"}, []edit{{"shard/twophase", `
 			  t.queryAnchors(ctx, &queries, overdue)

@@ -122,3 +122,24 @@ func testHandOverPauses(t *testing.T, latency, wantPause time.Duration) {
 		}
 	})
 }
+
+// TestHandOverAfterSlowEntries: a moment of slow syncs does not cause the long pause of a slow network.
+func TestHandOverAfterSlowEntries(t *testing.T) {
+	trap := &stepTrap{step: twophase.StepBegun}
+	withTxnFleet(t, Config{Shards: 2, OnTxnStep: trap.onStep}, 1, func(t *testing.T, f *txnFleet) {
+		handOver := trap.arm()
+		f.setSyncDelays(100 * time.Millisecond)
+		_, _, err := f.clients[0].Admin().Reshard(f.ctx, client.ShardChange{Remove: []uint32{2}}, false /* dryRun */)
+		noError(t, err)
+		time.Sleep(4 * time.Second)
+		if len(handOver) > 0 {
+			t.Fatal("the hand-over began without a pause")
+		}
+
+		f.setSyncDelays(time.Millisecond)
+		time.Sleep(2500 * time.Millisecond)
+		if len(handOver) == 0 {
+			t.Error("the pause continues although the log is fast again")
+		}
+	})
+}
