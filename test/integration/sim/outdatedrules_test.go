@@ -2,11 +2,13 @@ package sim
 
 import (
 	"errors"
+	"net"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
@@ -23,8 +25,10 @@ func TestNewTokenOnRestartedNode(t *testing.T) {
 
 		leader := c.leaderOfShard(0)
 		outdated := c.NamesExcept(leader)[0]
-		c.Net.Partition([]string{outdated}, []string{leader, "admin"})
-		created, err := c.Connect("admin", client.Config{Token: rootToken}).Admin().CreateToken(t.Context(), "root", client.NewToken{})
+		c.Net.Partition([]string{outdated}, []string{leader})
+		socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort(leader, AdminPort)))
+		addToken := &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{User: "root"}}}
+		created, err := socket.ChangeAccess(t.Context(), &kvdpb.ChangeAccessRequest{Change: addToken})
 		noError(t, err)
 		time.Sleep(3 * time.Second)
 
