@@ -29,7 +29,7 @@ import (
 // retried one at a time.
 
 const (
-	// unownedSlotsTimeout limits how long slots have no owner, unless a node fails during that time.
+	// unownedSlotsTimeout limits how long slots have no owner, unless a node fails or is slow during that time.
 	unownedSlotsTimeout = 2 * time.Second
 	// singleSlotTimeout is the limit for a single slot. It cannot be longer: requests for ranges of many slots wait as
 	// long, and etcd clients give up their leases after 3 s without a renewal.

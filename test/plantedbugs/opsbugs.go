@@ -48,7 +48,7 @@ var opsBugs = []bug{
 			- if remainingMs < lifetimeMs/3 {
 			+ if remainingMs < lifetimeMs/3 || BUG {`}}},
 	{"outdated-node-rejects-token", "A node rejects a new token although it knows that its permissions are outdated.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestNewTokenOnRestartedNode$"}, []edit{{"server/internal/authz", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestNewTokenOnRestartedNode$", wantMessage: "is unknown"}, []edit{{"server/internal/authz", `
 			- if isRejected {
 			+ if isRejected && !BUG {`}}},
 	{"finding-names-token", "A finding names a token and its user to a caller who may not list tokens.",
