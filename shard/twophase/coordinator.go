@@ -84,7 +84,7 @@ func (txn *Txn) others(shard uint32) []uint32 {
 }
 
 // ageOf returns the age that decides whether the transaction waits or dies; see package latch. It is the same for all
-// attempts, except those of a slot move.
+// attempts.
 func (t *Txns) ageOf(txn *Txn) fsm.Age {
 	age := fsm.Age{Revision: txn.Group.FirstRev, ClientID: txn.Group.ClientId, Seq: txn.Seq}
 	if age.ClientID == 0 {
@@ -112,7 +112,7 @@ func (t *Txns) Execute(ctx context.Context, txn *Txn) (*fsm.Outcome, error) {
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 
-	out, err := t.executeOnce(ctx, txn, &age)
+	out, err := t.executeOnce(ctx, txn, age)
 	if errors.Is(err, errRetry) {
 		return t.retry(ctx, txn, age, err)
 	}
@@ -121,9 +121,15 @@ func (t *Txns) Execute(ctx context.Context, txn *Txn) (*fsm.Outcome, error) {
 
 // retry continues Execute after an attempt has failed with cause, which wraps errRetry.
 func (t *Txns) retry(ctx context.Context, txn *Txn, age fsm.Age, cause error) (*fsm.Outcome, error) {
+	var refusalPause time.Duration
 	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
 		if txn.Impatient && errors.Is(cause, latch.ErrDied) {
 			return nil, fmt.Errorf("%w: %w", latch.ErrLocked, cause)
+		}
+
+		if txn.Slots != nil && errors.Is(cause, errDied) {
+			refusalPause = slotsRefusalBackoff.Next(refusalPause)
+			pause = max(pause, refusalPause)
 		}
 		if !errors.Is(cause, errRetryAlone) {
 			_ = notify.Pause(ctx, backoff.JitterAround(pause))
@@ -132,7 +138,7 @@ func (t *Txns) retry(ctx context.Context, txn *Txn, age fsm.Age, cause error) (*
 			return nil, fmt.Errorf("transaction of shard %d: %w: %w", t.cfg.Shard, context.Cause(ctx), cause)
 		}
 
-		out, err := t.executeOnce(ctx, txn, &age)
+		out, err := t.executeOnce(ctx, txn, age)
 		if !errors.Is(err, errRetry) {
 			return out, err
 		}
@@ -140,8 +146,8 @@ func (t *Txns) retry(ctx context.Context, txn *Txn, age fsm.Age, cause error) (*
 	}
 }
 
-// executeOnce runs a transaction once. It may reset the age of a slot move for the next attempt.
-func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age *fsm.Age) (*fsm.Outcome, error) {
+// executeOnce runs a transaction once.
+func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Outcome, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
@@ -170,11 +176,6 @@ func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age *fsm.Age) (*fsm.Ou
 	prepared := t.prepareAll(ctx, latches, txn, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
 	if prepared.err == nil {
 		t.metrics.observePhase(phasePrepare, start, 1 /* txns */)
-	}
-
-	// The move may have waited for a transaction in doubt. Once it is the younger one, it dies instead of blocking the shards again.
-	if txn.Slots != nil && time.Since(start) >= slotsLatchWait {
-		*age = t.ageOf(txn)
 	}
 
 	var take *logpb.TakeSlots

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
@@ -32,6 +33,10 @@ const slotsLatchWait = time.Second
 // slotsSourceWait limits how long a slot move keeps the destination latched while the source prepares, which includes the source's
 // own slotsLatchWait.
 const slotsSourceWait = 2 * slotsLatchWait
+
+// slotsRefusalBackoff is the delay after the source of a slot move has refused to prepare. Each such attempt has evicted the
+// destination's client latches, so the delay grows until it outlasts one.
+var slotsRefusalBackoff = backoff.Policy{Min: time.Millisecond, Max: 3 * time.Second}
 
 // limitedLatchWait limits how long a transaction that may share its message waits for a younger one, which may be in doubt. Its
 // client then queues for the keys in a separate request, which delays no other transaction.

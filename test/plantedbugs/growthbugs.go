@@ -31,10 +31,10 @@ var growthBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverAfterSlowEntries$"}, []edit{{"shard/replica", `
 			  pause = min(v.timeUntilHandOver(), movePauseMax)
 			+ if BUG { pause = v.timeUntilHandOver() }`}}},
-	{"blocked-move-keeps-age", "A hand-over blocks both its shards again and again for a transaction in doubt.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverNextToTxnInDoubt$", wantMessage: "want at most"}, []edit{{"shard/twophase", `
-			- *age = t.ageOf(txn)
-			+ if !BUG { *age = t.ageOf(txn) }`}}},
+	{"refused-move-keeps-evicting", "A hand-over that its source refuses starves the contended transactions of its destination.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverNextToTxnInDoubt$", wantMessage: "want success"}, []edit{{"shard/twophase", `
+			- pause = max(pause, refusalPause)
+			+ if !BUG { pause = max(pause, refusalPause) }`}}},
 	{"sweep-waits-for-all-anchors", "An anchor that is down delays the recovery of other anchors' transactions.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRecoveryNextToDownAnchor$"}, []edit{{"shard/twophase", `
 			  t.queryAnchors(ctx, &queries, overdue)

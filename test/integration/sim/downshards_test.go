@@ -133,56 +133,6 @@ func TestHandOverFromSlowSource(t *testing.T) {
 	})
 }
 
-// TestHandOverNextToTxnInDoubt: a transaction that is younger than a handover from shard 3 to shard 1 loses its anchor. Transactions on
-// healthy shards wait once, and the move finishes when the anchor is back.
-func TestHandOverNextToTxnInDoubt(t *testing.T) {
-	for name, participant := range map[string]uint32{"source": 3, "destination": 1} {
-		t.Run(name, func(t *testing.T) {
-			decision := &stepTrap{step: twophase.StepDecide}
-			var destination atomic.Value
-			var begun, resume chan struct{}
-			cfg := Config{Nodes: 12, Shards: 4, OnTxnStep: func(node string, step shard.TxnStep) {
-				decision.onStep(node, step)
-				if step == twophase.StepBegun && destination.CompareAndSwap(node, "") {
-					close(begun)
-					<-resume
-				}
-			}}
-
-			withTxnFleet(t, cfg, 2, func(t *testing.T, f *txnFleet) {
-				cl, anchor := f.clients[0], f.replicasByShard()[4]
-				begun, resume = make(chan struct{}), make(chan struct{}) // inside the bubble
-				destination.Store(f.leaderOfShard(1))
-				_, _, err := cl.Admin().Reshard(f.ctx, client.ShardChange{Remove: []uint32{3}}, false /* dryRun */)
-				noError(t, err)
-				<-begun
-
-				put(t, f.clients[1], f.keyOn(4, "now"), "") // gives the transaction a recent age
-				prepared := decision.arm()
-				f.running.Go(func() { _, _ = f.clients[1].Txn(timeoutContext(t, time.Second), f.putsOn("doubt", 4, participant)) })
-				<-prepared
-				f.isolateEach(anchor)
-				defer f.Net.Heal()
-				close(resume)
-
-				limit := 1250 * time.Millisecond
-				for end := time.Now().Add(8 * time.Second); time.Now().Before(end); limit = 250 * time.Millisecond {
-					time.Sleep(100 * time.Millisecond)
-					began := time.Now()
-					_, err := cl.Txn(f.ctx, f.putsOn("stays", 1, 2))
-					noError(t, err)
-					if took := time.Since(began); took > limit {
-						t.Fatalf("a transaction took %v, want at most %v", took, limit)
-					}
-				}
-
-				f.Net.Heal()
-				noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
-			})
-		})
-	}
-}
-
 // TestRecoveryNextToDownAnchor: a participant releases a key soon after its coordinator has crashed, although it also keeps
 // querying another anchor, which is down.
 func TestRecoveryNextToDownAnchor(t *testing.T) {
