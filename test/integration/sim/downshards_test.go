@@ -133,6 +133,50 @@ func TestHandOverFromSlowSource(t *testing.T) {
 	})
 }
 
+// TestHandOverNextToTxnInDoubt: shard 4 is down, and has left a transaction in doubt on shard 3, which is being removed. A contended
+// Transact on the destinations still gets its turn, and the move finishes when shard 4 is back.
+func TestHandOverNextToTxnInDoubt(t *testing.T) {
+	trap := &stepTrap{step: twophase.StepDecide}
+	withTxnFleet(t, Config{Nodes: 12, Shards: 4, OnTxnStep: trap.onStep}, 2, func(t *testing.T, f *txnFleet) {
+		cl, rival, anchor := f.clients[0], f.clients[1], f.replicasByShard()[4]
+		keys := []string{f.keyOn(1, "hot"), f.keyOn(2, "hot")}
+		for _, key := range keys {
+			put(t, cl, key, "")
+		}
+		updateSlowly := func(tx *client.Tx) (err error) {
+			for _, key := range keys {
+				_, getErr := tx.Get(key)
+				err = errors.Join(err, getErr, tx.Put(key, nil))
+			}
+			time.Sleep(100 * time.Millisecond)
+			return err
+		}
+
+		_, _, err := cl.Admin().Reshard(f.ctx, client.ShardChange{Remove: []uint32{3}}, false /* dryRun */)
+		noError(t, err)
+		prepared := trap.arm()
+		f.running.Go(func() { _, _ = rival.Txn(timeoutContext(t, time.Second), f.putsOn("doubt", 4, 3)) })
+		<-prepared
+		f.isolateEach(anchor)
+		defer f.Net.Heal()
+
+		f.running.Go(func() {
+			for sleepFor(f.ctx, 20*time.Millisecond) {
+				_, _ = rival.Put(f.ctx, keys[0], nil)
+			}
+		})
+		for range 5 {
+			time.Sleep(time.Second)
+			if _, err := cl.Transact(timeoutContext(t, 2*time.Second), updateSlowly); err != nil {
+				t.Fatalf("got %v, want success", err)
+			}
+		}
+
+		f.Net.Heal()
+		noError(t, check.AwaitNoMoves(timeoutContext(t, 2*time.Minute), cl))
+	})
+}
+
 // TestRecoveryNextToDownAnchor: a participant releases a key soon after its coordinator has crashed, although it also keeps
 // querying another anchor, which is down.
 func TestRecoveryNextToDownAnchor(t *testing.T) {
