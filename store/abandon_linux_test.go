@@ -1,6 +1,7 @@
 package store
 
 import (
+	"bytes"
 	"errors"
 	"os"
 	"path/filepath"
@@ -48,8 +49,10 @@ func TestRejectedFileIsUnmapped(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The file ends in thousands of preallocated pages of zeros. Clearing any of them gives the same image, so one is enough.
 	pageSize, rejected := os.Getpagesize(), 0
-	for start := metaPageCount * pageSize; start < len(intact); start += pageSize {
+	end := min(len(bytes.TrimRight(intact, "\x00"))+pageSize, len(intact))
+	for start := metaPageCount * pageSize; start < end; start += pageSize {
 		image := slices.Clone(intact)
 		clear(image[start : start+pageSize])
 		if err := os.WriteFile(path, image, 0o600); err != nil {
