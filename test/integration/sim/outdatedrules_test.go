@@ -32,21 +32,28 @@ func TestNewTokenOnRestartedNode(t *testing.T) {
 		noError(t, err)
 		time.Sleep(3 * time.Second)
 
-		c.Net.Partition([]string{outdated, "operator", "app", "stranger"}, c.NamesExcept(outdated))
+		c.Net.Partition([]string{outdated, "app"}, c.NamesExcept(outdated))
 		c.Crash(outdated)
 		c.StartNode(outdated)
-		_, err = c.Connect("operator", client.Config{Token: rootToken}).Admin().ClusterMap(t.Context())
-		noError(t, err)
 
-		stranger := c.Connect("stranger", client.Config{Token: secure.NewToken()})
-		if _, err := stranger.Admin().ClusterMap(t.Context()); err == nil {
+		// With other endpoints, the client would hide a rejection by trying those.
+		fetchMap := func(token string) error {
+			cfg := c.clientConfig("app", client.Config{Token: token, Timeout: 30 * time.Second})
+			cfg.Endpoints = []string{net.JoinHostPort(outdated, ClientPort)}
+			cl, err := client.New(cfg)
+			noError(t, err)
+			defer cl.Close()
+			_, err = cl.Admin().ClusterMap(t.Context())
+			return err
+		}
+		noError(t, fetchMap(rootToken))
+		if err := fetchMap(secure.NewToken()); err == nil {
 			t.Error("an invalid token was accepted")
 		}
 
 		time.AfterFunc(5*time.Second, c.Net.Heal)
-		put(t, c.Connect("app", client.Config{Token: created.Token, Timeout: 30 * time.Second}), "key", "value")
-		time.Sleep(5 * time.Second)
-		if _, err := stranger.Admin().ClusterMap(t.Context()); !errors.Is(err, client.ErrUnauthenticated) {
+		noError(t, fetchMap(created.Token))
+		if err := fetchMap(secure.NewToken()); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("an invalid token got %v, want ErrUnauthenticated", err)
 		}
 	})
