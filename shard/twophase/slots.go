@@ -35,7 +35,7 @@ const slotsLatchWait = time.Second
 const slotsSourceWait = 2 * slotsLatchWait
 
 // slotsRefusalBackoff is the delay after the source of a slot move has refused to prepare. Each such attempt has evicted the
-// destination's client latches, so the delay grows until it outlasts one.
+// destination's client latches, so the delay grows until it usually outlasts one.
 var slotsRefusalBackoff = backoff.Policy{Min: time.Millisecond, Max: 3 * time.Second}
 
 // limitedLatchWait limits how long a transaction that may share its message waits for a younger one, which may be in doubt. Its
