@@ -43,6 +43,11 @@ class Error(Exception):
         super().__init__(f"{reason}: {message}")
         self.reason = reason
         self.retryable = retryable and reason != "answer_lost"  # the write was applied
+        self._message = message
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets a process pool return the error. By default, unpickling would call __init__ with one argument."""
+        return type(self), (self.reason, self._message), self.__dict__
 
 
 class _NotSent(Error):

@@ -116,6 +116,10 @@ class Case(unittest.TestCase):
 
 
 class TestCalls(Case):
+    def test_errors_can_be_pickled(self) -> None:
+        error = pickle.loads(pickle.dumps(kvd.Error("unavailable", "no leader", retryable=True)))
+        self.assertEqual((str(error), error.reason, error.retryable), ("unavailable: no leader", "unavailable", True))
+
     def test_names_stay_text(self) -> None:
         for name in NAMES:
             with self.subTest(name):
