@@ -94,7 +94,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.onlyMissing, "missing", false, "restore only keys that no longer exist, into a live cluster")
 	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix, delete keys created after the restore point")
 	flags.BoolVar(&f.withAccess, "access", false,
-		"restore users, roles, tokens and the replication policy instead of keys; the cluster must have no users, and "+
+		"restore users, roles, tokens, quotas and the replication policy instead of keys; the cluster must have no users, and "+
 			"--endpoints unix:DATA_DIR/admin.sock is recommended")
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
