@@ -47,5 +47,7 @@ var readBugs = []bug{
 	{"gone-lease-returns", "A lease is reported gone before its expiry commits.",
 		testRun{pkg: "shard/leases", pattern: "^TestRenewalBeforeExpiryCommits$"}, []edit{{"shard/leases", `
 			  if l := t.leases[id]; l != nil && l.expiring {
-			+ if BUG { ttls[i] = 0; continue }`}}},
+			+ if BUG { ttls[i] = 0; continue }`}, {"shard/leases", `
+			- case found && !info.Ending:
+			+ case found && !info.Ending && !BUG:`}}},
 }

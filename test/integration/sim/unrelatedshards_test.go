@@ -187,7 +187,13 @@ func TestDoubtSparesColdKeysOfClient(t *testing.T) {
 }
 
 // TestOlderTxnDelaysNoOthers: a transaction that is older than the one in doubt on its key does not keep its message waiting.
+// A blind one leaves the message after its tries in waves, and a conditional one after a limited wait for its latch.
 func TestOlderTxnDelaysNoOthers(t *testing.T) {
+	t.Run("blind", func(t *testing.T) { testOlderTxn(t, false /* conditional */) })
+	t.Run("conditional", func(t *testing.T) { testOlderTxn(t, true /* conditional */) })
+}
+
+func testOlderTxn(t *testing.T, conditional bool) {
 	withSlowAnchor(t, 1, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
 		var callers sync.WaitGroup
 		defer callers.Wait()
@@ -195,7 +201,7 @@ func TestOlderTxnDelaysNoOthers(t *testing.T) {
 			number := i * (i % 2) // every other one has the key in doubt
 			callers.Go(func() {
 				began := time.Now()
-				noError(t, f.putAll(f.clients[0], false /* conditional */, key(1, i), key(2, number)))
+				noError(t, f.putAll(f.clients[0], conditional, key(1, i), key(2, number)))
 				if took := time.Since(began); number != 0 && took > 250*time.Millisecond {
 					t.Errorf("a transaction on unused keys took %v, want at most 250ms", took)
 				}
@@ -241,7 +247,8 @@ func TestBlockedGetsDelayNoTransact(t *testing.T) {
 
 // TestStuckTxnsLeaveStreamOpen: transactions that wait for a down shard, with many different participants, do not block gets.
 func TestStuckTxnsLeaveStreamOpen(t *testing.T) {
-	const shards = 10
+	// Each set of participants gets two messages, and the node stops reading the stream at 384.
+	const shards = 13
 	withTxnFleet(t, Config{Nodes: 5, Shards: shards}, 1, func(t *testing.T, f *txnFleet) {
 		var up, down uint32
 		for id, replicas := range f.replicasByShard() {
