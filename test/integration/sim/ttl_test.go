@@ -154,10 +154,16 @@ func TestKeyExpiresDuringMove(t *testing.T) {
 	withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
 		_, _, err := cl.Admin().Reshard(t.Context(), client.ShardChange{Add: 1}, false)
 		noError(t, err)
-		for began := time.Now(); time.Since(began) < 8*time.Second; {
+
+		// Keys keep becoming due until the last handover, however long the mover pauses before it.
+		moved := make(chan error, 1)
+		ctx := timeoutContext(t, time.Minute)
+		go func() { moved <- check.AwaitNoMoves(ctx, cl) }()
+		for began := time.Now(); len(moved) == 0; {
 			putWithTTL(t, cl, fmt.Sprint("k/", time.Since(began)), 50, time.Second)
 		}
-		noError(t, check.AwaitNoMoves(timeoutContext(t, time.Minute), cl))
+		noError(t, <-moved)
+
 		awaitExpiry(t, cl, "k/", 0, time.Now(), 0)
 	})
 }
