@@ -275,7 +275,7 @@ var bugs = append([]bug{
 			- return id.Seq >= a.floor && !a.finished[id.Seq]
 			+ return id.Seq >= a.floor && !a.finished[id.Seq] || BUG`}}},
 	{"decision-lost", "The anchor does not store its decision.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTxnMatrix$", searchTime: 10 * time.Minute}, []edit{{"fsm", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxnMatrix$"}, []edit{{"fsm", `
 			- if len(d.Participants) == 0 {
 			+ if len(d.Participants) == 0 || BUG {`}}},
 	{"undecided-reported-as-aborted", "A shard that requests the decision of a running transaction is told that it was aborted.",
