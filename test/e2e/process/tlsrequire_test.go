@@ -2,6 +2,7 @@ package process
 
 import (
 	"net/http"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -13,8 +14,7 @@ import (
 )
 
 // TestRequireTLS: "tls require" is rejected while there are clients without TLS, unless it has --force. "tls allow"
-// reverts
-// it.
+// reverts it.
 func TestRequireTLS(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{TLS: true})
@@ -74,4 +74,19 @@ func TestClientsWithoutTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	k.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "kube-probe/1.34")
+}
+
+// TestTLSStatusWithoutCertificates: nodes without certificates record no plaintext clients, so an empty list does not mean that
+// all clients use TLS.
+func TestTLSStatusWithoutCertificates(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{})
+
+	status := newKvctl(t, c.Endpoints()...).runOK(t, "tls", "status")
+	if strings.Contains(status, "used TLS") {
+		t.Errorf("got %q, want no claim that clients have used TLS", status)
+	}
+	if want := "all clients of those nodes use plaintext"; !strings.Contains(status, want) {
+		t.Errorf("got %q, want %q", status, want)
+	}
 }

@@ -118,15 +118,21 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 	}
 
 	fmt.Fprintln(a.Stdout, summary)
-	if without := withoutTLS(nodes); len(without) > 0 {
+	without := withoutTLS(nodes)
+	if len(without) > 0 {
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
+		fmt.Fprintln(a.Stdout, "all clients of those nodes use plaintext, and are not listed")
 	}
-	if len(plaintext) == 0 {
-		_, err := fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", callerPeriod(callers.Since))
-		return err
+
+	switch {
+	case len(plaintext) > 0:
+		fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", callerPeriod(callers.Since))
+		return printPlaintext(a, plaintext)
+	case len(without) > 0:
+		return nil
 	}
-	fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", callerPeriod(callers.Since))
-	return printPlaintext(a, plaintext)
+	_, err := fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", callerPeriod(callers.Since))
+	return err
 }
 
 func withoutTLS(nodes []tlsNodeJSON) (names []string) {
