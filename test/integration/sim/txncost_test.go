@@ -290,3 +290,60 @@ func TestTxnCosts(t *testing.T) {
 		})
 	}
 }
+
+// TestWatchNextToHotKeys bounds the time from the start of a put to its event, if the watch also covers keys with ordered writes.
+// With -v it prints the figures.
+func TestWatchNextToHotKeys(t *testing.T) {
+	const ms = time.Millisecond
+	for _, tc := range []struct {
+		name      string
+		syncDelay time.Duration
+		perSecond float64
+		length    time.Duration
+		maxMedian time.Duration
+	}{
+		{name: "fast disks", syncDelay: ms / 2, perSecond: 300, length: 2 * time.Second, maxMedian: 6 * ms},
+		{name: "slow disks", syncDelay: 5 * ms, perSecond: 50, length: 15 * time.Second, maxMedian: 40 * ms},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			withTxnFleet(t, Config{Nodes: 3, Shards: 4}, 10, func(t *testing.T, f *txnFleet) {
+				const coldKey, events = "hot/cold", 100
+				f.setSyncDelays(tc.syncDelay)
+				watcher, writer, hotWriters := f.clients[0], f.clients[1:2], f.clients[2:]
+
+				delivered := make(chan struct{}, 1)
+				f.running.Go(func() {
+					for update := range watcher.Watch(f.ctx, client.Prefix("hot/")) {
+						for _, event := range update.Events {
+							if event.KV.Key == coldKey {
+								delivered <- struct{}{}
+							}
+						}
+					}
+				})
+				f.start(hotWriters, tc.perSecond, putHotKeys)
+				time.Sleep(time.Second)
+
+				took := f.start(writer, events/tc.length.Seconds(), func(f *txnFleet, cl *client.Client) error {
+					if _, err := cl.Put(f.ctx, coldKey, nil); err != nil {
+						return err
+					}
+					select {
+					case <-delivered:
+					case <-f.ctx.Done():
+					}
+					return nil
+				}).measure(t, tc.length)
+
+				median := took[len(took)/2]
+				t.Logf("%d events, p50 %v", len(took), median)
+				if len(took) < events/2 {
+					t.Errorf("got %d events, want about %d", len(took), events)
+				}
+				if median > tc.maxMedian {
+					t.Errorf("got a median of %v, want at most %v", median, tc.maxMedian)
+				}
+			})
+		})
+	}
+}
