@@ -63,6 +63,10 @@ func longestIncrement(t *testing.T, cl *client.Client) time.Duration {
 	var wg sync.WaitGroup
 	for i := range longest {
 		wg.Go(func() {
+			// Callers that start together may all share one entry, depending on the scheduler. With a delay, some always arrive
+			// while an entry is in flight and wait for two syncs, so that measurements are comparable.
+			time.Sleep(time.Duration(i) * time.Millisecond)
+
 			for time.Since(began) < 2*time.Minute {
 				called := time.Now()
 				if _, err := cl.Increment(timeoutContext(t, time.Minute), fmt.Sprint("count/", i), 1); err != nil {
