@@ -76,17 +76,19 @@ func TestClientsWithoutTLS(t *testing.T) {
 	k.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "kube-probe/1.34")
 }
 
-// TestTLSStatusWithoutCertificates: nodes without certificates record no plaintext clients, so an empty list does not mean that
-// all clients use TLS.
+// TestTLSStatusWithoutCertificates: nodes without certificates do not track plaintext clients, so an empty list does not mean
+// that all clients use TLS.
 func TestTLSStatusWithoutCertificates(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{})
 
-	status := newKvctl(t, c.Endpoints()...).runOK(t, "tls", "status")
-	if strings.Contains(status, "used TLS") {
-		t.Errorf("got %q, want no claim that clients have used TLS", status)
-	}
-	if want := "all clients of those nodes use plaintext"; !strings.Contains(status, want) {
-		t.Errorf("got %q, want %q", status, want)
+	for _, endpoint := range []string{c.Node(0).ClientAddr, adminSocket(c)} {
+		status := newKvctl(t, endpoint).runOK(t, "tls", "status")
+		if strings.Contains(status, "used TLS") {
+			t.Errorf("%s: got %q, want no claim that clients have used TLS", endpoint, status)
+		}
+		if want := "only nodes with certificates track them"; !strings.Contains(status, want) {
+			t.Errorf("%s: got %q, want %q", endpoint, status, want)
+		}
 	}
 }

@@ -121,17 +121,21 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 	without := withoutTLS(nodes)
 	if len(without) > 0 {
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
-		fmt.Fprintln(a.Stdout, "all clients of those nodes use plaintext, and are not listed")
 	}
 
+	// The admin socket does not report whether the nodes have certificates.
+	mayLackCertificates := len(without) > 0 || (a.UsesSocket() && !required)
+	period := callerPeriod(callers.Since)
+	var err error
 	switch {
 	case len(plaintext) > 0:
-		fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", callerPeriod(callers.Since))
-		return printPlaintext(a, plaintext)
-	case len(without) > 0:
-		return nil
+		fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", period)
+		err = printPlaintext(a, plaintext)
+	case mayLackCertificates:
+		_, err = fmt.Fprintf(a.Stdout, "no plaintext clients were recorded %s, but only nodes with certificates track them\n", period)
+	default:
+		_, err = fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", period)
 	}
-	_, err := fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", callerPeriod(callers.Since))
 	return err
 }
 
