@@ -291,8 +291,8 @@ func TestTxnCosts(t *testing.T) {
 	}
 }
 
-// TestWatchNextToHotKeys bounds the time from the start of a put to its event, if the watch also covers keys with ordered writes.
-// With -v it prints the figures.
+// TestWatchNextToHotKeys bounds the time from the start of a put to its event, if the watch also covers keys whose blind
+// transactions conflict. With -v it prints the latencies.
 func TestWatchNextToHotKeys(t *testing.T) {
 	const ms = time.Millisecond
 	for _, tc := range []struct {
@@ -313,7 +313,10 @@ func TestWatchNextToHotKeys(t *testing.T) {
 
 				delivered := make(chan struct{}, 1)
 				f.running.Go(func() {
-					for update := range watcher.Watch(f.ctx, client.Prefix("hot/")) {
+					for update, err := range watcher.Watch(f.ctx, client.Prefix("hot/")) {
+						if err != nil && f.ctx.Err() == nil {
+							t.Error(err)
+						}
 						for _, event := range update.Events {
 							if event.KV.Key == coldKey {
 								delivered <- struct{}{}
