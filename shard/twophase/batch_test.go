@@ -168,6 +168,14 @@ func TestBatchKey(t *testing.T) {
 // Batches that arrive during a round share the next one, and each transaction gets its own outcome.
 func TestSharedRound(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
+		// A decision that took no virtual time would race with the next round, which could then carry its resolve too.
+		const arrivalInterval = time.Microsecond
+		s.onStep = func(_ uint32, step string) {
+			if step == StepDecided {
+				time.Sleep(arrivalInterval / 2)
+			}
+		}
+
 		rounds := s.recordRounds()
 		var clients sync.WaitGroup
 		for i, want := range []fsm.Code{fsm.OK, fsm.OK, fsm.OK, fsm.ElseExecuted, fsm.Fenced, fsm.OK} {
@@ -179,7 +187,7 @@ func TestSharedRound(t *testing.T) {
 				x.Parts[2].Fences = []*logpb.Fence{{Name: s.KeyOnShard(2, i), Token: 7}}
 			}
 			clients.Go(func() { expectCode(t, s.executeBatch(t, x)[0], want) })
-			time.Sleep(time.Microsecond)
+			time.Sleep(arrivalInterval)
 		}
 		clients.Wait()
 
