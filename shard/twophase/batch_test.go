@@ -208,6 +208,7 @@ func TestUnsharedRounds(t *testing.T) {
 		s.recordRounds()
 		for i := range 4 {
 			x := s.txnOn(i)
+			x.ClientLatch = 9 // a lazy resolve would delay no round
 			if i >= 2 {
 				s.shareRounds()
 				x.Parts[2].Then[0].GetPut().Value = make([]byte, maxSharedRoundBytes)
@@ -370,6 +371,9 @@ func TestBatchOnFullCoordinator(t *testing.T) {
 		for _, res := range s.executeBatch(t, s.txnOn(0), s.txnOn(1)) {
 			expectCode(t, res, fsm.OK)
 		}
+
+		// Wait for the resolves. A delete that meets their latches leaves its batch.
+		synctest.Wait()
 		s.replica(1).diskFull.Store(true)
 		del := s.txnOn(3)
 		for id, part := range del.Parts {

@@ -1,6 +1,9 @@
 package main
 
-var sharedRoundTest = testRun{pkg: "shard/twophase", pattern: "^TestSharedRound$"}
+var (
+	sharedRoundTest    = testRun{pkg: "shard/twophase", pattern: "^TestSharedRound$"}
+	unsharedRoundsTest = testRun{pkg: "shard/twophase", pattern: "^TestUnsharedRounds$"}
+)
 
 // roundBugs are bugs in the batching of two-phase commit.
 var roundBugs = []bug{
@@ -12,6 +15,18 @@ var roundBugs = []bug{
 		sharedRoundTest.withMessage("want ElseExecuted"), []edit{{"shard/twophase", `
 			  txn.decision.CompareFailed = txn.decision.CompareFailed || fsm.Code(reply.Code) == fsm.ElseExecuted
 			+ if BUG { txn.decision.CompareFailed = false }`}}},
+	{"lone-batch-waits", "A batch waits for the message in flight, although no other batch could share its round.",
+		unsharedRoundsTest.withMessage("transaction 1 took"), []edit{{"shard/twophase", `
+			- canShare := v.ctx != nil && v.activeCalls[shard] != 1
+			+ canShare := v.ctx != nil && (v.activeCalls[shard] != 1 || BUG)`}}},
+	{"shared-round-unbounded", "A large batch joins a shared round, and so bypasses its user's fair share.",
+		unsharedRoundsTest.withMessage("transaction 2 took"), []edit{{"shard/twophase", `
+			- if !canShare || bytes > maxSharedRoundBytes {
+			+ if !canShare || (bytes > maxSharedRoundBytes && !BUG) {`}}},
+	{"batch-rejects-deletes", "A coordinator with a full disk rejects the deletes that share a batch with a put.",
+		testRun{pkg: "shard/twophase", pattern: "^TestBatchOnFullCoordinator$", wantMessage: "disk is full"}, []edit{{"shard/twophase", `
+			- if proposeErr != nil && len(txns) > 1 {
+			+ if proposeErr != nil && len(txns) > 1 && !BUG {`}}},
 	{"round-aborts-unknown", "A batch is aborted although its decisions may still commit.",
 		testRun{pkg: "shard/twophase", pattern: "^TestUnknownBatchStaysLive$", wantMessage: "intents, want 2"}, []edit{{"shard/twophase", `
 			- if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
