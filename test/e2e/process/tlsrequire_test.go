@@ -92,3 +92,22 @@ func TestTLSStatusWithoutCertificates(t *testing.T) {
 		}
 	}
 }
+
+// TestClientListsOverSocket: the admin socket covers only one node, so its status makes no claim about all clients.
+func TestClientListsOverSocket(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{TLS: true})
+
+	for _, command := range []string{"tls", "auth"} {
+		local := adminKvctl(t, c).run(t, command, "status")
+		local.wantStatus(t, statusOK, "only this node's clients", "--endpoints")
+		if strings.Contains(local.stdout, "used TLS") {
+			t.Errorf("got %q, want no claim that clients have used TLS", local.stdout)
+		}
+	}
+
+	status := newTLSKvctl(t, c).runOK(t, "tls", "status")
+	if want := "all clients used TLS"; !strings.Contains(status, want) {
+		t.Errorf("got %q over the network, want %q", status, want)
+	}
+}

@@ -115,7 +115,7 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 		})
 	}
 
-	printUnreachable(a, callers.Silent)
+	warnOfUnlistedClients(a, callers.Silent)
 	if a.Output == cli.OutputTable {
 		return printRejected(a, denied)
 	}

@@ -54,9 +54,12 @@ func printPlaintext(a *cli.App, callers []client.Caller) error {
 	return t.Flush()
 }
 
-// printUnreachable prints which nodes did not report their callers.
-func printUnreachable(a *cli.App, nodes []string) {
-	for _, node := range nodes {
+// warnOfUnlistedClients prints which nodes did not report their callers.
+func warnOfUnlistedClients(a *cli.App, unreachable []string) {
+	if a.UsesSocket() {
+		fmt.Fprintln(a.Stderr, "kvctl: only this node's clients are listed over a Unix socket: pass client addresses in --endpoints to check all nodes")
+	}
+	for _, node := range unreachable {
 		fmt.Fprintf(a.Stderr, "kvctl: %s is unreachable, so its clients are not listed\n", node)
 	}
 }

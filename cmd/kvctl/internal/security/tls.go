@@ -112,7 +112,7 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 		})
 	}
 
-	printUnreachable(a, callers.Silent)
+	warnOfUnlistedClients(a, callers.Silent)
 	if a.Output == cli.OutputTable {
 		return printPlaintext(a, plaintext)
 	}
@@ -123,15 +123,15 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
 	}
 
-	// The admin socket does not report whether the nodes have certificates.
-	mayLackCertificates := len(without) > 0 || (a.UsesSocket() && !required)
+	// The admin socket reports neither the nodes' certificates nor the other nodes' clients.
+	mayBeIncomplete := len(without) > 0 || a.UsesSocket()
 	period := callerPeriod(callers.Since)
 	var err error
 	switch {
 	case len(plaintext) > 0:
 		fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", period)
 		err = printPlaintext(a, plaintext)
-	case mayLackCertificates:
+	case mayBeIncomplete:
 		_, err = fmt.Fprintf(a.Stdout, "no plaintext clients were recorded %s, but only nodes with certificates track them\n", period)
 	default:
 		_, err = fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", period)
