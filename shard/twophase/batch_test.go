@@ -262,6 +262,13 @@ func TestBatchReleasesClientLatches(t *testing.T) {
 		for id, part := range holder.Parts {
 			s.Shard(id).Latches(1).Grant(latch.Request{ID: latch.ID{ClientLatch: 9}, Accesses: fsm.AccessesOf(part)})
 		}
+		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+			if req.GetPrepare() != nil && req.ClientLatch == holder.ClientLatch {
+				t.Error("got an individual prepare for the holder of the latches, want it to stay in its batch")
+			}
+			return s.coordinators[2].Serve(ctx, req)
+		}
+
 		s.shareRounds()
 		for _, res := range s.executeBatch(t, blocked, holder) {
 			expectCode(t, res, fsm.OK)

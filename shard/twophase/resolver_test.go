@@ -4,8 +4,10 @@ import (
 	"context"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
@@ -40,4 +42,37 @@ func TestAbortsForDownParticipantAreBounded(t *testing.T) {
 			t.Errorf("got %d pending requests after %d failed transactions, want at most %d", got, txns, maxAborts)
 		}
 	})
+}
+
+// The queue of a stalled participant holds at most maxAborts aborts, for at most abortTimeout.
+func TestQueuedAbortsAreDropped(t *testing.T) {
+	for stall, want := range map[time.Duration]int64{abortTimeout / 2: maxAborts, 2 * abortTimeout: 0} {
+		withShards(t, func(t *testing.T, s *shards) {
+			var received atomic.Int64
+			stalledUntil := time.Now().Add(stall)
+			s.Shard(2).Serve = func(_ context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+				received.Add(int64(len(req.GetResolve().GetResolves())))
+				time.Sleep(time.Until(stalledUntil))
+				return new(peerpb.ShardReply), nil
+			}
+			abort := func(seq uint64) {
+				id := fsm.TxnID{AnchorShard: 1, Term: 1, Seq: seq}
+				s.coordinators[1].resolver.enqueue([]uint32{2}, newResolution(id.PB(), nil /* out */, &Txn{ClientLatch: 9}))
+			}
+
+			// An abort with a client latch is not lazy, so the others queue behind the first.
+			synctest.Wait()
+			abort(1)
+			synctest.Wait()
+			received.Store(0)
+			for i := range uint64(2 * maxAborts) {
+				abort(2 + i)
+			}
+
+			time.Sleep(stall + time.Second)
+			if got := received.Load(); got != want {
+				t.Errorf("got %d queued aborts after a stall of %v, want %d", got, stall, want)
+			}
+		})
+	}
 }

@@ -3,6 +3,7 @@ package twophase
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -15,6 +16,9 @@ import (
 // Resolve of its handover.
 func TestFloorUpdateKeepsHandover(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
+		// Let the sweep start. It would treat an intent that it finds then as overdue, and inquire before the handover.
+		synctest.Wait()
+
 		from := s.Owner(0)
 		to := 3 - from
 		serve := s.Shard(to).Serve

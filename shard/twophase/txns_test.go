@@ -246,3 +246,40 @@ func TestLazyResolveIsConfirmedFromLog(t *testing.T) {
 		s.expectDone(t, true)
 	})
 }
+
+// TestOvertakenAttemptAborts: a retry commits after the first attempt has found no recorded outcome. That attempt returns the
+// retry's outcome, and aborts its own parts.
+func TestOvertakenAttemptAborts(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		txn := s.txn()
+		var retry Result
+		var retried atomic.Bool
+		s.onStep = func(_ uint32, step string) {
+			if step == StepBegun && retried.CompareAndSwap(false, true) {
+				retry.Outcome, retry.Err = s.coordinators[1].Execute(t.Context(), txn)
+				synctest.Wait() // for its resolve
+			}
+		}
+		var commits atomic.Int32
+		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+			for _, resolve := range req.GetResolve().GetResolves() {
+				if resolve.Committed && commits.Add(1) > 1 {
+					t.Error("got a second commit, want an abort")
+					return new(peerpb.ShardReply), nil
+				}
+			}
+			return s.coordinators[2].Serve(ctx, req)
+		}
+
+		// A resolver that starts after the decision may send it again.
+		synctest.Wait()
+		out, err := s.coordinators[1].Execute(t.Context(), txn)
+		if err := errors.Join(err, retry.Err); err != nil {
+			t.Fatal(err)
+		}
+		if got, want := out.Revision, retry.Outcome.Revision; got != want {
+			t.Errorf("got revision %d, want the retry's %d", got, want)
+		}
+		s.expectValues(t, "x")
+	})
+}

@@ -27,6 +27,23 @@ var roundBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestBatchOnFullCoordinator$", wantMessage: "disk is full"}, []edit{{"shard/twophase", `
 			- if proposeErr != nil && len(txns) > 1 {
 			+ if proposeErr != nil && len(txns) > 1 && !BUG {`}}},
+	{"batch-meets-own-latch", "A transaction leaves its batch because of its client's latch on the anchor.",
+		testRun{pkg: "shard/twophase", pattern: "^TestBatchReleasesClientLatches$", wantMessage: "individual"}, []edit{{"shard/twophase", `
+			- err := b.latches.TryAcquire(latch.Request{
+			+ try := func(r latch.Request) error { if BUG { r.OwnClientLatch = 0 }; return b.latches.TryAcquire(r) }
+			+ err := try(latch.Request{`}}},
+	{"round-meets-own-latch", "A transaction leaves its batch because of its client's latch on a participant.",
+		testRun{pkg: "shard/twophase", pattern: "^TestBatchReleasesClientLatches$", wantMessage: "individual"}, []edit{{"shard/twophase", `
+			- clientLatches[i] = txn.ClientLatch
+			+ if !BUG { clientLatches[i] = txn.ClientLatch }`}}},
+	{"abort-queue-unbounded", "The aborts for a stalled participant queue without a limit.",
+		testRun{pkg: "shard/twophase", pattern: "^TestQueuedAbortsAreDropped$", wantMessage: "queued aborts"}, []edit{{"shard/twophase", `
+			- if !res.pb.Committed && len(v.queues[shard]) >= maxAborts {
+			+ if !res.pb.Committed && len(v.queues[shard]) >= maxAborts && !BUG {`}}},
+	{"aborts-never-expire", "An anchor keeps the aborts that it cannot deliver.",
+		testRun{pkg: "shard/twophase", pattern: "^TestQueuedAbortsAreDropped$", wantMessage: "want 0"}, []edit{{"shard/twophase", `
+			- res.abortUntil = time.Now().Add(abortTimeout)
+			+ if !BUG { res.abortUntil = time.Now().Add(abortTimeout) }`}}},
 	{"round-aborts-unknown", "A batch is aborted although its decisions may still commit.",
 		testRun{pkg: "shard/twophase", pattern: "^TestUnknownBatchStaysLive$", wantMessage: "intents, want 2"}, []edit{{"shard/twophase", `
 			- if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {

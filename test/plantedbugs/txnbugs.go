@@ -6,6 +6,14 @@ var txnBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestInquiryOvertakesResolve$", wantMessage: "acknowledged key"}, []edit{{"shard/twophase", `
 			+ if BUG { return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term, Seq: floor - 1}.PB(), Floor: floor} }
 			  return &logpb.Resolve{Id: fsm.TxnID{AnchorShard: anchor, Term: term}.PB(), Floor: floor}`}}},
+	{"floor-aborts-handover", "A floor update aborts the committed handover of slot 0.",
+		testRun{pkg: "shard/twophase", pattern: "^TestFloorUpdateKeepsHandover$", wantMessage: "exactly one owner"}, []edit{{"shard/twophase", `
+			  resolves = append(resolves, floorUpdate(anchor, resp.Term, resp.Floor))
+			+ if BUG { resolves[len(resolves)-1].Id.Seq = resp.Floor - 1 }`}}},
+	{"overtaken-attempt-commits", "An attempt commits its parts with the outcome of another attempt.",
+		testRun{pkg: "shard/twophase", pattern: "^TestOvertakenAttemptAborts$", wantMessage: "second commit"}, []edit{{"shard/twophase", `
+			- committed := out != nil && !out.Repeated && tookEffect(out.Code)
+			+ committed := out != nil && (!out.Repeated || BUG) && tookEffect(out.Code)`}}},
 	{"one-shard-not-validated", "A read-only Transact is not validated if all its keys are on one shard.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
 			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.skipLeaderProof { return nil }

@@ -22,6 +22,10 @@ var waveBugs = []bug{
 		lazyResolveTest.withMessage("the event took"), []edit{{"shard/twophase", `
 			  hurriedUpTo := t.laziness.hurriedUpTo.Load()
 			+ if BUG { hurriedUpTo = 0 }`}}},
+	{"hot-keys-delay-events", "The events of a cold key wait for the lazy resolves of hot keys.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestWatchNextToHotKeys$", wantMessage: "got a median"}, []edit{{"shard/twophase", `
+			  func (t *Txns) Hurry() {
+			+ if BUG { return }`}}},
 
 	{"retry-dies-for-itself", "A retry gives way to its own aborted attempt, so a rejection on three shards looks like a conflict.",
 		testRun{pkg: "shard/latch", pattern: "^TestRetryWaitsForEarlierAttempt$"}, []edit{{"shard/latch", `
@@ -141,6 +145,30 @@ var waveBugs = []bug{
 		slowShardTest.withMessage("got a median"), []edit{{"shard/twophase", `
 			- if p.rounds >= maxSlowRounds {
 			+ if p.rounds >= maxSlowRounds && !BUG {`}}},
+	{"slow-minority-in-waves", "A participant whose log is slower than most delays every wave.",
+		testRun{pkg: "shard/twophase", pattern: "^TestSlowLogsAreLeftOut$", wantMessage: "slow minority"}, []edit{{"shard/twophase", `
+			- if 2*logged >= expected {
+			+ if 2*logged >= expected && !BUG {`}}},
+	{"slow-majority-in-waves", "Participants with slow logs delay every wave if they are the majority.",
+		testRun{pkg: "shard/twophase", pattern: "^TestSlowLogsAreLeftOut$", wantMessage: "slow majority"}, []edit{{"shard/twophase", `
+			- if logged == 1 {
+			+ if logged == 1 && !BUG {`}}},
+	{"wave-round-unbounded", "A large batch joins a wave, and so bypasses its user's fair share.",
+		testRun{pkg: "shard/twophase", pattern: "^TestWaveByteLimits$", wantMessage: "above a participant"}, []edit{{"shard/twophase", `
+			- if w.bytes[shard]+bytes > maxSharedRoundBytes || total > maxWaveBytes {
+			+ if (w.bytes[shard]+bytes > maxSharedRoundBytes && !BUG) || total > maxWaveBytes {`}}},
+	{"wave-request-unbounded", "An anchor's request grows with the number of participants.",
+		testRun{pkg: "shard/twophase", pattern: "^TestWaveByteLimits$", wantMessage: "above the total"}, []edit{{"shard/twophase", `
+			+ if BUG { total = 0 }
+			  bytes := len(batch.calls[i].group)`}}},
+	{"wave-bytes-not-reset", "Earlier waves count toward the byte limit, so an anchor stops using waves.",
+		testRun{pkg: "shard/twophase", pattern: "^TestLargeTxnSkipsWave$", wantMessage: "2 used 0 waves"}, []edit{{"shard/twophase", `
+			- clear(w.bytes)
+			+ if !BUG { clear(w.bytes) }`}}},
+	{"merged-round-unbounded", "A participant's round grows with the number of anchors.",
+		testRun{pkg: "shard/twophase", pattern: "^TestMergedRoundByteLimit$", wantMessage: "merged round has"}, []edit{{"shard/twophase", `
+			- if len(m.req.Prepares)+len(round.Prepares) > maxMergedRoundBytes {
+			+ if len(m.req.Prepares)+len(round.Prepares) > maxMergedRoundBytes && !BUG {`}}},
 	{"wave-replies-mixed-up", "Every anchor in a wave gets the replies of the first one.",
 		testRun{pkg: "shard/twophase", pattern: "^TestWaveRepliesMatch$"}, []edit{{"shard/twophase", `
 			+ if BUG { continue }
