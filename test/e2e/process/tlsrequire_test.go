@@ -93,8 +93,9 @@ func TestTLSStatusWithoutCertificates(t *testing.T) {
 	}
 }
 
-// TestClientListsOverSocket: the admin socket covers only one node, so its status makes no claim about all clients.
-func TestClientListsOverSocket(t *testing.T) {
+// TestIncompleteClientLists: the status makes no claim about all clients if it comes from one node's admin socket, or if a node
+// is unreachable.
+func TestIncompleteClientLists(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{TLS: true})
 
@@ -106,8 +107,15 @@ func TestClientListsOverSocket(t *testing.T) {
 		}
 	}
 
-	status := newTLSKvctl(t, c).runOK(t, "tls", "status")
+	remote := newTLSKvctl(t, c)
+	status := remote.runOK(t, "tls", "status")
 	if want := "all clients used TLS"; !strings.Contains(status, want) {
 		t.Errorf("got %q over the network, want %q", status, want)
+	}
+
+	c.Stop(2)
+	status = remote.runUntilOK(t, "tls", "status")
+	if want := "on the nodes that were checked"; !strings.Contains(status, want) {
+		t.Errorf("got %q with an unreachable node, want %q", status, want)
 	}
 }

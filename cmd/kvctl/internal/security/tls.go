@@ -123,16 +123,18 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
 	}
 
-	// The admin socket reports neither the nodes' certificates nor the other nodes' clients.
-	mayBeIncomplete := len(without) > 0 || a.UsesSocket()
+	// The admin socket does not report whether the nodes have certificates.
+	mayLackCertificates := len(without) > 0 || (a.UsesSocket() && !required)
 	period := callerPeriod(callers.Since)
 	var err error
 	switch {
 	case len(plaintext) > 0:
 		fmt.Fprintf(a.Stdout, "these clients used plaintext %s:\n", period)
 		err = printPlaintext(a, plaintext)
-	case mayBeIncomplete:
+	case mayLackCertificates:
 		_, err = fmt.Fprintf(a.Stdout, "no plaintext clients were recorded %s, but only nodes with certificates track them\n", period)
+	case a.UsesSocket() || len(callers.Silent) > 0:
+		_, err = fmt.Fprintf(a.Stdout, "no plaintext clients were recorded %s on the nodes that were checked\n", period)
 	default:
 		_, err = fmt.Fprintf(a.Stdout, "all clients used TLS %s\n", period)
 	}
