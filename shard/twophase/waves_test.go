@@ -383,6 +383,9 @@ func TestRandomWaves(t *testing.T) {
 								res = f.execute(txn)
 							}
 							expectCode(t, res, fsm.OK)
+							if res.Err != nil {
+								return
+							}
 							written.Store(txn, res.Outcome.Revision)
 						}
 					})
