@@ -18,7 +18,7 @@ const bboltModule = "go.etcd.io/bbolt"
 // The go.mod of an application that embeds a node can select any other version. The store then falls back to the public
 // API of bbolt, which remaps a growing file only when no read transaction is open, and blocks new ones until then. To
 // avoid a deadlock, the fallback keeps no idle read transaction, and no goroutine that has one waits for another.
-var testedBboltVersions = []string{"v1.5.0"}
+var testedBboltVersions = []string{"v1.5.0", "v1.5.1"}
 
 // fallbackMmapFactor multiplies Config.MmapBytes in the fallback, so that few files ever have to be remapped.
 const fallbackMmapFactor = 16
