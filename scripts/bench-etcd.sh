@@ -6,8 +6,7 @@
 #               the rows with more shards or a million keys, unless --only names them
 #   fleet       separate clients, YCSB A to F and fixed rates, compared with etcd (45, 10)
 #   etcd-api    etcd's tools/benchmark against both systems (20, 3)
-#   load        load rate, memory, disk usage and write amplification for 5 million keys
-#   restart     restart time with 0.1, 1 and 5 million keys
+#   scrub       throughput during a scrub, and restarts with 12 GiB per node
 #   many-keys   overwrites and crash recovery with 5 million keys; needs root and 24 GiB of memory (17)
 #   shards      1, 4, 16 and 64 shards, under load and idle
 #   scale-out   throughput of 3, 6 and 12 nodes (--nodes) at an equal CPU budget per node,
@@ -16,7 +15,6 @@
 #   grow        growth from 3 to 6 to 12 nodes under load (4)
 #   watch       impact of 100 watches on writes (10, 2)
 #   delay       extra latency of cross-shard watches, with and without clock skew (2)
-#   txn         interactive transactions with and without contention (9, 3)
 #   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)
 #   queue       separate producers and consumers, compared with NATS JetStream (7, 4)
 #   ttl         CPU time, memory and expiry of keys with a TTL, compared with etcd (15, 6)
@@ -76,7 +74,7 @@ done
 
 build . kvd ./cmd/kvd
 case "${1:-compare}" in
--* | compare | fleet | etcd-api | txn | queue | ttl | scale-out | grow) ;;
+-* | compare | fleet | etcd-api | queue | ttl | scale-out | grow) ;;
 *) build . kvd-faults -tags faults ./cmd/kvd ;;
 esac
 if [ "${1:-}" = queue ]; then

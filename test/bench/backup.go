@@ -63,7 +63,7 @@ func backupSystem(ctx context.Context, o options, kind string) (line []string, e
 	if err := launch(ctx, sys, time.Second); err != nil {
 		return nil, err
 	}
-	if _, err := loadKeys(ctx, o, sys, "load/", o.keys, nil); err != nil {
+	if err := loadKeys(ctx, o, sys); err != nil {
 		return nil, err
 	}
 	if _, err := waitIdle(ctx, sys); err != nil {

@@ -103,7 +103,7 @@ func compactSystem(ctx context.Context, o options, kind string) (lines [][]strin
 	}
 
 	for range writesPerKey {
-		if _, err := loadKeys(ctx, o, sys, "load/", o.keys, nil); err != nil {
+		if err := loadKeys(ctx, o, sys); err != nil {
 			return nil, err
 		}
 	}

@@ -52,7 +52,6 @@ type options struct {
 
 	// These flags are for single commands.
 	keys      int64
-	clients   int
 	nodeArgs  []string
 	faultTime time.Duration
 	duration  time.Duration
@@ -66,6 +65,13 @@ func (o options) printProgress(format string, args ...any) {
 	fmt.Fprintf(os.Stderr, format, args...)
 }
 
+func (o options) systemsOrDefault(kinds ...string) []string {
+	if o.systems == nil {
+		return kinds
+	}
+	return o.systems
+}
+
 type command struct {
 	name, short string
 	run         func(context.Context, options) error
@@ -75,8 +81,6 @@ var commands = []command{
 	{"compare", "the table of ratios, kvd over etcd (the default)", runCompare},
 	{"fleet", "separate clients, YCSB A to F and fixed rates: server CPU time per operation and latency, compared with etcd", runFleet},
 	{"etcd-api", "the same comparison with etcd's own benchmark tool; kvd serves it with --listen-etcd", runEtcdAPI},
-	{"load", "load many keys: rate over time, memory, disk, write amplification", runLoad},
-	{"restart", "time to serve again after a stop and after kill -9, by number of keys", runRestart},
 	{"scrub", "the throughput during a scrub, and restarts with 12 GiB per node (--only throughput or restarts)", runScrub},
 	{"many-keys", "overwrites and crash recovery with 5 million keys, compared with 100,000", runManyKeys},
 	{"shards", "1, 4, 16 and 64 shards under the same load, and idle", runShards},
@@ -85,8 +89,7 @@ var commands = []command{
 	{"grow", "a default cluster grows from 3 to 6 to 12 nodes under load: time, failed requests, pauses, balance", runGrow},
 	{"watch", "the effect of 100 watches on writes, and the events that they receive", runWatch},
 	{"delay", "how much later events arrive at a watch of all shards than at a watch of one shard", runDelays},
-	{"txn", "interactive transactions on one hot key and on several keys, compared with etcd", runTxns},
-	{"locks", "many leases, hand-over of a lock, idle waiters, and a queue", runLocks},
+	{"locks", "many leases, hand-over of a lock, idle waiters, and a shared queue", runLocks},
 	{"queue", "separate producers and consumers, compared with NATS JetStream (--only 5, 50, 500 or no-work)", runQueue},
 	{"ttl", "CPU time, memory and expiry of keys with a TTL, compared with etcd (--only cpu, memory, pace or burst)", runTTL},
 	{"compact", "how long puts wait while the history of a million keys is deleted, and the disk space that this frees", runCompact},
@@ -160,22 +163,21 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
 	flags.StringVar(&only, "only", "", "compare, fleet, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
 	flags.IntVar(&o.rounds, "rounds", 0,
-		"rounds (compare, fleet, etcd-api, txn, queue: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
-	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (load, restart and shards: default kvd)")
+		"rounds (compare, fleet, etcd-api, queue: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
+	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (shards: default kvd)")
 	flags.IntVar(&o.shards, "shards", 4, "shards of kvd")
 	flags.IntVar(&o.etcdClients, "etcd-clients", 1, "etcd clients that share the load")
 	flags.StringVar(&o.dir, "dir", "bin", "`directory` on the disk to measure; data goes below it and is removed")
 	flags.BoolVar(&o.keep, "keep", false, "keep data and logs")
 	flags.StringVar(&o.kvdBinary, "kvd", "bin/kvd", "kvd `binary`")
 	flags.StringVar(&o.baselineBinary, "baseline", "",
-		"compare, fleet, etcd-api, txn, scrub, ttl: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
+		"compare, fleet, etcd-api, scrub, ttl: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
 	flags.StringVar(&o.kvdFaultsBinary, "kvd-faults", "bin/kvd-faults", "kvd `binary` built with the tag faults (failover, delay)")
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
 	flags.StringVar(&o.natsBinary, "nats", "bin/nats-server", "NATS server `binary` (queue)")
 	flags.StringVar(&nodeArgs, "kvd-args", "", "more `flags` for the kvd nodes, separated by spaces")
-	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart, many-keys, ttl: keys to load")
-	flags.IntVar(&o.clients, "clients", loadClients, "load, restart: clients that load")
+	flags.Int64Var(&o.keys, "keys", 5_000_000, "many-keys, ttl, backup, compact, moves: keys to load")
 	flags.DurationVar(&o.duration, "duration", 0, "length of each measurement (fleet: default 20s; queue: 8s; quick 3s)")
 	flags.DurationVar(&o.faultTime, "fault-time", 25*time.Second, "slow-nodes: how long the nodes are slow")
 	flags.IntVar(&o.parallel, "parallel", 1, "slow-nodes: clusters to measure at the same time")
@@ -204,7 +206,7 @@ func parseFlags(args []string) (options, error) {
 			return o, fmt.Errorf("unknown system %q: %s or %s", s, etcdName, kvdName)
 		}
 	}
-	if o.etcdClients < 1 || o.shards < 1 || o.keys < 1 || o.clients < 1 || o.rounds < 0 || o.parallel < 1 || o.faultTime <= 0 || o.duration < 0 {
+	if o.etcdClients < 1 || o.shards < 1 || o.keys < 1 || o.rounds < 0 || o.parallel < 1 || o.faultTime <= 0 || o.duration < 0 {
 		return o, errors.New("numbers must be positive")
 	}
 	if o.ports.next < 0 || o.ports.next > math.MaxUint16 {

@@ -39,7 +39,7 @@ func runMoves(ctx context.Context, o options) (err error) {
 		return err
 	}
 
-	if _, err := loadKeys(ctx, o, sys, "load/", o.keys, nil); err != nil {
+	if err := loadKeys(ctx, o, sys); err != nil {
 		return err
 	}
 	if _, err := waitIdle(ctx, sys); err != nil {

@@ -19,14 +19,13 @@ const clockTicks = 100
 // usage has the resources that processes have used.
 type usage struct {
 	CPU     time.Duration // user and system
-	RSS     int64         // resident memory in bytes, including mapped files
-	Anon    int64         // the part of RSS that belongs to no file: heap and stacks
+	Anon    int64         // resident bytes that belong to no file: heap and stacks
 	Written int64         // bytes written to the block layer
 	Faults  int64         // major page faults: reads of mapped memory that waited for the disk
 }
 
 func (u usage) add(o usage) usage {
-	return usage{CPU: u.CPU + o.CPU, RSS: u.RSS + o.RSS, Anon: u.Anon + o.Anon, Written: u.Written + o.Written, Faults: u.Faults + o.Faults}
+	return usage{CPU: u.CPU + o.CPU, Anon: u.Anon + o.Anon, Written: u.Written + o.Written, Faults: u.Faults + o.Faults}
 }
 
 // processUsage reads the usage of a process from /proc.
@@ -40,13 +39,12 @@ func processUsage(pid int) (usage, error) {
 
 	// The command's name may contain spaces, so count the fields after its closing parenthesis.
 	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
-	const majflt, utime, stime, rss = 9, 11, 12, 21
-	if len(fields) <= rss {
+	const majflt, utime, stime = 9, 11, 12
+	if len(fields) <= stime {
 		return u, fmt.Errorf("%s/stat: %d fields", dir, len(fields))
 	}
 	ticks := atoi(fields[utime]) + atoi(fields[stime])
 	u.CPU = time.Duration(ticks) * time.Second / clockTicks
-	u.RSS = atoi(fields[rss]) * int64(os.Getpagesize())
 	u.Faults = atoi(fields[majflt])
 
 	anon, err := procField(dir+"/status", "RssAnon:")
