@@ -29,8 +29,8 @@ mkdir -p "$work/plain" "$work/tls"
 "$kvctl" cert create-key "$work/key" >/dev/null
 start plain 18000
 start tls 18100 --cluster-key-file "$work/key"
-plain=(--endpoints 127.0.0.1:18010,127.0.0.1:18020,127.0.0.1:18030)
-tls=(--endpoints 127.0.0.1:18110,127.0.0.1:18120,127.0.0.1:18130 --tls-dir "$work/certs/bench")
+plain=(--endpoints "127.0.0.1:18010,127.0.0.1:18020,127.0.0.1:18030")
+tls=(--endpoints "127.0.0.1:18110,127.0.0.1:18120,127.0.0.1:18130" --tls-dir "$work/certs/bench")
 (cd "$work" && "$kvctl" cert create-client bench --cluster-key-file key && "$kvctl" cert create-client root --cluster-key-file key) >/dev/null
 ready() { for _ in $(seq 60); do "$kvctl" "$@" put ready 1 >/dev/null 2>&1 && return; sleep 0.5; done; echo "timed out waiting for the cluster to become ready" >&2; exit 1; }
 ready "${plain[@]}"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
-# engine, a browser, Node.js, Python linters, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps
+# engine, a browser, Node.js, Python and shell linters, Patroni and ZooKeeper, from the system's packages.
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -81,6 +81,12 @@ kubernetes)
 actionlint)
 	install_conda_or_go actionlint 1.7.12 actionlint github.com/rhysd/actionlint/cmd/actionlint
 	;;
+shellcheck)
+	command -v shellcheck >/dev/null || install_packages ShellCheck shellcheck
+	;;
+govulncheck)
+	install_go govulncheck golang.org/x/vuln/cmd/govulncheck@v1.10.0
+	;;
 cc)
 	command -v "${CC:-gcc}" >/dev/null || install_packages "gcc, which the race detector needs" gcc libc6-dev
 	;;
@@ -120,7 +126,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

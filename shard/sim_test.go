@@ -342,7 +342,7 @@ func TestClockFarAhead(t *testing.T) {
 	})
 }
 
-func TestExactlyOnce(t *testing.T) {
+func TestWritesApplyExactlyOnce(t *testing.T) {
 	random := rand.New(rand.NewPCG(seeded.Seed(t), 2))
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()

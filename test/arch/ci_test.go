@@ -51,32 +51,42 @@ func declaredTests(t *testing.T) map[string][]string {
 	return tests
 }
 
-// TestEveryCommitRunsTestsOfPlantedBugs: .ci/run without --all runs the test of each planted bug, either in "make test"
-// or in "make test-planted".
-func TestEveryCommitRunsTestsOfPlantedBugs(t *testing.T) {
-	steps := strings.Split(commandOutput(t, "bash", ".ci/run", "--list"), "\n")
-	for _, want := range []string{"test: make test", "test-planted: make test-planted"} {
-		if !slices.Contains(steps, want) {
-			t.Errorf(".ci/run --list prints %q, want the line %q", steps, want)
+// TestEveryCommitRunsCoreTests: the default steps of .ci/run include all short tests of the four packages that find the
+// most bugs. "make test-core" skips tests by name, so a smoke test's name must not recur in a package without smoke tests.
+func TestEveryCommitRunsCoreTests(t *testing.T) {
+	steps := commandOutput(t, "bash", ".ci/run", "--list")
+	for _, want := range []string{" make test\n", " make test-core\n", ` -run "^TestFaults$" ./test/integration/sim`} {
+		if !strings.Contains(steps, want) {
+			t.Errorf(".ci/run --list prints %q, want it to contain %q", steps, want)
 		}
 	}
 
-	packages := slices.Concat(packagesRunBy(t, "test"), packagesRunBy(t, "test-planted"))
-	declared := declaredTests(t)
-	bugs := strings.TrimSpace(commandOutput(t, "go", "run", "./test/plantedbugs", "-list"))
-	for _, line := range strings.Split(bugs, "\n") {
-		fields := strings.Split(line, "\t")
-		if len(fields) != 3 {
-			t.Fatalf("plantedbugs -list prints %q, want a name, a package and a pattern", line)
+	command := strings.Fields(commandOutput(t, "make", "-n", "test-core"))
+	skipped := regexp.MustCompile(strings.Trim(command[slices.Index(command, "-skip")+1], "'"))
+	declared, smoke := declaredTests(t), readSmokeTests(t)
+	for _, dir := range []string{"shard", "shard/planner", "test/integration/sim", "test/integration/client"} {
+		if !slices.Contains(command, "./"+dir) {
+			t.Errorf("\"make test-core\" does not test %s", dir)
 		}
-		bug, dir := fields[0], fields[1]
-		pattern, _, _ := strings.Cut(fields[2], "/")
+		hasSmokeTests := slices.ContainsFunc(smoke, func(s smokeTest) bool { return s.dir == dir })
+		for _, name := range declared[dir] {
+			isSmokeTest := hasSmokeTests && slices.ContainsFunc(smoke, func(s smokeTest) bool { return s.name == name })
+			isSwarm := dir == "test/integration/sim" && name == "TestFaults"
+			if skipped.MatchString(name) && !isSmokeTest && !isSwarm {
+				t.Errorf("\"make test-core\" skips %s in %s, and no other step runs it: rename it", name, dir)
+			}
+		}
+	}
+}
 
-		if !slices.Contains(packages, "./"+dir) {
-			t.Errorf("%s: neither \"make test\" nor \"make test-planted\" runs the tests of %s", bug, dir)
+// TestStepsDoNotRepeat: no two steps of .ci/run share a name, under which their results are recorded, or a make target.
+func TestStepsDoNotRepeat(t *testing.T) {
+	steps := commandOutput(t, "bash", ".ci/run", "--list", "--all")
+	seen := map[string]bool{}
+	for _, name := range regexp.MustCompile(`(?m)^\S+:|make [a-z0-9-]+`).FindAllString(steps, -1) {
+		if seen[name] {
+			t.Errorf("two steps have %q", name)
 		}
-		if !slices.ContainsFunc(declared[dir], regexp.MustCompile(pattern).MatchString) {
-			t.Errorf("%s: %s has no test that matches %s and needs no build tag", bug, dir, pattern)
-		}
+		seen[name] = true
 	}
 }

@@ -1,4 +1,4 @@
-"""Checks that calls of one client take effect in the order in which it sends them, even if it does not wait for replies.
+"""Checks that calls of one client take effect in the order sent, even if it does not wait for replies.
 
 usage: inflight.py HOST:PORT
 """

@@ -1,7 +1,7 @@
 """A plugin for pytest that runs Kazoo's own tests on kvd.
 
-Kazoo's tests start and stop the servers of a ZooKeeper cluster. This plugin gives them nodes of kvd, which the Go test in
-clients_test.go starts and stops. ADDRESSES are those of the nodes, and CONTROL is the URL of the Go test.
+Kazoo's tests start and stop the servers of a ZooKeeper cluster. This plugin gives them nodes of kvd, which the Go test
+in clients_test.go starts and stops. ADDRESSES are those of the nodes, and CONTROL is the URL of the Go test.
 """
 import logging
 import os
