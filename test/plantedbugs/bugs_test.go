@@ -13,6 +13,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -50,6 +52,40 @@ func TestBugsMatchSource(t *testing.T) {
 			t.Errorf("%s is nowhere in the source", b.name)
 		}
 	}
+}
+
+// TestBugsHaveTests fails if the test of a bug was renamed or removed.
+func TestBugsHaveTests(t *testing.T) {
+	declared := map[string][]string{}
+	for _, b := range bugs {
+		pkg := b.foundBy.pkg
+		if declared[pkg] == nil {
+			declared[pkg] = declaredTests(t, pkg)
+		}
+		pattern, _, _ := strings.Cut(b.foundBy.pattern, "/")
+		if !slices.ContainsFunc(declared[pkg], regexp.MustCompile(pattern).MatchString) {
+			t.Errorf("%s: %s has no test that matches %s", b.name, pkg, pattern)
+		}
+	}
+}
+
+func declaredTests(t *testing.T, pkg string) (names []string) {
+	t.Helper()
+	paths, err := filepath.Glob(filepath.Join("../..", pkg, "*_test.go"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	declaration := regexp.MustCompile(`\nfunc (Test\w+)\(`)
+	for _, path := range paths {
+		source, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range declaration.FindAllSubmatch(source, -1) {
+			names = append(names, string(m[1]))
+		}
+	}
+	return names
 }
 
 // TestBugsCompile type-checks kvd with all bugs, which is much faster than a build.

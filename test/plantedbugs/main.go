@@ -2,14 +2,14 @@
 // should find it. At the end, it prints "N of N caught", and fails if a bug was not caught. Arguments are names of
 // bugs, and limit the run to these. With -swarm, the swarm test must find them instead of their own tests.
 //
-// With -unmutated, it plants no bug, and runs the bugs' tests in the packages that the arguments name. With -list, it
-// prints each bug's name, package and test pattern.
+// A bug is caught if its test passes without it, and fails with it.
 package main
 
 import (
 	"cmp"
 	"flag"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"slices"
@@ -18,22 +18,9 @@ import (
 
 func main() {
 	swarm := flag.Bool("swarm", false, "search with the swarm test; the default bugs are those in swarmbugs.go")
-	unmutated := flag.Bool("unmutated", false, "run the bugs' tests in the given packages on the unchanged source")
-	list := flag.Bool("list", false, "print the name, package and test pattern of each bug")
 	flag.Parse()
 
-	var err error
-	switch {
-	case *list:
-		for _, b := range bugs {
-			fmt.Printf("%s\t%s\t%s\n", b.name, b.foundBy.pkg, b.foundBy.pattern)
-		}
-	case *unmutated:
-		err = runUnmutated(flag.Args())
-	default:
-		err = run(flag.Args(), *swarm)
-	}
-	if err != nil {
+	if err := run(flag.Args(), *swarm); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
@@ -62,24 +49,10 @@ func run(names []string, swarm bool) error {
 	if err != nil {
 		return err
 	}
-	if err := h.checkWithoutBugs(chosen); err != nil {
-		return err
-	}
 
 	caught := 0
-	for _, b := range chosen {
-		start := time.Now()
-		v, err := h.runUntilFailure(b.foundBy, b.name)
-		if err != nil {
-			return fmt.Errorf("%s: %w", b.name, err)
-		}
-		took := time.Since(start).Round(100 * time.Millisecond)
-		if !v.caught {
-			fmt.Printf("%-25s NOT CAUGHT in %v; failed: %s\n", b.name, took, cmp.Or(v.firstFailure, "nothing"))
-			continue
-		}
-		caught++
-		fmt.Printf("%-25s caught in %v by %s\n", b.name, took, v.firstFailure)
+	for _, group := range groupByTests(chosen) {
+		caught += h.countCaught(os.Stdout, group)
 	}
 
 	fmt.Printf("%d of %d caught\n", caught, len(chosen))
@@ -87,6 +60,47 @@ func run(names []string, swarm bool) error {
 		return fmt.Errorf("%d bugs were not caught", len(chosen)-caught)
 	}
 	return nil
+}
+
+// groupByTests groups the bugs that can share a control.
+func groupByTests(chosen []bug) (groups [][]bug) {
+	indexes := map[string]int{}
+	for _, b := range chosen {
+		key := fmt.Sprintln(b.foundBy.pkg, b.foundBy.pattern, b.foundBy.env)
+		if i, ok := indexes[key]; ok {
+			groups[i] = append(groups[i], b)
+			continue
+		}
+		indexes[key] = len(groups)
+		groups = append(groups, []bug{b})
+	}
+	return groups
+}
+
+// countCaught searches for each bug of a group, and prints its verdict.
+func (h *runner) countCaught(w io.Writer, group []bug) (caught int) {
+	if err := h.checkWithoutBugs(group); err != nil {
+		for _, b := range group {
+			fmt.Fprintf(w, "%-25s NOT CAUGHT: %v\n", b.name, err)
+		}
+		return 0
+	}
+
+	for _, b := range group {
+		start := time.Now()
+		v, err := h.runUntilFailure(b.foundBy, b.name)
+		took := time.Since(start).Round(100 * time.Millisecond)
+		switch {
+		case err != nil:
+			fmt.Fprintf(w, "%-25s NOT CAUGHT: %v\n", b.name, err)
+		case !v.caught:
+			fmt.Fprintf(w, "%-25s NOT CAUGHT in %v; failed: %s\n", b.name, took, cmp.Or(v.failure, "nothing"))
+		default:
+			caught++
+			fmt.Fprintf(w, "%-25s caught in %v by %s\n", b.name, took, v.failure)
+		}
+	}
+	return caught
 }
 
 // selectBugs returns the bugs with these names, or all bugs if there are no names.

@@ -2,7 +2,7 @@ package main
 
 var (
 	queuesSwarm   = narrowSwarm("queues", "violation: .*message")
-	queueCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestQueueCostPerMessage$/^go$/^50$", wantMessage: "per message|outlive"}
+	queueCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestQueueCostPerMessage$/^go$/^50$"}
 )
 
 // queueBugs are bugs in queues.
@@ -46,13 +46,13 @@ var queueBugs = []bug{
 			  waiting := []byte(q.prefix.Key(queue.Waiting, position))
 			+ if BUG { defer func() { txn.Compares = txn.Compares[:len(txn.Compares)-1] }() }`}}},
 	{"push-wakes-all", "Each push wakes all waiting consumers.",
-		queueCostTest, []edit{{"shard/queues", `
+		queueCostTest.withMessage("per message, want"), []edit{{"shard/queues", `
 			- case c.Bucket == "":
 			+ case c.Bucket == "" && BUG:
 			+ q.wake(q.waiters.Len())
 			+ case c.Bucket == "":`}}},
 	{"ack-leaves-timer", "The timer of a message outlives its ack.",
-		queueCostTest, []edit{{"client/concurrency", `
+		queueCostTest.withMessage("outlive their acks"), []edit{{"client/concurrency", `
 			- if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 {
 			+ if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 && !BUG {`}}},
 	{"ack-deletes-shared-timer", "An ack ends the visibility timeout of other messages.",

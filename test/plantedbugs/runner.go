@@ -1,25 +1,19 @@
 package main
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 	"time"
 )
 
-// maxSearchTime is how long the tests may search for a bug. Some need half a minute of processor time for each attempt.
+// maxSearchTime is how long the runner starts new attempts to find a bug, and the time limit of each. Some need half a
+// minute of processor time.
 const maxSearchTime = 2 * time.Minute
-
-// assertionPanic begins the output of a failed assertion, which ends a test before it can report the bug itself.
-const assertionPanic = "panic: invariant violation: "
 
 // runner builds the tests with all bugs, and runs them with one bug switched on.
 type runner struct{ dir, overlay string }
@@ -44,60 +38,70 @@ func (h *runner) goTool(command string, args ...string) error {
 	return cmd.Run()
 }
 
-// checkWithoutBugs runs the tests without a bug. If one fails, it cannot prove that it finds a bug.
-func (h *runner) checkWithoutBugs(chosen []bug) error {
-	var done []string
-	for _, b := range chosen {
-		t := b.foundBy
-		key := fmt.Sprint(t.pkg, t.pattern, t.env)
-		if slices.Contains(done, key) {
-			continue
-		}
-		done = append(done, key)
-		v, err := h.runUntilFailure(t, "")
-		if err == nil && v.firstFailure != "" {
-			err = fmt.Errorf("without a bug: %s", v.firstFailure)
-		}
-		if err != nil {
-			return err
+// checkWithoutBugs is the control for bugs that share their tests. Without a bug, these must pass, and must not print
+// the message that any of the bugs expects.
+func (h *runner) checkWithoutBugs(group []bug) error {
+	var messages []string
+	for _, b := range group {
+		if b.foundBy.wantMessage != "" {
+			messages = append(messages, "(?:"+b.foundBy.wantMessage+")")
 		}
 	}
-	fmt.Printf("%d sets of tests pass without a bug\n", len(done))
+	return h.runControl(group[0].foundBy.withMessage(strings.Join(messages, "|")))
+}
+
+func (h *runner) runControl(t testRun) error {
+	v, err := h.runOnce(t, "")
+	switch {
+	case err != nil:
+		return err
+	case !v.passed:
+		return fmt.Errorf("%s does not pass without the bug: %s", t.pattern, cmp.Or(v.failure, "it hung, crashed or was skipped"))
+	case v.match != "":
+		return fmt.Errorf("%s prints an expected message without the bug: %s", t.pattern, v.match)
+	}
 	return nil
 }
 
-// result is the result of some tests.
-type result struct {
-	firstFailure string // the first test that failed, with its message; "": none
-	caught       bool   // the failure has the expected message
+// runUntilFailure repeats the tests until one finds the bug or the time is over, because some tests are random.
+func (h *runner) runUntilFailure(t testRun, bug string) (v result, err error) {
+	attempts := 0
+	for began := time.Now(); !v.caught; attempts++ {
+		if time.Since(began) >= t.timeLimit() {
+			return v, nil
+		}
+		v, err = h.runOnce(t, bug)
+		if err != nil {
+			return result{}, err
+		}
+	}
+
+	// With enough attempts, a flaky test catches any bug. So the control, which has passed once, gets equally many.
+	for range attempts - 1 {
+		if err := h.runControl(t); err != nil {
+			return result{}, err
+		}
+	}
+	return v, nil
 }
 
-// runUntilFailure repeats the tests until one finds the bug or the time is over, because some tests are random. It kills
-// them when it has a result, because a cluster with a bug may never stop.
-func (h *runner) runUntilFailure(t testRun, bug string) (v result, err error) {
+func (t testRun) timeLimit() time.Duration { return cmp.Or(t.searchTime, maxSearchTime) }
+
+// runOnce runs the tests once. It kills them when they have caught the bug, because a cluster with a bug may never stop.
+func (h *runner) runOnce(t testRun, bug string) (result, error) {
 	binary := filepath.Join(h.dir, strings.ReplaceAll(t.pkg, "/", "-")+".test")
 	if _, err := os.Stat(binary); err != nil {
 		if err := h.goTool("test", "-c", "-o", binary, "./"+t.pkg); err != nil {
-			return v, err
+			return result{}, fmt.Errorf("build the tests of %s: %w", t.pkg, err)
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), cmp.Or(t.searchTime, maxSearchTime))
-	defer cancel()
-	for !v.caught && ctx.Err() == nil && err == nil {
-		v, err = t.runOnce(ctx, binary, bug)
-		if bug == "" {
-			break
-		}
-	}
-	return v, err
-}
 
-// runOnce runs the tests once.
-func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error) {
-	ctx, cancel := context.WithCancel(ctx)
+	// The tests' own timeout comes first, but does not cover TestMain.
+	ctx, cancel := context.WithTimeout(context.Background(), 2*t.timeLimit())
 	defer cancel()
 
-	cmd := exec.CommandContext(ctx, binary, "-test.short", "-test.run", t.pattern, "-test.v", "-test.count=1")
+	// With a plain -test.v, the result of a subtest appears only when its parent ends.
+	cmd := exec.CommandContext(ctx, binary, "-test.short", "-test.run", t.pattern, "-test.v=test2json", "-test.timeout", t.timeLimit().String())
 	cmd.Dir = t.pkg
 	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=", "KEEP_FAILURES=off")
 	cmd.Env = append(cmd.Env, t.env...)
@@ -113,50 +117,12 @@ func (t testRun) runOnce(ctx context.Context, binary, bug string) (result, error
 	if err := cmd.Start(); err != nil {
 		return result{}, err
 	}
-	defer cmd.Wait() //nolint:errcheck // the output has the result
-	defer cancel()
-	return t.parseOutput(out), nil
-}
 
-// parseOutput returns the first test that failed, with the expected message if there was one, or else the first
-// message of any error.
-func (t testRun) parseOutput(out io.Reader) (v result) {
-	wanted := regexp.MustCompile(t.wantMessage)
-	complaint := ""
-	scan := bufio.NewScanner(out)
-	scan.Buffer(nil, 1<<20)
-
-	for scan.Scan() {
-		line := strings.TrimSpace(scan.Text())
-		test, failed := strings.CutPrefix(line, "--- FAIL: ")
-		switch {
-		case failed:
-			test, _, _ = strings.Cut(test, " ")
-			v.firstFailure = strings.TrimSpace(t.pkg + " " + test + ": " + complaint)
-			v.caught = v.caught || t.wantMessage == "" || (scan.Scan() && strings.HasPrefix(scan.Text(), assertionPanic))
-			return v
-		case strings.HasPrefix(line, "panic:"):
-			v.firstFailure = t.pkg + ": " + line
-			v.caught = v.caught || strings.HasPrefix(line, assertionPanic)
-			return v
-		case !v.caught && t.wantMessage != "" && wanted.MatchString(line):
-			complaint, v.caught = line, true
-		case complaint == "" && isErrorLine(line):
-			complaint = line
-		}
+	v, err := t.parseOutput(out)
+	if v.caught || err != nil {
+		cancel()
 	}
-	return v
-}
-
-// isErrorLine guesses whether a line is from t.Error or from t.Log.
-func isErrorLine(line string) bool {
-	for _, sign := range []string{
-		"not linearizable", "were not checked", "deposed leader returns", "was acknowledged", "was served no", "not ready",
-		"want", "differ", "could not", "corrupt",
-	} {
-		if strings.Contains(line, sign) {
-			return true
-		}
-	}
-	return false
+	succeeded := cmd.Wait() == nil
+	v.passed = v.passed && succeeded
+	return v, err
 }

@@ -134,7 +134,7 @@ var waveBugs = []bug{
 			- _ = notify.Pause(w.ctx, reselectDelay)
 			+ if !BUG { _ = notify.Pause(w.ctx, reselectDelay) }`}}},
 	{"new-sequencer-skips-pause", "A transaction also meets the stall of a sequencer that was chosen while it waited.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestSequencerChosenDuringStall$", wantMessage: "the slowest"}, []edit{{"shard/twophase", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestSequencerChosenDuringStall$", wantMessage: "the slowest transaction took"}, []edit{{"shard/twophase", `
 			+ if BUG && s.chosen.Load() != chosen { return }
 			  if s.chosen.Swap(nil) != nil {`}}},
 	{"late-wave-not-aborted", "A prepare that arrives after its attempt has ended locks its keys until the sweep.",
