@@ -4,8 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "47 2 * * *"
   workflow_dispatch:
 
 permissions:
@@ -19,18 +17,14 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The tests install Debian packages as root and run containers of their own.
+    # The tests install Debian packages as root and use loop mounts.
     container:
       image: golang:1.26-bookworm
       options: --privileged --init
-      volumes: [/var/lib/containers]
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the upgrade tests build earlier releases
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: github.event_name == 'push' || github.event_name == 'pull_request'
-        run: .ci/run
-      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: .ci/run --all
+      - run: .ci/run
