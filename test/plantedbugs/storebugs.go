@@ -1,5 +1,7 @@
 package main
 
+var unknownFieldTest = testRun{pkg: "fsm", pattern: "^TestUnknownFieldAnywhere$"}
+
 // storeBugs are the bugs that this tool plants in the store and in quotas, to see whether the tests find them.
 var storeBugs = []bug{
 	{"dedupe-not-checkpointed", "Checkpoints do not include the records of executed writes.",
@@ -101,4 +103,12 @@ var storeBugs = []bug{
 		testRun{pkg: "server", pattern: "^TestFullQuota$", wantMessage: "a key is moved"}, []edit{{"server/internal/grpcapi", `
 			- return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
 			+ return fullKeys && (keys > 0 || BUG) || fullBytes && size > 0, nil`}}},
+	{"unknown-age-field-ignored", "A replica applies an entry whose revision ages have a field of a newer version.",
+		unknownFieldTest.withMessage("revision_ages with an unknown field"), []edit{{"fsm", `
+			- if ages := e.RevisionAges; ages != nil {
+			+ if ages := e.RevisionAges; ages != nil && !BUG {`}}},
+	{"unknown-timer-field-ignored", "A replica applies a take whose timer has a field of a newer version.",
+		unknownFieldTest.withMessage("timer with an unknown field"), []edit{{"fsm", `
+			  op = o.Take
+			+ if BUG && !hasUnknownFields(op) { return nil }`}}},
 }
