@@ -34,6 +34,9 @@ const (
 	needRead                // the keys of the sample, which begin with shop/
 	needWrite               // these keys
 	needReadWrite           // read and write these keys
+	needReadRange           // read a range that begins with such a key, or a whole queue
+	needWriteRange          // write that range
+	needReadWriteRange      // read and write it
 	needLock                // locks with such names
 	needFencedWrite         // write the keys while holding a lock
 	needAnyWriteOrLock      // write any key or use any lock
@@ -74,15 +77,26 @@ const (
 var testCallers = []testCaller{
 	{name: "nobody", permitted: []need{needNothing}, metadata: func(*testNode) []string { return nil }},
 	{name: "newcomer", permitted: []need{needNothing, needLogin}},
-	{name: "reader", grants: shopGrants(readGrant), permitted: []need{needNothing, needLogin, needRead}},
-	{name: "writer", grants: shopGrants(writeGrant), permitted: []need{needNothing, needLogin, needWrite, needAnyWriteOrLock}},
-	{name: "editor", grants: shopGrants(readGrant, writeGrant), permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needAnyWriteOrLock}},
+	{name: "reader", grants: shopGrants(readGrant), permitted: []need{needNothing, needLogin, needRead, needReadRange}},
+	{name: "writer", grants: shopGrants(writeGrant), permitted: []need{needNothing, needLogin, needWrite, needWriteRange, needAnyWriteOrLock}},
+	{name: "editor", grants: shopGrants(readGrant, writeGrant), permitted: []need{
+		needNothing, needLogin, needRead, needWrite, needReadWrite, needReadRange, needWriteRange, needReadWriteRange, needAnyWriteOrLock,
+	}},
+	// The clerk may access the first keys of each sample's range, and the waiting messages of the queue, but not the rest.
+	{
+		name:      "clerk",
+		grants:    append(grantsOn("shop/a", readGrant, writeGrant), grantsOn(queue.PrefixOf("shop").Key(queue.Waiting, ""), readGrant, writeGrant)...),
+		permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needAnyWriteOrLock},
+	},
 	{name: "locker", grants: shopGrants(lockGrant), permitted: []need{needNothing, needLogin, needLock, needAnyWriteOrLock}},
 	{name: "neighbour", grants: grantsOn("shop0/", readGrant, writeGrant, lockGrant), permitted: []need{needNothing, needLogin, needAnyWriteOrLock}},
 	{
-		name:      "cart",
-		grants:    shopGrants(readGrant, writeGrant, lockGrant),
-		permitted: []need{needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease, needReadLease},
+		name:   "cart",
+		grants: shopGrants(readGrant, writeGrant, lockGrant),
+		permitted: []need{
+			needNothing, needLogin, needRead, needWrite, needReadWrite, needReadRange, needWriteRange, needReadWriteRange,
+			needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease, needReadLease,
+		},
 	},
 	{name: "viewer", grants: grantsOn("", viewGrant), permitted: []need{needNothing, needLogin, needView}},
 	{
@@ -92,10 +106,12 @@ var testCallers = []testCaller{
 			needNothing, needLogin, needView, needOperate, needCompareData, needOwnLease, needReadLease,
 		},
 	},
-	{name: "archivist", grants: grantsOn("", backupGrant), permitted: []need{needNothing, needLogin, needRead, needCompareData, needBackup, needReadLease}},
+	{name: "archivist", grants: grantsOn("", backupGrant), permitted: []need{
+		needNothing, needLogin, needRead, needReadRange, needCompareData, needBackup, needReadLease,
+	}},
 	{name: "root", permitted: []need{
-		needNothing, needLogin, needRead, needWrite, needReadWrite, needLock, needFencedWrite, needAnyWriteOrLock,
-		needOwnLease, needReadLease, needView, needOperate, needCompareData, needBackup, needAdmin,
+		needNothing, needLogin, needRead, needWrite, needReadWrite, needReadRange, needWriteRange, needReadWriteRange,
+		needLock, needFencedWrite, needAnyWriteOrLock, needOwnLease, needReadLease, needView, needOperate, needCompareData, needBackup, needAdmin,
 	}},
 	{name: "impostor", metadata: func(w *testNode) []string { return append(w.loginMetadata("cart"), "kvd-for", "root") }},
 	{name: "thief", metadata: func(w *testNode) []string { return []string{"kvd-for", "root"} }},

@@ -87,7 +87,7 @@ var requestSamples = map[string][]sample{
 		newShardSample(needRead, "read keys", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.BatchRequest{Id: 1, Reads: []*kvdpb.ShardRead{{Header: h, Keys: [][]byte{sampleKey}}}}
 		}),
-		newShardSample(needRead, "read range", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "read range", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.BatchRequest{Id: 1, Reads: []*kvdpb.ShardRead{{Header: h, Start: sampleKey, End: sampleKeysEnd, Limit: 1}}}
 		}),
 		newShardSample(needReadWrite, "txn", func(h *kvdpb.Header) proto.Message {
@@ -111,7 +111,7 @@ var requestSamples = map[string][]sample{
 		newSample(needWrite, "", &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: sampleKey}}),
 		newSample(needReadWrite, "prev", &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: sampleKey, Prev: true}}),
 	},
-	kvdpb.KV_DeleteRange_FullMethodName: {newShardSample(needWrite, "", func(h *kvdpb.Header) proto.Message {
+	kvdpb.KV_DeleteRange_FullMethodName: {newShardSample(needWriteRange, "", func(h *kvdpb.Header) proto.Message {
 		return &kvdpb.DeleteRangeRequest{Header: h, Start: sampleKey, End: sampleKeysEnd}
 	})},
 	kvdpb.KV_Txn_FullMethodName: {
@@ -122,23 +122,23 @@ var requestSamples = map[string][]sample{
 		newSample(needRead, "compare", &kvdpb.TxnRequest{Compares: []*kvdpb.Compare{falseCompare}}),
 		newSample(needReadWrite, "else put", &kvdpb.TxnRequest{Compares: []*kvdpb.Compare{falseCompare}, Otherwise: []*kvdpb.TxnOp{opPut}}),
 		newSample(needReadWrite, "put, else get", &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{opPut}, Otherwise: []*kvdpb.TxnOp{opGet}}),
-		newShardSample(needRead, "range", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "range", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.TxnRequest{Header: h, Then: []*kvdpb.TxnOp{opRange}}
 		}),
-		newShardSample(needRead, "unchanged", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "unchanged", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.TxnRequest{Header: h, Compares: []*kvdpb.Compare{unchangedCompare}}
 		}),
-		newShardSample(needWrite, "delete range", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needWriteRange, "delete range", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.TxnRequest{Header: h, Then: []*kvdpb.TxnOp{opDeleteRange}}
 		}),
 		newSample(needFencedWrite, "fence", &kvdpb.TxnRequest{Fences: []*kvdpb.Fence{{Name: sampleKey, Token: 1}}, Then: []*kvdpb.TxnOp{opPut}}).
 			failsWith(kvdpb.Reason_REASON_FENCED),
 	},
 	kvdpb.KV_Range_FullMethodName: {
-		newShardSample(needRead, "", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.RangeRequest{Header: h, Start: sampleKey, End: sampleKeysEnd}
 		}),
-		newShardSample(needRead, "count", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "count", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.RangeRequest{Header: h, Start: sampleKey, End: sampleKeysEnd, CountOnly: true}
 		}),
 	},
@@ -147,7 +147,7 @@ var requestSamples = map[string][]sample{
 		newShardSample(needRead, "", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.HoldRequest{Header: h, Hold: 7, Keys: [][]byte{sampleKey}, ForMs: 1, Patient: true}
 		}),
-		newShardSample(needRead, "range", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "range", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.HoldRequest{Header: h, Hold: 7, Ranges: []*kvdpb.KeyRange{{Start: sampleKey, End: sampleKeysEnd}}, ForMs: 1, Patient: true}
 		}),
 		newShardSample(needLogin, "end", func(h *kvdpb.Header) proto.Message { return &kvdpb.HoldRequest{Header: h, Hold: 7} }),
@@ -156,11 +156,11 @@ var requestSamples = map[string][]sample{
 		newShardSample(needRead, "keys", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.ConfirmRequest{Header: h, Revision: 1, Keys: [][]byte{sampleKey}}
 		}),
-		newShardSample(needRead, "range", func(h *kvdpb.Header) proto.Message {
+		newShardSample(needReadRange, "range", func(h *kvdpb.Header) proto.Message {
 			return &kvdpb.ConfirmRequest{Header: h, Revision: 1, Start: sampleKey, End: sampleKeysEnd}
 		}),
 	},
-	kvdpb.KV_Watch_FullMethodName: {newShardSample(needRead, "", func(h *kvdpb.Header) proto.Message {
+	kvdpb.KV_Watch_FullMethodName: {newShardSample(needReadRange, "", func(h *kvdpb.Header) proto.Message {
 		return &kvdpb.WatchRequest{Header: h, Request: &kvdpb.WatchRequest_Create{Create: &kvdpb.WatchCreate{Watch: 1, Start: sampleKey, End: sampleKeysEnd}}}
 	})},
 	kvdpb.KV_Compact_FullMethodName: {newShardSample(needOperate, "", func(h *kvdpb.Header) proto.Message {
@@ -206,12 +206,12 @@ var requestSamples = map[string][]sample{
 	kvdpb.Lock_List_FullMethodName:    {newShardSample(needLogin, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.LockListRequest{Header: h} })},
 
 	kvdpb.Queue_Take_FullMethodName: {
-		newSample(needRead, "empty", &kvdpb.QueueTakeRequest{Queue: []byte("{shop}/empty"), Count: 1, HideMs: 60_000}),
-		{needs: needReadWrite, request: func(w *testNode) proto.Message {
+		newSample(needReadRange, "empty", &kvdpb.QueueTakeRequest{Queue: []byte("{shop}/empty"), Count: 1, HideMs: 60_000}),
+		{needs: needReadWriteRange, request: func(w *testNode) proto.Message {
 			return &kvdpb.QueueTakeRequest{Queue: w.pushMessage(), Count: 1, HideMs: 60_000}
 		}},
 	},
-	kvdpb.Queue_Await_FullMethodName: {{needs: needRead, request: func(w *testNode) proto.Message {
+	kvdpb.Queue_Await_FullMethodName: {{needs: needReadRange, request: func(w *testNode) proto.Message {
 		return &kvdpb.QueueAwaitRequest{Queue: w.pushMessage()}
 	}}},
 

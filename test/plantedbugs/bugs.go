@@ -71,6 +71,14 @@ var bugs = append([]bug{
 			  for _, op := range req.Otherwise {
 			+ if BUG { break }
 			  if err := c.enforce(c.opDenial(op)); err != nil {`}}},
+	{"range-compare-checks-start", "A range compare needs a permission only on its first key, so a user can count the keys of others.",
+		testRun{pkg: "server/internal/authz", pattern: "^TestTxnNeedsWholeRange$", wantMessage: "compare up to"}, []edit{{"server/internal/authz", `
+			- if u := cmp.GetUnchanged(); u != nil {
+			+ if u := cmp.GetUnchanged(); u != nil && !BUG {`}}},
+	{"range-checks-start", "A permission on the first key of a range grants access to all of it.",
+		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Txn unchanged as clerk: <nil>"}, []edit{{"server/internal/authz", `
+			+ if BUG { return c.MayAccessKey(kind, start) }
+			  return c.loginErr == nil && c.user.MayAccessRange(kind, start, end)`}}},
 	{"lease-of-others-renewed", "Any user can renew the leases of others.",
 		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Batch keep alive as newcomer: <nil>"}, []edit{{"server/internal/authz", `
 			- if c.unrestricted {
