@@ -63,4 +63,9 @@ var clientBugs = []bug{
 		testRun{pkg: "client/internal/cluster", pattern: "^TestOpenStreamKeepsConnection$", wantMessage: "the stream ended"}, []edit{{"client/internal/cluster", `
 			- busy := n.activeRPCs.Load() > 0
 			+ busy := n.activeRPCs.Load() > 0 && !BUG`}}},
+	{"close-returns-early", "With the context of a function that has returned, Close reports success before it has released anything.",
+		testRun{pkg: "client/concurrency", pattern: "^TestCloseWithContextOfFunction$", wantMessage: "after the function returned <nil>"},
+		[]edit{{"client/concurrency", `
+			- running.Store(false)
+			+ if !BUG { running.Store(false) }`}}},
 }

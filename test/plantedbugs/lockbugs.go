@@ -1,6 +1,6 @@
 package main
 
-// lockBugs are bugs in the commands that hold a lock, in HTTP locks, and in idempotency keys.
+// lockBugs are bugs in locks, in the commands that hold a lock, in HTTP locks, and in idempotency keys.
 var lockBugs = []bug{
 	{"job-outlives-lock", "After a signal, kvctl releases its lock while the children of its command still run.",
 		jobSignalTest, []edit{{"cmd/kvctl/internal/cli", `
@@ -46,6 +46,10 @@ var lockBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeySharesAfterMove$", wantMessage: "too many recent"}, []edit{{"shard/replica", `
 			- if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout {
 			+ if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout && !BUG {`}}},
+	{"ledger-counts-reload", "Each snapshot that a replica installs counts the memory of its leases and locks again.",
+		testRun{pkg: "lock", pattern: "^TestLedgerAfterReload$", wantMessage: "the total is"}, []edit{{"lock", `
+			- l.total.Store(0)
+			+ if !BUG { l.total.Store(0) }`}}},
 }
 
 var (

@@ -63,4 +63,8 @@ var queueBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestWakeupIsNotLost$"}, []edit{{"shard/queues", `
 			- if q.willWakeAgain {
 			+ if q.willWakeAgain || BUG {`}}},
+	{"queue-in-use-evicted", "After a reset, a stale entry evicts a queue that is in use, and pushes no longer wake its consumers.",
+		testRun{pkg: "shard/queues", pattern: "^TestQueueInUseIsNotEvicted$", wantMessage: "did not wake"}, []edit{{"shard/queues", `
+			- qs.unused.Init()
+			+ if !BUG { qs.unused.Init() }`}}},
 }
