@@ -97,8 +97,8 @@ func HoldAs(owner string) HoldOption {
 }
 
 // HoldHistory protects the history of all shards from compaction. All revisions after the call remain readable until
-// Close. If disks are nearly full, the cluster cancels the hold and Lost is closed. HoldHistory requires the backup
-// permission, and fails with ErrCompacted if the revision passed to HoldSince has been compacted.
+// Close. If most disks of a shard are nearly full, the cluster cancels the hold and Lost is closed. HoldHistory requires the
+// backup permission, and fails with ErrCompacted if the revision passed to HoldSince has been compacted.
 func (a *Admin) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHold, error) {
 	h := &HistoryHold{
 		client:         a.client,

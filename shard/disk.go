@@ -197,6 +197,9 @@ func (d *disk) run(ctx context.Context) {
 
 // watch checks the free space, and notifies the other nodes.
 func (d *disk) watch(ctx context.Context) {
+	// A node may have exited because its disk was full. The other nodes then still act on its last notice, so retract it.
+	d.lastNotice.reportedAt = time.Now()
+
 	next := time.NewTimer(0)
 	defer next.Stop()
 	for {

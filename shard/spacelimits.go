@@ -27,6 +27,7 @@ type spaceLimits struct {
 	newSlotsErrs       map[uint32]error // why a shard accepts no incoming slots; set before newDataErrs
 	newDataErrAsLeader error            // if set, all shards that this node leads reject new data
 	shortHistory       map[uint32]bool  // shards that keep only a short history to relieve full disks
+	dropHolds          map[uint32]bool  // shards that also give up the history that backups and moves hold
 }
 
 const (
@@ -80,6 +81,7 @@ func (d *disk) updateLimits() {
 			full:         make(map[uint32]bool),
 			newSlotsErrs: make(map[uint32]error),
 			shortHistory: make(map[uint32]bool),
+			dropHolds:    make(map[uint32]bool),
 		}
 		if d.ownNotice.level == reserveExhausted {
 			limits.newDataErrAsLeader = fmt.Errorf("%w: %s", ErrNoSpace, d.ownNotice.reason)
@@ -139,12 +141,33 @@ func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spa
 	switch {
 	case fullReason != "":
 		limits.full[s.Id] = true
+		limits.dropHolds[s.Id] = !majorityHasSpace(s, low)
 		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space",
 			ErrNoSpace, fullReason)
 	case lowReason != "" && awaited != "":
 		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up",
 			ErrNoSpace, lowReason, awaited)
 	}
+}
+
+// majorityHasSpace reports whether most of a shard's current and future voters are on nodes that are not in low. Replicas that
+// are unreachable, lagging or being rebuilt count too: the shard accepts new data again when they have caught up, whereas
+// the gap that a dropped hold leaves in a backup is permanent.
+func majorityHasSpace(s *kvdpb.Shard, low map[string]diskNotice) bool {
+	nodes := slices.Clone(s.Replicas)
+	for _, m := range s.Members {
+		if !m.Learner && !m.Leaving && !slices.Contains(nodes, m.Node) {
+			nodes = append(nodes, m.Node)
+		}
+	}
+
+	withSpace := 0
+	for _, node := range nodes {
+		if _, isLow := low[node]; !isLow {
+			withSpace++
+		}
+	}
+	return withSpace > len(nodes)/2
 }
 
 // leadsFullFollowers reports whether a replica leads followers whose disks cannot hold the shard's data.

@@ -62,15 +62,16 @@ func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 		rep.Store().ShrinkEagerly(shortHistory)
 		needsSpace := shortHistory || touched
 		if needsSpace && rep.IsLeader() {
-			r.dropHistory(ctx, rep, shortHistory)
+			dropHolds := limits != nil && limits.dropHolds[rep.ID()]
+			r.dropHistory(ctx, rep, dropHolds)
 		}
 	}
 	r.reserveWasTouched = touched
 }
 
 // dropHistory compacts a shard that this node leads down to fullDiskHistory, so that deleted keys stop taking up space. If
-// a disk is full, it also drops the history holds of backups, which matter less than a working cluster.
-func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full bool) {
+// dropHolds is set, it also drops the history holds of backups, which matter less than a working cluster.
+func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, dropHolds bool) {
 	ctx, cancel := context.WithTimeout(ctx, diskCheckIntervalMax)
 	defer cancel()
 	compactedRevision := r.clock.Now() - revision.FromDuration(fullDiskHistory)
@@ -98,7 +99,7 @@ func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full boo
 		r.advancedTo[rep.ID()] = rep.Store().Revision()
 	}
 
-	if full {
+	if dropHolds {
 		rep.DropHistoryHolds(ctx)
 	}
 	_, _ = rep.Compact(ctx, compactedRevision)

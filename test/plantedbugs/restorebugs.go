@@ -1,6 +1,6 @@
 package main
 
-// restoreBugs lose the TTLs of keys in backups, restores and exports.
+// restoreBugs lose history or the TTLs of keys in backups, restores and exports.
 var restoreBugs = []bug{
 	{"ttls-after-opening", "A restore opens the cluster before its keys have their TTLs.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLsBetweenLevels$", wantMessage: "during the restore"},
@@ -27,4 +27,24 @@ var restoreBugs = []bug{
 		[]edit{{"proto/queue", `
 			- return left, left > maxDueAhead
 			+ return left, left > maxDueAhead && !BUG`}}},
+	{"one-full-disk-drops-holds", "One full disk leaves a gap in a continuous backup, although a majority has space.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestBackupSurvivesOneFullDisk$/^follower$", wantMessage: "the backup reported"}, []edit{{"shard", `
+			  limits.shortHistory[s.Id] = anyDiskFull
+			+ if BUG { limits.dropHolds[s.Id] = anyDiskFull }`}}},
+	{"absent-replica-drops-holds", "One full disk leaves a gap in a continuous backup while another replica is unreachable.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestBackupSurvivesOneFullDisk$/unreachable", wantMessage: "the backup reported"}, []edit{{"shard", `
+			- limits.dropHolds[s.Id] = !majorityHasSpace(s, low)
+			+ limits.dropHolds[s.Id] = !majorityHasSpace(s, low) || BUG`}}},
+	{"rebuilt-replica-drops-holds", "One full disk drops the history holds while another replica is rebuilt and has no vote.",
+		testRun{pkg: "shard", pattern: "^TestMajorityHasSpace$", wantMessage: "rebuilt"}, []edit{{"shard", `
+			+ if BUG { break }
+			  if !m.Learner && !m.Leaving && !slices.Contains(nodes, m.Node) {`}}},
+	{"full-disks-keep-holds", "A history hold keeps deletes from freeing space, although most disks are full.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFullMajorityDropsHolds$", wantMessage: "want ErrCompacted"}, []edit{{"shard", `
+			- if dropHolds {
+			+ if dropHolds && !BUG {`}}},
+	{"disk-notice-outlives-restart", "Leaders keep cutting the history after a node with a full disk has restarted with free space.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestartEndsShortHistory$", wantMessage: "read at a revision"}, []edit{{"shard", `
+			- d.lastNotice.reportedAt = time.Now()
+			+ if !BUG { d.lastNotice.reportedAt = time.Now() }`}}},
 }

@@ -27,8 +27,8 @@ type Backups struct {
 	Rooms       *Rooms
 	Pause       time.Duration // maximum pause between two backups
 	CallTimeout time.Duration
-	// FullDisks says that disks get full during the run. Nodes then do not protect the history for backups, so backups
-	// may fail.
+	// FullDisks says that disks get full during the run. If most disks of a shard do, it drops the history holds, so
+	// backups may fail.
 	FullDisks bool
 
 	firstErr firstError
