@@ -557,5 +557,5 @@ var bugs = append([]bug{
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
 	txnBugs, readBugs, roundBugs, waveBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
-	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs,
 )...)

@@ -105,7 +105,7 @@ var growthBugs = []bug{
 			  put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}
 			+ if BUG { put.Lease = 0 }`}}},
 	{"handover-stalls-calls", "A slot move blocks calls for longer than the manual allows.",
-		narrowSwarm("dense-keys,slot-moves,no-faults", "violation: .* took .*want at most"), []edit{{"shard/twophase", `
+		narrowSwarm("dense-keys,slot-moves,no-faults", "progress violation: .* took .*want at most"), []edit{{"shard/twophase", `
 			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, limitsWait bool) error {
 			+ if BUG && movesSlots { defer time.Sleep(4 * time.Second) }`}}},
 	{"move-blocks-too-long", "A slot move that waits for a transaction in doubt blocks all writes for 3 s.",

@@ -28,6 +28,44 @@ var (
 	txnsSwarm       = narrowSwarm("lists,bank,rooms,step-delays", anomalies)
 )
 
+// progressBugs deny service without breaking safety. There is one for each of the swarm's checks of progress.
+var progressBugs = []bug{
+	{"healthy-cluster-unavailable", "Stale reads fail immediately although the cluster is healthy.",
+		narrowSwarm("registers,no-faults", "progress violation: outage .*stale get .*unavailable"), []edit{{"client", `
+			  func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption) (GetResult, error) {
+			+ if BUG && len(opts) > 0 { return GetResult{}, ErrUnavailable }`}}},
+	{"read-never-sent", "Stale reads wait for their deadlines without being sent.",
+		narrowSwarm("registers,no-faults", "progress violation: outage .*stale get .*deadline exceeded"), []edit{{"client", `
+			  func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption) (GetResult, error) {
+			+ if BUG && len(opts) > 0 { <-ctx.Done(); return GetResult{}, ctx.Err() }`}}},
+	{"healthy-session-lost", "A session is lost at its first renewal.",
+		narrowSwarm("recipes,no-faults", "progress violation: outage .*session lost"), []edit{{"client/concurrency", `
+			  _, err := s.client.KeepAlive(ctx, id)
+			+ if BUG { return client.ErrLeaseNotFound }`}}},
+	{"slow-renewals", "Renewals miss their bound, but not the wider one of the dense keys in the same run.",
+		narrowSwarm("dense-keys,leases,no-faults", "progress violation: a keep-alive of leases. took"), []edit{{"client/internal/cluster", `
+			+ if BUG && t.Op == "keep-alive" { time.Sleep(2510 * time.Millisecond) }
+			  t.Took = time.Since(t.Began)`}}},
+	{"client-never-recovers", "After one read has timed out, a client rejects all reads.",
+		narrowSwarm(recoveryFeatures, "progress violation: client . of counters was served no"), []edit{{"client", `
+			+ func (c *Client) rejectsReads() bool { return BUG && c.gaveUp }
+			  type Client struct {
+			+ gaveUp bool`}, {"client", `
+			  func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption) (GetResult, error) {
+			+ if c.rejectsReads() { return GetResult{}, ErrUnavailable }
+			+ if BUG { defer func() { c.gaveUp = ctx.Err() != nil }() }`}}},
+	{"backoff-never-ends", "After one read has timed out, a client backs off for a second before every read.",
+		narrowSwarm(recoveryFeatures, "progress violation: the rate of counters fell"), []edit{{"client", `
+			+ func (c *Client) delaysReads() bool { return BUG && c.backsOff }
+			  type Client struct {
+			+ backsOff bool`}, {"client", `
+			  func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption) (GetResult, error) {
+			+ if c.delaysReads() { pause, cancel := context.WithTimeout(ctx, 1e9); <-pause.Done(); cancel() }
+			+ if BUG { defer func() { c.backsOff = c.backsOff || ctx.Err() != nil }() }`}}},
+}
+
+const recoveryFeatures = "counters,client-partitions,lost-responses"
+
 // swarmBugs names the released bugs that the swarm must find, in addition to their regression tests.
 var swarmBugs = []string{
 	"floor-update-aborts",

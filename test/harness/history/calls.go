@@ -34,6 +34,7 @@ const (
 	CallPush           Call = "push"
 	CallPop            Call = "pop"
 	CallBackup         Call = "backup"
+	CallRequest        Call = "request" // of a workload that does not tell reads from writes
 )
 
 // IsWrite reports whether the call writes.
@@ -58,15 +59,20 @@ func callOf(op Op) Call {
 	}
 }
 
-// definiteErrors are responses from the cluster. faultErrors are errors that faults can cause.
 var (
+	// definiteErrors are responses from the cluster.
 	definiteErrors = []error{client.ErrNotFound, client.ErrConditionFailed, client.ErrAnswerLost, client.ErrLeaseNotFound, concurrency.ErrQueueEmpty}
-	faultErrors    = []error{
+	// outageErrors mean that a client got no service. Only a fault explains them.
+	outageErrors = []error{
 		client.ErrUnavailable, client.ErrOverloaded, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrVoid,
-		client.ErrClosed, context.Canceled, context.DeadlineExceeded,
-		client.ErrLockHeld, client.ErrFenced, concurrency.ErrSessionLost, concurrency.ErrLockLost,
+		context.DeadlineExceeded, concurrency.ErrSessionLost, concurrency.ErrLockLost,
 	}
+	// faultErrors also has the errors that contention and the end of a run can cause.
+	faultErrors = append([]error{client.ErrClosed, context.Canceled, client.ErrLockHeld, client.ErrFenced}, outageErrors...)
 )
+
+// ErrProvoked marks an outage error that a workload has caused on purpose, for example with a very short deadline.
+var ErrProvoked = errors.New("provoked by the workload")
 
 func matchesAny(err error, targets []error) bool {
 	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
@@ -76,6 +82,7 @@ func matchesAny(err error, targets []error) bool {
 type calls struct {
 	served, failed map[Call]int
 	lastServed     map[worker]map[Call]time.Duration // when each kind of call last succeeded; negative: never
+	servedAt       map[string][]time.Duration        // by work, in order
 	lastErr        map[worker]error
 	unexplainedErr error // first error that faults do not explain
 }
@@ -91,15 +98,16 @@ func (c worker) String() string { return fmt.Sprintf("client %d of %s", c.number
 // RecordCall records how a call ended. work is what the client does, and number identifies the client among those
 // that do the same.
 func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
-	now := r.Elapsed()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	now := r.Elapsed()
 	c := &r.calls
 	if c.lastServed == nil {
 		c.served = map[Call]int{}
 		c.failed = map[Call]int{}
 		c.lastServed = map[worker]map[Call]time.Duration{}
+		c.servedAt = map[string][]time.Duration{}
 		c.lastErr = map[worker]error{}
 	}
 
@@ -117,10 +125,14 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 			r.OnServed(work)
 		}
 		c.served[call]++
+		c.servedAt[work] = append(c.servedAt[work], now)
 		c.lastServed[caller][call] = now
 	default:
 		c.failed[call]++
 		c.lastErr[caller] = err
+		if r.OnOutage != nil && matchesAny(err, outageErrors) && !errors.Is(err, ErrProvoked) {
+			r.OnOutage(fmt.Errorf("%s of %v at %v: %w", call, caller, now, err))
+		}
 		if c.unexplainedErr == nil && (!matchesAny(err, faultErrors) || errors.Is(err, client.ErrInternal)) {
 			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, caller, now, err)
 		}
@@ -134,14 +146,37 @@ func (r *Recorder) CallCounts() (served, failed map[Call]int) {
 	return maps.Clone(r.calls.served), maps.Clone(r.calls.failed)
 }
 
-// CheckCalls returns an error if a call ended with an error that faults do not explain. It also returns an error if all
-// reads or all writes of a client have failed since a given time. This second check leaves out stale reads, and clients
-// whose work is listed in `except`.
-func (r *Recorder) CheckCalls(since time.Duration, except ...string) error {
+// ServedSince returns how many calls of each kind of work were served since a given time.
+func (r *Recorder) ServedSince(since time.Duration) map[string]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	err := r.calls.unexplainedErr
+	counts := make(map[string]int)
+	for work, times := range r.calls.servedAt {
+		earlier, _ := slices.BinarySearch(times, since)
+		counts[work] = len(times) - earlier
+	}
+	return counts
+}
+
+// CheckCalls combines CheckErrors and CheckServed.
+func (r *Recorder) CheckCalls(since time.Duration) error {
+	return errors.Join(r.CheckErrors(), r.CheckServed(since))
+}
+
+// CheckErrors returns the first error of a call that faults do not explain.
+func (r *Recorder) CheckErrors() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.calls.unexplainedErr
+}
+
+// CheckServed returns an error if all reads or all writes of a client have failed since a given time. It leaves out stale reads,
+// and clients whose work is listed in `except`.
+func (r *Recorder) CheckServed(since time.Duration, except ...string) (err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
 	for caller, last := range r.calls.lastServed {
 		if slices.Contains(except, caller.work) {
 			continue

@@ -116,6 +116,8 @@ func FormatLines[T fmt.Stringer](items []T) string {
 type Recorder struct {
 	// OnServed, if not nil, is called with the workload of each request that was served.
 	OnServed func(work string)
+	// OnOutage, if not nil, is called for each request that got no service, unless its error is ErrProvoked.
+	OnOutage func(err error)
 
 	start time.Time // set by Start, before anything is recorded
 

@@ -85,7 +85,7 @@ func (s *Summary) String() string {
 	for _, f := range slices.Sorted(maps.Keys(s.faults)) {
 		faults = append(faults, fmt.Sprintf("%s %d", f, s.faults[f]))
 	}
-	return fmt.Sprintf("%v of %s in %d %s: %d operations checked (%s); faults: %s; violations: %d",
+	return fmt.Sprintf("%v of %s in %d %s: %d operations checked (%s); faults: %s; failed: %d",
 		s.totalTime.Round(time.Second), s.timeKind, s.runCount, s.runsLabel, ops, strings.Join(outcomes, ", "), strings.Join(faults, ", "), s.failedRuns)
 }
 

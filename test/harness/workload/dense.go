@@ -24,7 +24,7 @@ type Dense struct {
 	Pause       time.Duration // maximum pause between two calls of a goroutine
 	TTL         time.Duration // of the keys that expire during a run, and of the lock
 	CallTimeout time.Duration
-	MaxCallTime time.Duration // a slower call is a violation; 0: no bound
+	OnCall      func(name string, took time.Duration) // may be nil
 
 	keys          []string // sorted
 	firstRevision uint64   // before all writes
@@ -118,9 +118,17 @@ func (d *Dense) Run(ctx context.Context, cl *client.Client, number int, rng *ran
 }
 
 // WriteFenced repeatedly takes a lock, never renews it, and writes until it is fenced.
-func (d *Dense) WriteFenced(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
+func (d *Dense) WriteFenced(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+	record := func(err error) {
+		if errors.Is(err, client.ErrLockHeld) || errors.Is(err, client.ErrFenced) || errors.Is(err, client.ErrCompacted) {
+			err = nil
+		}
+		d.Recorder.RecordCall("dense-holders", number, history.CallPut, err)
+	}
+
 	for pauseRandomly(ctx, rng, d.TTL) {
 		grant, err := cl.AcquireLock(ctx, denseLock, client.LockRequest{TTL: d.TTL, Try: true})
+		record(err)
 		if err != nil {
 			continue
 		}
@@ -131,6 +139,7 @@ func (d *Dense) WriteFenced(ctx context.Context, cl *client.Client, _ int, rng *
 		}
 		for !errors.Is(err, client.ErrFenced) && pauseRandomly(ctx, rng, d.Pause) {
 			err = d.call(ctx, cl, rng, write)
+			record(err)
 		}
 	}
 }
@@ -155,8 +164,8 @@ func (d *Dense) call(ctx context.Context, cl *client.Client, rng *rand.Rand, run
 	o := &denseOp{client: cl, began: time.Now(), start: d.ticks.Add(1)}
 	defer d.keepHistoryFor(o)()
 	err := run(callCtx, o, rng)
-	if took := time.Since(o.began); d.MaxCallTime > 0 && took > d.MaxCallTime {
-		d.failf("%v took %v, want at most %v (error: %v)", o, took, d.MaxCallTime, err)
+	if d.OnCall != nil {
+		d.OnCall(o.name, time.Since(o.began))
 	}
 
 	tookEffect := err == nil

@@ -65,6 +65,7 @@ func OwnerPrefix(number int) string { return fmt.Sprintf("owner%d/", number) }
 // owner is one writer with its readers.
 type owner struct {
 	*Owners
+	reader *client.Client
 	timeline
 
 	number int
@@ -109,6 +110,7 @@ func (w *Owners) newOwner(number int, rng *rand.Rand) *owner {
 // Run is the work of one owner until ctx is done. The reader hears of writes only through the cluster.
 func (w *Owners) Run(ctx context.Context, writer, reader *client.Client, number int, rng *rand.Rand) {
 	o := w.newOwner(number, rng)
+	o.reader = reader
 	var background sync.WaitGroup
 	defer background.Wait()
 	for _, work := range []func(context.Context, *client.Client, *rand.Rand){o.readOnce, o.watchOnce} {
@@ -207,6 +209,13 @@ func (o *owner) record(call history.Call, err error) {
 		err = nil
 	}
 	o.Recorder.RecordCall(ownersWorkName, o.number, call, err)
+}
+
+// recordRead leaves out the writer's successful reads, which would hide that the reader gets no service.
+func (o *owner) recordRead(cl *client.Client, call history.Call, err error) {
+	if cl == o.reader || err != nil {
+		o.record(call, err)
+	}
 }
 
 // LastRevision returns the revision of a recent write, or 0 before the first one.

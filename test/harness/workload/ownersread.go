@@ -34,7 +34,7 @@ func (o *owner) readOnce(ctx context.Context, cl *client.Client, rng *rand.Rand)
 
 	read := o.beginRead()
 	err := form(ctx, cl, read, rng)
-	o.record(history.CallGet, err)
+	o.recordRead(cl, history.CallGet, err)
 	if err == nil && read.want != nil {
 		o.endRead(read)
 	}
@@ -141,7 +141,7 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 	var kvs []client.KeyValue
 	for token := ""; token == "" || pauseRandomly(ctx, rng, maxPause); {
 		page, err := cl.RangePage(ctx, options...)
-		o.record(history.CallRange, err)
+		o.recordRead(cl, history.CallRange, err)
 		if err != nil {
 			return
 		}

@@ -90,7 +90,11 @@ func (w *ownerWriter) execute(ctx context.Context, write *ownedWrite) (*ownedSta
 	sendCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	revision, got, err := write.send(sendCtx)
-	w.record(history.CallTxn, err)
+	if timeout < w.CallTimeout && errors.Is(err, context.DeadlineExceeded) {
+		w.record(history.CallTxn, errors.Join(err, history.ErrProvoked))
+	} else {
+		w.record(history.CallTxn, err)
+	}
 	if err != nil {
 		write.description += " -> " + err.Error()
 	}

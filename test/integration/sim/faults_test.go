@@ -54,12 +54,12 @@ const (
 )
 
 // TestFaults is the swarm test. Each seed draws a subset of the workloads, settings and faults that the swarm*_test.go
-// files register, and runs a cluster with them.
+// files register, and runs a cluster with them. A failed run does not end the search.
 //
 // By default, a few runs use each feature at least once. The environment changes that:
 //
-//   - DURATION is the real time of all runs, and ends the test at the first failure. After a quarter of it, most runs
-//     aim at the feature pairs and rare paths that are still missing.
+//   - DURATION is the real time of all runs. After a quarter of it, most runs aim at the feature pairs and rare
+//     paths that are still missing.
 //   - VIRTUAL is the total virtual time, and LIFE is the virtual time per run.
 //   - SEED selects a single run.
 //   - FEATURES lists the exact features of each run. WITH adds some, and WITHOUT removes some.
@@ -75,6 +75,8 @@ func TestFaults(t *testing.T) {
 	filter := filterFromEnv(t)
 	summary := results.NewSummary("virtual time", "runs")
 	reach := newReach()
+	failures := new(failedRuns)
+	defer failures.log(t)
 	defer reach.report(t, duration >= fullReachTime && !filter.narrows())
 	defer summary.Log(t)
 	runSeed := func(t *testing.T, preferred []string) {
@@ -82,7 +84,7 @@ func TestFaults(t *testing.T) {
 		s.features = filter.draw(s.seed, preferred)
 		s.faultTime = cmp.Or(life, s.drawLife())
 		s.awaitsHolds = !testing.Short() && s.random("holds").IntN(100) == 0
-		s.runAndCheck(summary)
+		s.runAndCheck(summary, failures)
 		reach.add(s.features, s.activity)
 	}
 	if os.Getenv("SEED") != "" {
@@ -93,7 +95,7 @@ func TestFaults(t *testing.T) {
 	began := time.Now()
 	more := func(run int64) bool {
 		if duration > 0 {
-			return time.Since(began) < duration && !t.Failed()
+			return time.Since(began) < duration
 		}
 		return time.Duration(run-1)*life < virtual
 	}
@@ -146,7 +148,7 @@ func durationFromEnv(t *testing.T, name string) time.Duration {
 }
 
 // runAndCheck runs the cluster in a bubble, and then checks the recorded histories.
-func (s *swarm) runAndCheck(summary *results.Summary) {
+func (s *swarm) runAndCheck(summary *results.Summary, failures *failedRuns) {
 	t := s.t
 	s.config = s.baseConfig(t.TempDir())
 	s.recorder.OnServed = s.active
@@ -158,12 +160,10 @@ func (s *swarm) runAndCheck(summary *results.Summary) {
 	s.drawSchedule()
 	t.Log(s)
 
-	// A failure in the bubble ends the test, so keep the files in a deferred call.
+	// A failure in the bubble ends the test, so conclude the run in a deferred call.
 	defer func() {
+		s.conclude(t, failures)
 		summary.Add(s.elapsed, &s.recorder, s.faultCounts, t.Failed())
-		if t.Failed() {
-			results.KeepFailure(t, s.filesToKeep())
-		}
 	}()
 	run := s.filesToKeep()
 	defer results.KeepCommand(t, run)()

@@ -40,8 +40,10 @@ type swarm struct {
 	identities workload.Identities
 	shared     sharedWorkloads
 	nodes      runningNodes
+	verdict    verdict
 	*activity
 
+	started chan struct{} // closed when all features have started
 	wake    notify.Signal // ends the pauses of workloads
 	copying chan string   // offers the name of a node while it copies slots
 	copied  sync.Map      // names of the nodes that have copied slots since their last decision
@@ -128,12 +130,18 @@ func (s *swarm) paced(pause time.Duration) time.Duration {
 
 func (s *swarm) callTimeout() time.Duration { return s.scaled(3 * time.Second) }
 
+// longCallTimeout is for calls that may have to queue.
+func (s *swarm) longCallTimeout() time.Duration { return s.scaled(10 * time.Second) }
+
 // clientConfig draws the settings of a client.
 func (s *swarm) clientConfig(host string) client.Config {
 	rng := s.random("client", host)
 	cfg := client.Config{Unary: rng.IntN(2) == 0}
 	for _, option := range s.clientOptions {
 		option(&cfg, rng)
+	}
+	if s.has(noFaults) {
+		s.boundCalls(host, &cfg)
 	}
 	return cfg
 }
@@ -151,7 +159,7 @@ func (s *swarm) runClients(name string, count int, work func(context.Context, *c
 	}
 }
 
-// duringFaults adds work that begins once all features have started, and is canceled when the faults end.
+// duringFaults adds work that begins with the faults, and is canceled when they end.
 func (s *swarm) duringFaults(work func(context.Context)) {
 	s.disturbances = append(s.disturbances, work)
 }
@@ -163,14 +171,6 @@ func (s *swarm) atEnd(p phase, check func(context.Context, *client.Client) error
 
 // checkHistory adds a check that runs in real time, after the cluster has stopped.
 func (s *swarm) checkHistory(check func() error) { s.historyChecks = append(s.historyChecks, check) }
-
-// report fails the run if err is not nil.
-func (s *swarm) report(err error) {
-	s.t.Helper()
-	if err != nil {
-		s.t.Errorf("violation: %v", err)
-	}
-}
 
 func (s *swarm) deadline(d time.Duration) context.Context { return timeoutContext(s.t, s.scaled(d)) }
 
@@ -184,6 +184,7 @@ func (s *swarm) String() string {
 func (s *swarm) run(t *testing.T) {
 	defer s.clock.countSeconds()()
 	s.t = t
+	s.started = make(chan struct{})
 	s.copying = make(chan string)
 	s.recorder.Start()
 	s.clients.begin(t.Context())
@@ -195,8 +196,11 @@ func (s *swarm) run(t *testing.T) {
 	defer s.disturbers.stop()
 	s.startFeatures()
 
+	rates := s.measureRates()
 	s.playFaults()
 	s.awaitRecovery()
+	s.awaitRates(rates)
+	s.report(s.recorder.CheckErrors())
 	s.clients.stop()
 	s.elapsed = s.recorder.Elapsed()
 
@@ -224,6 +228,7 @@ func (s *swarm) startFeatures() {
 			start(s)
 		}
 	}
+	close(s.started)
 }
 
 func (s *swarm) playFaults() {
@@ -243,30 +248,6 @@ func (s *swarm) playFaults() {
 	s.report(err)
 	time.Sleep(time.Until(end))
 	s.disturbers.stop()
-}
-
-// awaitRecovery checks that the nodes, the pending moves and then every client recover in time.
-func (s *swarm) awaitRecovery() {
-	s.cluster.AwaitRecovery(recoverTimeout)
-	if s.has("slot-moves") {
-		s.report(check.AwaitNoMoves(s.deadline(moveTimeout), s.admin))
-	}
-
-	quiet := s.recorder.Elapsed()
-	s.shared.registers.RunBursts(busyTime)
-	awaitServed := func(limit time.Duration, except ...string) error {
-		return retryFor(quiet+s.scaled(limit)-s.recorder.Elapsed(), func() error { return s.recorder.CheckCalls(quiet, except...) })
-	}
-
-	// A client draws its next request at random, so it may need many before it has both read and written.
-	for s.recorder.Elapsed() < quiet+s.scaled(quietTime)-time.Second && s.recorder.CheckCalls(quiet, s.slowWork...) != nil {
-		s.shared.registers.RunBursts(time.Second)
-	}
-	err := awaitServed(quietTime, s.slowWork...)
-	if err == nil {
-		err = awaitServed(recoverTimeout)
-	}
-	s.report(err)
 }
 
 // retryFor returns nil as soon as a check passes, or else its last error.

@@ -2,12 +2,14 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
 
@@ -56,9 +58,11 @@ func apiFeature(name string, kindNames ...string) feature {
 			// This address exists only in the simulated network.
 			cfg := s.apiConfig(name, api, fmt.Sprint("192.0.2.", first+1))
 			for _, kindName := range kindNames {
+				s.slowWork = append(s.slowWork, kindName) // a request may wait for a lock, or for its timeout
 				for i := range max(clientsPerWorkload, maxAPIClients/countWorkloads(s.features)) {
 					cfg.Seed = s.random(kindName, i).Uint64()
-					s.runAPI(name, apis.Start(s.t.Context(), apis.Kinds[indexOf(kindName)], cfg))
+					cfg.OnRequest = s.apiRecorder(name, kindName, i)
+					s.runAPI(apis.Start(s.t.Context(), apis.Kinds[indexOf(kindName)], cfg))
 					cfg.LargeMessages = false
 				}
 			}
@@ -69,6 +73,9 @@ func apiFeature(name string, kindNames ...string) feature {
 func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	rng := s.random(name)
 	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake}
+	if s.has(noFaults) {
+		cfg.Timeout = 3 * s.longCallTimeout() // three contenders may take turns with a lock
+	}
 	if api == apis.Native {
 		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
 		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")
@@ -85,14 +92,26 @@ func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	return cfg
 }
 
-// runAPI reports the activity of a workload. After the faults, it must complete its round and another within moveTimeout.
-func (s *swarm) runAPI(name string, w *apis.Workload) {
-	s.clients.run(func(ctx context.Context) {
-		for served := int64(0); sleepFor(ctx, time.Second); served = w.Served() {
-			if w.Served() > served {
-				s.active(name)
-			}
+// apiRecorder returns a function that records the requests of one client.
+func (s *swarm) apiRecorder(featureName, kindName string, number int) func(string, error) {
+	return func(label string, outage error) {
+		if outage == nil {
+			s.active(featureName)
+		} else {
+			outage = fmt.Errorf("%w: %s: %w", client.ErrUnavailable, label, outage)
 		}
-		s.report(w.Finish(s.deadline(moveTimeout)))
+		s.recorder.RecordCall(kindName, number, history.CallRequest, outage)
+	}
+}
+
+// runAPI stops a workload with the other clients. It must then complete its round and another within moveTimeout.
+func (s *swarm) runAPI(w *apis.Workload) {
+	s.clients.run(func(ctx context.Context) {
+		<-ctx.Done()
+		if err := w.Finish(s.deadline(moveTimeout)); errors.Is(err, apis.ErrNotRecovered) {
+			s.reportMiss(err)
+		} else {
+			s.report(err)
+		}
 	})
 }

@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -23,12 +26,12 @@ const (
 	commitsPerTurn = 12
 )
 
-// maxCallTime allows for one slot move, and for the queue of the dense keys.
-func (s *swarm) maxCallTime() time.Duration {
-	if s.has(denseKeys) {
-		return max(s.scaled(maxHandoverPause), maxHandoverPause+s.denseQueueTime())
-	}
-	return s.scaled(maxHandoverPause)
+// maxCallTime allows for one slot move.
+func (s *swarm) maxCallTime() time.Duration { return s.scaled(maxHandoverPause) }
+
+// maxDenseCallTime also allows for the queue of the dense keys.
+func (s *swarm) maxDenseCallTime() time.Duration {
+	return max(s.maxCallTime(), maxHandoverPause+s.denseQueueTime())
 }
 
 // denseQueueTime is how long a call on the dense keys waits if every other writer has its turn first.
@@ -43,14 +46,51 @@ func (s *swarm) maxLateness() time.Duration {
 	return s.scaled(maxExpiryDelay)
 }
 
-// boundCalls limits the latency of each call of the workloads' Go clients. Only lock requests may wait longer.
-func boundCalls(s *swarm) {
-	check := func(_ context.Context, call client.Trace) {
-		if call.Op != "lock" && call.Took > s.maxCallTime() {
-			s.report(fmt.Errorf("a %s took %v without any fault, want at most %v: %+v", call.Op, call.Took, s.maxCallTime(), call))
+// forbidOutages fails the run for each call that gets no service, until the end of the run interrupts the clients.
+func forbidOutages(s *swarm) {
+	s.recorder.OnOutage = func(err error) {
+		isProvoked := s.has(leaseLimits) && errors.Is(err, client.ErrLeaseLimit)
+		if !isProvoked && s.clients.ctx.Err() == nil {
+			s.reportMiss(fmt.Errorf("outage without any fault: %w", err))
 		}
 	}
-	s.clientOptions = append(s.clientOptions, func(cfg *client.Config, _ *rand.Rand) { cfg.Trace = check })
+}
+
+// boundCalls limits the latency of each call of a Go client. Only lock requests may wait longer.
+func (s *swarm) boundCalls(host string, cfg *client.Config) {
+	bound := s.maxCallTime()
+	if slices.Contains([]string{denseKeys, denseHolder, blindBursts}, strings.TrimRight(host, "0123456789")) {
+		bound = s.maxDenseCallTime()
+	}
+
+	// On a slow cluster, the default timeout would end a call before it reaches the bound.
+	cfg.Timeout = s.longCallTimeout()
+	cfg.Trace = func(_ context.Context, call client.Trace) {
+		if call.Op != "lock" && call.Took > bound {
+			s.reportMiss(fmt.Errorf("a %s of %s took %v without any fault, want at most %v: %+v", call.Op, host, call.Took, bound, call))
+		}
+	}
+}
+
+// boundDenseCall also covers ranges and whole Transact calls, which have no trace.
+func (s *swarm) boundDenseCall(name string, took time.Duration) {
+	if took > s.maxDenseCallTime() {
+		s.reportMiss(fmt.Errorf("dense keys: %s took %v without any fault, want at most %v", name, took, s.maxDenseCallTime()))
+	}
+}
+
+// TestBoundsBelowTimeouts checks that a call can miss its bound before it times out, at every speed of the cluster.
+func TestBoundsBelowTimeouts(t *testing.T) {
+	for delay := minLatency; delay <= maxSlowTime; delay += time.Millisecond {
+		s := &swarm{features: featureNames(), config: Config{Latency: delay / 2, SyncDelay: delay}}
+		s.shared.init(s)
+		if bound, timeout := s.maxCallTime(), s.callTimeout(); bound >= timeout {
+			t.Errorf("commits of %v: got the bound %v, want less than %v", s.commitTime(), bound, timeout)
+		}
+		if bound, timeout := s.maxDenseCallTime(), s.shared.dense.CallTimeout; bound >= timeout {
+			t.Errorf("commits of %v: got the bound %v for dense keys, want less than %v", s.commitTime(), bound, timeout)
+		}
+	}
 }
 
 // boundLeaseExpiry abandons one lease after the other, and checks that each expires in time.
@@ -63,7 +103,7 @@ func boundLeaseExpiry(s *swarm) {
 		for sleepFor(ctx, durationBelow(rng, 2*time.Second)) {
 			// Another feature may have filled the memory for leases.
 			if id, err := cl.Grant(ctx, s.shortTTL()); err == nil {
-				s.report(s.awaitExpiry(ctx, cl, id))
+				s.reportMiss(s.awaitExpiry(ctx, cl, id))
 			}
 		}
 	})

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 var _ = registerFeatures(feature{
@@ -34,6 +35,7 @@ func (s *swarm) sendDenseRequests(ctx context.Context, cl *client.Client, number
 		_, err := cl.Txn(write, txn)
 		cancel()
 		s.active("dense-requests")
+		s.recorder.RecordCall("dense-requests", number, history.CallTxn, err)
 		switch {
 		case err == nil:
 			acknowledged++

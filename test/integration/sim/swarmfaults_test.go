@@ -41,7 +41,7 @@ var faultGroups = map[string][]schedule.Fault{
 }
 
 var _ = registerFeatures(
-	feature{name: noFaults, percent: 15, constant: true, background: true, configure: boundCalls, start: boundLeaseExpiry},
+	feature{name: noFaults, percent: 15, constant: true, background: true, configure: forbidOutages, start: boundLeaseExpiry},
 	withFaults(feature{name: "network-faults", percent: 45}),
 	withFaults(feature{name: "process-faults", percent: 45}),
 	withFaults(feature{name: "clock-faults", percent: 50}),
@@ -147,7 +147,7 @@ func (s *swarm) playDrill(target schedule.Target) {
 	recovery, err := s.drill.Run(s.t.Context(), target, write)
 	s.report(err)
 	if recovery > maxDrillRecovery {
-		s.report(fmt.Errorf("%v: writes resumed after %v, want at most %v", s.drill, recovery, maxDrillRecovery))
+		s.reportMiss(fmt.Errorf("%v: writes resumed after %v, want at most %v", s.drill, recovery, maxDrillRecovery))
 	}
 }
 

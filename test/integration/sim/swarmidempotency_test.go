@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -97,9 +98,11 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 	for !ok && sleepFor(ctx, 100*time.Millisecond) && time.Now().Before(expiry) {
 		var responses [2]keyedResponse
 		var sending sync.WaitGroup
+		isProvoked := true // unless an attempt has enough time
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
+			isProvoked = isProvoked && timeout < time.Second
 			attempt := req
 			if len(suffixes) > 0 {
 				attempt.line += oneOf(c.rng, suffixes...)
@@ -119,6 +122,9 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			if strings.Contains(resp.body, "answer_lost") && slices.ContainsFunc(compactingFeatures, s.has) {
 				return resp, false
 			}
+			if strings.Contains(resp.body, "request expired") && s.has("short-dedupe") { // some replays are that late
+				isProvoked = true
+			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
 				continue
 			}
@@ -133,6 +139,9 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			default:
 				s.reached(pathReplayedHTTP)
 			}
+		}
+		if err != nil && isProvoked {
+			err = errors.Join(err, history.ErrProvoked)
 		}
 		s.recorder.RecordCall(c.workload, c.number, history.CallPut, err)
 	}

@@ -158,7 +158,7 @@ func startKeyFlood(s *swarm) {
 		for i := 0; sleepFor(ctx, 3*time.Second); i++ {
 			err := write(neighbor, fmt.Sprint("neighbor/", i%8), fmt.Sprint(i))
 			if err != nil && strings.Contains(err.Error(), "idempotency keys") && s.has(noFaults) {
-				s.report(fmt.Errorf("a flood of another user has blocked a keyed write: %w", err))
+				s.reportMiss(fmt.Errorf("a flood of another user has blocked a keyed write: %w", err))
 				return
 			}
 			s.recorder.RecordCall(keyFlood, 0, history.CallPut, err)

@@ -38,8 +38,11 @@ func startChain(s *swarm) {
 		}
 		s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer", c.prefix)) })
 	}
-	s.runClients("chain", 2, spread.keepReading)
-	s.runClients("taggedchain", 3, tagged.keepReading)
+	const spreadReaders = 2
+	s.runClients("chain", spreadReaders, spread.keepReading)
+	s.runClients("taggedchain", 3, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		tagged.keepReading(ctx, cl, spreadReaders+number, rng)
+	})
 	s.runClients("chainwatcher", 4, spread.keepWatching) // enough for nodes to probe their peers
 }
 
@@ -55,6 +58,7 @@ func (c *chain) write(ctx context.Context, writers []*client.Client, rng *rand.R
 		callCtx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
 		_, err := writers[step%len(writers)].Txn(callCtx, txn)
 		cancel()
+		c.swarm.recorder.RecordCall("chain-writers", step%len(writers), history.CallTxn, err)
 
 		if err == nil {
 			c.acknowledged.Add(1)

@@ -97,6 +97,9 @@ var _ = registerFeatures(
 		s.config.ShrinkLimits = oneOf[shrink.Divisor](rng, 100, 2000, 30_000)
 		if s.has("slot-moves") { // a move copies one page per round trip, and must outpace the writers
 			s.config.ShrinkLimits = min(s.config.ShrinkLimits, 2000)
+			if s.has("ttl-flood") {
+				s.config.ShrinkLimits = 100
+			}
 		}
 		if s.floodsLeases() { // so must the expiry of leases
 			s.config.ShrinkLimits = 2

@@ -24,6 +24,7 @@ const (
 	maxBackups = 60
 
 	denseKeys    = "dense-keys"
+	denseHolder  = "dense-holder"
 	denseClients = 4
 	blindBursts  = "blind-bursts"
 )
@@ -55,7 +56,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 		Recorder:    &s.recorder,
 		Pause:       s.scaled(time.Duration(oneOf(s.random(denseKeys), 100, 100, 100, 100, 300, 1000)) * time.Millisecond),
 		TTL:         s.scaled(time.Second).Round(time.Second),
-		CallTimeout: s.scaled(10 * time.Second),
+		CallTimeout: s.longCallTimeout(),
 	}
 	w.owners = &workload.Owners{
 		Recorder:    &s.recorder,
@@ -124,7 +125,7 @@ func startOwners(s *swarm) {
 func startDense(s *swarm) {
 	dense := s.shared.dense
 	if s.has(noFaults) {
-		dense.MaxCallTime = s.maxCallTime()
+		dense.OnCall = s.boundDenseCall
 		dense.Pause = max(dense.Pause, s.denseQueueTime()) // latency has no bound on keys that are always latched
 	}
 	if err := dense.Start(s.deadline(recoverTimeout), s.admin); err != nil {
@@ -138,7 +139,7 @@ func startDense(s *swarm) {
 		watchers.run(func(ctx context.Context) { dense.Watch(ctx, cl, i, s.random("dense-watcher", i)) })
 	}
 	s.runClients("dense-visitor", clientsPerWorkload, dense.Visit)
-	s.runClients("dense-holder", clientsPerWorkload, dense.WriteFenced)
+	s.runClients(denseHolder, clientsPerWorkload, dense.WriteFenced)
 	s.runClients(denseKeys, denseClients, dense.Run)
 
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
@@ -151,13 +152,11 @@ func startDense(s *swarm) {
 // useNearbyNodes shortens round trips to those at which anchors use a sequencer.
 func useNearbyNodes(s *swarm) { s.config.Latency = min(s.config.Latency, 2*time.Millisecond) }
 
-// startBlindBursts lets its clients begin with the faults, because the dense workload must have started first.
+// startBlindBursts makes its clients wait, because the dense workload must have started first.
 func startBlindBursts(s *swarm) {
-	started := make(chan struct{})
-	s.duringFaults(func(context.Context) { close(started) })
 	s.runClients(blindBursts, 3, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		select {
-		case <-started:
+		case <-s.started:
 			s.shared.dense.WriteBlind(ctx, cl, number, rng, s.shared.registers)
 		case <-ctx.Done():
 		}

@@ -76,6 +76,10 @@ type Config struct {
 	Seed  uint64
 	Pause time.Duration  // maximum pause between two steps
 	Wake  *notify.Signal // ends pauses early; may be nil
+	// Timeout limits each request. It is raised to requestTimeout.
+	Timeout time.Duration
+	// OnRequest, if not nil, is called after each request that the workload has not interrupted. outage is nil if it was served.
+	OnRequest func(label string, outage error)
 
 	// Clients are used by native workloads.
 	Clients [2]*client.Client
@@ -158,7 +162,7 @@ func (w *Workload) run(ctx context.Context) error {
 		err := w.kind.play(ctx, r)
 		switch {
 		case ctx.Err() != nil:
-			return fmt.Errorf("%s did not recover: %w\n%s", r.name, errors.Join(ctx.Err(), err), strings.Join(r.trace, "\n"))
+			return fmt.Errorf("%s %w: %w\n%s", r.name, ErrNotRecovered, errors.Join(ctx.Err(), err), strings.Join(r.trace, "\n"))
 		case err != nil && !isFault(err):
 			return fmt.Errorf("API violation in %s: %w\n%s", r.name, err, strings.Join(r.trace, "\n"))
 		case err == nil && r.isLast && r.wrote.Load():
@@ -179,9 +183,6 @@ func (w *Workload) Finish(ctx context.Context) error {
 	<-w.done
 	return w.err
 }
-
-// Served returns the number of successful requests so far.
-func (w *Workload) Served() int64 { return w.served.Load() }
 
 func (w *Workload) String() string {
 	return fmt.Sprintf("%s: %d rounds; %d requests served, %d rejected, %d unknown",

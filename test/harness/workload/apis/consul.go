@@ -188,7 +188,10 @@ func (c consulLock) acquire(ctx context.Context, id string) (uint64, error) {
 	}
 
 	entry, err := c.readEntry(ctx)
-	if isFault(err) || (err == nil && entry.Session != id) {
+	if err == nil && entry.Session != id {
+		return 0, errGrantExpired
+	}
+	if isFault(err) {
 		return 0, fmt.Errorf("%w: cannot read the index of the lock", errUnknown)
 	}
 	return entry.ModifyIndex, err

@@ -11,6 +11,9 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
+// ErrNotRecovered means that a workload did not complete its last round in time.
+var ErrNotRecovered = errors.New("did not recover")
+
 // Faults can cause these errors. Any other error that ends a round is a violation.
 var (
 	errRejected = errors.New("rejected")        // the request was not executed, and never will be
@@ -19,12 +22,23 @@ var (
 
 // These are responses, which the models check.
 var (
-	errConflict  = errors.New("the condition is false, or the lock is held")
-	errNotFound  = errors.New("not found")
-	errCompacted = fmt.Errorf("%w: compacted", errRejected)
+	errConflict     = errors.New("the condition is false, or the lock is held")
+	errNotFound     = errors.New("not found")
+	errCompacted    = fmt.Errorf("%w: compacted", errRejected)
+	errReservedID   = fmt.Errorf("%w: the ID is reserved", errRejected)
+	errSessionMoved = fmt.Errorf("%w: the session has moved", errRejected)
+	errGrantExpired = fmt.Errorf("%w: the session ended before the index of its lock was read", errUnknown)
 )
 
 func isFault(err error) bool { return isAny(err, errRejected, errUnknown) }
+
+// outageOf returns err if it means that a request got no service, and nil if it is a response.
+func outageOf(err error) error {
+	if !isFault(err) {
+		return nil
+	}
+	return ignore(err, errCompacted, errReservedID, errSessionMoved, errGrantExpired, client.ErrCompacted, client.ErrAnswerLost)
+}
 
 func isAny(err error, targets ...error) bool {
 	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })

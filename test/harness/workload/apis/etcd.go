@@ -250,7 +250,7 @@ func (e etcdLock) grant(ctx context.Context, chosenID int64, ttl time.Duration) 
 	req := &etcdpb.LeaseGrantRequest{ID: chosenID, TTL: int64(ttl / time.Second)}
 	resp, err := e.etcdNode().Lease.LeaseGrant(ctx, req)
 	if req.ID != 0 && status.Code(err) == codes.FailedPrecondition {
-		return "", fmt.Errorf("%w: the ID is reserved", errRejected)
+		return "", errReservedID
 	}
 	return strconv.FormatInt(resp.GetID(), 16), classifyEtcd(err)
 }

@@ -182,6 +182,11 @@ func playElection(ctx context.Context, r *round) error {
 			if err != nil {
 				return err
 			}
+			defer func() {
+				if errors.Is(leadErr, context.DeadlineExceeded) {
+					r.mayInterfere.Store(true) // the other candidate waits in vain unless this one has resigned
+				}
+			}()
 			err = leadership.Proclaim(ctx, []byte(value))
 			if err != nil && s.Err() != nil {
 				return s.Err()

@@ -26,6 +26,8 @@ type round struct {
 	steps  int
 
 	disconnectOneIn int // see write
+	// mayInterfere is set if the round has interrupted a request in a way that can make one other request fail.
+	mayInterfere atomic.Bool
 
 	wrote   atomic.Bool
 	values  atomic.Int64
@@ -87,15 +89,16 @@ func (r *round) logf(format string, args ...any) {
 
 // request calls send with a timeout, and records the outcome.
 func (r *round) request(ctx context.Context, label string, send func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	sendCtx, cancel := context.WithTimeout(ctx, max(r.Timeout, requestTimeout))
 	defer cancel()
 	began := time.Now()
-	err := classifyNative(send(ctx))
+	err := classifyNative(send(sendCtx))
 	if r.Released && errors.Is(err, errRejected) {
 		err = fmt.Errorf("%w: %s", errUnknown, err.Error())
 	}
 
 	r.logf("%s took %v: %v", label, time.Since(began), err)
+	r.reportRequest(ctx, label, outageOf(err))
 	switch {
 	case errors.Is(err, errUnknown):
 		r.unknown.Add(1)
@@ -105,6 +108,16 @@ func (r *round) request(ctx context.Context, label string, send func(context.Con
 		r.served.Add(1)
 	}
 	return err
+}
+
+// reportRequest calls OnRequest, unless the round has caused the failure itself.
+func (r *round) reportRequest(ctx context.Context, label string, outage error) {
+	// A deadline comes from write, or from an enclosing request, which reports its own outcome. Nodes give up shortly before it.
+	_, hasDeadline := ctx.Deadline()
+	isProvoked := outage != nil && (hasDeadline || ctx.Err() != nil || r.mayInterfere.Swap(false))
+	if r.OnRequest != nil && !isProvoked {
+		r.OnRequest(label, outage)
+	}
 }
 
 // write is like request, but sometimes disconnects while the request is in flight.

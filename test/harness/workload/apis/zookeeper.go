@@ -119,7 +119,7 @@ func (k zooKeeperKeys) nextChange(ctx context.Context, since snapshot) (snapshot
 		case err != nil:
 			return got, err
 		case z.conn != conn:
-			return got, fmt.Errorf("%w: the session has moved", errRejected)
+			return got, errSessionMoved
 		case changed != (z.events > 0):
 			return got, fmt.Errorf("got %d events between %+v and %+v", z.events, since, got)
 		case changed:

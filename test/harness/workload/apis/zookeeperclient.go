@@ -151,6 +151,9 @@ func (z *zkSession) reconnect(ctx context.Context) error {
 
 	resp, err := z.exchange(ctx, jute(int32(0), z.zxid, int32(sessionTTL.Milliseconds()), z.id, z.password))
 	if err != nil {
+		if ctx.Err() != nil {
+			r.mayInterfere.Store(true) // the handshake can still take the session from its next connection
+		}
 		return err
 	}
 	var version, timeout int32

@@ -1,0 +1,146 @@
+package sim
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/results"
+)
+
+// expectedFailure is a known stall of the product. It excuses a missed bound, and never a safety violation.
+type expectedFailure struct {
+	cause    string
+	features []string // the run must have all of them
+	message  *regexp.Regexp
+}
+
+var expectedFailures = []expectedFailure{
+	{
+		cause:    "transactions: expiring leases ignore client latches and handovers evict them, so a transaction has to start over",
+		features: []string{noFaults, denseKeys, "slow-network", "slot-moves", "upgrade-finish"},
+		message:  regexp.MustCompile(`^dense keys: (transact|txn) took`),
+	},
+}
+
+// Kinds of failed runs. A run can be of several kinds.
+const (
+	safetyViolations = "safety violations"
+	missedBounds     = "missed bounds"
+	otherFailures    = "other failures" // such as a node that does not start
+	expectedStalls   = "expected failures"
+)
+
+const (
+	// maxLoggedMisses bounds the output of a run, because one stall can delay thousands of calls.
+	maxLoggedMisses = 20
+	// maxKeptRuns is the number of runs of each kind whose data directories are saved.
+	maxKeptRuns = 10
+)
+
+// verdict collects what one run has found.
+type verdict struct {
+	mu       sync.Mutex // guards the fields below
+	violated bool
+	misses   []error
+	expected []string // causes
+}
+
+// report fails the run with a safety violation if err is not nil.
+func (s *swarm) report(err error) {
+	s.t.Helper()
+	if err == nil {
+		return
+	}
+	s.t.Errorf("safety violation: %v", err)
+
+	s.verdict.mu.Lock()
+	defer s.verdict.mu.Unlock()
+	s.verdict.violated = true
+}
+
+// reportMiss notes a missed bound if err is not nil. The run fails only in conclude, because a failure in the bubble would skip
+// the remaining safety checks.
+func (s *swarm) reportMiss(err error) {
+	if err == nil {
+		return
+	}
+	v := &s.verdict
+	v.mu.Lock()
+	defer v.mu.Unlock()
+
+	for _, known := range expectedFailures {
+		lacksFeature := slices.ContainsFunc(known.features, func(name string) bool { return !s.has(name) })
+		if !lacksFeature && known.message.MatchString(err.Error()) {
+			v.expected = append(v.expected, known.cause)
+			return
+		}
+	}
+	if len(v.misses) < maxLoggedMisses {
+		v.misses = append(v.misses, err)
+	}
+}
+
+// conclude reports the verdict after the cluster has stopped, and saves the files of a failed run.
+func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
+	v := &s.verdict
+	if !t.Failed() && len(v.misses)+len(v.expected) == 0 {
+		return
+	}
+
+	run := s.filesToKeep()
+	keepsData := false
+	add := func(kind string) {
+		count := failures.add(kind, run.Command)
+		keepsData = keepsData || count <= maxKeptRuns
+	}
+	if v.violated {
+		add(safetyViolations)
+	} else if t.Failed() {
+		add(otherFailures)
+	}
+	if len(v.misses) > 0 {
+		add(missedBounds)
+	}
+	if len(v.expected) > 0 {
+		failures.add(expectedStalls, run.Command)
+		t.Logf("expected failure: %q", slices.Compact(v.expected))
+	}
+	for _, err := range v.misses {
+		t.Errorf("progress violation: %v", err)
+	}
+
+	if !keepsData {
+		run.Dirs = nil
+	}
+	if t.Failed() {
+		results.KeepFailure(t, run)
+	}
+}
+
+// failedRuns has the commands that repeat the failed runs of a search. It is safe for concurrent use.
+type failedRuns struct {
+	mu       sync.Mutex
+	commands map[string][]string // by kind
+}
+
+// add returns the number of runs of this kind.
+func (f *failedRuns) add(kind, command string) int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.commands == nil {
+		f.commands = make(map[string][]string)
+	}
+	f.commands[kind] = append(f.commands[kind], command)
+	return len(f.commands[kind])
+}
+
+func (f *failedRuns) log(t *testing.T) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, kind := range []string{safetyViolations, missedBounds, otherFailures, expectedStalls} {
+		t.Logf("runs with %s: %d\n%s", kind, len(f.commands[kind]), strings.Join(f.commands[kind], "\n"))
+	}
+}
