@@ -8,14 +8,20 @@ cp "$(dirname "$0")"/*.pml "$dir"
 cd "$dir"
 
 status=0
+search=SAFETY
 check() { # MUTATION OPTION WANT: OPTION is a macro that selects a variant of the model, and WANT the violated property, or "safe"
-	spin -DMUTATION="$1" -D"$2" -a "$model.pml"
+	spin -DMUTATION="$1" -D"$2" -D"$search" -a "$model.pml"
 	# Only the exhaustive searches take longer than compiling.
-	"${CC:-gcc}" "$([ "$3" = safe ] && echo -O1 || echo -O0)" -w -DSAFETY -o pan pan.c
-	./pan -n -m100000 -w22 >out
+	"${CC:-gcc}" "$([ "$3" = safe ] && echo -O1 || echo -O0)" -w -D"$search" -o pan pan.c
+	if [ "$search" = SAFETY ]; then
+		./pan -n -m1000000 -w22 >out
+	else
+		./pan -n -m1000000 -w22 -a -f >out # looks for weakly fair cycles
+	fi
 
 	local got
-	got=$(sed -n 's/.*assertion violated \([A-Za-z]*\).*/\1/p' out)
+	got=$(sed -n -e 's/.*assertion violated \([A-Za-z]*\).*/\1/p' \
+		-e 's/^pan:.*invalid end state.*/deadlock/p' -e 's/^pan:.*acceptance cycle.*/starvation/p' out)
 	if grep -q 'errors: 0' out && ! grep -qiE 'too small|not completed' out; then
 		got=safe
 	fi
@@ -63,13 +69,18 @@ check SinceMark TRANSACT linearizable
 check MarkDuringAttempt TRANSACT linearizable
 check TenureIgnored TRANSACT linearizable
 
-model=ordered
-check None ORDERED safe
-check OrdersShare ORDERED serializable
-check RevisionFromShards ORDERED serializable
-check RevisionOfOtherOrder ORDERED serializable
-check RevisionBeforePrepare ORDERED aboveEarlierWrites
-check ApplyOnArrival ORDERED ascendingVersions
-check IgnoreUndecided ORDERED ascendingVersions
-check AbortAfterCommit ORDERED atomicity
+model=turns
+check None LOSSES=false safe
+check None LOSSES=true safe
+check AttemptWaits LOSSES=false deadlock
+check AnchorFirst LOSSES=false deadlock
+check KeepsIntents LOSSES=false deadlock
+check SharesEverywhere LOSSES=false exclusion
+
+search=STARVATION
+check None LOSSES=true safe
+check NoTurn LOSSES=false starvation
+check YoungestFirst LOSSES=false starvation
+check AttemptOvertakes LOSSES=false starvation
+check AgeRestarts LOSSES=true starvation
 exit $status

@@ -3,7 +3,7 @@
  *
  * A shard is one atomic state machine plus the memory of its leader. Raft, latches, branches and the cluster map are not
  * modeled, and only safety is checked. Prepare and Resolve messages are never consumed, so each can be lost, delayed,
- * reordered or duplicated. That also covers a wave, whose coordinator only relays them.
+ * reordered or duplicated.
  *
  * Attempt 1 writes key k on P. Attempt 2 writes another key on P or, with HANDOVER, moves the slot of k from P to A.
  * A reader reads k at revision READ_AT. check.sh sets HANDOVER and MUTATION. */
