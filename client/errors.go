@@ -105,8 +105,6 @@ var (
 	errDiskFailed = errors.New("node's disk has failed")
 	errServerLate = errors.New("request timed out on the node")
 	errKeysLocked = errors.New("blocked by a transaction")
-	// errRetryAlone is errKeysLocked for a batched transaction that may get its turn without a latch, in a request of its own.
-	errRetryAlone = fmt.Errorf("%w", errKeysLocked)
 )
 
 // Errors in the results of CheckConsistency.

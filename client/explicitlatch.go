@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -34,7 +35,7 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	}
 
 	l := new(Latch)
-	l.held, err = c.latchKeys(ctx, planForSpans(spans), latchOptions{duration: latchTime(expected), exclusive: true})
+	l.held, err = c.latchKeys(ctx, planForSpans(spans), latchOptions{duration: timing.TxnLatch(expected), exclusive: true})
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}

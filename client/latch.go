@@ -17,12 +17,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// A latch lasts latchTimeFactor times as long as the previous attempt took, at least minLatchTime, so that others can
-// finish first, and at most maxLatchTime.
 const (
-	minLatchTime    = timing.MinTxnLatch
-	maxLatchTime    = timing.MaxLatch
-	latchTimeFactor = 4
 	// releaseTimeout bounds the release of a latch. If that fails, the latch expires.
 	releaseTimeout = 100 * time.Millisecond
 	// maxConcurrentLatchPasses limits the passes in which a latch is requested from several shards concurrently. After that,
@@ -163,21 +158,16 @@ func (h *keyLatch) request(
 	return granted, err
 }
 
-// latchForTxn latches the keys that an attempt at a transaction has read and would write. Transactions without a latch do not
-// wait for it, but fail with errKeysLocked. If latchForTxn fails, it returns no latch. took is how long the last attempt lasted.
+// latchForTxn latches the keys that an attempt at a transaction has read and would write. If it fails, it returns no
+// latch. took is how long the last attempt lasted.
 func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, since uint64, took time.Duration) keyLatch {
 	if ctx.Err() != nil {
 		return keyLatch{}
 	}
 	// If the error persists, the next attempt at the transaction reports it.
-	opts := latchOptions{since: since, duration: latchTime(took), exclusive: writes}
+	opts := latchOptions{since: since, duration: timing.TxnLatch(took), exclusive: writes}
 	latch, _ := c.latchKeys(ctx, planForSpans(keys), opts)
 	return latch
-}
-
-// latchTime returns the duration of the latch for a transaction whose last attempt took the given time.
-func latchTime(took time.Duration) time.Duration {
-	return min(max(latchTimeFactor*took, minLatchTime), maxLatchTime)
 }
 
 // releaseUnusedShards releases the latch on shards where the transaction has executed nothing. The transaction has released

@@ -85,9 +85,6 @@ func classifyNodeError(e *kvdpb.Error) (cluster.Decision, error) {
 	if e.LeaseLimit {
 		return cluster.Final, &explainedError{Kind: ErrLeaseLimit, Message: strings.Clone(e.Message)}
 	}
-	if e.RetryAlone {
-		return r.decision, &explainedError{Kind: errRetryAlone, Message: strings.Clone(e.Message)}
-	}
 	switch e.Reason {
 	case kvdpb.Reason_REASON_CONDITION_FAILED:
 		return r.decision, &ConditionError{Revision: e.Revision}

@@ -211,7 +211,7 @@ func grownDelayLimit(limit, took time.Duration) time.Duration {
 	if took <= limit {
 		return limit
 	}
-	return min(latchTimeFactor*took, maxLatchTime)
+	return min(timing.LatchFactor*took, timing.MaxLatch)
 }
 
 // backOffAfterError records the error of an attempt and waits for the backoff. It fails if no time is left for another attempt.

@@ -50,6 +50,7 @@ type Tx struct {
 	latchID         uint64 // latch that protects the keys, or 0
 
 	writes      map[string]Op
+	writeOrder  []string            // keys of writes, in call order: the first one chooses the anchor
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges  []txRange
 	fences      []Fence
@@ -263,6 +264,9 @@ func (tx *Tx) bufferWrite(key string, op Op) error {
 	if err := cmp.Or(tx.checkActive(), op.err); err != nil {
 		return &Error{Op: "transact", Key: key, Err: err}
 	}
+	if _, ok := tx.writes[key]; !ok {
+		tx.writeOrder = append(tx.writeOrder, key)
+	}
 	tx.writes[key] = op
 	return nil
 }
@@ -456,8 +460,8 @@ func (tx *Tx) commit() (uint64, error) {
 			t.If = append(t.If, newUnchangedCompare(tx.readRevision, r.span, nil).Exactly(r.count))
 		}
 	}
-	for _, op := range tx.writes {
-		t.Then = append(t.Then, op)
+	for _, key := range tx.writeOrder {
+		t.Then = append(t.Then, tx.writes[key])
 	}
 
 	req := &kvdpb.TxnRequest{
@@ -468,7 +472,7 @@ func (tx *Tx) commit() (uint64, error) {
 	}
 	res, err := tx.client.tryTxn(tx.ctx, tx.clusterEra, t, req)
 	if blockedWithoutEffect(err) {
-		tx.hasConflict = true // an older transaction has latched the keys
+		tx.hasConflict = true // another transaction has latched the keys
 		return 0, nil
 	}
 

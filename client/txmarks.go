@@ -56,7 +56,7 @@ func (tx *Tx) readSinceMark(key string, keySlot uint16) (*kvdpb.ShardReadResult,
 	}
 
 	if invariant.Enabled {
-		invariant.Check(slices.Contains(tx.marks.marks, mark), "T11: the mark predates the attempt's first read")
+		invariant.Check(slices.Contains(tx.marks.marks, mark), "T9: the mark predates the attempt's first read")
 	}
 
 	// With LocateChange, the key is read even if it has changed.

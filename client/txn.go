@@ -309,7 +309,8 @@ func opRange(o rangeOptions, count bool) Op {
 // Txn executes a transaction at most once. A failed compare is not an error: it sets Succeeded to false.
 //
 // The keys may be on any shards. If they all share a {tag}, the transaction takes one round trip instead of two. For
-// read-modify-write transactions, use Transact.
+// read-modify-write transactions, use Transact. If many transactions write one key, write it first: its shard then commits
+// them together.
 //
 // Errors: ErrTooManyKeys, and any error from Put except *ConditionError. After an *OutcomeUnknownError, the
 // transaction was executed completely or not at all.
@@ -339,8 +340,9 @@ func blockedWithoutEffect(err error) bool {
 
 // runTxn executes a transaction:
 //
-//  1. Send it as Impatient, so that it can fail with errKeysLocked if other transactions hold its keys. Without contention,
-//     this is the only step.
+//  1. Send it as Impatient, so that it delays no other call. If others hold its keys, it is resent alone, and the node queues for
+//     them. It fails with errKeysLocked if that wait times out, below feature level 7, or if the client has no capacity for
+//     another waiting message.
 //  2. Latch the keys on all shards (see keyLatch), or back off if that fails. Older requests have priority, so every retry
 //     presents the revision at which the transaction began (since).
 //  3. Send it again with the latch, and return to step 2 if it is still blocked.
@@ -366,7 +368,9 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 		if !latch.granted() {
 			backoffErr = notify.Pause(ctx, retry.NextPause())
 		}
-		if backoffErr != nil || retry.TimeLeft() <= 0 {
+		// Without a latch, the next request would wait again, and the deadline could leave its outcome unknown.
+		wouldTimeOut := !latch.granted() && retry.TimeLeft() < time.Since(start)
+		if backoffErr != nil || retry.TimeLeft() <= 0 || wouldTimeOut {
 			latch.release(ctx)
 			return res, retry.TimeoutError()
 		}
@@ -399,13 +403,8 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
-		deadline := c.cluster.Deadline(ctx)
 		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, c.participantsOf(&t, operation.Slot))
 		switch {
-		case errors.Is(err, errRetryAlone) && blockedWithoutEffect(err):
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithDeadline(ctx, deadline) // for the request below
-			defer cancel()
 		case err != nil:
 			return res, err
 		case batched.Txn == nil:

@@ -15,8 +15,10 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// Only release 1.2 proposes ordered writes. This file applies its log entries and stored intents, and must not change.
+//
 // A blind transaction only puts and deletes keys. Two of them need not exclude each other, as long as all shards apply them in
-// the same order, and that order respects real time. A sequencer provides it (see package twophase):
+// the same order, and that order respects real time. A sequencer provides it:
 //
 //  1. Each shard of the transaction prepares its part with the sequencer's logpb.Prepare.order, and so does the anchor. Such an
 //     ordered intent shares its keys with others of the same order, and excludes everything else.
@@ -30,15 +32,13 @@ import (
 //   - A may still commit at 20, so B's write to k waits. Its write to m does not, or a transaction in doubt would block keys that it
 //     does not have. B's intent is narrowed to k, and its record gets the revision, because the anchor now forgets the decision.
 //   - If A commits at 20, both writes to k are applied. If A commits at 22 or aborts, B's is applied first.
-//
-// test/model/ordered.pml checks these rules.
 
 // maxSharingAge limits how much older an intent may be than one that shares its keys. Otherwise a transaction in doubt would
 // keep collecting followers, whose clients assume that their writes are readable.
 var maxSharingAge = revision.FromDuration(250 * time.Millisecond)
 
-// IsBlind reports whether a part only writes single keys, with results that do not depend on the shard's state or clock.
-func IsBlind(op *logpb.Txn) bool {
+// isBlind reports whether a part only writes single keys, with results that do not depend on the shard's state or clock.
+func isBlind(op *logpb.Txn) bool {
 	dependsOnState := func(w *logpb.Write) bool {
 		put := w.GetPut()
 		if put == nil {
@@ -79,24 +79,10 @@ func (x *Intents) sharesOnlyWithinOrder(in *intent) bool {
 	return !slices.ContainsFunc(in.accesses, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, mayShare) })
 }
 
-// HasOrderedConflict reports whether an ordered intent has one of the keys that a blind part writes.
-func (x *Intents) HasOrderedConflict(op *logpb.Txn) bool {
-	if x.count.Load() == 0 {
-		return false
-	}
-	x.mu.RLock()
-	defer x.mu.RUnlock()
-
-	isExclusive := func(in *intent) bool { return in.pb.Prepare.Order == 0 }
-	return slices.ContainsFunc(op.Then, func(w *logpb.Write) bool {
-		return !x.accesses.Conflicts(conflict.Key(writtenKey(w), true /* write */), isExclusive)
-	})
-}
-
 // isValidOrderedDecision reports whether a decision that brings its revision has no part of its own, and is logged above that
 // revision.
 func (r *applier) isValidOrderedDecision(op *logpb.Txn) bool {
-	return IsBlind(op) && len(op.Then) == 0 && op.Take == nil && op.Decide.Revision < r.rev
+	return isBlind(op) && len(op.Then) == 0 && op.Take == nil && op.Decide.Revision < r.rev
 }
 
 // commitOrdered notes the revision of an ordered intent, for applyOrdered.

@@ -56,7 +56,7 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		// The key's slot has just left the anchor, so the client must send the transaction here.
 		o.Code = WrongShard
 		return nil
-	case op.Order != 0 && !IsBlind(op.Txn):
+	case op.Order != 0 && !isBlind(op.Txn):
 		o.Code = Invalid
 		return nil
 	case intents.blocksPrepare(op, r.rev):

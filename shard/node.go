@@ -279,7 +279,7 @@ func (n *Node) closeParts(ctx context.Context, checkpoint bool) error {
 		err = errors.Join(err, n.transport.Close())
 	}
 	if n.peerClient != nil {
-		n.peerClient.localCalls.Wait()
+		n.peerClient.calls.Wait()
 	}
 	if n.logs != nil && len(n.stuckReplicas.all()) == 0 {
 		err = errors.Join(err, n.logs.Close())

@@ -27,18 +27,17 @@ import (
 
 const (
 	// These methods send a peerpb.ShardRequest to a shard's leader, and return a ShardReply. The transport limits the
-	// concurrent calls of each method. Prepare requests may wait for transactions to end, so the requests that end
-	// transactions have a method of their own, and cannot queue behind them. TxnResults requests have one, too, for the same
-	// reason.
+	// concurrent calls of each method. Requests that may wait for transactions to end must not delay those that end them, so the
+	// latter have a method of their own, and so do TxnResults requests. Turns are limited by the latch tables instead.
 	methodShard        uint8 = 4
 	methodShardEnd     uint8 = 5
 	methodShardResults uint8 = 6
 	methodShardMeta    uint8 = 8
 	methodShardCopy    uint8 = 12
+	methodShardTurn    uint8 = 16
 
 	// shardCallTimeout is how long a node may take to respond before the client checks whether it is alive and still leads. If
-	// so, the client keeps waiting: a retry would take as long, and a Prepare would lose its place in the queue for its latch.
-	// Otherwise it tries another node.
+	// so, the client keeps waiting: a retry would take as long. Otherwise it tries another node.
 	shardCallTimeout = time.Second
 	// slowCallCheck is the interval of the checks after the first one.
 	slowCallCheck = 250 * time.Millisecond
@@ -71,7 +70,7 @@ type peerClient struct {
 	handleQueryLeader QueryLeaderHandler
 	controller        *meta.Controller
 	logger            *slog.Logger
-	localCalls        sync.WaitGroup // calls to this node that have not returned
+	calls             sync.WaitGroup // notifications and calls to this node that have not returned
 
 	mu      sync.Mutex // guards leaders
 	leaders map[uint32]string
@@ -145,6 +144,15 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	}
 }
 
+// notifyLeader is callLeader in the background, for a short time. It ignores the result.
+func (c *peerClient) notifyLeader(shard uint32, req *peerpb.ShardRequest) {
+	c.calls.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), shardCallTimeout)
+		defer cancel()
+		_, _ = c.callLeader(ctx, shard, req)
+	})
+}
+
 // methodFor returns the transport method of a request, and how long to wait before checking whether the node still leads.
 func methodFor(req *peerpb.ShardRequest) (method uint8, timeout time.Duration) {
 	switch req.Op.(type) {
@@ -157,6 +165,8 @@ func methodFor(req *peerpb.ShardRequest) (method uint8, timeout time.Duration) {
 	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
 		*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
 		return methodShardEnd, shardCallTimeout
+	case *peerpb.ShardRequest_Turn:
+		return methodShardTurn, shardCallTimeout
 	case *peerpb.ShardRequest_Meta:
 		return methodShardMeta, shardCallTimeout
 	case *peerpb.ShardRequest_Copy:
@@ -188,13 +198,20 @@ func (c *peerClient) callNode(
 
 // checkLeads returns an error if, as far as this node knows, a node is unreachable or does not lead the shard.
 func (c *peerClient) checkLeads(shard uint32, node string) error {
-	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {
-		return fmt.Errorf("node %s is unreachable: %w", node, context.DeadlineExceeded)
+	if err := c.checkReachable(node); err != nil {
+		return err
 	}
 	if r, ok := c.replicas.get(shard); ok {
 		if leader, _ := r.Leader(); leader != "" && leader != node {
 			return fmt.Errorf("node %s no longer leads shard %d: %w", node, shard, context.DeadlineExceeded)
 		}
+	}
+	return nil
+}
+
+func (c *peerClient) checkReachable(node string) error {
+	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {
+		return fmt.Errorf("node %s is unreachable: %w", node, context.DeadlineExceeded)
 	}
 	return nil
 }
@@ -230,7 +247,7 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 		err  error
 	}
 	responses := make(chan response, 1)
-	c.localCalls.Go(func() {
+	c.calls.Go(func() {
 		stack.Grow()
 		data, err := c.serve(ctx, node, body)
 		responses <- response{data, err}
@@ -304,6 +321,10 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 	ctx, stop := cancelWhen(ctx, shardCallTimeout, func() error {
 		if r.Group().MayBeDeposed() {
 			return r.NotLeader()
+		}
+		if req.GetTurn() != nil {
+			// Otherwise each turn of a lost coordinator would hold the keys until it expires, one after the other.
+			return c.checkReachable(from)
 		}
 		return nil
 	})

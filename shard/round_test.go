@@ -33,7 +33,7 @@ func TestRoundDuringRecovery(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		done := make(chan twophase.Result, 1)
-		key := r.Txns().BatchKeyOf(txn.Parts, false /* mayBeOrdered */)
+		key := r.Txns().BatchKeyOf(txn.Parts)
 		go func() { done <- r.Txns().ExecuteBatch(ctx, key, []*twophase.Txn{txn})[0] }()
 		net.SetDefaultLatency(100 * time.Millisecond) // prolongs the recovery
 		c.recoverWith(left...)

@@ -183,6 +183,7 @@ func (s *starter) listen(context.Context) error {
 	for method, serve := range handlers {
 		n.transport.Handle(method, serve)
 	}
+	n.transport.HandleWaiting(methodShardTurn, n.peerClient.serve)
 	n.transport.HandleJoin(n.joiner.serveJoin)
 	n.transport.Serve()
 	return nil
@@ -374,6 +375,10 @@ var _ replica.Host = host{}
 
 func (h host) CallLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	return h.node.peerClient.callLeader(ctx, shard, req)
+}
+
+func (h host) NotifyLeader(shard uint32, req *peerpb.ShardRequest) {
+	h.node.peerClient.notifyLeader(shard, req)
 }
 
 func (h host) CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {

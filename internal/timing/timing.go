@@ -134,4 +134,12 @@ const (
 	MinTxnLatch = 500 * time.Millisecond
 	// MaxLatch is the longest latch that a client requests and that a node grants.
 	MaxLatch = 2 * time.Second
+	// LatchFactor is how many times as long as the previous attempt a latch lasts, within these limits.
+	LatchFactor = 4
 )
+
+// TxnLatch returns how long a transaction latches its keys after an attempt that took the given time. The latch thus grows on a
+// slow network.
+func TxnLatch(took time.Duration) time.Duration {
+	return min(max(LatchFactor*took, MinTxnLatch), MaxLatch)
+}

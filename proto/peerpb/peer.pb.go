@@ -153,7 +153,7 @@ func (x IntegrityReply_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use IntegrityReply_State.Descriptor instead.
 func (IntegrityReply_State) EnumDescriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{66, 0}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{67, 0}
 }
 
 // Hello is the first message on a connection, from the node that dialed.
@@ -2507,10 +2507,10 @@ type ShardRequest struct {
 	//	*ShardRequest_Copy
 	//	*ShardRequest_Slots
 	//	*ShardRequest_Round
-	//	*ShardRequest_Wave
+	//	*ShardRequest_Turn
 	Op            isShardRequest_Op `protobuf_oneof:"op"`
 	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own latch
-	LimitsWait    bool              `protobuf:"varint,17,opt,name=limits_wait,json=limitsWait,proto3" json:"limits_wait,omitempty"`    // with prepare: limit the wait for a latch; older nodes ignore this
+	LimitsWait    bool              `protobuf:"varint,17,opt,name=limits_wait,json=limitsWait,proto3" json:"limits_wait,omitempty"`    // with prepare: limit the wait for a latch; only release 1.2 reads this
 	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2666,10 +2666,10 @@ func (x *ShardRequest) GetRound() *RoundRequest {
 	return nil
 }
 
-func (x *ShardRequest) GetWave() *WaveRequest {
+func (x *ShardRequest) GetTurn() *TurnRequest {
 	if x != nil {
-		if x, ok := x.Op.(*ShardRequest_Wave); ok {
-			return x.Wave
+		if x, ok := x.Op.(*ShardRequest_Turn); ok {
+			return x.Turn
 		}
 	}
 	return nil
@@ -2744,8 +2744,8 @@ type ShardRequest_Round struct {
 	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"` // requires feature level 4
 }
 
-type ShardRequest_Wave struct {
-	Wave *WaveRequest `protobuf:"bytes,16,opt,name=wave,proto3,oneof"` // requires feature level 6
+type ShardRequest_Turn struct {
+	Turn *TurnRequest `protobuf:"bytes,18,opt,name=turn,proto3,oneof"` // requires feature level 7
 }
 
 func (*ShardRequest_Prepare) isShardRequest_Op() {}
@@ -2770,7 +2770,7 @@ func (*ShardRequest_Slots) isShardRequest_Op() {}
 
 func (*ShardRequest_Round) isShardRequest_Op() {}
 
-func (*ShardRequest_Wave) isShardRequest_Op() {}
+func (*ShardRequest_Turn) isShardRequest_Op() {}
 
 type ShardReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2793,7 +2793,7 @@ type ShardReply struct {
 	//	*ShardReply_Copy
 	//	*ShardReply_Slots
 	//	*ShardReply_Round
-	//	*ShardReply_Wave
+	//	*ShardReply_Turn
 	Result        isShardReply_Result `protobuf_oneof:"result"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2954,10 +2954,10 @@ func (x *ShardReply) GetRound() *RoundReply {
 	return nil
 }
 
-func (x *ShardReply) GetWave() *WaveReply {
+func (x *ShardReply) GetTurn() *TurnReply {
 	if x != nil {
-		if x, ok := x.Result.(*ShardReply_Wave); ok {
-			return x.Wave
+		if x, ok := x.Result.(*ShardReply_Turn); ok {
+			return x.Turn
 		}
 	}
 	return nil
@@ -3007,8 +3007,8 @@ type ShardReply_Round struct {
 	Round *RoundReply `protobuf:"bytes,15,opt,name=round,proto3,oneof"`
 }
 
-type ShardReply_Wave struct {
-	Wave *WaveReply `protobuf:"bytes,16,opt,name=wave,proto3,oneof"`
+type ShardReply_Turn struct {
+	Turn *TurnReply `protobuf:"bytes,17,opt,name=turn,proto3,oneof"`
 }
 
 func (*ShardReply_Prepare) isShardReply_Result() {}
@@ -3031,7 +3031,7 @@ func (*ShardReply_Slots) isShardReply_Result() {}
 
 func (*ShardReply_Round) isShardReply_Result() {}
 
-func (*ShardReply_Wave) isShardReply_Result() {}
+func (*ShardReply_Turn) isShardReply_Result() {}
 
 // SlotsReply says which slots a shard has.
 type SlotsReply struct {
@@ -4479,7 +4479,7 @@ type PrepareReply struct {
 	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                         // fsm.Code
 	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                 // the revision of the Prepare
 	RangeCounts   []uint64                `protobuf:"varint,3,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"` // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
-	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // an older transaction holds the keys, so nothing was proposed
+	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // another request holds the keys, so nothing was proposed
 	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4553,7 +4553,7 @@ func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Resolves      []*logpb.Resolve       `protobuf:"bytes,1,rep,name=resolves,proto3" json:"resolves,omitempty"`
-	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // latches to release afterwards
+	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // latches to release; from feature level 7, also without resolves
 	Lazy          bool                   `protobuf:"varint,3,opt,name=lazy,proto3" json:"lazy,omitempty"`                                                // the resolves may wait for a log entry that is needed anyway; older nodes ignore this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4713,7 +4713,7 @@ type RoundReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One reply per prepare, or none if the participant declined them all.
 	Prepares      []*PrepareReply `protobuf:"bytes,1,rep,name=prepares,proto3" json:"prepares,omitempty"`
-	ServedNs      int64           `protobuf:"varint,2,opt,name=served_ns,json=servedNs,proto3" json:"served_ns,omitempty"` // how long the participant has worked on the round
+	ServedNs      int64           `protobuf:"varint,2,opt,name=served_ns,json=servedNs,proto3" json:"served_ns,omitempty"` // how long the participant has worked on the round; only release 1.2 reads this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4762,32 +4762,31 @@ func (x *RoundReply) GetServedNs() int64 {
 	return 0
 }
 
-// WaveRequest asks a sequencer to merge an anchor's rounds with those of other anchors, and to send them.
-type WaveRequest struct {
+// TurnRequest waits for a latch on the keys of a transaction's part. The transaction's next prepare names it as its own latch.
+type TurnRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Anchor        uint32                 `protobuf:"varint,1,opt,name=anchor,proto3" json:"anchor,omitempty"`
-	Participants  []uint32               `protobuf:"varint,2,rep,packed,name=participants,proto3" json:"participants,omitempty"`
-	Rounds        []*RoundRequest        `protobuf:"bytes,3,rep,name=rounds,proto3" json:"rounds,omitempty"`        // one for each participant
-	Revisions     uint32                 `protobuf:"varint,4,opt,name=revisions,proto3" json:"revisions,omitempty"` // how many commit revisions the anchor needs; see kvd.log.v1.Prepare.order
-	Probe         bool                   `protobuf:"varint,5,opt,name=probe,proto3" json:"probe,omitempty"`         // only asks for the order, and does not wait for a wave
+	Latch         uint64                 `protobuf:"fixed64,1,opt,name=latch,proto3" json:"latch,omitempty"`
+	Age           *logpb.Age             `protobuf:"bytes,2,opt,name=age,proto3" json:"age,omitempty"`
+	Accesses      []*LatchAccess         `protobuf:"bytes,3,rep,name=accesses,proto3" json:"accesses,omitempty"`
+	DurationMs    uint32                 `protobuf:"varint,4,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"` // from the grant until the latch expires
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *WaveRequest) Reset() {
-	*x = WaveRequest{}
+func (x *TurnRequest) Reset() {
+	*x = TurnRequest{}
 	mi := &file_peerpb_peer_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *WaveRequest) String() string {
+func (x *TurnRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*WaveRequest) ProtoMessage() {}
+func (*TurnRequest) ProtoMessage() {}
 
-func (x *WaveRequest) ProtoReflect() protoreflect.Message {
+func (x *TurnRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4799,74 +4798,65 @@ func (x *WaveRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use WaveRequest.ProtoReflect.Descriptor instead.
-func (*WaveRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use TurnRequest.ProtoReflect.Descriptor instead.
+func (*TurnRequest) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
 }
 
-func (x *WaveRequest) GetAnchor() uint32 {
+func (x *TurnRequest) GetLatch() uint64 {
 	if x != nil {
-		return x.Anchor
+		return x.Latch
 	}
 	return 0
 }
 
-func (x *WaveRequest) GetParticipants() []uint32 {
+func (x *TurnRequest) GetAge() *logpb.Age {
 	if x != nil {
-		return x.Participants
+		return x.Age
 	}
 	return nil
 }
 
-func (x *WaveRequest) GetRounds() []*RoundRequest {
+func (x *TurnRequest) GetAccesses() []*LatchAccess {
 	if x != nil {
-		return x.Rounds
+		return x.Accesses
 	}
 	return nil
 }
 
-func (x *WaveRequest) GetRevisions() uint32 {
+func (x *TurnRequest) GetDurationMs() uint32 {
 	if x != nil {
-		return x.Revisions
+		return x.DurationMs
 	}
 	return 0
 }
 
-func (x *WaveRequest) GetProbe() bool {
-	if x != nil {
-		return x.Probe
-	}
-	return false
-}
-
-// WaveReply has the participants' replies to a WaveRequest.
-type WaveReply struct {
+// LatchAccess is a conflict.Access.
+type LatchAccess struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Order         uint64                 `protobuf:"fixed64,1,opt,name=order,proto3" json:"order,omitempty"`                                     // identifies the sequencer for as long as it leads its shard
-	Rounds        []*RoundReply          `protobuf:"bytes,2,rep,name=rounds,proto3" json:"rounds,omitempty"`                                     // one for each round of the request
-	Answered      []bool                 `protobuf:"varint,3,rep,packed,name=answered,proto3" json:"answered,omitempty"`                         // for each round; if not, the participant may or may not execute it
-	FirstRevision uint64                 `protobuf:"varint,4,opt,name=first_revision,json=firstRevision,proto3" json:"first_revision,omitempty"` // of the consecutive commit revisions
-	// The wave was large, and had prepares of this anchor. The next one waits for another request, even one without rounds.
-	ExpectsRequest bool  `protobuf:"varint,5,opt,name=expects_request,json=expectsRequest,proto3" json:"expects_request,omitempty"`
-	HeldNs         int64 `protobuf:"varint,6,opt,name=held_ns,json=heldNs,proto3" json:"held_ns,omitempty"` // how long the request has waited for its wave
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	Kind          uint32                 `protobuf:"varint,1,opt,name=kind,proto3" json:"kind,omitempty"` // 0: keys, 1: a lock, 2: a lease
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	IsRange       bool                   `protobuf:"varint,4,opt,name=is_range,json=isRange,proto3" json:"is_range,omitempty"`
+	IsWrite       bool                   `protobuf:"varint,5,opt,name=is_write,json=isWrite,proto3" json:"is_write,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
-func (x *WaveReply) Reset() {
-	*x = WaveReply{}
+func (x *LatchAccess) Reset() {
+	*x = LatchAccess{}
 	mi := &file_peerpb_peer_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *WaveReply) String() string {
+func (x *LatchAccess) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*WaveReply) ProtoMessage() {}
+func (*LatchAccess) ProtoMessage() {}
 
-func (x *WaveReply) ProtoReflect() protoreflect.Message {
+func (x *LatchAccess) ProtoReflect() protoreflect.Message {
 	mi := &file_peerpb_peer_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4878,51 +4868,88 @@ func (x *WaveReply) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use WaveReply.ProtoReflect.Descriptor instead.
-func (*WaveReply) Descriptor() ([]byte, []int) {
+// Deprecated: Use LatchAccess.ProtoReflect.Descriptor instead.
+func (*LatchAccess) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
 }
 
-func (x *WaveReply) GetOrder() uint64 {
+func (x *LatchAccess) GetKind() uint32 {
 	if x != nil {
-		return x.Order
+		return x.Kind
 	}
 	return 0
 }
 
-func (x *WaveReply) GetRounds() []*RoundReply {
+func (x *LatchAccess) GetStart() []byte {
 	if x != nil {
-		return x.Rounds
+		return x.Start
 	}
 	return nil
 }
 
-func (x *WaveReply) GetAnswered() []bool {
+func (x *LatchAccess) GetEnd() []byte {
 	if x != nil {
-		return x.Answered
+		return x.End
 	}
 	return nil
 }
 
-func (x *WaveReply) GetFirstRevision() uint64 {
+func (x *LatchAccess) GetIsRange() bool {
 	if x != nil {
-		return x.FirstRevision
-	}
-	return 0
-}
-
-func (x *WaveReply) GetExpectsRequest() bool {
-	if x != nil {
-		return x.ExpectsRequest
+		return x.IsRange
 	}
 	return false
 }
 
-func (x *WaveReply) GetHeldNs() int64 {
+func (x *LatchAccess) GetIsWrite() bool {
 	if x != nil {
-		return x.HeldNs
+		return x.IsWrite
 	}
-	return 0
+	return false
+}
+
+type TurnReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Granted       bool                   `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"` // if not, the queue is full, or the latch was released while it waited
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TurnReply) Reset() {
+	*x = TurnReply{}
+	mi := &file_peerpb_peer_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TurnReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TurnReply) ProtoMessage() {}
+
+func (x *TurnReply) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TurnReply.ProtoReflect.Descriptor instead.
+func (*TurnReply) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *TurnReply) GetGranted() bool {
+	if x != nil {
+		return x.Granted
+	}
+	return false
 }
 
 // InquireRequest queries the anchor for the outcome of attempts.
@@ -4935,7 +4962,7 @@ type InquireRequest struct {
 
 func (x *InquireRequest) Reset() {
 	*x = InquireRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4947,7 +4974,7 @@ func (x *InquireRequest) String() string {
 func (*InquireRequest) ProtoMessage() {}
 
 func (x *InquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4960,7 +4987,7 @@ func (x *InquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireRequest.ProtoReflect.Descriptor instead.
 func (*InquireRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *InquireRequest) GetIds() []*logpb.TxnID {
@@ -4984,7 +5011,7 @@ type InquireReply struct {
 
 func (x *InquireReply) Reset() {
 	*x = InquireReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4996,7 +5023,7 @@ func (x *InquireReply) String() string {
 func (*InquireReply) ProtoMessage() {}
 
 func (x *InquireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5009,7 +5036,7 @@ func (x *InquireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireReply.ProtoReflect.Descriptor instead.
 func (*InquireReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *InquireReply) GetVerdicts() []*Verdict {
@@ -5055,7 +5082,7 @@ type Verdict struct {
 
 func (x *Verdict) Reset() {
 	*x = Verdict{}
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5067,7 +5094,7 @@ func (x *Verdict) String() string {
 func (*Verdict) ProtoMessage() {}
 
 func (x *Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5080,7 +5107,7 @@ func (x *Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
 func (*Verdict) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Verdict) GetRunning() bool {
@@ -5125,7 +5152,7 @@ type TxnResultsRequest struct {
 
 func (x *TxnResultsRequest) Reset() {
 	*x = TxnResultsRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5137,7 +5164,7 @@ func (x *TxnResultsRequest) String() string {
 func (*TxnResultsRequest) ProtoMessage() {}
 
 func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5150,7 +5177,7 @@ func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsRequest.ProtoReflect.Descriptor instead.
 func (*TxnResultsRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *TxnResultsRequest) GetRevision() uint64 {
@@ -5191,7 +5218,7 @@ type TxnResultsReply struct {
 
 func (x *TxnResultsReply) Reset() {
 	*x = TxnResultsReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5203,7 +5230,7 @@ func (x *TxnResultsReply) String() string {
 func (*TxnResultsReply) ProtoMessage() {}
 
 func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5216,7 +5243,7 @@ func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsReply.ProtoReflect.Descriptor instead.
 func (*TxnResultsReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *TxnResultsReply) GetResults() []*kvdpb.TxnResult {
@@ -5251,7 +5278,7 @@ type IntegrityRequest struct {
 
 func (x *IntegrityRequest) Reset() {
 	*x = IntegrityRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5263,7 +5290,7 @@ func (x *IntegrityRequest) String() string {
 func (*IntegrityRequest) ProtoMessage() {}
 
 func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5276,7 +5303,7 @@ func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityRequest.ProtoReflect.Descriptor instead.
 func (*IntegrityRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *IntegrityRequest) GetShard() uint32 {
@@ -5368,7 +5395,7 @@ type OpenCopy struct {
 
 func (x *OpenCopy) Reset() {
 	*x = OpenCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5380,7 +5407,7 @@ func (x *OpenCopy) String() string {
 func (*OpenCopy) ProtoMessage() {}
 
 func (x *OpenCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5393,7 +5420,7 @@ func (x *OpenCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenCopy.ProtoReflect.Descriptor instead.
 func (*OpenCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *OpenCopy) GetMinIndex() uint64 {
@@ -5421,7 +5448,7 @@ type ReadCopy struct {
 
 func (x *ReadCopy) Reset() {
 	*x = ReadCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5433,7 +5460,7 @@ func (x *ReadCopy) String() string {
 func (*ReadCopy) ProtoMessage() {}
 
 func (x *ReadCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5446,7 +5473,7 @@ func (x *ReadCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopy.ProtoReflect.Descriptor instead.
 func (*ReadCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ReadCopy) GetCopy() uint64 {
@@ -5475,7 +5502,7 @@ type CompareRequest struct {
 
 func (x *CompareRequest) Reset() {
 	*x = CompareRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5487,7 +5514,7 @@ func (x *CompareRequest) String() string {
 func (*CompareRequest) ProtoMessage() {}
 
 func (x *CompareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5500,7 +5527,7 @@ func (x *CompareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareRequest.ProtoReflect.Descriptor instead.
 func (*CompareRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *CompareRequest) GetRevision() uint64 {
@@ -5535,7 +5562,7 @@ type Outvoted struct {
 
 func (x *Outvoted) Reset() {
 	*x = Outvoted{}
-	mi := &file_peerpb_peer_proto_msgTypes[65]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5547,7 +5574,7 @@ func (x *Outvoted) String() string {
 func (*Outvoted) ProtoMessage() {}
 
 func (x *Outvoted) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[65]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5560,7 +5587,7 @@ func (x *Outvoted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outvoted.ProtoReflect.Descriptor instead.
 func (*Outvoted) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{65}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Outvoted) GetNumber() uint64 {
@@ -5599,7 +5626,7 @@ type IntegrityReply struct {
 
 func (x *IntegrityReply) Reset() {
 	*x = IntegrityReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[66]
+	mi := &file_peerpb_peer_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5611,7 +5638,7 @@ func (x *IntegrityReply) String() string {
 func (*IntegrityReply) ProtoMessage() {}
 
 func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[66]
+	mi := &file_peerpb_peer_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5624,7 +5651,7 @@ func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityReply.ProtoReflect.Descriptor instead.
 func (*IntegrityReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{66}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *IntegrityReply) GetState() IntegrityReply_State {
@@ -5922,7 +5949,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x8b\x06\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x91\x06\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -5941,12 +5968,12 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04copy\x18\f \x01(\v2\x18.kvd.peer.v1.CopyRequestH\x00R\x04copy\x12\x16\n" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
 	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12.\n" +
-	"\x04wave\x18\x10 \x01(\v2\x18.kvd.peer.v1.WaveRequestH\x00R\x04wave\x12!\n" +
+	"\x04turn\x18\x12 \x01(\v2\x18.kvd.peer.v1.TurnRequestH\x00R\x04turn\x12!\n" +
 	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x1f\n" +
 	"\vlimits_wait\x18\x11 \x01(\bR\n" +
 	"limitsWait\x12\x12\n" +
 	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
-	"\x02op\"\xf1\x05\n" +
+	"\x02opJ\x04\b\x10\x10\x11\"\xf7\x05\n" +
 	"\n" +
 	"ShardReply\x12\x1d\n" +
 	"\n" +
@@ -5968,8 +5995,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04copy\x18\r \x01(\v2\x16.kvd.peer.v1.CopyReplyH\x00R\x04copy\x12/\n" +
 	"\x05slots\x18\x0e \x01(\v2\x17.kvd.peer.v1.SlotsReplyH\x00R\x05slots\x12/\n" +
 	"\x05round\x18\x0f \x01(\v2\x17.kvd.peer.v1.RoundReplyH\x00R\x05round\x12,\n" +
-	"\x04wave\x18\x10 \x01(\v2\x16.kvd.peer.v1.WaveReplyH\x00R\x04waveB\b\n" +
-	"\x06result\"\xfe\x01\n" +
+	"\x04turn\x18\x11 \x01(\v2\x16.kvd.peer.v1.TurnReplyH\x00R\x04turnB\b\n" +
+	"\x06resultJ\x04\b\x10\x10\x11\"\xfe\x01\n" +
 	"\n" +
 	"SlotsReply\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\fR\x05slots\x12\x16\n" +
@@ -6106,20 +6133,21 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\n" +
 	"RoundReply\x125\n" +
 	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\x12\x1b\n" +
-	"\tserved_ns\x18\x02 \x01(\x03R\bservedNs\"\xb0\x01\n" +
-	"\vWaveRequest\x12\x16\n" +
-	"\x06anchor\x18\x01 \x01(\rR\x06anchor\x12\"\n" +
-	"\fparticipants\x18\x02 \x03(\rR\fparticipants\x121\n" +
-	"\x06rounds\x18\x03 \x03(\v2\x19.kvd.peer.v1.RoundRequestR\x06rounds\x12\x1c\n" +
-	"\trevisions\x18\x04 \x01(\rR\trevisions\x12\x14\n" +
-	"\x05probe\x18\x05 \x01(\bR\x05probe\"\xd7\x01\n" +
-	"\tWaveReply\x12\x14\n" +
-	"\x05order\x18\x01 \x01(\x06R\x05order\x12/\n" +
-	"\x06rounds\x18\x02 \x03(\v2\x17.kvd.peer.v1.RoundReplyR\x06rounds\x12\x1a\n" +
-	"\banswered\x18\x03 \x03(\bR\banswered\x12%\n" +
-	"\x0efirst_revision\x18\x04 \x01(\x04R\rfirstRevision\x12'\n" +
-	"\x0fexpects_request\x18\x05 \x01(\bR\x0eexpectsRequest\x12\x17\n" +
-	"\aheld_ns\x18\x06 \x01(\x03R\x06heldNs\"5\n" +
+	"\tserved_ns\x18\x02 \x01(\x03R\bservedNs\"\x9d\x01\n" +
+	"\vTurnRequest\x12\x14\n" +
+	"\x05latch\x18\x01 \x01(\x06R\x05latch\x12!\n" +
+	"\x03age\x18\x02 \x01(\v2\x0f.kvd.log.v1.AgeR\x03age\x124\n" +
+	"\baccesses\x18\x03 \x03(\v2\x18.kvd.peer.v1.LatchAccessR\baccesses\x12\x1f\n" +
+	"\vduration_ms\x18\x04 \x01(\rR\n" +
+	"durationMs\"\x7f\n" +
+	"\vLatchAccess\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\rR\x04kind\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12\x19\n" +
+	"\bis_range\x18\x04 \x01(\bR\aisRange\x12\x19\n" +
+	"\bis_write\x18\x05 \x01(\bR\aisWrite\"%\n" +
+	"\tTurnReply\x12\x18\n" +
+	"\agranted\x18\x01 \x01(\bR\agranted\"5\n" +
 	"\x0eInquireRequest\x12#\n" +
 	"\x03ids\x18\x01 \x03(\v2\x11.kvd.log.v1.TxnIDR\x03ids\"\x8a\x01\n" +
 	"\fInquireReply\x120\n" +
@@ -6210,7 +6238,7 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
 	(IntegrityReply_State)(0),        // 1: kvd.peer.v1.IntegrityReply.State
@@ -6268,125 +6296,127 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*ResolveReply)(nil),             // 53: kvd.peer.v1.ResolveReply
 	(*RoundRequest)(nil),             // 54: kvd.peer.v1.RoundRequest
 	(*RoundReply)(nil),               // 55: kvd.peer.v1.RoundReply
-	(*WaveRequest)(nil),              // 56: kvd.peer.v1.WaveRequest
-	(*WaveReply)(nil),                // 57: kvd.peer.v1.WaveReply
-	(*InquireRequest)(nil),           // 58: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 59: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 60: kvd.peer.v1.Verdict
-	(*TxnResultsRequest)(nil),        // 61: kvd.peer.v1.TxnResultsRequest
-	(*TxnResultsReply)(nil),          // 62: kvd.peer.v1.TxnResultsReply
-	(*IntegrityRequest)(nil),         // 63: kvd.peer.v1.IntegrityRequest
-	(*OpenCopy)(nil),                 // 64: kvd.peer.v1.OpenCopy
-	(*ReadCopy)(nil),                 // 65: kvd.peer.v1.ReadCopy
-	(*CompareRequest)(nil),           // 66: kvd.peer.v1.CompareRequest
-	(*Outvoted)(nil),                 // 67: kvd.peer.v1.Outvoted
-	(*IntegrityReply)(nil),           // 68: kvd.peer.v1.IntegrityReply
-	(*kvdpb.Node)(nil),               // 69: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 70: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 71: kvd.log.v1.Prepare
-	(*logpb.LeaseRegisterSlot)(nil),  // 72: kvd.log.v1.LeaseRegisterSlot
-	(*logpb.LeaseDrop)(nil),          // 73: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 74: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 75: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 76: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 77: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 78: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 79: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 80: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 81: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 82: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 83: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 84: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 85: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 86: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 87: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 88: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 89: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 90: kvd.log.v1.LeaseSlot
-	(*logpb.BranchRejections)(nil),   // 91: kvd.log.v1.BranchRejections
-	(*logpb.Resolve)(nil),            // 92: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 93: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 94: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 95: kvd.v1.TxnResult
+	(*TurnRequest)(nil),              // 56: kvd.peer.v1.TurnRequest
+	(*LatchAccess)(nil),              // 57: kvd.peer.v1.LatchAccess
+	(*TurnReply)(nil),                // 58: kvd.peer.v1.TurnReply
+	(*InquireRequest)(nil),           // 59: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 60: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 61: kvd.peer.v1.Verdict
+	(*TxnResultsRequest)(nil),        // 62: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 63: kvd.peer.v1.TxnResultsReply
+	(*IntegrityRequest)(nil),         // 64: kvd.peer.v1.IntegrityRequest
+	(*OpenCopy)(nil),                 // 65: kvd.peer.v1.OpenCopy
+	(*ReadCopy)(nil),                 // 66: kvd.peer.v1.ReadCopy
+	(*CompareRequest)(nil),           // 67: kvd.peer.v1.CompareRequest
+	(*Outvoted)(nil),                 // 68: kvd.peer.v1.Outvoted
+	(*IntegrityReply)(nil),           // 69: kvd.peer.v1.IntegrityReply
+	(*kvdpb.Node)(nil),               // 70: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 71: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 72: kvd.log.v1.Prepare
+	(*logpb.LeaseRegisterSlot)(nil),  // 73: kvd.log.v1.LeaseRegisterSlot
+	(*logpb.LeaseDrop)(nil),          // 74: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 75: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 76: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 77: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 78: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 79: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 80: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 81: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 82: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 83: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 84: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 85: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 86: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 87: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 88: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 89: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 90: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 91: kvd.log.v1.LeaseSlot
+	(*logpb.BranchRejections)(nil),   // 92: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 93: kvd.log.v1.Resolve
+	(*logpb.Age)(nil),                // 94: kvd.log.v1.Age
+	(*logpb.TxnID)(nil),              // 95: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 96: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 97: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
 	6,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	13, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	15, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	69, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	70, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
 	21, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
 	20, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	70, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	71, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	23, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
 	27, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
 	25, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
 	26, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
 	24, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
-	71, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	72, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
 	52, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	58, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	61, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
-	72, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	73, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	59, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	62, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	73, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	74, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
 	37, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
 	35, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
 	54, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
-	56, // 22: kvd.peer.v1.ShardRequest.wave:type_name -> kvd.peer.v1.WaveRequest
+	56, // 22: kvd.peer.v1.ShardRequest.turn:type_name -> kvd.peer.v1.TurnRequest
 	51, // 23: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
 	53, // 24: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	59, // 25: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	62, // 26: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	60, // 25: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	63, // 26: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
 	49, // 27: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
 	50, // 28: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
 	42, // 29: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
 	36, // 30: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
 	33, // 31: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
 	55, // 32: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
-	57, // 33: kvd.peer.v1.ShardReply.wave:type_name -> kvd.peer.v1.WaveReply
+	58, // 33: kvd.peer.v1.ShardReply.turn:type_name -> kvd.peer.v1.TurnReply
 	34, // 34: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
-	74, // 35: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	75, // 36: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	75, // 35: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	76, // 36: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
 	22, // 37: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
 	38, // 38: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
 	41, // 39: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	69, // 40: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	76, // 41: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	70, // 40: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	77, // 41: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
 	44, // 42: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
 	40, // 43: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
-	77, // 44: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	78, // 44: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
 	39, // 45: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
-	78, // 46: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
-	79, // 47: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	79, // 48: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	80, // 49: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	81, // 50: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	70, // 51: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	79, // 46: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
+	80, // 47: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	80, // 48: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	81, // 49: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	82, // 50: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	71, // 51: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
 	45, // 52: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	82, // 53: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
-	83, // 54: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	83, // 53: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
+	84, // 54: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
 	43, // 55: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
-	84, // 56: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
-	85, // 57: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	86, // 58: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	87, // 59: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	88, // 60: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	89, // 61: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	90, // 62: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
-	91, // 63: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
-	92, // 64: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	85, // 56: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
+	86, // 57: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	87, // 58: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	88, // 59: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	89, // 60: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	90, // 61: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	91, // 62: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
+	92, // 63: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	93, // 64: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
 	52, // 65: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
 	51, // 66: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	54, // 67: kvd.peer.v1.WaveRequest.rounds:type_name -> kvd.peer.v1.RoundRequest
-	55, // 68: kvd.peer.v1.WaveReply.rounds:type_name -> kvd.peer.v1.RoundReply
-	93, // 69: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	60, // 70: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	94, // 71: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	95, // 72: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	64, // 73: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
-	65, // 74: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
-	66, // 75: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
-	67, // 76: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	94, // 67: kvd.peer.v1.TurnRequest.age:type_name -> kvd.log.v1.Age
+	57, // 68: kvd.peer.v1.TurnRequest.accesses:type_name -> kvd.peer.v1.LatchAccess
+	95, // 69: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	61, // 70: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	96, // 71: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	97, // 72: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	65, // 73: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	66, // 74: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	67, // 75: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	68, // 76: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
 	1,  // 77: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
 	78, // [78:78] is the sub-list for method output_type
 	78, // [78:78] is the sub-list for method input_type
@@ -6412,7 +6442,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardRequest_Copy)(nil),
 		(*ShardRequest_Slots)(nil),
 		(*ShardRequest_Round)(nil),
-		(*ShardRequest_Wave)(nil),
+		(*ShardRequest_Turn)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[30].OneofWrappers = []any{
 		(*ShardReply_Prepare)(nil),
@@ -6425,7 +6455,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardReply_Copy)(nil),
 		(*ShardReply_Slots)(nil),
 		(*ShardReply_Round)(nil),
-		(*ShardReply_Wave)(nil),
+		(*ShardReply_Turn)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[35].OneofWrappers = []any{
 		(*MetaRequest_Members)(nil),
@@ -6441,8 +6471,8 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[59].OneofWrappers = []any{}
-	file_peerpb_peer_proto_msgTypes[61].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[60].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[62].OneofWrappers = []any{
 		(*IntegrityRequest_OpenCopy)(nil),
 		(*IntegrityRequest_ReadCopy)(nil),
 		(*IntegrityRequest_Compare)(nil),
@@ -6454,7 +6484,7 @@ func file_peerpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

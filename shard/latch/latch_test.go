@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"os"
 	"slices"
@@ -20,6 +21,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
+
+var youngest = fsm.Age{Revision: math.MaxUint64}
 
 // story plays the lines of testdata/turns.txt on a table.
 type story struct {
@@ -64,22 +67,17 @@ func (s *story) runLine(line string) string {
 		return s.newlyGranted()
 	}
 
-	if words[1] == "resolves" {
-		if s.table.MarkResolving(s.ids[name]) {
-			return "awaited"
-		}
-		return ""
-	}
-
-	q := Request{ID: ID{Txn: fsm.TxnID{Seq: numberFromName(name)}}, Age: YoungestAge}
+	q := Request{ID: ID{Txn: fsm.TxnID{Seq: numberFromName(name)}}, Age: youngest}
 	for i := 1; i < len(words); i++ {
 		switch words[i] {
 		case "client":
 			q.ID = ID{ClientLatch: numberFromName(name)}
 		case "patient":
-			q.AlwaysWaits = true
-		case "evicts":
-			q.EvictsClients = true
+			q.Waits = true
+		case "turn":
+			q.ID, q.IsTurn, q.Waits = ID{ClientLatch: numberFromName(name)}, true, true
+		case "moves":
+			q.MovesSlots = true
 		case "joins":
 			q.JoinsSlice = true
 		case "order":
@@ -104,8 +102,8 @@ func (s *story) runLine(line string) string {
 	}
 
 	l, err := s.table.addOrShare(q)
-	if errors.Is(err, ErrDied) {
-		return "dies"
+	if errors.Is(err, ErrConflict) {
+		return "conflicts"
 	}
 	s.ids[name] = q.ID
 	select {
@@ -163,8 +161,7 @@ func TestLatchStories(t *testing.T) {
 }
 
 // TestRandomRequestsFinish: random transactions, client latches and writes over the tables of three shards are all
-// served in the end. An older transaction must not wait for a client latch in one shard while
-// its client waits for it in another.
+// served in the end. An attempt under a client latch never conflicts.
 func TestRandomRequestsFinish(t *testing.T) {
 	seed := seeded.Seed(t)
 	tables := []*Table{newTable(), newTable(), newTable()}
@@ -206,8 +203,7 @@ func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
 		table := tables[rng.IntN(len(tables))]
 		q := want()
 		q.ID = table.NewWriteID()
-		q.Age = YoungestAge
-		q.AlwaysWaits = true
+		q.Waits = true
 		defer table.Release(q.ID)
 		return table.Acquire(ctx, q)
 	}
@@ -221,7 +217,7 @@ func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
 		clientLatch.ClientLatch = age
 		for i, table := range tables {
 			q := wants[i]
-			q.ID, q.AlwaysWaits = clientLatch, true
+			q.ID, q.Waits = clientLatch, true
 			defer table.Release(clientLatch)
 			if err := table.Acquire(ctx, q); err != nil {
 				return err
@@ -245,7 +241,7 @@ func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
 			table.Release(id)
 		}
 
-		if !errors.Is(err, ErrDied) {
+		if !errors.Is(err, ErrConflict) {
 			return err
 		}
 		if clientLatch.ClientLatch != 0 {
@@ -264,7 +260,7 @@ func TestLatchesEnd(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	gone := errors.New("gone")
 	ended := make(chan error, 2)
-	go func() { ended <- table.Acquire(ctx, Request{ID: table.NewWriteID(), Accesses: key, AlwaysWaits: true}) }()
+	go func() { ended <- table.Acquire(ctx, Request{ID: table.NewWriteID(), Accesses: key, Waits: true}) }()
 	cancel(gone)
 	if err := <-ended; !errors.Is(err, gone) {
 		t.Error(err)
@@ -272,7 +268,7 @@ func TestLatchesEnd(t *testing.T) {
 
 	for range 2 { // the second joins the first
 		go func() {
-			ended <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 7}, Accesses: key, AlwaysWaits: true})
+			ended <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 7}, Accesses: key, Waits: true})
 		}()
 	}
 	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a waiter", func() bool {
@@ -310,12 +306,12 @@ func TestEvictedWaiterQueuesAgain(t *testing.T) {
 		table.Grant(Request{ID: ID{ClientLatch: 1}, Accesses: key})
 		granted := make(chan error, 1)
 		go func() {
-			granted <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 2}, Accesses: key, AlwaysWaits: true})
+			granted <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 2}, Accesses: key, Waits: true})
 		}()
 		synctest.Wait()
 
-		move := Request{ID: ID{Txn: fsm.TxnID{Seq: 1}}, Age: YoungestAge, Accesses: conflict.Everything(), EvictsClients: true}
-		if err := table.TryAcquire(move); err != nil {
+		move := Request{ID: ID{Txn: fsm.TxnID{Seq: 1}}, Accesses: conflict.Everything(), MovesSlots: true}
+		if err := table.Acquire(t.Context(), move); err != nil {
 			t.Fatalf("the move got %v, want its latch at once", err)
 		}
 		synctest.Wait()
@@ -328,24 +324,4 @@ func TestEvictedWaiterQueuesAgain(t *testing.T) {
 			t.Errorf("the client got %v after the move, want its latch", err)
 		}
 	})
-}
-
-// TestRetryWaitsForEarlierAttempt: of two attempts at one transaction, the later one waits and the earlier one dies.
-func TestRetryWaitsForEarlierAttempt(t *testing.T) {
-	attempt := func(seq uint64) Request {
-		return Request{
-			ID:       ID{Txn: fsm.TxnID{AnchorShard: 1, Term: 1, Seq: seq}},
-			Age:      fsm.Age{Revision: 5, ClientID: 7},
-			Accesses: []conflict.Access{conflict.Key([]byte("k"), true /* write */)},
-		}
-	}
-	table := New(func(time.Duration) {})
-	table.Grant(attempt(2))
-
-	if err := table.TryAcquire(attempt(3)); !errors.Is(err, ErrLocked) {
-		t.Errorf("the later attempt got %v, want it to wait", err)
-	}
-	if err := table.TryAcquire(attempt(1)); !errors.Is(err, ErrDied) {
-		t.Errorf("the earlier attempt got %v, want it to die", err)
-	}
 }

@@ -22,15 +22,15 @@ func TestCommitCostIsLinear(t *testing.T) {
 		}
 	}
 	for i := range uint64(waiters) {
-		add(Request{ID: ID{ClientLatch: i + 1}, Accesses: hot, AlwaysWaits: true})
+		add(Request{ID: ID{ClientLatch: i + 1}, Accesses: hot, Waits: true})
 	}
 
 	// Following this link panics.
 	table.latches[ID{ClientLatch: waiters}].waiters = []*latch{nil}
 
-	// The commit also writes a key that it has not latched, and that a younger transaction holds.
-	other := conflict.Key([]byte("other"), true)
-	add(Request{ID: ID{Txn: fsm.TxnID{Term: 2}}, Age: YoungestAge, Accesses: []conflict.Access{other}})
+	// The commit also reads a key that it has not latched, and that another transaction reads too.
+	other := conflict.Key([]byte("other"), false)
+	add(Request{ID: ID{Txn: fsm.TxnID{Term: 2}}, Age: youngest, Accesses: []conflict.Access{other}})
 
 	commit := ID{Txn: fsm.TxnID{Term: 1}}
 	add(Request{ID: commit, Accesses: append(hot, other), OwnClientLatch: 1})
@@ -49,7 +49,7 @@ func TestAbandonedWaitersAreFreed(t *testing.T) {
 	const keyBytes = 64
 	addWrite := func(key []byte) *latch {
 		accesses := []conflict.Access{conflict.Key(key, true /* write */)}
-		l, err := table.addOrShare(Request{ID: table.NewWriteID(), Accesses: accesses, AlwaysWaits: true})
+		l, err := table.addOrShare(Request{ID: table.NewWriteID(), Accesses: accesses, Waits: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,7 +89,7 @@ func TestLinksAreBounded(t *testing.T) {
 	add := func(key string, ownLatch uint64) error {
 		ids = append(ids, ID{ClientLatch: uint64(len(ids) + 1)})
 		accesses := []conflict.Access{conflict.Key([]byte(key), true /* write */)}
-		_, err := table.addOrShare(Request{ID: ids[len(ids)-1], Accesses: accesses, AlwaysWaits: true, OwnClientLatch: ownLatch})
+		_, err := table.addOrShare(Request{ID: ids[len(ids)-1], Accesses: accesses, Waits: true, OwnClientLatch: ownLatch})
 		return err
 	}
 

@@ -25,7 +25,7 @@ type ClientLatch struct {
 	// Accesses are the reads and writes that the client is going to do. A read excludes writers, a write also excludes
 	// readers.
 	Accesses []conflict.Access
-	// AlwaysWaits makes the latch wait for any conflicting latch, instead of failing if that one is older. This cannot
+	// AlwaysWaits makes the latch wait for any conflicting latch, instead of failing. This cannot
 	// deadlock as long as the client's other latches are all in shards with lower ids. The protocol calls it HoldRequest.Patient.
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
@@ -46,23 +46,17 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (<-chan struct{}
 
 	id := latch.ID{ClientLatch: h.ID}
 	req := latch.Request{
-		ID:          id,
-		Age:         h.Age,
-		Accesses:    h.Accesses,
-		AlwaysWaits: h.AlwaysWaits,
-		JoinsSlice:  h.JoinsSlice,
+		ID:         id,
+		Age:        h.Age,
+		Accesses:   h.Accesses,
+		Waits:      h.AlwaysWaits,
+		JoinsSlice: h.JoinsSlice,
 	}
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
 	released := l.Latches.Done(id)
-	time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() {
-		select {
-		case <-released: // the client may have requested another latch with this ID since
-		default:
-			l.Latches.Release(id)
-		}
-	})
+	l.Latches.ExpireAfter(id, h.Duration)
 
 	// The latch only holds back new requests. Wait for the writes that are ahead of it: first those in the queue, and then
 	// the intents, which are the pending writes of prepared cross-shard transactions.

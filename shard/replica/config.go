@@ -67,6 +67,8 @@ type Host interface {
 	// CallLeader sends a request to another shard's leader. It retries until the leader responds or ctx is done, and fails
 	// with slot.ErrWrongShard if the shard does not own the request's slots.
 	CallLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
+	// NotifyLeader sends a request to a shard's leader in the background. It may be lost.
+	NotifyLeader(shard uint32, req *peerpb.ShardRequest)
 	// CallMeta sends a request to the leader of the meta shard.
 	CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error)
 	// ReportSoon makes the node send its next report to the meta shard immediately.

@@ -184,7 +184,7 @@ func (v *mover) recordFailedHandOver(slots *slot.Set, first uint16, released boo
 		v.retryAt = time.Now().Add(v.retryPause)
 		return v.handOverErr
 
-	case errors.Is(err, latch.ErrDied):
+	case errors.Is(err, latch.ErrConflict):
 		v.handOverErr = errors.New("blocked by transactions")
 		return v.handOverErr
 

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -34,6 +35,15 @@ const (
 	stateAbandoned               // the caller has stopped waiting
 )
 
+// urgency says when a queued group is a reason for a log entry. Any entry takes all groups that fit.
+type urgency uint8
+
+const (
+	lazy      urgency = iota // once proposal.hurry is closed, or after twophase.MaxLazyDelay
+	paced                    // unless the pacer pauses
+	immediate                // always
+)
+
 // proposal is a group of commands whose caller waits for the outcomes.
 type proposal struct {
 	group         *logpb.Group
@@ -44,22 +54,25 @@ type proposal struct {
 	// uncancellable proposals wait for the outcome once they are in an entry, even after their context has ended. For them,
 	// consensus.ErrOutcomeUnknown means that leadership has ended.
 	uncancellable bool
-	// hurry makes the proposal lazy: it is no reason for an entry until this channel is closed, or twophase.MaxLazyDelay has passed.
-	hurry <-chan struct{}
-	state atomic.Uint32
-	done  chan struct{} // receives once, after outcomes and err are set
+	urgency       urgency
+	hurry         <-chan struct{} // ends the wait of a lazy proposal
+	onQueued      func()          // if set, it is called once later groups will follow this one
+	arrival       uint64          // position among all groups that were queued
+	state         atomic.Uint32
+	done          chan struct{} // receives once, after outcomes and err are set
 
 	outcomes []fsm.Outcome
 	err      error
 }
 
-// newProposal returns a proposal of g. The caller may set aboveRevision, uncancellable and hurry before it is queued.
+// newProposal returns a proposal of g. The caller may set its options before it is queued.
 func newProposal(g *logpb.Group) *proposal {
 	return &proposal{
-		group: g,
-		size:  g.SizeVT(),
-		call:  &Call{PermissionsRevision: InternalPermissionsRevision},
-		done:  make(chan struct{}, 1),
+		group:   g,
+		urgency: immediate,
+		size:    g.SizeVT(),
+		call:    &Call{PermissionsRevision: InternalPermissionsRevision},
+		done:    make(chan struct{}, 1),
 	}
 }
 
@@ -127,12 +140,13 @@ type queue struct {
 	maxCount   int
 	maxBytes   int
 	batchBytes int           // size of a full batch
-	wake       chan struct{} // signalled when an entry becomes due, and when a full batch waits
+	wake       chan struct{} // signalled when the urgency rises, and when a full batch waits
 
-	mu     sync.Mutex // guards what follows
-	groups fairQueue
-	due    bool  // not all groups are lazy; undefined if there are none
-	err    error // set by close; returned to all groups
+	mu       sync.Mutex // guards what follows
+	groups   fairQueue
+	urgency  urgency // highest of the groups; undefined if there are none
+	arrivals uint64
+	err      error // set by close; returned to all groups
 }
 
 func newQueue(maxCount, maxBytes, batchBytes int) *queue {
@@ -158,11 +172,15 @@ func (q *queue) push(p *proposal) error {
 		return ErrOverloaded
 	}
 
-	wasDue := q.due && q.groups.count > 0
+	if q.groups.count == 0 {
+		q.urgency = lazy
+	}
+	q.arrivals++
+	p.arrival = q.arrivals
 	wasFull := q.hasFullBatch()
 	q.groups.add(p)
-	q.due = wasDue || p.hurry == nil
-	shouldWake := q.due != wasDue || q.hasFullBatch() != wasFull
+	shouldWake := p.urgency > q.urgency || q.hasFullBatch() != wasFull
+	q.urgency = max(q.urgency, p.urgency)
 	q.mu.Unlock()
 
 	if shouldWake {
@@ -174,7 +192,7 @@ func (q *queue) push(p *proposal) error {
 // endLaziness makes the waiting groups a reason for an entry.
 func (q *queue) endLaziness() {
 	q.mu.Lock()
-	q.due = true
+	q.urgency = max(q.urgency, paced)
 	q.mu.Unlock()
 	notify.Wake(q.wake)
 }
@@ -205,7 +223,10 @@ func (q *queue) takeBatch(permissionsRev uint64) []*proposal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
+	// Fair shares choose the groups, but do not reorder them: the next holder of a latch expects to follow the previous one.
 	batch := q.groups.takeBatch(q.batchBytes)
+	slices.SortFunc(batch, func(a, b *proposal) int { return cmp.Compare(a.arrival, b.arrival) })
+
 	kept := batch[:0]
 	for _, p := range batch {
 		taken := p.state.CompareAndSwap(stateQueued, stateTaken)
@@ -238,7 +259,7 @@ func (q *queue) putBack(batch []*proposal) {
 		return
 	}
 	q.groups.putBack(requeued)
-	q.due = true
+	q.urgency = immediate
 	q.mu.Unlock()
 	notify.Wake(q.wake)
 }
@@ -280,11 +301,12 @@ type queueState struct {
 	shared   bool // they belong to several users
 }
 
-func (q *queue) state() queueState {
+// state describes the groups, which are due if one has at least minUrgency.
+func (q *queue) state(minUrgency urgency) queueState {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	s := queueState{nonEmpty: q.groups.count > 0, full: q.hasFullBatch(), shared: len(q.groups.users) > 1}
-	s.due = s.full || (s.nonEmpty && q.due)
+	s.due = s.full || (s.nonEmpty && q.urgency >= minUrgency)
 	return s
 }
 

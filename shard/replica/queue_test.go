@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -35,14 +36,14 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 			t.Errorf("push %d: woken %v, want %v", i, !want, want)
 		}
 	}
-	if s := q.state(); !s.due || !s.full {
+	if s := q.state(paced); !s.due || !s.full {
 		t.Errorf("got %+v, want a full batch that is due", s)
 	}
 
 	if n := len(q.takeBatch(0)); n != 3 {
 		t.Errorf("a batch of %d groups, want 3", n)
 	}
-	if s := q.state(); !s.due || s.full {
+	if s := q.state(paced); !s.due || s.full {
 		t.Errorf("got %+v, want a group that is due, and no batch", s)
 	}
 	if n := len(q.takeBatch(0)); n != 1 {
@@ -58,28 +59,44 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 // TestLazyGroups: a lazy group is no reason for an entry, but joins the next one.
 func TestLazyGroups(t *testing.T) {
 	q := newQueue(10, 1000, 1000)
-	push := func(hurry <-chan struct{}, wantDue bool) {
+	push := func(u urgency, wantDue bool) {
 		t.Helper()
 		p := newProposal(new(logpb.Group))
-		p.hurry = hurry
+		p.urgency = u
 		if err := q.push(p); err != nil {
 			t.Fatal(err)
 		}
-		if woken, due := takeWakeup(q), q.state().due; woken != wantDue || due != wantDue {
+		if woken, due := takeWakeup(q), q.state(paced).due; woken != wantDue || due != wantDue {
 			t.Errorf("got a wakeup: %v, an entry is due: %v, want both to be %v", woken, due, wantDue)
 		}
 	}
 
-	hurry := make(chan struct{})
-	push(hurry, false)
-	push(nil, true)
+	push(lazy, false)
+	push(immediate, true)
 	if n := len(q.takeBatch(0)); n != 2 {
 		t.Errorf("got a batch of %d groups, want 2", n)
 	}
 
-	push(hurry, false)
+	push(lazy, false)
 	q.endLaziness()
-	if !takeWakeup(q) || !q.state().due {
+	if !takeWakeup(q) || !q.state(paced).due {
 		t.Error("no entry is due after the laziness has ended")
+	}
+}
+
+// TestEntryKeepsOrderOfArrival: a user's prepare does not get ahead of the cluster's resolve, whose latch it has taken over.
+func TestEntryKeepsOrderOfArrival(t *testing.T) {
+	q := newQueue(10, 1000, 1000)
+	var want []*proposal
+	for _, user := range []string{"alice", "", "alice"} {
+		p := newProposal(new(logpb.Group))
+		p.call.User = user
+		if err := q.push(p); err != nil {
+			t.Fatal(err)
+		}
+		want = append(want, p)
+	}
+	if got := q.takeBatch(0); !slices.Equal(got, want) {
+		t.Errorf("got the groups %v, want %v", got, want)
 	}
 }

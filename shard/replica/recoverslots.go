@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
@@ -376,7 +377,7 @@ func (r *Replica) proposeAdoption(ctx context.Context, m *meta.Map, owned *slot.
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout)
 	defer cancel()
 	group := &logpb.Group{Commands: []*logpb.Command{adopt}}
-	out, err := r.proposeWithLatch(ctx, l, group, conflict.Everything(), 0 /* ownLatch */)
+	out, err := r.proposeWithLatch(ctx, l, group, latch.Request{Age: r.ageOf(group), Accesses: conflict.Everything()})
 	if err != nil {
 		return err
 	}

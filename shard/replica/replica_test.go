@@ -29,6 +29,8 @@ func (testHost) CallLeader(context.Context, uint32, *peerpb.ShardRequest) (*peer
 	return nil, errors.New("there are no other shards")
 }
 
+func (testHost) NotifyLeader(uint32, *peerpb.ShardRequest) {}
+
 func (testHost) CallMeta(context.Context, *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 	return nil, errors.New("there is no meta shard")
 }

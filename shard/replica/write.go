@@ -111,6 +111,7 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		}
 	}
 
+	age := r.ageOf(g)
 	for {
 		l, err = r.awaitLeadership(ctx)
 		if err != nil {
@@ -120,7 +121,7 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil {
 			return nil, err
 		}
-		out, err := r.proposeWithLatch(ctx, l, g, accesses, ownLatch)
+		out, err := r.proposeWithLatch(ctx, l, g, latch.Request{Age: age, Accesses: accesses, OwnClientLatch: ownLatch})
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
@@ -136,29 +137,35 @@ func (r *Replica) accessesOf(ctx context.Context, c *logpb.Command) ([]conflict.
 	return fsm.AppendAccesses(nil, c), nil
 }
 
-// proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,
-// and then proposes the command.
-func (r *Replica) proposeWithLatch(
-	ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, ownLatch uint64,
-) (*fsm.Outcome, error) {
-	latchID := l.Latches.NewWriteID()
-	req := latch.Request{
-		ID:             latchID,
-		Age:            latch.YoungestAge,
-		Accesses:       accesses,
-		AlwaysWaits:    true,
-		OwnClientLatch: ownLatch,
+// ageOf returns the place of a write among the waiters. A client's write keeps it when it is resent.
+func (r *Replica) ageOf(g *logpb.Group) fsm.Age {
+	if g.ClientId == 0 {
+		return fsm.Age{Revision: r.cfg.Clock.Now()}
 	}
+	return fsm.Age{Revision: g.FirstRev, ClientID: g.ClientId, Seq: g.Commands[0].Seq}
+}
+
+// proposeWithLatch waits for the latch that req describes, and for the prepared transactions that conflict with it. Then it
+// proposes the command.
+func (r *Replica) proposeWithLatch(ctx context.Context, l *Leadership, g *logpb.Group, req latch.Request) (*fsm.Outcome, error) {
+	req.ID = l.Latches.NewWriteID()
+	req.Waits = true
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
-	defer l.Latches.Release(latchID)
+	release := func() { l.Latches.Release(req.ID) }
+	defer release()
 
-	if err := r.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
+	if err := r.AwaitIntents(ctx, req.Accesses, 0 /* upTo */); err != nil {
 		return nil, err
 	}
 
-	outcomes, err := r.proposer.propose(ctx, g)
+	// The next client latch waits for the queued commands that name its keys. Any other, such as a take, keeps its latch.
+	prop := newProposal(g)
+	if c := g.Commands[0]; c.GetPut() != nil || c.GetDelete() != nil || c.GetTxn() != nil {
+		prop.onQueued = release
+	}
+	outcomes, err := r.proposer.queueAndWait(ctx, prop)
 	if err != nil {
 		return nil, err
 	}

@@ -262,14 +262,8 @@ func (c *conn) serveCall(id uint64, req *peerpb.CallRequest, handler *Handler) {
 		return
 	}
 
-	slots := c.calls[req.Method]
-	if slots == nil {
-		slots = make(chan struct{}, maxCalls)
-		c.calls[req.Method] = slots
-	}
-
 	timeout := min(time.Duration(req.TimeoutMs)*time.Millisecond, maxCallTimeout)
-	c.goWithSemaphore(slots, id, func() {
+	serve := func() {
 		stack.Grow()
 		ctx, cancel := context.WithTimeout(c.ctx, timeout)
 		defer cancel()
@@ -279,7 +273,18 @@ func (c *conn) serveCall(id uint64, req *peerpb.CallRequest, handler *Handler) {
 			return
 		}
 		c.sendReply(id, &peerpb.CallResponse{Body: resp})
-	})
+	}
+	if c.transport.waitingMethods[req.Method].Load() {
+		c.wg.Go(serve)
+		return
+	}
+
+	slots := c.calls[req.Method]
+	if slots == nil {
+		slots = make(chan struct{}, maxCalls)
+		c.calls[req.Method] = slots
+	}
+	c.goWithSemaphore(slots, id, serve)
 }
 
 // maxCallTimeout caps the handler timeout that a caller can request.

@@ -28,9 +28,10 @@ type Transport struct {
 	// replicas is copy-on-write, so that the receive path can read it without a lock.
 	replicas atomic.Pointer[map[uint32]*Replica]
 	// handlers is indexed by method. Unregistered methods are nil.
-	handlers    [256]atomic.Pointer[Handler]
-	joinHandler atomic.Pointer[Handler] // serves CallJoin requests
-	calls       sync.Pool               // *call; not shared between transports, because calls have timers
+	handlers       [256]atomic.Pointer[Handler]
+	waitingMethods [256]atomic.Bool        // see HandleWaiting
+	joinHandler    atomic.Pointer[Handler] // serves CallJoin requests
+	calls          sync.Pool               // *call; not shared between transports, because calls have timers
 
 	mu     sync.Mutex // guards peers, closed, writes to replicas, and wg.Add
 	peers  map[string]*peer
@@ -78,6 +79,13 @@ func (t *Transport) Handle(method uint8, h Handler) {
 		return
 	}
 	t.handlers[method].Store(&h)
+}
+
+// HandleWaiting is Handle for a method whose calls wait in queues, which the handler has to bound. Under maxCalls, one long queue
+// would keep the peer from joining any other.
+func (t *Transport) HandleWaiting(method uint8, h Handler) {
+	t.waitingMethods[method].Store(true)
+	t.Handle(method, h)
 }
 
 // Close closes the replicas, the listener and all connections, and waits for all goroutines to exit. In-flight requests

@@ -3,23 +3,16 @@ package twophase
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
-	"github.com/kvd-io/kvd/internal/backoff"
-	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
 )
-
-// ErrSendAlone is latch.ErrLocked for a write that could wait or try longer if it did not delay the rest of its message.
-var ErrSendAlone = fmt.Errorf("%w: send it on its own", latch.ErrLocked)
 
 // Result is what Execute would return for one transaction of a batch.
 type Result struct {
@@ -29,44 +22,36 @@ type Result struct {
 
 // BatchKey is what the transactions of a batch have in common. The zero value stands for a transaction that cannot be in one.
 type BatchKey struct {
-	shards []uint32 // including the anchor, in order
-	blind  bool     // the transactions may be ordered; see fsm/ordered.go
+	participants []uint32 // in order
 }
 
 // IsSet reports whether ExecuteBatch accepts the transaction.
-func (k BatchKey) IsSet() bool { return len(k.shards) > 0 }
+func (k BatchKey) IsSet() bool { return len(k.participants) > 0 }
 
 // Equal reports whether two transactions can be in the same batch.
 func (k BatchKey) Equal(other BatchKey) bool {
-	return k.blind == other.blind && slices.Equal(k.shards, other.shards)
+	return slices.Equal(k.participants, other.participants)
 }
 
 // BatchKeyOf returns the key of a transaction that this shard decides. Ranges and leases are excluded because scanning or
-// attaching them would delay the rest of a round. A single-shard transaction is included only if it can share its keys with
-// the ordered intents that would otherwise block it.
-func (t *Txns) BatchKeyOf(parts map[uint32]*logpb.Txn, mayBeOrdered bool) BatchKey {
-	own := parts[t.cfg.Shard]
-	if own == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
+// attaching them would delay the rest of a round.
+func (t *Txns) BatchKeyOf(parts map[uint32]*logpb.Txn) BatchKey {
+	if len(parts) == 1 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
 		return BatchKey{}
 	}
-	if len(parts) == 1 {
-		joinsOrder := mayBeOrdered && fsm.IsBlind(own) && t.cfg.Replica.Intents().HasOrderedConflict(own)
-		if !joinsOrder {
-			return BatchKey{}
-		}
-	}
 
-	key := BatchKey{shards: make([]uint32, 0, len(parts)), blind: mayBeOrdered}
+	key := BatchKey{participants: make([]uint32, 0, len(parts)-1)}
 	isSlow := func(a conflict.Access) bool { return a.IsRange || a.Kind == conflict.Leases }
 	for shard, part := range parts {
 		accesses := fsm.AppendTxnAccesses(make([]conflict.Access, 0, 4), part)
 		if slices.ContainsFunc(accesses, isSlow) {
 			return BatchKey{}
 		}
-		key.shards = append(key.shards, shard)
-		key.blind = key.blind && fsm.IsBlind(part)
+		if shard != t.cfg.Shard {
+			key.participants = append(key.participants, shard)
+		}
 	}
-	slices.Sort(key.shards)
+	slices.Sort(key.participants)
 	return key
 }
 
@@ -77,23 +62,13 @@ func (t *Txns) BatchKeyOf(parts map[uint32]*logpb.Txn, mayBeOrdered bool) BatchK
 //  2. prepareAttempts sends each participant all its prepares in one message, a round.
 //  3. decideAttempts proposes all decisions in one log entry.
 //
-// A batch never waits for a conflict, which may be with one of its own transactions. For example, if A and C compare and write
-// the same key on this shard, A and B continue in the batch, while C leaves it in step 1 and retries in a goroutine of its own.
-// If it can use waves, it first stays for a few more tries; see waves.allowsTry.
+// A transaction that conflicts, possibly with another one of the batch, leaves it and retries in a goroutine of its own.
 type batch struct {
 	*Txns
-	key     BatchKey
+	BatchKey
 	term    uint64
-	began   time.Time
 	latches *latch.Table
 	retries sync.WaitGroup // transactions that have left the batch
-
-	// These fields describe the current try.
-	try          int
-	route        route
-	participants []uint32      // shards that prepare, which include this one if the attempts are ordered
-	missedWave   bool          // a participant of an ordered try has not responded to the sequencer
-	blocked      []*batchedTxn // transactions for the next try
 }
 
 // batchedTxn is a transaction of a batch.
@@ -102,7 +77,7 @@ type batchedTxn struct {
 	age    fsm.Age
 	result *Result
 
-	// These fields describe the current attempt.
+	// These fields describe its attempt in the batch.
 	id             fsm.TxnID
 	floor          uint64
 	decision       *logpb.Decide
@@ -110,8 +85,7 @@ type batchedTxn struct {
 }
 
 // ExecuteBatch is Execute for transactions with the same Group and BatchKey. They are prepared by one round per participant, and
-// decided by one group of commands. Those that conflict or are rejected continue individually. A single-shard transaction gets
-// fsm.Blocked instead, and has had no effect.
+// decided by one group of commands. Those that conflict or are rejected continue individually.
 func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Result {
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
@@ -120,59 +94,21 @@ func (t *Txns) ExecuteBatch(ctx context.Context, key BatchKey, txns []*Txn) []Re
 		return slices.Repeat([]Result{{Err: err}}, len(txns))
 	}
 
-	results := make([]Result, len(txns))
-	pending := make([]*batchedTxn, len(txns))
-	for i, txn := range txns {
-		pending[i] = &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i]}
-	}
-
-	b := &batch{Txns: t, key: key, term: term, began: time.Now(), latches: t.cfg.Replica.Latches(term)}
+	b := &batch{Txns: t, BatchKey: key, term: term, latches: t.cfg.Replica.Latches(term)}
 	defer b.retries.Wait()
-	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
-		pending = b.attemptAll(ctx, pending)
-		if len(pending) == 0 {
-			return results
+	results := make([]Result, len(txns))
+	begun := make([]*batchedTxn, 0, len(txns))
+	for i, txn := range txns {
+		batched := &batchedTxn{Txn: txn, age: t.ageOf(txn), result: &results[i]}
+		if b.beginAttempt(ctx, batched) {
+			begun = append(begun, batched)
 		}
-		_ = notify.Pause(ctx, backoff.JitterAround(pause))
-	}
-}
-
-// attemptAll makes one attempt at each transaction, and returns those that need another try in this batch.
-func (b *batch) attemptAll(ctx context.Context, txns []*batchedTxn) (blocked []*batchedTxn) {
-	b.try++
-	b.missedWave = false
-	b.blocked = nil
-	b.chooseRoute(txns)
-	if len(b.participants) == 0 {
-		for _, txn := range txns {
-			b.retryAlone(ctx, txn, errBlocked)
-		}
-		return nil
 	}
 
-	txns = slices.DeleteFunc(txns, func(txn *batchedTxn) bool { return !b.beginAttempt(ctx, txn) })
-	if len(txns) > 0 {
-		b.decideAttempts(ctx, b.prepareAttempts(ctx, txns))
+	if len(begun) > 0 {
+		b.decideAttempts(ctx, b.prepareAttempts(ctx, begun))
 	}
-	return b.blocked
-}
-
-// chooseRoute decides whether the next attempts travel in a wave, and whether they are ordered.
-func (b *batch) chooseRoute(txns []*batchedTxn) {
-	b.route = route{}
-	// Others are waiting for the keys of a client latch, and a wave takes longer than a round.
-	hasClientLatch := slices.ContainsFunc(txns, func(txn *batchedTxn) bool { return txn.ClientLatch != 0 })
-	if w := b.waves.Load(); w != nil && !hasClientLatch {
-		if len(b.key.shards) == 1 {
-			w.noteBlindConflict()
-		}
-		b.route = w.chooseRoute(b.key.blind)
-	}
-
-	b.participants = b.key.shards
-	if !b.route.isOrdered() {
-		b.participants = slices.DeleteFunc(slices.Clone(b.key.shards), func(shard uint32) bool { return shard == b.cfg.Shard })
-	}
+	return results
 }
 
 // beginAttempt starts an attempt and acquires its latch on this shard. It returns false if the attempt has ended.
@@ -189,25 +125,11 @@ func (b *batch) beginAttempt(ctx context.Context, txn *batchedTxn) bool {
 		return false
 	}
 	txn.decision = &logpb.Decide{Id: txn.id.PB(), Participants: b.participants}
-	txn.mayHaveIntents = false
 	b.cfg.OnStep(StepBegun)
-	if b.route.isOrdered() {
-		return true // this shard's round acquires the latch
-	}
 
-	err := b.latches.TryAcquire(latch.Request{
-		ID:             latch.ID{Txn: txn.id},
-		Age:            txn.age,
-		Accesses:       fsm.AccessesOf(txn.Parts[b.cfg.Shard]),
-		OwnClientLatch: txn.ClientLatch,
-	})
-	switch {
-	case errors.Is(err, latch.ErrDied):
-		b.endAttempt(ctx, txn, nil /* out */, errDied)
-	case errors.Is(err, latch.ErrLocked):
-		b.endAttempt(ctx, txn, nil /* out */, errBlocked)
-	case err != nil:
-		b.endAttempt(ctx, txn, nil /* out */, errRetryAlone)
+	err := b.latchAnchor(ctx, b.latches, b.anchorLatch(txn.Txn, txn.id, txn.age))
+	if err != nil {
+		b.endAttempt(ctx, txn, nil /* out */, err)
 	}
 	return err == nil
 }
@@ -224,16 +146,14 @@ func (b *batch) decideAttempts(ctx context.Context, prepared preparedAttempts) {
 		commands[i] = b.decideCommand(txn.Txn, txn.decision)
 	}
 
-	start := time.Now()
-	outcomes, proposeErr := b.proposeDecisions(ctx, txns[0].Group, commands, prepared.maxRevision, prepared.nextWaveEnded)
-	if w := b.waves.Load(); w != nil {
-		w.noteDecision(time.Since(start), prepared.nextWaveEnded != nil)
-	}
-
+	outcomes, proposeErr := b.proposeDecisions(ctx, txns[0].Group, commands, prepared.maxRevision, func() {
+		for _, txn := range txns {
+			txn.releaseAnchor(b.latches, txn.id)
+		}
+	})
 	if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 		// The decisions may still commit, so the attempts stay live until the term is over (invariant 11).
 		for _, txn := range txns {
-			b.releaseOwnLatch(txn)
 			b.metrics.countAttempt(nil, proposeErr)
 			txn.result.Err = proposeErr
 		}
@@ -258,65 +178,21 @@ func (b *batch) decideAttempts(ctx context.Context, prepared preparedAttempts) {
 	if slices.ContainsFunc(resolutions, func(res *resolution) bool { return res.pb.Committed }) {
 		b.cfg.OnStep(StepDecided)
 	}
-	if prepared.nextWaveEnded != nil {
-		b.route.waves.enqueue(b.participants, resolutions)
-	} else {
-		b.resolver.enqueue(b.participants, resolutions...)
-	}
+	b.resolver.enqueue(b.participants, resolutions...)
 }
 
 // endAttempt ends an attempt that is decided or never will be. It sets the result, or arranges for a retry.
 func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcome, err error) {
 	b.attempts.end(txn.id)
-	b.releaseOwnLatch(txn)
+	b.latches.Release(latch.ID{Txn: txn.id})
 	b.metrics.countAttempt(out, err)
 
-	isConflict := errors.Is(err, errDied) || errors.Is(err, errBlocked)
-	mayRetry := isConflict && b.mayRetryInWave(ctx, txn)
-	switch {
-	case mayRetry && txn.LimitsWait && b.try >= maxWaveTries:
-		b.setResult(txn, nil /* out */, ErrSendAlone)
-	case mayRetry:
-		b.blocked = append(b.blocked, txn)
-	case errors.Is(err, errRetry):
-		b.retryAlone(ctx, txn, err)
-	default:
+	if !errors.Is(err, errRetry) {
 		b.setResult(txn, out, err)
-	}
-}
-
-// releaseOwnLatch undoes beginAttempt. The latch of an ordered attempt belongs to its intent, as on the other shards.
-func (b *batch) releaseOwnLatch(txn *batchedTxn) {
-	if !b.route.isOrdered() {
-		b.latches.Release(latch.ID{Txn: txn.id})
-	}
-}
-
-// mayRetryInWave is called after a conflict, and reports whether the transaction gets another try in a wave.
-func (b *batch) mayRetryInWave(ctx context.Context, txn *batchedTxn) bool {
-	w := b.waves.Load()
-	if w == nil || txn.ClientLatch != 0 || ctx.Err() != nil {
-		return false
-	}
-	if b.key.blind {
-		w.noteBlindConflict()
-	}
-
-	// A blind transaction that can be ordered uses all its time. If it joined a queue of client latches at once, so would those that
-	// it blocks, and the queue would never end.
-	letsQueueDrain := b.key.blind && !b.missedWave
-	hasTries := b.try < maxWaveTries || letsQueueDrain
-	return hasTries && time.Since(b.began) < maxWaveTime && w.allowsTry(b.key.blind)
-}
-
-// retryAlone makes a transaction leave the batch. cause wraps errRetry.
-func (b *batch) retryAlone(ctx context.Context, txn *batchedTxn, cause error) {
-	if len(b.key.shards) == 1 {
-		txn.result.Outcome = &fsm.Outcome{Code: fsm.Blocked}
 		return
 	}
 	b.retries.Go(func() {
-		out, err := b.retry(ctx, txn.Txn, txn.age, cause)
+		out, err := b.retry(ctx, txn.Txn, txn.age, err)
 		b.setResult(txn, out, err)
 	})
 }

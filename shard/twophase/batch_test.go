@@ -23,7 +23,7 @@ import (
 // testReplica adds an older feature level and a full disk to a shard.
 type testReplica struct {
 	*noraft.Shard
-	beforeRounds, beforeWaves, diskFull atomic.Bool
+	beforeRounds, beforeTurns, diskFull atomic.Bool
 	losesLazyResolves                   atomic.Bool // as if its leader failed while they wait
 }
 
@@ -31,27 +31,27 @@ func (r *testReplica) FeatureLevel() uint32 {
 	if r.beforeRounds.Load() {
 		return level.TxnRounds - 1
 	}
-	if r.beforeWaves.Load() {
-		return level.TxnWaves - 1
+	if r.beforeTurns.Load() {
+		return level.TxnTurns - 1
 	}
 	return level.Newest
 }
 
-func (r *testReplica) ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
+func (r *testReplica) ProposeStep(ctx context.Context, g *logpb.Group, above uint64, onQueued func()) ([]fsm.Outcome, error) {
 	for _, c := range g.Commands {
 		writes := slices.Concat(c.GetPrepare().GetTxn().GetThen(), c.GetTxn().GetThen())
 		if r.diskFull.Load() && len(writes) > 0 && writes[0].GetPut() != nil {
 			return nil, errors.New("disk is full")
 		}
 	}
-	return r.Shard.ProposeToCompletion(ctx, g, above)
+	return r.Shard.ProposeStep(ctx, g, above, onQueued)
 }
 
 func (r *testReplica) ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, _ <-chan struct{}) ([]fsm.Outcome, error) {
 	if r.losesLazyResolves.Load() && g.Commands[0].GetResolve() != nil {
 		return nil, r.NotLeader()
 	}
-	return r.ProposeToCompletion(ctx, g, above)
+	return r.ProposeStep(ctx, g, above, nil /* onQueued */)
 }
 
 func (s *shards) replica(id uint32) *testReplica {
@@ -72,7 +72,7 @@ func (s *shards) executeBatch(t *testing.T, txns ...*Txn) []Result {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	anchor := s.coordinators[1]
-	return anchor.ExecuteBatch(ctx, anchor.BatchKeyOf(txns[0].Parts, false /* mayBeOrdered */), txns)
+	return anchor.ExecuteBatch(ctx, anchor.BatchKeyOf(txns[0].Parts), txns)
 }
 
 // shareRounds makes all later batches use shared rounds, as if another batch were in flight.
@@ -82,6 +82,14 @@ func (s *shards) shareRounds() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.activeCalls[2]++
+}
+
+// resolveEagerly makes the next message to shard 2 wait for the resolves in flight, as if too many lazy ones were pending.
+func (s *shards) resolveEagerly() {
+	v := s.coordinators[1].resolver
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.lazyRequests[2] = maxLazyRequests
 }
 
 // recordRounds delays each request to shard 2 by a millisecond. The result returns the rounds so far.
@@ -129,28 +137,27 @@ func (s *shards) expectValues(t *testing.T, want ...string) {
 	}
 }
 
-// Rounds require their feature level, and exclude ranges and leases. Only plain writes are blind.
+// Rounds require their feature level, and exclude ranges and leases.
 func TestBatchKey(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		both := []uint32{1, 2}
 		for _, c := range []struct {
 			name   string
 			change func(x *Txn)
 			want   BatchKey
 		}{
-			{"two puts", func(*Txn) {}, BatchKey{both, true}},
-			{"three shards", func(x *Txn) { x.Parts[3] = &logpb.Txn{} }, BatchKey{[]uint32{1, 2, 3}, true}},
+			{"two puts", func(*Txn) {}, BatchKey{[]uint32{2}}},
+			{"three shards", func(x *Txn) { x.Parts[3] = &logpb.Txn{} }, BatchKey{[]uint32{2, 3}}},
 			{"one shard", func(x *Txn) { delete(x.Parts, 2) }, BatchKey{}},
-			{"compare", func(x *Txn) { x.Parts[2].Compares = []*logpb.Compare{{Key: []byte("k")}} }, BatchKey{both, false}},
-			{"get", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Key: []byte("k")}} }, BatchKey{both, false}},
-			{"TTL", func(x *Txn) { x.Parts[2].Then[0].GetPut().Ttl = &logpb.KeyTTL{} }, BatchKey{both, false}},
+			{"compare", func(x *Txn) { x.Parts[2].Compares = []*logpb.Compare{{Key: []byte("k")}} }, BatchKey{[]uint32{2}}},
+			{"get", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Key: []byte("k")}} }, BatchKey{[]uint32{2}}},
+			{"TTL", func(x *Txn) { x.Parts[2].Then[0].GetPut().Ttl = &logpb.KeyTTL{} }, BatchKey{[]uint32{2}}},
 			{"range", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Range: &logpb.Range{}}} }, BatchKey{}},
 			{"lease", func(x *Txn) { x.Parts[1].Then[0].GetPut().Lease = 1 }, BatchKey{}},
 			{"older feature level", func(*Txn) { s.replica(1).beforeRounds.Store(true) }, BatchKey{}},
 		} {
 			x := s.txn()
 			c.change(x)
-			if got := s.coordinators[1].BatchKeyOf(x.Parts, true /* mayBeOrdered */); !got.Equal(c.want) {
+			if got := s.coordinators[1].BatchKeyOf(x.Parts); !got.Equal(c.want) {
 				t.Errorf("%s: got the key %v, want %v", c.name, got, c.want)
 			}
 		}
@@ -206,9 +213,9 @@ func TestSharedRound(t *testing.T) {
 func TestUnsharedRounds(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.recordRounds()
+		s.resolveEagerly()
 		for i := range 4 {
 			x := s.txnOn(i)
-			x.ClientLatch = 9 // a lazy resolve would delay no round
 			if i >= 2 {
 				s.shareRounds()
 				x.Parts[2].Then[0].GetPut().Value = make([]byte, maxSharedRoundBytes)
@@ -230,7 +237,7 @@ func TestConflictLeavesBatch(t *testing.T) {
 			s.shareRounds()
 			latches := s.Shard(shard).Latches(1)
 			younger, client := latches.NewWriteID(), latch.ID{ClientLatch: 9}
-			latches.Grant(latch.Request{ID: younger, Age: latch.YoungestAge, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 0), true)}})
+			latches.Grant(latch.Request{ID: younger, Age: youngest, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 0), true)}})
 			latches.Grant(latch.Request{ID: client, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 2), true)}})
 			time.AfterFunc(time.Second, func() {
 				got := []string{s.Shard(2).Get(t, s.KeyOnShard(2, 0)), s.Shard(2).Get(t, s.KeyOnShard(2, 1))}
@@ -242,7 +249,7 @@ func TestConflictLeavesBatch(t *testing.T) {
 			})
 
 			impatient := s.txnOn(2)
-			impatient.Impatient = true
+			impatient.Impatient, impatient.SharesMessage = true, true
 			results := s.executeBatch(t, s.txnOn(0), s.txnOn(1), impatient)
 			expectCode(t, results[0], fsm.OK)
 			expectCode(t, results[1], fsm.OK)
@@ -263,7 +270,7 @@ func TestBatchReleasesClientLatches(t *testing.T) {
 			s.Shard(id).Latches(1).Grant(latch.Request{ID: latch.ID{ClientLatch: 9}, Accesses: fsm.AccessesOf(part)})
 		}
 		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-			if req.GetPrepare() != nil && req.ClientLatch == holder.ClientLatch {
+			if req.GetPrepare() != nil && req.GetPrepare().Age.Seq == holder.Seq {
 				t.Error("got an individual prepare for the holder of the latches, want it to stay in its batch")
 			}
 			return s.coordinators[2].Serve(ctx, req)
@@ -337,10 +344,9 @@ func TestRoundOnFullDisk(t *testing.T) {
 		for id, part := range deleting.Parts {
 			part.Then[0].Op = &logpb.Write_Delete{Delete: &logpb.Delete{Key: s.KeyOnShard(id, 0)}}
 		}
-		// The resolve of the first transaction is in flight while the second one is decided. It is not lazy, because of the client's latch.
-		first := s.txnOn(0)
-		first.ClientLatch = 9
-		go s.executeBatch(t, first)
+		// The resolve of the first transaction is in flight while the second one is decided.
+		s.resolveEagerly()
+		go s.executeBatch(t, s.txnOn(0))
 		s.shareRounds()
 		large := s.txnOn(1)
 		large.Parts[2].Otherwise = []*logpb.Write{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 1), Value: make([]byte, maxSharedRoundBytes)}}}}

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
-	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
@@ -17,8 +16,6 @@ import (
 type preparedAttempts struct {
 	txns        []*batchedTxn
 	maxRevision uint64 // the decisions must be logged above it
-	// nextWaveEnded is set if the decisions can wait for the entry that the next wave causes on this shard.
-	nextWaveEnded <-chan struct{}
 }
 
 // roundResult is a participant's response to the prepares of a batch. After an error, it may have prepared any of them.
@@ -30,8 +27,7 @@ type roundResult struct {
 // prepareAttempts returns the attempts that all participants have prepared. It ends the others.
 func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepared preparedAttempts) {
 	start := time.Now()
-	results, wave := b.sendPrepares(ctx, txns)
-	prepared.nextWaveEnded = wave.nextEnded
+	results := b.sendPrepares(ctx, txns)
 
 	var aborts []*resolution
 	for i, txn := range txns {
@@ -45,12 +41,7 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 			continue
 		}
 
-		if b.route.isOrdered() {
-			txn.decision.Revision = wave.firstRevision + uint64(i)
-			invariant.Check(wave.order == b.route.order, "T9: the revision is from the sequencer that the intents name")
-			invariant.Check(txn.decision.Revision > maxRevision, "T7: the commit revision is above all prepares")
-		}
-		prepared.maxRevision = max(prepared.maxRevision, maxRevision, txn.decision.Revision)
+		prepared.maxRevision = max(prepared.maxRevision, maxRevision)
 		prepared.txns = append(prepared.txns, txn)
 	}
 
@@ -61,72 +52,36 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 	return prepared
 }
 
-// sendPrepares returns the result of each participant. What a wave has not prepared goes to the participant directly.
-func (b *batch) sendPrepares(ctx context.Context, txns []*batchedTxn) (results []roundResult, wave waveResult) {
-	results = make([]roundResult, len(b.participants))
-	calls := make([]*prepareCall, len(b.participants))
-	for i, shard := range b.participants {
-		calls[i], results[i].err = b.prepareCallFor(shard, txns)
-		if results[i].err != nil {
-			return results[i : i+1], wave
+// sendPrepares returns the result of each participant.
+func (b *batch) sendPrepares(ctx context.Context, txns []*batchedTxn) []roundResult {
+	results := make([]roundResult, len(b.participants))
+	send := func(i int) {
+		call, err := prepareCallFor(b.participants[i], txns)
+		if err == nil {
+			results[i].replies, err = b.resolver.prepare(ctx, b.participants[i], call)
 		}
+		results[i].err = err
 	}
 
-	if b.route.waves != nil {
-		wave = b.route.prepare(ctx, b.participants, calls)
-	}
-
-	var missing []int
-	for i := range results {
-		switch {
-		case wave.replies != nil && len(wave.replies[i]) > 0:
-			results[i].replies = wave.replies[i]
-		case b.route.isOrdered():
-			// The sequencer has assigned the revisions before this part was prepared.
-			results[i].err = errRetryAlone
-			b.missedWave = true
-		default:
-			missing = append(missing, i)
-		}
-	}
-	if len(missing) == 0 {
-		return results, wave
-	}
-
-	// Even if the direct prepares are blocked, their copies in the wave may still arrive and succeed.
-	for _, txn := range txns {
-		txn.mayHaveIntents = b.route.waves != nil
-	}
-
-	// The last round uses this goroutine.
 	var rounds sync.WaitGroup
-	for k, i := range missing {
-		send := func() { results[i].replies, results[i].err = b.resolver.prepare(ctx, b.participants[i], calls[i]) }
-		if k < len(missing)-1 {
-			rounds.Go(send)
-		} else {
-			send()
-		}
+	for i := 1; i < len(results); i++ {
+		rounds.Go(func() { send(i) })
 	}
+	send(0)
 	rounds.Wait()
-	return results, waveResult{}
+	return results
 }
 
 // prepareCallFor returns the prepares for one participant.
-func (b *batch) prepareCallFor(shard uint32, txns []*batchedTxn) (*prepareCall, error) {
+func prepareCallFor(shard uint32, txns []*batchedTxn) (*prepareCall, error) {
 	commands := make([]*logpb.Command, len(txns))
 	clientLatches := make([]uint64, len(txns))
 	for i, txn := range txns {
-		part := txn.Parts[shard]
-		if b.route.isOrdered() {
-			part = &logpb.Txn{Then: part.Then, Layout: part.Layout} // without the anchor's Slot
-		}
 		commands[i] = &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
 			Id:    txn.decision.Id,
 			Floor: txn.floor,
 			Age:   txn.age.PB(),
-			Txn:   part,
-			Order: b.route.order,
+			Txn:   txn.Parts[shard],
 		}}}
 		clientLatches[i] = txn.ClientLatch
 	}
@@ -146,8 +101,8 @@ func (txn *batchedTxn) countVotes(results []roundResult, index int) (maxRevision
 		}
 		txn.mayHaveIntents = txn.mayHaveIntents || partErr == nil || result.err != nil
 
-		// A transaction that has lost one conflict must back off, whatever else has happened.
-		if errors.Is(partErr, errDied) {
+		// A transaction that has lost one conflict needs a turn, whatever else has happened.
+		if errors.Is(partErr, errConflict) {
 			err = partErr
 		}
 		err = cmp.Or(err, partErr)
@@ -159,9 +114,7 @@ func (txn *batchedTxn) countVotes(results []roundResult, index int) (maxRevision
 func roundError(reply *peerpb.PrepareReply) error {
 	switch code := fsm.Code(reply.Code); {
 	case reply.LostConflict:
-		return errDied
-	case code == fsm.Blocked:
-		return errBlocked
+		return errRemoteConflict
 	case !tookEffect(code):
 		return errRetryAlone
 	}

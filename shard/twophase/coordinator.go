@@ -10,9 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
-	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/invariant"
-	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
@@ -28,11 +26,7 @@ import (
 //  2. decide proposes an entry above 105, say at 106, which writes a and records the decision. The client gets its response.
 //  3. The resolver tells shard 2 to write b at 106.
 //
-// Deadlocks are avoided by wait-die: a transaction waits for younger ones, but its attempt "dies" if it conflicts with an
-// older one. Its retries keep their age, so it eventually is the oldest.
-
-// txnBackoff is the delay between two attempts at a transaction.
-var txnBackoff = backoff.Policy{Min: time.Millisecond, Max: 50 * time.Millisecond}
+// If another request has one of the keys, the attempt ends, and turn.go takes over.
 
 // Txn is a cross-shard transaction.
 type Txn struct {
@@ -42,10 +36,12 @@ type Txn struct {
 	Slot             uint16 // slot in the deciding shard with which the outcome is stored for retries
 	ClientLatch      uint64 // ID of the client's latch, which is released with the transaction, or 0
 	FirstTryRevision uint64 // revision at the client's first try, if that was earlier than Group.FirstRev; otherwise 0
-	// Impatient makes the transaction fail with latch.ErrLocked if it conflicts with an older one.
+	// Impatient says that the client handles latch.ErrLocked, by resending the transaction alone or by taking a latch itself.
 	Impatient bool
-	// LimitsWait makes it fail in the same way once it has waited for a younger one for limitedLatchWait.
-	LimitsWait bool
+	// SharesMessage says that other operations wait for the transaction's result.
+	SharesMessage bool
+	// ValidatesReads marks the commit of a Transact that has read something. A writer that it waits for is likely to make it fail.
+	ValidatesReads bool
 	// Parts maps each shard, including the deciding one, to its part.
 	Parts map[uint32]*logpb.Txn
 	// Slots, if set, are moved from the other shard to the deciding one.
@@ -61,16 +57,28 @@ type Txn struct {
 var (
 	// errRetry means that nothing was done, and that the transaction should be tried again.
 	errRetry = errors.New("transaction must be retried")
-	// errDied is errRetry after a conflict with an older transaction or a client latch.
-	errDied = fmt.Errorf("%w: %w", errRetry, latch.ErrDied)
+	// errConflict is errRetry for an attempt that would have had to wait for a latch.
+	errConflict = fmt.Errorf("%w: %w", errRetry, latch.ErrConflict)
+	// errRemoteConflict is errConflict on a participant.
+	errRemoteConflict = fmt.Errorf("%w, on another shard", errConflict)
 	// errRetryAlone is errRetry without backoff, for a transaction that a round could not prepare.
 	errRetryAlone = fmt.Errorf("%w individually", errRetry)
-	// errBlocked is errRetryAlone for a transaction that would have had to wait for a latch.
-	errBlocked = fmt.Errorf("%w: its keys are locked", errRetryAlone)
 )
 
 // tookEffect reports whether a part was prepared or a transaction was executed, in either branch.
 func tookEffect(code fsm.Code) bool { return code == fsm.OK || code == fsm.ElseExecuted }
+
+// isCommit reports whether an attempt has committed. out is nil if it has failed. A deduplicated outcome belongs to an earlier attempt.
+func isCommit(out *fsm.Outcome) bool { return out != nil && !out.Repeated && tookEffect(out.Code) }
+
+// anchorOrder returns the latch.Request.Order of the anchor's part. Transactions share these keys, because the anchor's log executes
+// their parts one after the other. That is useless if each makes the compares of the next one fail.
+func (txn *Txn) anchorOrder() uint64 {
+	if txn.Slots != nil || txn.ValidatesReads {
+		return 0
+	}
+	return latch.AnchorOrder
+}
 
 // others returns the participating shards except shard.
 func (txn *Txn) others(shard uint32) []uint32 {
@@ -83,18 +91,14 @@ func (txn *Txn) others(shard uint32) []uint32 {
 	return others
 }
 
-// ageOf returns the age that decides whether the transaction waits or dies; see package latch. It is the same for all
-// attempts.
+// ageOf returns the transaction's place among the waiters. It is the same for all attempts, and for all resends of its request.
 func (t *Txns) ageOf(txn *Txn) fsm.Age {
 	age := fsm.Age{Revision: txn.Group.FirstRev, ClientID: txn.Group.ClientId, Seq: txn.Seq}
 	if age.ClientID == 0 {
 		age.Revision = t.cfg.Clock.Now()
 		age.Seq = rand.Uint64()
 	}
-	switch {
-	case txn.FirstTryRevision != 0 && txn.ClientLatch != 0:
-		age = fsm.Age{Revision: txn.FirstTryRevision, ClientID: txn.ClientLatch} // the same age as its latch
-	case txn.FirstTryRevision != 0:
+	if txn.FirstTryRevision != 0 {
 		age.Revision = min(age.Revision, txn.FirstTryRevision)
 	}
 	return age
@@ -112,38 +116,14 @@ func (t *Txns) Execute(ctx context.Context, txn *Txn) (*fsm.Outcome, error) {
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 
+	if txn.Slots != nil {
+		return t.executeMove(ctx, txn, age)
+	}
 	out, err := t.executeOnce(ctx, txn, age)
 	if errors.Is(err, errRetry) {
 		return t.retry(ctx, txn, age, err)
 	}
 	return out, err
-}
-
-// retry continues Execute after an attempt has failed with cause, which wraps errRetry.
-func (t *Txns) retry(ctx context.Context, txn *Txn, age fsm.Age, cause error) (*fsm.Outcome, error) {
-	var refusalPause time.Duration
-	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
-		if txn.Impatient && errors.Is(cause, latch.ErrDied) {
-			return nil, fmt.Errorf("%w: %w", latch.ErrLocked, cause)
-		}
-
-		if txn.Slots != nil && errors.Is(cause, errDied) {
-			refusalPause = slotsRefusalBackoff.Next(refusalPause)
-			pause = max(pause, refusalPause)
-		}
-		if !errors.Is(cause, errRetryAlone) {
-			_ = notify.Pause(ctx, backoff.JitterAround(pause))
-		}
-		if ctx.Err() != nil {
-			return nil, fmt.Errorf("transaction of shard %d: %w: %w", t.cfg.Shard, context.Cause(ctx), cause)
-		}
-
-		out, err := t.executeOnce(ctx, txn, age)
-		if !errors.Is(err, errRetry) {
-			return out, err
-		}
-		cause = err
-	}
 }
 
 // executeOnce runs a transaction once.
@@ -172,8 +152,15 @@ func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Out
 	defer latches.Release(latch.ID{Txn: id})
 	t.cfg.OnStep(StepBegun)
 
+	// The anchor's latch comes first, so that a conflict here costs no message, and no shard gives up slots in vain.
 	start := time.Now()
-	prepared := t.prepareAll(ctx, latches, txn, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
+	local := t.anchorLatch(txn, id, age)
+	if err := t.latchAnchor(ctx, latches, local); err != nil {
+		t.attempts.end(id)
+		t.metrics.countAttempt(nil /* out */, err)
+		return nil, err
+	}
+	prepared := t.prepareAll(ctx, latches, local, txn, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
 	if prepared.err == nil {
 		t.metrics.observePhase(phasePrepare, start, 1 /* txns */)
 	}
@@ -187,7 +174,7 @@ func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Out
 		}
 	}
 
-	out, err := t.decide(ctx, txn, id, prepared, take)
+	out, err := t.decide(ctx, latches, txn, id, prepared, take)
 	t.metrics.countAttempt(out, err)
 	if errors.Is(err, consensus.ErrOutcomeUnknown) {
 		// The leadership has ended. If there is a decision, the next leader has it.
@@ -208,6 +195,43 @@ func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Out
 	return out, err
 }
 
+// anchorLatch returns the latch of an attempt's part on this shard.
+func (t *Txns) anchorLatch(txn *Txn, id fsm.TxnID, age fsm.Age) latch.Request {
+	return latch.Request{
+		ID:             latch.ID{Txn: id},
+		Age:            age,
+		Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
+		MovesSlots:     txn.Slots != nil,
+		OwnClientLatch: txn.ClientLatch,
+		Order:          txn.anchorOrder(),
+	}
+}
+
+// latchAnchor acquires an anchorLatch, or returns the error of the attempt.
+func (t *Txns) latchAnchor(ctx context.Context, latches *latch.Table, req latch.Request) error {
+	err := t.acquireLatch(ctx, latches, req)
+	switch {
+	case errors.Is(err, latch.ErrConflict):
+		return errConflict
+	case errors.Is(err, latch.ErrFull):
+		return fmt.Errorf("%w: %w", errRetry, err)
+	case errors.Is(err, latch.ErrClosed):
+		return t.cfg.Replica.NotLeader()
+	}
+	return err
+}
+
+// releaseAnchor releases the latches of an attempt on this shard, once its decision is queued for the log. A slot move keeps its
+// latch until it is applied, because transactions are split by the slots that the shard has.
+func (txn *Txn) releaseAnchor(latches *latch.Table, id fsm.TxnID) {
+	if txn.Slots == nil {
+		latches.Release(latch.ID{Txn: id})
+	}
+	if txn.ClientLatch != 0 {
+		latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
+	}
+}
+
 // prepareResults collects the participants' responses.
 type prepareResults struct {
 	mu            sync.Mutex     // guards what follows
@@ -219,17 +243,13 @@ type prepareResults struct {
 	err           error          // error of that part
 }
 
-// prepareAll sends prepare requests to all participants concurrently, and meanwhile acquires the latch for the deciding
-// shard's own part.
+// prepareAll sends prepare requests to all participants concurrently. The attempt holds the latch local.
 //
 // Parts that only read or compare are prepared too. In-memory latches would not protect them, because latches are lost
 // when that shard changes leaders. A client could then write a compared key, and afterwards read the old value of a key
 // that the transaction is about to write. That history is not serializable: the compare orders the transaction before the
 // write, but the old value orders it after the read, which followed the write.
-//
-// A participant that gives up slots only gets its request once the latch is granted, because the slots are unavailable
-// from then on.
-func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, header *logpb.Prepare) *prepareResults {
+func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, local latch.Request, txn *Txn, header *logpb.Prepare) *prepareResults {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -244,30 +264,6 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		}
 	}
 
-	local := latch.Request{
-		ID:             latch.ID{Txn: fsm.TxnIDOf(header.Id)},
-		Age:            fsm.AgeOf(header.Age),
-		Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
-		OwnClientLatch: txn.ClientLatch,
-	}
-	latchLocalPart := func() {
-		err := t.acquireLatch(ctx, latches, local, txn.Slots != nil, txn.LimitsWait)
-		switch {
-		case errors.Is(err, latch.ErrDied), errors.Is(err, latch.ErrFull):
-			fail(0 /* code */, fmt.Errorf("%w: %w", errRetry, err))
-		case errors.Is(err, latch.ErrClosed):
-			fail(0 /* code */, t.cfg.Replica.NotLeader())
-		case err != nil:
-			fail(0 /* code */, err)
-		}
-	}
-	if txn.Slots != nil {
-		latchLocalPart()
-		if res.err != nil {
-			return res
-		}
-	}
-
 	featureLevel := t.cfg.Replica.FeatureLevel()
 	t.metrics.countPrepares(viaIndividual, len(txn.Parts)-1)
 	var wg sync.WaitGroup
@@ -277,7 +273,11 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 		}
 		wg.Go(func() {
 			prepare := txn.prepareFor(header, part, featureLevel)
-			req := &peerpb.ShardRequest{ClientLatch: txn.ClientLatch, LimitsWait: txn.LimitsWait, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
+			req := &peerpb.ShardRequest{
+				ClientLatch: txn.ClientLatch,
+				LimitsWait:  txn.Impatient && txn.SharesMessage,
+				Op:          &peerpb.ShardRequest_Prepare{Prepare: prepare},
+			}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 			if err != nil {
 				fail(0 /* code */, err)
@@ -294,7 +294,6 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 	}
 
 	if txn.Slots == nil {
-		latchLocalPart()
 		wg.Wait()
 		return res
 	}
@@ -310,8 +309,8 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 	// Releasing the latch has admitted the reads that were waiting, so a move that yielded to them would do so in every attempt.
 	// An error here is not errRetry, or the source would give up its slots again without a pause.
 	if isLatchReleased {
-		local.AlwaysWaits = true
-		res.err = t.acquireLatch(ctx, latches, local, true /* movesSlots */, false /* limitsWait */)
+		local.Waits = true
+		res.err = t.acquireLatch(ctx, latches, local)
 	}
 	return res
 }
@@ -322,7 +321,7 @@ func checkPrepared(shard uint32, result *peerpb.PrepareReply) (fsm.Code, error) 
 		return 0, ErrUnexpectedResponse
 	}
 	if result.LostConflict {
-		return 0, errDied
+		return 0, errRemoteConflict
 	}
 
 	switch code := fsm.Code(result.Code); code {
@@ -366,7 +365,7 @@ func (p *prepareResults) add(r *peerpb.PrepareReply) {
 // decide proposes the log entry that decides an attempt and executes this shard's own part. It proposes nothing unless
 // all participants have prepared their parts.
 func (t *Txns) decide(
-	ctx context.Context, txn *Txn, id fsm.TxnID, prepared *prepareResults, take *logpb.TakeSlots,
+	ctx context.Context, latches *latch.Table, txn *Txn, id fsm.TxnID, prepared *prepareResults, take *logpb.TakeSlots,
 ) (*fsm.Outcome, error) {
 	switch {
 	case prepared.code != 0:
@@ -395,7 +394,7 @@ func (t *Txns) decide(
 		}
 	}
 
-	outcomes, err := t.proposeDecisions(ctx, txn.Group, []*logpb.Command{command}, prepared.maxRevision, nil /* hurry */)
+	outcomes, err := t.proposeDecisions(ctx, txn.Group, []*logpb.Command{command}, prepared.maxRevision, func() { txn.releaseAnchor(latches, id) })
 	if err != nil {
 		return nil, err
 	}
@@ -405,9 +404,6 @@ func (t *Txns) decide(
 // decideCommand returns the command that decides an attempt and executes this shard's part.
 func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
 	local := txn.Parts[t.cfg.Shard]
-	if d.Revision != 0 {
-		local = &logpb.Txn{Slot: local.Slot} // the part is prepared, like the others
-	}
 	return &logpb.Command{Seq: txn.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
 		Compares:  local.Compares,
 		Then:      local.Then,
@@ -422,9 +418,9 @@ func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
 }
 
 // proposeDecisions proposes the decisions of one client. above is the highest revision at which their parts were prepared.
-// hurry is passed to ProposeLazily.
+// onQueued is passed to ProposeStep.
 func (t *Txns) proposeDecisions(
-	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64, hurry <-chan struct{},
+	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64, onQueued func(),
 ) ([]fsm.Outcome, error) {
 	if invariant.Enabled {
 		for _, c := range commands {
@@ -443,7 +439,7 @@ func (t *Txns) proposeDecisions(
 		FirstRev: client.FirstRev,
 		Commands: commands,
 	}
-	return t.cfg.Replica.ProposeLazily(ctx, group, above, hurry)
+	return t.cfg.Replica.ProposeStep(ctx, group, above, onQueued)
 }
 
 // decisionResult returns the outcome of a decision if it is final, and otherwise errRetry.

@@ -10,7 +10,7 @@
 //     the coordinator keeps it in memory. A retry is a new attempt with the same age.
 //  2. Prepare. prepareAll contacts all participants concurrently. Txns.prepare acquires the latch (package latch) and
 //     proposes an entry. The state machine evaluates the compares and locks the keys of both branches: this is an
-//     intent (fsm.Intents). The coordinator acquires its own latch.
+//     intent (fsm.Intents). The coordinator has acquired its own latch before.
 //  3. Decide. decide proposes one entry at the anchor, which also evaluates and executes the anchor's part. This is
 //     the commit point. The transaction gets the entry's revision, which is higher than all revisions at which
 //     parts were prepared. The client now gets its outcome.
@@ -23,17 +23,13 @@
 // A participant that has waited for 0.2 s queries the anchor for the decision: its sweep sends a request, which
 // Txns.inquire serves on the anchor. So Resolve messages save time, but correctness does not depend on them.
 //
-// # Rounds and waves
+// An attempt never waits for a latch. After a conflict, the coordinator queues for the transaction's keys; see turn.go.
+//
+// # Rounds
 //
 // [Txns.ExecuteBatch] takes the same steps for several transactions at a time (batch.go). Their prepares travel in one message
-// per participant, a round, which it proposes as one group. Rounds never wait for latches. They take one of three routes:
-//
-//   - A batch that is alone sends its own round.
-//   - If another batch is already waiting for that participant, they join the resolver's next message: a shared round
-//     (round.go).
-//   - A busy anchor sends all its rounds to a sequencer, which merges all anchors' rounds into a wave (waves.go and
-//     sequencer.go). The sequencer can also order transactions that only write, so that they share their keys
-//     (fsm/ordered.go). selection.go decides when an anchor uses waves.
+// per participant, a round, which it proposes as one group. A batch that is alone sends its own round. If another batch is
+// already waiting for that participant, they join the resolver's next message: a shared round (round.go).
 //
 // # Invariants
 //
@@ -45,8 +41,7 @@
 //     live, the floor. The participant rejects all attempts below the floor, and remembers those above it that are
 //     over.
 //   - While a part is prepared, no other request writes the keys that it has read or compared, or reads or writes the
-//     keys that it may write, apart from ordered writes of the same sequencer. A new leader has these
-//     parts from the log.
+//     keys that it may write. A new leader has these parts from the log.
 //
 // # Failures
 //
@@ -56,7 +51,6 @@
 //     client's retry gets the stored outcome.
 //   - The leader of a participant fails: its next leader either has the intent and queries the anchor immediately, or
 //     receives the prepare again.
-//   - A sequencer fails: the anchors send their rounds directly, and abort the attempts that it was to order.
 //   - The anchor has no quorum: its participants wait with their keys locked, because no other shard can decide.
 //
 // This package is not a stable API; see docs/internals/formats.md.

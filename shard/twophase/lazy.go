@@ -11,7 +11,6 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/queue"
-	"github.com/kvd-io/kvd/shard/latch"
 )
 
 // A log entry costs about as much as ten commands in it, and no client waits for Resolve or Forget. So both are lazy: they wait
@@ -21,7 +20,7 @@ import (
 //
 //   - A write or a prepare that arrives later follows the resolve into the same entry, so the intent does not block it.
 //   - A read, a watch or a slot move that meets an intent calls Hurry. So does a write that the intent has blocked.
-//   - A resolve is not lazy at all if such a request, or one that waits for the latch, has come before it.
+//   - A resolve is not lazy at all if such a request has come before it.
 //
 // The participant confirms a resolve only once it is in the log, because a new leader does not have the queue.
 
@@ -47,18 +46,14 @@ func (t *Txns) Hurry() {
 	t.laziness.hurried.Notify()
 }
 
-// markResolving lets new requests pass the latches of transactions whose resolves are about to be proposed. It reports whether
-// an earlier request may be waiting for one of them.
-func (t *Txns) markResolving(latches *latch.Table, resolves []*logpb.Resolve) (awaited bool) {
+// isAwaited reports whether an earlier request may be waiting for one of the resolves.
+func (t *Txns) isAwaited(resolves []*logpb.Resolve) bool {
 	hurriedUpTo := t.laziness.hurriedUpTo.Load()
-	for _, op := range resolves {
-		id := fsm.TxnIDOf(op.Id)
-		hasWaiters := latches.MarkResolving(latch.ID{Txn: id})
-		intent, isPrepared := t.cfg.Replica.Intents().Get(id)
+	return slices.ContainsFunc(resolves, func(op *logpb.Resolve) bool {
+		intent, isPrepared := t.cfg.Replica.Intents().Get(fsm.TxnIDOf(op.Id))
 		isHurried := isPrepared && intent.Revision <= hurriedUpTo
-		awaited = awaited || hasWaiters || isHurried || slices.ContainsFunc(intent.Accesses, writesQueue)
-	}
-	return awaited
+		return isHurried || slices.ContainsFunc(intent.Accesses, writesQueue)
+	})
 }
 
 // writesQueue reports whether an access may wake a queue's consumers, who wait for messages and not for intents.

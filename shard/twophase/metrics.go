@@ -18,6 +18,7 @@ type Metrics struct {
 	phases   *prometheus.HistogramVec
 	prepares *prometheus.CounterVec
 	settled  *prometheus.CounterVec
+	turns    *prometheus.CounterVec
 }
 
 // NewMetrics creates the metrics and registers them with reg.
@@ -26,7 +27,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		attempts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_attempts_total",
 			Help: "Cross-shard transaction attempts coordinated by this shard, by outcome: executed, repeated (deduplicated), refused, " +
-				"died (blocked by an older transaction), again (retried for another reason), unknown, failed.",
+				"died (blocked by another request), again (retried for another reason), unknown, failed.",
 		}, []string{"shard", "outcome"}),
 		phases: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name:    "kvd_txn_phase_seconds",
@@ -36,17 +37,20 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, []string{"shard", "phase"}),
 		prepares: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_prepares_total",
-			Help: "Prepares sent by this shard, by message type: individual, round (one client's batch), shared_round," +
-				" wave, or ordered (in a wave, with shared keys).",
+			Help: "Prepares sent by this shard, by message type: individual, round (one client's batch) or shared_round.",
 		}, []string{"shard", "via"}),
 		settled: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_settled_total",
 			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, " +
 				"by outcome: executed or aborted.",
 		}, []string{"shard", "outcome"}),
+		turns: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_txn_turns_total",
+			Help: "Times that this shard has queued for the keys of a cross-shard transaction after a conflict, and got them.",
+		}, []string{"shard"}),
 	}
 
-	reg.MustRegister(m.attempts, m.phases, m.prepares, m.settled)
+	reg.MustRegister(m.attempts, m.phases, m.prepares, m.settled, m.turns)
 	return m
 }
 
@@ -61,6 +65,7 @@ func (m *Metrics) forShard(shard uint32) *shardMetrics {
 	for _, outcome := range []string{"executed", "aborted"} {
 		m.settled.WithLabelValues(label, outcome) // export the series even while it is 0
 	}
+	m.turns.WithLabelValues(label)
 	return &shardMetrics{m, label}
 }
 
@@ -91,13 +96,13 @@ const (
 	viaIndividual  = "individual"
 	viaRound       = "round"
 	viaSharedRound = "shared_round"
-	viaWave        = "wave"
-	viaOrdered     = "ordered"
 )
 
 func (m *shardMetrics) countPrepares(via string, n int) {
 	m.prepares.WithLabelValues(m.label, via).Add(float64(n))
 }
+
+func (m *shardMetrics) countTurn() { m.turns.WithLabelValues(m.label).Inc() }
 
 // countAttempt counts an attempt by its result.
 func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
@@ -105,7 +110,7 @@ func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
 	switch {
 	case errors.Is(err, consensus.ErrOutcomeUnknown):
 		outcome = "unknown"
-	case errors.Is(err, latch.ErrDied):
+	case errors.Is(err, latch.ErrConflict):
 		outcome = "died"
 	case errors.Is(err, errRetry):
 		outcome = "again"

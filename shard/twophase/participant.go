@@ -16,7 +16,7 @@ import (
 func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Prepare:
-		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch, req.LimitsWait)
+		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
 	case *peerpb.ShardRequest_Resolve:
 		err := t.resolve(ctx, op.Resolve)
@@ -28,9 +28,9 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 			reply.ServedNs = int64(time.Since(start))
 		}
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: reply}}, err
-	case *peerpb.ShardRequest_Wave:
-		reply, err := t.serveWave(ctx, op.Wave)
-		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Wave{Wave: reply}}, err
+	case *peerpb.ShardRequest_Turn:
+		reply, err := t.serveTurn(ctx, op.Turn)
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Turn{Turn: reply}}, err
 	case *peerpb.ShardRequest_Inquire:
 		reply, err := t.inquire(ctx, op.Inquire.Ids)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
@@ -38,9 +38,9 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 	return nil, fmt.Errorf("shard %d: unknown kind of request", t.cfg.Shard)
 }
 
-// prepare prepares this shard's part of a transaction that another shard decides, once its latch is granted. It is
+// prepare prepares this shard's part of a transaction that another shard decides, unless its keys are latched. It is
 // idempotent. clientLatch is the number of the client's own latch, or 0.
-func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uint64, limitsWait bool) (*peerpb.PrepareReply, error) {
+func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uint64) (*peerpb.PrepareReply, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
@@ -57,11 +57,12 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 		ID:             id,
 		Age:            fsm.AgeOf(prep.Age),
 		Accesses:       accessesOf(prep.Txn, movesSlots),
+		MovesSlots:     movesSlots,
 		OwnClientLatch: clientLatch,
 	}
-	err = t.acquireLatch(ctx, latches, latchReq, movesSlots, limitsWait)
+	err = t.acquireLatch(ctx, latches, latchReq)
 	switch {
-	case errors.Is(err, latch.ErrDied):
+	case errors.Is(err, latch.ErrConflict):
 		return &peerpb.PrepareReply{LostConflict: true}, nil
 	case errors.Is(err, latch.ErrClosed):
 		return nil, t.cfg.Replica.NotLeader()
@@ -74,7 +75,7 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 	t.cfg.OnStep(StepPrepare)
 	command := &logpb.Command{Op: &logpb.Command_Prepare{Prepare: prep}}
 	group := &logpb.Group{Commands: []*logpb.Command{command}}
-	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, 0 /* above */)
+	outcomes, err := t.cfg.Replica.ProposeStep(ctx, group, 0 /* above */, nil /* onQueued */)
 	if err != nil {
 		// Either nothing was prepared, or leadership was lost along with its latches.
 		latches.ReleaseShare(id)
@@ -100,7 +101,7 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.
 func (t *Txns) resolve(ctx context.Context, req *peerpb.ResolveRequest) error {
 	resolves := req.GetResolves()
-	if len(resolves) == 0 {
+	if len(resolves)+len(req.GetClientLatches()) == 0 {
 		return nil
 	}
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
@@ -109,24 +110,29 @@ func (t *Txns) resolve(ctx context.Context, req *peerpb.ResolveRequest) error {
 	}
 
 	latches := t.cfg.Replica.Latches(term)
+	if len(resolves) == 0 {
+		releaseLatches(latches, req)
+		return nil
+	}
+
 	group, above := t.resolveGroup(resolves)
 	t.cfg.OnStep(StepResolve)
 	hurry := t.laziness.hurried.Wait()
-	awaited := t.markResolving(latches, resolves)
+	releaseLatches(latches, req)
 
 	var outcomes []fsm.Outcome
-	if req.Lazy && !awaited {
+	if req.Lazy && !t.isAwaited(resolves) {
 		// The keys must not stay locked because the anchor fails during the wait.
 		outcomes, err = t.cfg.Replica.ProposeLazily(context.WithoutCancel(ctx), group, above, hurry)
 	} else {
-		outcomes, err = t.cfg.Replica.Propose(ctx, group, above)
+		outcomes, err = t.cfg.Replica.ProposeStep(ctx, group, above, nil /* onQueued */)
 	}
 	if err != nil {
 		return err
 	}
 
 	t.cfg.OnStep(StepResolved)
-	return t.releaseResolved(latches, resolves, outcomes, req.ClientLatches)
+	return t.checkResolved(resolves, outcomes)
 }
 
 // resolveGroup returns the commands for resolves, and the revision above which they must be proposed. It advances the
@@ -141,22 +147,23 @@ func (t *Txns) resolveGroup(resolves []*logpb.Resolve) (group *logpb.Group, abov
 	return group, above
 }
 
-// releaseResolved releases the latches of applied resolves. outcomes[i] is the outcome of resolves[i]. It returns an error
-// if any resolve was rejected.
-func (t *Txns) releaseResolved(
-	latches *latch.Table, resolves []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64,
-) (err error) {
-	for i := range resolves {
-		id := fsm.TxnIDOf(resolves[i].Id)
-		if code := outcomes[i].Code; code != fsm.OK {
-			err = errors.Join(err, fmt.Errorf("resolve transaction %s on shard %d: %s", id, t.cfg.Shard, code))
-			continue
-		}
-		latches.Release(latch.ID{Txn: id})
+// releaseLatches ends the latches of resolves that are about to be queued for the log, so that the next prepare can share their
+// entry. If a command gets ahead of its resolve after all, the intent blocks it, and it is retried.
+func releaseLatches(latches *latch.Table, req *peerpb.ResolveRequest) {
+	for _, op := range req.GetResolves() {
+		latches.Release(latch.ID{Txn: fsm.TxnIDOf(op.Id)})
 	}
-
-	for _, number := range clientLatches {
+	for _, number := range req.GetClientLatches() {
 		latches.Release(latch.ID{ClientLatch: number})
+	}
+}
+
+// checkResolved returns an error if any resolve was rejected. outcomes[i] is the outcome of resolves[i].
+func (t *Txns) checkResolved(resolves []*logpb.Resolve, outcomes []fsm.Outcome) (err error) {
+	for i, op := range resolves {
+		if code := outcomes[i].Code; code != fsm.OK {
+			err = errors.Join(err, fmt.Errorf("resolve transaction %s on shard %d: %s", fsm.TxnIDOf(op.Id), t.cfg.Shard, code))
+		}
 	}
 	return err
 }

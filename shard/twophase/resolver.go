@@ -34,7 +34,6 @@ const (
 //
 //  1. enqueue adds it to decisions, and to the queue of each participant.
 //  2. One goroutine per participant, drain, sends its queue in batches, and retries until they are confirmed.
-//     A wave can take the queue's place; see waves.enqueue.
 //  3. After the last participant's confirmation, the id is added to executed.
 //  4. forgetDecisions removes the decision from the replicated state.
 //
@@ -99,13 +98,12 @@ func (v *resolver) run(ctx context.Context) {
 	v.working.Wait()
 }
 
-// newResolution returns the resolution of a finished attempt at txn; out is nil if it failed. A deduplicated outcome belongs
-// to an earlier attempt, so this attempt aborts. A commit also releases the client's latch.
+// newResolution returns the resolution of a finished attempt at txn; out is nil if it failed. A commit also releases the
+// client's latch.
 func newResolution(id *logpb.TxnID, out *fsm.Outcome, txn *Txn) *resolution {
-	// Others are known to wait for a transaction that needs a client latch or moves slots.
-	res := &resolution{pb: &logpb.Resolve{Id: id}, lazy: txn.ClientLatch == 0 && txn.Slots == nil}
-	committed := out != nil && !out.Repeated && tookEffect(out.Code)
-	if !committed {
+	// Others are known to wait for a transaction that moves slots.
+	res := &resolution{pb: &logpb.Resolve{Id: id}, lazy: txn.Slots == nil}
+	if !isCommit(out) {
 		res.abortUntil = time.Now().Add(abortTimeout)
 		return res
 	}
@@ -320,7 +318,6 @@ func (v *resolver) requeue(ctx context.Context, shard uint32, batch []*resolutio
 
 // forgetDecisions removes decisions that all participants have executed, until there are none.
 func (v *resolver) forgetDecisions(ctx context.Context) {
-	neverHurried := make(chan struct{})
 	for {
 		v.mu.Lock()
 		if v.ctx != ctx {
@@ -339,7 +336,7 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 		command := &logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: ids}}}
 		group := &logpb.Group{Commands: []*logpb.Command{command}}
 		v.cfg.OnStep(StepForget)
-		_, err := v.cfg.Replica.ProposeLazily(ctx, group, 0 /* above */, neverHurried)
+		_, err := v.cfg.Replica.ProposeLazily(ctx, group, 0 /* above */, nil /* hurry */)
 		v.finishForget(ctx, ids, err)
 		v.cfg.OnStep(StepForgotten)
 		if err != nil && notify.Pause(ctx, resolvePause) != nil {

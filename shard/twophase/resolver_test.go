@@ -13,12 +13,9 @@ import (
 
 // While a participant is down, the aborts for it take a bounded number of requests and goroutines (invariant 10).
 func TestAbortsForDownParticipantAreBounded(t *testing.T) {
-	withFleet(t, func(t *testing.T, f *fleet) {
+	withShards(t, func(t *testing.T, s *shards) {
 		var pending atomic.Int64
-		f.setIntercept(func(ctx context.Context, shard uint32, req *peerpb.ShardRequest, serve serveFunc) (*peerpb.ShardReply, error) {
-			if shard != 2 {
-				return serve()
-			}
+		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			// Replica.Call retries until the leader responds.
 			if req.GetResolve() != nil {
 				pending.Add(1)
@@ -26,12 +23,12 @@ func TestAbortsForDownParticipantAreBounded(t *testing.T) {
 			}
 			<-ctx.Done()
 			return nil, ctx.Err()
-		})
+		}
 
 		const txns = 3 * maxAborts
 		for i := range txns {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-			if _, err := f.coordinators[1].Execute(ctx, f.newTxn(i%8, 1, 2)); err == nil {
+			if _, err := s.coordinators[1].Execute(ctx, s.txnOn(i%8)); err == nil {
 				t.Fatal("a transaction has committed without its participant")
 			}
 			cancel()
@@ -57,10 +54,11 @@ func TestQueuedAbortsAreDropped(t *testing.T) {
 			}
 			abort := func(seq uint64) {
 				id := fsm.TxnID{AnchorShard: 1, Term: 1, Seq: seq}
-				s.coordinators[1].resolver.enqueue([]uint32{2}, newResolution(id.PB(), nil /* out */, &Txn{ClientLatch: 9}))
+				s.coordinators[1].resolver.enqueue([]uint32{2}, newResolution(id.PB(), nil /* out */, new(Txn)))
 			}
 
-			// An abort with a client latch is not lazy, so the others queue behind the first.
+			// The other aborts queue behind the first.
+			s.resolveEagerly()
 			synctest.Wait()
 			abort(1)
 			synctest.Wait()

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// serveRound proposes the resolves of a round, and those prepares whose latches are free, as one group. It never waits
-// for a latch, because the resolve that releases it may be in the next round. Repeating a round is harmless.
+// serveRound proposes the resolves of a round, and those prepares whose latches are free, as one group. Repeating
+// a round is harmless.
 //
 // This is the participant's side of round.go. For example, a round has the resolves R0 and R1 and the prepares P0, P1 and
 // P2, and another transaction has latched a key of P1. Then latched is [0, 2], and the group is [R0, R1, P0, P2]. All replies
@@ -31,9 +31,8 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 
 	latches := t.cfg.Replica.Latches(term)
 	resolves := req.Resolve.GetResolves()
-	clientLatches := req.Resolve.GetClientLatches()
-	t.markResolving(latches, resolves)
-	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
+	releaseLatches(latches, req.Resolve)
+	replies, latched := tryLatches(ctx, latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
 		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, req.Resolve)
 	}
@@ -47,7 +46,7 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		t.cfg.OnStep(StepResolve)
 	}
 	t.cfg.OnStep(StepPrepare)
-	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, above)
+	outcomes, err := t.cfg.Replica.ProposeStep(ctx, group, above, nil /* onQueued */)
 
 	for pos, i := range latched {
 		if err == nil {
@@ -75,7 +74,7 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		t.cfg.OnStep(StepResolved)
 	}
 	t.cfg.OnStep(StepPrepared)
-	return &peerpb.RoundReply{Prepares: replies}, t.releaseResolved(latches, resolves, outcomes, clientLatches)
+	return &peerpb.RoundReply{Prepares: replies}, t.checkResolved(resolves, outcomes)
 }
 
 // decodePrepares returns the Prepare commands of a round. They share memory with the request.
@@ -96,20 +95,20 @@ func decodePrepares(req *peerpb.RoundRequest) ([]*logpb.Command, error) {
 // tryLatches tries to acquire the latch of each prepare without blocking, and returns the indexes that succeeded. The
 // replies to the other prepares are final.
 func tryLatches(
-	latches *latch.Table, prepares []*logpb.Command, clientLatches []uint64,
+	ctx context.Context, latches *latch.Table, prepares []*logpb.Command, clientLatches []uint64,
 ) (replies []*peerpb.PrepareReply, latched []int) {
 	replies = make([]*peerpb.PrepareReply, len(prepares))
 	latched = make([]int, 0, len(prepares))
 	for i, c := range prepares {
 		p := c.GetPrepare()
-		err := latches.TryAcquire(latch.Request{
+		err := latches.Acquire(ctx, latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
 			Age:            fsm.AgeOf(p.Age),
 			Accesses:       fsm.AccessesOf(p.Txn),
 			OwnClientLatch: clientLatches[i],
 			Order:          p.Order,
 		})
-		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrDied)}
+		replies[i] = &peerpb.PrepareReply{Code: uint32(fsm.Blocked), LostConflict: errors.Is(err, latch.ErrConflict)}
 		if err == nil {
 			latched = append(latched, i)
 		}

@@ -2,12 +2,14 @@ package twophase
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/backoff"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
@@ -38,25 +40,33 @@ const slotsSourceWait = 2 * slotsLatchWait
 // destination's client latches, so the delay grows until it usually outlasts one.
 var slotsRefusalBackoff = backoff.Policy{Min: time.Millisecond, Max: 3 * time.Second}
 
-// limitedLatchWait limits how long a transaction that may share its message waits for a younger one, which may be in doubt. Its
-// client then queues for the keys in a separate request, which delays no other transaction.
-const limitedLatchWait = 100 * time.Millisecond
+// executeMove is Execute for a slot move, which takes no turn: the whole shard would queue behind it. See package latch.
+func (t *Txns) executeMove(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Outcome, error) {
+	var refusalPause time.Duration
+	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
+		out, err := t.executeOnce(ctx, txn, age)
+		if !errors.Is(err, errRetry) {
+			return out, err
+		}
 
-// acquireLatch acquires the latch for a part. A part that yields gets latch.ErrDied.
-func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, limitsWait bool) error {
-	var wait time.Duration
-	switch {
-	case movesSlots:
-		wait = slotsLatchWait
-		req.EvictsClients = true
-		t.Hurry()
-	case limitsWait && req.OwnClientLatch == 0:
-		wait = limitedLatchWait
-	default:
+		if errors.Is(err, errRemoteConflict) {
+			refusalPause = slotsRefusalBackoff.Next(refusalPause)
+			pause = max(pause, refusalPause)
+		}
+		if notify.Pause(ctx, backoff.JitterAround(pause)) != nil {
+			return nil, t.timeoutError(ctx, err)
+		}
+	}
+}
+
+// acquireLatch acquires the latch for a part. Only a slot move waits, and gets latch.ErrConflict after slotsLatchWait.
+func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request) error {
+	if !req.MovesSlots {
 		return latches.Acquire(ctx, req)
 	}
 
-	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
+	t.Hurry()
+	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrConflict)
 	defer cancel()
 	return latches.Acquire(ctx, req)
 }

@@ -58,10 +58,10 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 			wg.Go(func() {
 				for n := 1 + i; ctx.Err() == nil; n += 4 {
 					q := latch.Request{
-						ID:          latch.ID{ClientLatch: n},
-						Age:         fsm.Age{Revision: s.Shard(2).Clock().Now()},
-						AlwaysWaits: true,
-						Accesses:    []conflict.Access{conflict.Key(s.KeyOnShard(2, 0), true)},
+						ID:       latch.ID{ClientLatch: n},
+						Age:      fsm.Age{Revision: s.Shard(2).Clock().Now()},
+						Waits:    true,
+						Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(2, 0), true)},
 					}
 					if latches.Acquire(ctx, q) == nil {
 						time.Sleep(10 * time.Millisecond)
@@ -83,8 +83,7 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 	})
 }
 
-// TestSlotsMoveUnderQueuedWrites: slots move although plain writes always wait among the client latches of a hot key. Such
-// writes inherit the age of the latch that began the queue, so they stay older than the move.
+// TestSlotsMoveUnderQueuedWrites: slots move although plain writes always wait among the client latches of a hot key.
 func TestSlotsMoveUnderQueuedWrites(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		term, err := s.Shard(2).AwaitLeadership(t.Context())
@@ -99,7 +98,7 @@ func TestSlotsMoveUnderQueuedWrites(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 		hold := func(id latch.ID, age fsm.Age) {
-			if latches.Acquire(ctx, latch.Request{ID: id, Age: age, AlwaysWaits: true, Accesses: hot}) == nil {
+			if latches.Acquire(ctx, latch.Request{ID: id, Age: age, Waits: true, Accesses: hot}) == nil {
 				time.Sleep(10 * time.Millisecond)
 				latches.Release(id)
 			}
@@ -112,7 +111,7 @@ func TestSlotsMoveUnderQueuedWrites(t *testing.T) {
 			})
 			wg.Go(func() {
 				for ctx.Err() == nil {
-					hold(latches.NewWriteID(), latch.YoungestAge)
+					hold(latches.NewWriteID(), fsm.Age{Revision: s.Shard(2).Clock().Now()})
 				}
 			})
 		}
@@ -142,10 +141,10 @@ func TestSlotsMoveUnderSlowTxns(t *testing.T) {
 		wg.Go(func() {
 			for seq := uint64(1); ctx.Err() == nil; seq++ {
 				req := latch.Request{
-					ID:          latch.ID{Txn: fsm.TxnID{Term: 1, Seq: seq}},
-					Age:         latch.YoungestAge,
-					AlwaysWaits: true,
-					Accesses:    []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
+					ID:       latch.ID{Txn: fsm.TxnID{Term: 1, Seq: seq}},
+					Age:      youngest,
+					Waits:    true,
+					Accesses: []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
 				}
 				if latches.Acquire(ctx, req) == nil {
 					time.AfterFunc(time.Second, func() { latches.Release(req.ID) })
@@ -172,7 +171,7 @@ func TestBlockedMoveYields(t *testing.T) {
 		}
 		latches := s.Shard(1).Latches(term)
 		writeOf := func(key string) []conflict.Access { return []conflict.Access{conflict.Key([]byte(key), true)} }
-		latches.Grant(latch.Request{ID: latch.ID{Txn: fsm.TxnID{Term: 99}}, Age: latch.YoungestAge, Accesses: writeOf("in doubt")})
+		latches.Grant(latch.Request{ID: latch.ID{Txn: fsm.TxnID{Term: 99}}, Age: youngest, Accesses: writeOf("in doubt")})
 
 		var wg sync.WaitGroup
 		defer wg.Wait()
@@ -183,7 +182,7 @@ func TestBlockedMoveYields(t *testing.T) {
 		var longest time.Duration
 		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 			began := time.Now()
-			write := latch.Request{ID: latches.NewWriteID(), Age: latch.YoungestAge, AlwaysWaits: true, Accesses: writeOf("other")}
+			write := latch.Request{ID: latches.NewWriteID(), Age: youngest, Waits: true, Accesses: writeOf("other")}
 			if err := latches.Acquire(t.Context(), write); err != nil {
 				t.Fatal(err)
 			}
@@ -226,7 +225,7 @@ func TestSecondLatchOfMove(t *testing.T) {
 		wantErr        error
 	}{
 		{busy: slotsLatchWait / 2, wantWait: slotsLatchWait / 2},
-		{busy: 2 * slotsLatchWait, wantWait: slotsLatchWait, wantErr: latch.ErrDied},
+		{busy: 2 * slotsLatchWait, wantWait: slotsLatchWait, wantErr: latch.ErrConflict},
 	} {
 		withShards(t, func(t *testing.T, s *shards) {
 			term, err := s.Shard(1).AwaitLeadership(t.Context())

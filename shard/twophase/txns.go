@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -45,19 +44,17 @@ type Replica interface {
 	// EnsureAttachments ensures that the keys which a transaction writes here can be attached to their leases.
 	EnsureAttachments(ctx context.Context, t *logpb.Txn) error
 
-	// Propose replicates and applies the commands as one log entry, at revisions greater than above.
-	Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
-	// ProposeToCompletion is like Propose, but once the commands are in the log it ignores ctx, and waits until the outcome is
-	// known or leadership is lost.
-	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
-	// ProposeLazily is like ProposeToCompletion, but waits for an entry that is needed anyway, until hurry is closed or for
-	// MaxLazyDelay. With a nil channel it does not wait.
+	// ProposeStep replicates and applies the commands as a part of one log entry, at revisions greater than above. It calls
+	// onQueued, unless that is nil, once later commands will follow these. When they are in the log it ignores ctx, and waits until
+	// the outcome is known or leadership is lost.
+	ProposeStep(ctx context.Context, g *logpb.Group, above uint64, onQueued func()) ([]fsm.Outcome, error)
+	// ProposeLazily is like ProposeStep, but waits for an entry that is needed anyway, until hurry is closed or for MaxLazyDelay.
 	ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, hurry <-chan struct{}) ([]fsm.Outcome, error)
 
-	// Shards returns the shards that own slots, in order. The result must not be modified.
-	Shards() []uint32
 	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader responds.
 	Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
+	// Notify sends a request to the leader of a shard in the background. It also works on followers.
+	Notify(shard uint32, req *peerpb.ShardRequest)
 	// TracePrepare records that the request of ctx waits for a participant until end is called. Call does this itself.
 	TracePrepare(ctx context.Context) (end func())
 	// FeatureLevel returns the feature level of the cluster.
@@ -88,9 +85,7 @@ type Txns struct {
 	attempts     attempts
 	resolver     *resolver
 	laziness     laziness
-	waves        atomic.Pointer[waves]     // nil on followers
-	sequencer    atomic.Pointer[sequencer] // nil on followers
-	partPrepared chan struct{}             // signalled when a part is prepared, or an ended attempt is recorded
+	partPrepared chan struct{} // signalled when a part is prepared, or an ended attempt is recorded
 }
 
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.
@@ -112,13 +107,11 @@ func New(cfg Config) *Txns {
 	return t
 }
 
-// RunAsLeader sends decisions and waves, and queries anchors about overdue parts, until ctx is done. ctx must not
+// RunAsLeader sends decisions, and queries anchors about overdue parts, until ctx is done. ctx must not
 // outlive the replica's term as leader.
 func (t *Txns) RunAsLeader(ctx context.Context, _ uint64) {
 	var wg sync.WaitGroup
 	wg.Go(func() { t.resolver.run(ctx) })
-	wg.Go(func() { t.runWaves(ctx) })
-	wg.Go(func() { t.runSequencer(ctx) })
 	wg.Go(func() { t.sweep(ctx) })
 	wg.Wait()
 }

@@ -556,6 +556,6 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
-	txnBugs, readBugs, roundBugs, waveBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
+	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs,
 )...)

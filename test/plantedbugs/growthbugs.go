@@ -8,9 +8,9 @@ var (
 // growthBugs are bugs in the mechanisms that keep the cost of an operation independent of the clients and the data.
 var growthBugs = []bug{
 	{"move-waits-for-clients", "A slot move and a transaction with a client latch wait for each other.",
-		testRun{pkg: "shard/twophase", pattern: "^TestSlotsMoveUnderClientLatches$"}, []edit{{"shard/twophase", `
-			- req.EvictsClients = true
-			+ req.EvictsClients = !BUG`}}},
+		latchStoriesTest, []edit{{"shard/latch", `
+			- case req.MovesSlots:
+			+ case req.MovesSlots && !BUG:`}}},
 	{"hand-overs-without-pause", "Hand-overs follow each other so closely that a slow transaction loses every attempt.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOversLeavePauses$", wantMessage: "followed each other"}, []edit{{"shard/replica", `
 			- if pause <= 0 {
@@ -21,8 +21,8 @@ var growthBugs = []bug{
 			+ if BUG { timer.Reset(time.Hour) }`}}},
 	{"slow-source-yields-to-reads", "A hand-over from a slow source loses every attempt to the readers of its destination.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSlowSource$"}, []edit{{"shard/twophase", `
-			- local.AlwaysWaits = true
-			+ local.AlwaysWaits = !BUG`}}},
+			- local.Waits = true
+			+ local.Waits = !BUG`}}},
 	{"second-latch-not-counted", "The wait for the destination's latch adds to the time for which slots have no owner.",
 		testRun{pkg: "shard/twophase", pattern: "^TestSecondLatchOfMove$"}, []edit{{"shard/twophase", `
 			  txn.OnSlotsReleased()
@@ -44,9 +44,9 @@ var growthBugs = []bug{
 			- l.evicted = true
 			+ l.evicted = !BUG`}}},
 	{"move-evicts-readers", "A slot move ends the latch of a cross-shard read, which then starves while slots move.",
-		testRun{pkg: "shard/latch", pattern: "^TestLatchStories$"}, []edit{{"shard/latch", `
-			- return waits || other.writes() || req.AlwaysWaits
-			+ return waits || other.writes() || req.AlwaysWaits || BUG`}}},
+		latchStoriesTest, []edit{{"shard/latch", `
+			  func (l *latch) isGrantedRead() bool {
+			+ if BUG { return false }`}}},
 	{"joining-read-queues", "A read that joins a time slice waits behind the writes that wait for that slice.",
 		testRun{pkg: "server/internal/grpcapi", pattern: "^TestJoiningReadOvertakesWrites$", wantMessage: "waits behind the put"},
 		[]edit{{"server/internal/grpcapi", `
@@ -58,10 +58,9 @@ var growthBugs = []bug{
 			- if r.HasLatch(clientLatch.ID) {
 			+ if !BUG && r.HasLatch(clientLatch.ID) {`}}},
 	{"move-dies-for-queued-reads", "A slot move starves while reads wait in the queue of a hot key.",
-		testRun{pkg: "server/internal/grpcapi", pattern: "^TestSlotMoveAmongQueuedReads$", wantMessage: "died on every attempt"},
-		[]edit{{"shard/latch", `
-			- waits := other.blockerCount > 0
-			+ waits := other.blockerCount > 0 && !BUG`}}},
+		latchStoriesTest, []edit{{"shard/latch", `
+			- return l.protectsReads() && !l.waits() && !slices.ContainsFunc(l.Accesses, isWrite)
+			+ return l.protectsReads() && (!l.waits() || BUG) && !slices.ContainsFunc(l.Accesses, isWrite)`}}},
 	{"latch-keeps-first-table", "The latch of a read misses a shard that gained slots while the client waited for the first shard.",
 		testRun{pkg: "test/integration/client", pattern: "^TestReadLatchCoversShardThatGainedSlots$", wantMessage: "latched shards"},
 		[]edit{{"client", `
@@ -106,12 +105,13 @@ var growthBugs = []bug{
 			+ if BUG { put.Lease = 0 }`}}},
 	{"handover-stalls-calls", "A slot move blocks calls for longer than the manual allows.",
 		narrowSwarm("dense-keys,slot-moves,no-faults", "progress violation: .* took .*want at most"), []edit{{"shard/twophase", `
-			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots, limitsWait bool) error {
-			+ if BUG && movesSlots { defer time.Sleep(4 * time.Second) }`}}},
+			  func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request) error {
+			+ if BUG && req.MovesSlots { defer time.Sleep(4 * time.Second) }`}}},
 	{"move-blocks-too-long", "A slot move that waits for a transaction in doubt blocks all writes for 3 s.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBlockedMoveYields$"}, []edit{{"shard/twophase", `
-			  wait = slotsLatchWait
-			+ if BUG { wait *= 3 }`}}},
+			+ slotsLatchWait := slotsLatchWait
+			+ if BUG { slotsLatchWait *= 3 }
+			  ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchWait, latch.ErrConflict)`}}},
 	{"blocked-write-keeps-probing", "A client polls for the cluster map more often if more of its writes wait for a hot key.",
 		hotKeyPollTest, []edit{{"client/internal/cluster", `
 			- if !m.queue.kind.hasCallsBlockedByTxn() || !s.answeredRecentProbe(m.stream.link) {
@@ -130,8 +130,8 @@ var growthBugs = []bug{
 			+ if !canFollow && !BUG {`}}},
 	{"old-timer-ends-latch", "The timer of a released latch ends the next one with the same ID.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchRequestedAgain$"}, []edit{{"shard/replica", `
-			  time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() {
-			+ if BUG { l.Latches.Release(id) }`}}},
+			  l.Latches.ExpireAfter(id, h.Duration)
+			+ if BUG { time.AfterFunc(h.Duration, func() { l.Latches.Release(id) }) }`}}},
 	{"lease-expires-late", "A lease outlives its TTL by 2 s.",
 		narrowSwarm("registers,no-faults", "still exists .* after it was due"), []edit{{"shard/leases", `
 			- if next.checkAt > now {

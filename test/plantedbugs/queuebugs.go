@@ -33,10 +33,6 @@ var queueBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAmongTxns$", wantMessage: "want 2"}, []edit{{"shard/queues", `
 			+ if BUG { found = found[:min(1, len(found))] }
 			  return fsm.TakeAccesses(op, found), err`}}},
-	{"take-waits-beyond-latch", "A pop waits for pushes that have passed its latch, which can deadlock.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTakeCausesNoDeadlock$", wantMessage: "want at most"}, []edit{{"shard/replica", `
-			  defer l.Latches.Release(latchID)
-			+ if BUG { accesses = fsm.AppendAccesses(nil, g.Commands[0]) }`}}},
 	{"retried-take-finds-empty", "A take whose response was lost reports an empty queue, and its message stays hidden.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTakeAfterLostResponse$"}, []edit{{"client", `
 			- retry = true

@@ -29,9 +29,8 @@ var roundBugs = []bug{
 			+ if proposeErr != nil && len(txns) > 1 && !BUG {`}}},
 	{"batch-meets-own-latch", "A transaction leaves its batch because of its client's latch on the anchor.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBatchReleasesClientLatches$", wantMessage: "individual"}, []edit{{"shard/twophase", `
-			- err := b.latches.TryAcquire(latch.Request{
-			+ try := func(r latch.Request) error { if BUG { r.OwnClientLatch = 0 }; return b.latches.TryAcquire(r) }
-			+ err := try(latch.Request{`}}},
+			  func (t *Txns) latchAnchor(ctx context.Context, latches *latch.Table, req latch.Request) error {
+			+ if BUG { req.OwnClientLatch = 0 }`}}},
 	{"round-meets-own-latch", "A transaction leaves its batch because of its client's latch on a participant.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBatchReleasesClientLatches$", wantMessage: "individual"}, []edit{{"shard/twophase", `
 			- clientLatches[i] = txn.ClientLatch
@@ -58,6 +57,6 @@ var roundBugs = []bug{
 			  op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}`}}},
 	{"round-to-older-node", "Rounds are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestBatchKey$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
-			- if own == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
-			+ if own == nil || (t.cfg.Replica.FeatureLevel() < level.TxnRounds && !BUG) {`}}},
+			- if len(parts) == 1 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
+			+ if len(parts) == 1 || parts[t.cfg.Shard] == nil || (t.cfg.Replica.FeatureLevel() < level.TxnRounds && !BUG) {`}}},
 }

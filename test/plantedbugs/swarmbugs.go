@@ -88,26 +88,13 @@ var swarmBugs = []string{
 	"compacted-ack-not-taken",
 }
 
-const (
-	orderedFeatures   = "dense-keys,blind-bursts,step-delays,sudden-faults,clock-skew,small-limits"
-	sequencerFeatures = "dense-keys,blind-bursts,step-delays,uneven-links,clock-skew"
-	transferFeatures  = "dense-keys,blind-bursts,leader-transfers,clock-skew"
-)
-
-// narrowSwarmBugs breaks each safety rule of marks, lazy cleanup, waves and ordered writes. The swarm must find these bugs from
+// narrowSwarmBugs breaks rules of marks, lazy cleanup and turns. The swarm must find these bugs from
 // fresh seeds with the given features.
 var narrowSwarmBugs = map[string]string{
-	"mark-above-read":             "chain,clock-skew",
-	"mark-after-first-read":       "chain,clock-skew",
-	"lazy-resolve-confirmed":      "pairs,sudden-faults,process-faults",
-	"wave-replies-mixed-up":       orderedFeatures,
-	"results-are-ordered":         "dense-keys,blind-bursts",
-	"ordered-applied-early":       orderedFeatures,
-	"ordered-commit-aborted":      sequencerFeatures,
-	"ordered-commit-not-stored":   sequencerFeatures,
-	"ordered-revisions-fall":      sequencerFeatures,
-	"orders-share-keys":           transferFeatures,
-	"revision-of-other-sequencer": transferFeatures,
+	"mark-above-read":        "chain,clock-skew",
+	"mark-after-first-read":  "chain,clock-skew",
+	"lazy-resolve-confirmed": "pairs,sudden-faults,process-faults",
+	"turn-in-any-order":      "dense-keys,blind-bursts,no-faults",
 }
 
 // swarmTestFor returns the swarm that searches for a bug.

@@ -12,8 +12,8 @@ var txnBugs = []bug{
 			+ if BUG { resolves[len(resolves)-1].Id.Seq = resp.Floor - 1 }`}}},
 	{"overtaken-attempt-commits", "An attempt commits its parts with the outcome of another attempt.",
 		testRun{pkg: "shard/twophase", pattern: "^TestOvertakenAttemptAborts$", wantMessage: "second commit"}, []edit{{"shard/twophase", `
-			- committed := out != nil && !out.Repeated && tookEffect(out.Code)
-			+ committed := out != nil && (!out.Repeated || BUG) && tookEffect(out.Code)`}}},
+			- if !isCommit(out) {
+			+ if !isCommit(out) && !(BUG && out != nil && tookEffect(out.Code)) {`}}},
 	{"one-shard-not-validated", "A read-only Transact is not validated if all its keys are on one shard.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
 			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.skipLeaderProof { return nil }

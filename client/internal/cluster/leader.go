@@ -128,11 +128,20 @@ func (r *Retry) execute(rpc attemptFunc) error {
 		return r.TimeoutError() // a write that is sent now could only end with an unknown outcome
 	}
 
-	err := r.runOnLeader(cl.slot, cl.shard, func(ctx context.Context, conn ShardConn) (*kvdpb.ResponseHeader, error) {
+	if err := r.runAlone(rpc); err != nil {
+		return r.finalError(err)
+	}
+	return nil
+}
+
+// runAlone makes the remaining attempts of an admitted call with one RPC each. A write keeps the identity that it has.
+func (r *Retry) runAlone(rpc attemptFunc) error {
+	cl := r.call
+	return r.runOnLeader(cl.slot, cl.shard, func(ctx context.Context, conn ShardConn) (*kvdpb.ResponseHeader, error) {
 		if !cl.isWrite() {
 			return rpc(ctx, conn, nil /* attempt */)
 		}
-		cl.assignIdentity(conn.shard, c.revision.Load())
+		cl.assignIdentity(conn.shard, r.cluster.revision.Load())
 		attempt := cl.identity()
 		invariant.Check(attempt.Acked < attempt.Seq, "C3: a request does not acknowledge its own write")
 		header, err := rpc(ctx, conn, attempt)
@@ -141,10 +150,6 @@ func (r *Retry) execute(rpc attemptFunc) error {
 		}
 		return header, err
 	})
-	if err != nil {
-		return r.finalError(err)
-	}
-	return nil
 }
 
 // runOnLeader calls rpc on the leader of pinned or, if that is nil, of the shard that owns slotID. It retries until rpc

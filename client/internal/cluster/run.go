@@ -166,8 +166,10 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			if cl.isTxnRead {
 				return errBacklog
 			}
-			// A transaction ends, so that its caller asks for a latch. If it may have been executed, it backs off and tries its
-			// keys again, as a get does.
+			if cl.kind == opTxn && r.maybeExecuted {
+				return r.queueAlone(trace)
+			}
+			// Any other transaction ends, so that its caller asks for a latch. A get backs off and tries its key again.
 			cl.blockedByTxn = false
 			r.skippedBacklogs++
 			if err := r.BackOff(sh, rep, r.adjustOutcome(c.NodeOutcome(locked))); err != nil {
@@ -183,6 +185,9 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			return nil
 		case resp.nodeErr == nil:
 			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
+		case resp.nodeErr.RetryAlone && cl.kind == opTxn:
+			r.LastErr = c.NodeOutcome(resp.nodeErr).Err
+			return r.queueAlone(trace)
 		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
 			cl.blockedByTxn = true // later attempts wait at the node
 			locked = resp.nodeErr

@@ -9,16 +9,30 @@ import (
 
 // runUnary executes a call with unary RPCs instead of batching it. See bypassesBatching.
 func (c *Cluster) runUnary(ctx context.Context, cl *call, trace *traceRecorder) error {
-	err := c.executeCall(ctx, cl, func(ctx context.Context, conn ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-		sentAt := time.Now()
-		header, err := cl.sendUnary(ctx, conn, a)
-		trace.addAttempt(sentAt, header)
-		return header, err
-	})
+	err := c.executeCall(ctx, cl, cl.unaryAttempt(trace))
 	if err != nil {
 		c.freeCall(cl)
 	}
 	return err
+}
+
+// queueAlone continues a batched transaction that is blocked. In an RPC of its own, it waits for its keys without delaying other
+// calls, and keeps its identity and its age.
+func (r *Retry) queueAlone(trace *traceRecorder) error {
+	if err := r.runAlone(r.call.unaryAttempt(trace)); err != nil {
+		return r.endFailedCall(err)
+	}
+	return nil
+}
+
+// unaryAttempt returns sendUnary with tracing.
+func (cl *call) unaryAttempt(trace *traceRecorder) attemptFunc {
+	return func(ctx context.Context, conn ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+		sentAt := time.Now()
+		header, err := cl.sendUnary(ctx, conn, a)
+		trace.addAttempt(sentAt, header)
+		return header, err
+	}
 }
 
 // sendUnary makes an attempt, and stores the result in the call.
@@ -46,6 +60,17 @@ func (cl *call) sendUnary(
 			out.Deleted = resp.Deleted
 			out.KV = resp.Prev
 		}
+
+	case opTxn:
+		req := new(kvdpb.TxnRequest)
+		if err := req.UnmarshalVTUnsafe(cl.txnOp.Txn); err != nil {
+			return nil, err
+		}
+		req.Header = conn.Header
+		req.Attempt = attempt
+		out.Txn, err = conn.KV.Txn(ctx, req)
+		header = out.Txn.GetHeader()
+		out.Revision = out.Txn.GetRevision()
 
 	case opLock:
 		var resp *kvdpb.LockResponse

@@ -121,10 +121,6 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		case err != nil:
 			results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
 			continue
-		case t != nil && t.batchKey.IsSet() && len(t.partByShard) == 1 && !m.waitForTxns:
-			// Joining the ordered writes to its keys would delay the rest of the message.
-			results[i] = &kvdpb.WriteResult{Error: m.outcomeError(r, &fsm.Outcome{Code: fsm.Blocked})}
-			continue
 		case t != nil && t.batchKey.IsSet():
 			batches = m.addToTxnBatch(batches, i, t)
 			continue

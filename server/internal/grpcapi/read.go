@@ -6,13 +6,13 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/shard"
-	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/store"
 )
@@ -123,7 +123,7 @@ func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uin
 	defer cancel()
 	clientLatch := replica.ClientLatch{
 		ID:          rand.Uint64() | 1, // never 0
-		Age:         latch.YoungestAge,
+		Age:         fsm.Age{Revision: r.Store().Revision()},
 		Accesses:    keys,
 		AlwaysWaits: true,
 		Duration:    replica.MaxClientLatchTime,

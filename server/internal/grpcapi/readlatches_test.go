@@ -350,7 +350,7 @@ func TestSlotMoveAmongQueuedReads(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 
-		move := latch.Request{ID: latch.ID{Txn: fsm.TxnID{Seq: 1}}, Accesses: conflict.Everything(), EvictsClients: true}
+		move := latch.Request{ID: latch.ID{Txn: fsm.TxnID{Seq: 1}}, Accesses: conflict.Everything(), MovesSlots: true}
 		defer lt.latches.Release(move.ID)
 		for began := time.Now(); lt.latches.Acquire(t.Context(), move) != nil; time.Sleep(7 * time.Millisecond) {
 			if time.Since(began) > 30*time.Second {

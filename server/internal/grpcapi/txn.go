@@ -22,7 +22,7 @@ import (
 // validates it, and splitTxn divides it into one part per shard. It then takes one of three paths:
 //
 //   - A read-only transaction on one shard is evaluated against a snapshot, without a log entry: see executeReadOnlyTxn.
-//   - Any other transaction on one shard is a single log command, unless it joins the ordered writes to its keys.
+//   - Any other transaction on one shard is a single log command.
 //   - A cross-shard transaction uses two-phase commit, which this node coordinates: see package shard/twophase.
 //
 // The outcome of the last two says which branch ran and at which revision, but has no values except an increment's sum.
@@ -147,10 +147,7 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 		return errSingleShardOnly
 	}
 
-	// An ordered write gets its revision from another shard, like a part of a cross-shard transaction. Its results would have to
-	// wait for earlier writes that may be in doubt, and the rest of the client's message with them.
-	mayBeOrdered := !t.singleShardOnly && !t.mayReturnResults() && (t.req.Hold == 0 || len(t.partByShard) > 1)
-	t.batchKey = r.Txns().BatchKeyOf(t.partByShard, mayBeOrdered)
+	t.batchKey = r.Txns().BatchKeyOf(t.partByShard)
 	return nil
 }
 
@@ -188,9 +185,6 @@ func (s *service) executeTxn(
 		batch := []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)}
 		res := r.Txns().ExecuteBatch(ctx, t.batchKey, batch)[0]
 		out, err = res.Outcome, res.Err
-		if err == nil && out.Code == fsm.Blocked {
-			out, err = proposeTxnInTurn(ctx, r, g, seq, t)
-		}
 	case len(t.partByShard) == 1:
 		out, err = proposeTxnInTurn(ctx, r, g, seq, t)
 	default:
@@ -265,7 +259,8 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 		ClientLatch:      t.req.Hold,
 		FirstTryRevision: t.req.Since,
 		Impatient:        t.req.Impatient,
-		LimitsWait:       t.req.Impatient && t.sharesMessage,
+		SharesMessage:    t.sharesMessage,
+		ValidatesReads:   t.req.Brief && len(t.req.Compares) > 0,
 		Slot:             uint16(t.command.GetSlot()),
 		Parts:            t.partByShard,
 	}

@@ -4,7 +4,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard/twophase"
 )
@@ -53,15 +52,6 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 		switch {
 		case res.Err != nil:
 			result.Error = m.apiErrorOf(res.Err, r.ID())
-		case res.Outcome.Code == fsm.Blocked:
-			waiting.Go(func() {
-				out, err := proposeTxnInTurn(m.ctx, r, g.logGroup, txns[k].Seq, t)
-				if err != nil {
-					result.Error = m.apiErrorOf(err, r.ID())
-					return
-				}
-				m.fillTxnResult(m.ctx, r, t, out, result, m.responseLimit)
-			})
 		case t.mayReturnResults():
 			// Reading the results may take a request to the participant.
 			waiting.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })

@@ -123,12 +123,12 @@ func (s *Shard) ProposeLazily(ctx context.Context, g *logpb.Group, above uint64,
 	return s.Propose(ctx, g, above)
 }
 
-// Shards returns the IDs of all shards, in order.
-func (s *Shard) Shards() (ids []uint32) {
-	for _, shard := range s.cluster.shards {
-		ids = append(ids, shard.ID)
+// ProposeStep is Propose, and then calls onQueued, because there is no queue.
+func (s *Shard) ProposeStep(ctx context.Context, g *logpb.Group, above uint64, onQueued func()) ([]fsm.Outcome, error) {
+	if onQueued != nil {
+		defer onQueued()
 	}
-	return ids
+	return s.Propose(ctx, g, above)
 }
 
 // HasConflict reports whether a prepared transaction conflicts with one of the accesses.
@@ -168,6 +168,11 @@ func (s *Shard) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest
 			return nil, fmt.Errorf("call shard %d: %w: %w", shard, context.Cause(ctx), err)
 		}
 	}
+}
+
+// Notify sends a request to a shard once.
+func (s *Shard) Notify(shard uint32, req *peerpb.ShardRequest) {
+	_, _ = s.cluster.Shard(shard).Serve(context.Background(), req)
 }
 
 // TracePrepare does nothing, because these shards do not trace requests.

@@ -231,7 +231,7 @@ func (d *Dense) writeInTx(tx *client.Tx, o *denseOp, rng *rand.Rand, read []stri
 const hotDenseKeys = 5
 
 // WriteBlind is the work of one client until ctx ends. In bursts, it runs concurrent transactions that only put and delete a few
-// keys, so that they are ordered and travel in waves. Now and then it reads those keys.
+// keys, so that they share keys and take turns. Now and then it reads those keys.
 func (d *Dense) WriteBlind(ctx context.Context, cl *client.Client, number int, rng *rand.Rand, bursts *Registers) {
 	for bursts.awaitNextCall(ctx, rng) {
 		var calls sync.WaitGroup

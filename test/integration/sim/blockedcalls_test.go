@@ -102,15 +102,15 @@ func TestLatchedTxnDelaysNoOthers(t *testing.T) {
 		defer callers.Wait()
 
 		for i := range 100 {
+			other := uint32(1 + i%2) // every second transaction has only shard 2
 			callers.Go(func() {
 				time.Sleep(time.Until(together))
-				anchor := uint32(1 + i%2) // a Transact has a random anchor
 				checkPrompt(t, "a transaction on unused keys", func() error {
-					return f.putAll(cl, false /* conditional */, key(anchor, 100+i), key(3-anchor, 100+i))
+					return f.putAll(cl, false /* conditional */, key(2, 100+i), key(other, 200+i))
 				})
 			})
 			callers.Go(func() {
-				own := key(1, 1000+i)
+				own := key(other, 1000+i)
 				_, _ = cl.Transact(f.ctx, func(tx *client.Tx) error {
 					if _, err := tx.Get(own); err != nil {
 						put(t, f.clients[1], own, "conflict")

@@ -87,30 +87,26 @@ func TestCompactAfterTxn(t *testing.T) {
 
 // A key stays available while a transaction that does not have it is in doubt.
 func TestDoubtSparesOtherKeys(t *testing.T) {
-	for _, ordered := range []bool{false, true} {
-		t.Run(fmt.Sprint("ordered=", ordered), func(t *testing.T) {
-			withWriteInDoubt(t, ordered, func(t *testing.T, f *txnFleet, key func(int) string) {
-				both := client.Txn{Then: []client.Op{client.OpPut(key(0), nil), client.OpPut(key(1), nil)}}
-				_, _ = f.clients[1].Txn(timeoutContext(t, 100*time.Millisecond), both)
-				time.Sleep(300 * time.Millisecond)
+	withWriteInDoubt(t, func(t *testing.T, f *txnFleet, key func(int) string) {
+		both := client.Txn{Then: []client.Op{client.OpPut(key(0), nil), client.OpPut(key(1), nil)}}
+		_, _ = f.clients[1].Txn(timeoutContext(t, 100*time.Millisecond), both)
+		time.Sleep(300 * time.Millisecond)
 
-				began := time.Now()
-				noError(t, f.putAll(f.clients[2], false /* conditional */, key(1), key(2)))
-				if took := time.Since(began); took > 250*time.Millisecond {
-					t.Errorf("a transaction without a key of the one in doubt took %v, want at most 250ms", took)
-				}
-			})
-		})
-	}
+		began := time.Now()
+		noError(t, f.putAll(f.clients[2], false /* conditional */, key(1), key(2)))
+		if took := time.Since(began); took > 250*time.Millisecond {
+			t.Errorf("a transaction without a key of the one in doubt took %v, want at most 250ms", took)
+		}
+	})
 }
 
 // A transaction in doubt does not slow down the blind writes of unrelated hot keys.
 func TestDoubtSparesHotKeys(t *testing.T) {
 	for _, hasFollower := range []bool{false, true} {
 		t.Run(fmt.Sprint("follower=", hasFollower), func(t *testing.T) {
-			withWriteInDoubt(t, true /* ordered */, func(t *testing.T, f *txnFleet, key func(int) string) {
+			withWriteInDoubt(t, func(t *testing.T, f *txnFleet, key func(int) string) {
 				if hasFollower {
-					noError(t, f.putAll(f.clients[1], false /* conditional */, key(0)))
+					f.running.Go(func() { _ = f.putAll(f.clients[1], false /* conditional */, key(0)) })
 				}
 				time.Sleep(300 * time.Millisecond)
 

@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/shard"
 )
 
@@ -35,23 +34,21 @@ var rareMessages = []string{
 
 // rareMetrics has, by path, the metric and label value that prove that it ran.
 var rareMetrics = map[string][2]string{
-	"intent committed after an inquiry":   {"kvd_txn_settled_total", "executed"},
-	"intent aborted after an inquiry":     {"kvd_txn_settled_total", "aborted"},
-	"transaction deduplicated":            {"kvd_txn_attempts_total", "repeated"},
-	"transaction yielded to an older one": {"kvd_txn_attempts_total", "died"},
-	"prepares in a shared round":          {"kvd_txn_prepares_total", "shared_round"},
-	"prepares in a wave":                  {"kvd_txn_prepares_total", "wave"},
-	"ordered prepares":                    {"kvd_txn_prepares_total", "ordered"},
-	"void log entry":                      {"kvd_fsm_void_entries_total", ""},
-	"log read from disk":                  {"kvd_log_reads_total", "disk"},
-	"rejection for lack of memory":        {"kvd_memory_rejected_total", ""},
+	"intent committed after an inquiry": {"kvd_txn_settled_total", "executed"},
+	"intent aborted after an inquiry":   {"kvd_txn_settled_total", "aborted"},
+	"transaction deduplicated":          {"kvd_txn_attempts_total", "repeated"},
+	"attempt ended by a conflict":       {"kvd_txn_attempts_total", "died"},
+	"prepares in a shared round":        {"kvd_txn_prepares_total", "shared_round"},
+	"transaction took a turn":           {"kvd_txn_turns_total", ""},
+	"void log entry":                    {"kvd_fsm_void_entries_total", ""},
+	"log read from disk":                {"kvd_log_reads_total", "disk"},
+	"rejection for lack of memory":      {"kvd_memory_rejected_total", ""},
 }
 
 // Rare states of replicas.
 const (
 	pathLeftovers       = "copy over leftovers"
 	pathLeaseCheckpoint = "lease checkpoint"
-	pathWaitingCommit   = "committed intent waits for another"
 )
 
 // uncoveredPaths are reported if they run, but not required, because no feature makes them likely. The testing page lists them.
@@ -68,9 +65,7 @@ var pathConditions = map[string][]string{
 	"released a history hold because it was not renewed": {"mirror", "process-faults"},
 	"rejection for lack of memory":                       {"dense-requests"},
 	"prepares in a shared round":                         {"pairs"},
-	"prepares in a wave":                                 {blindBursts, smallLimits},
-	"ordered prepares":                                   {blindBursts},
-	pathWaitingCommit:                                    {blindBursts, "step-delays"},
+	"transaction took a turn":                            {blindBursts},
 	"dedupe record expired":                              {"short-dedupe", "lost-responses"},
 	"write over quota":                                   {"quotas"},
 	"watch overflowed its buffer":                        {"small-pages"},
@@ -87,9 +82,6 @@ func (s *swarm) noteRareStates(leader *shard.Replica) {
 		if foreign.Leftovers {
 			s.reached(pathLeftovers)
 		}
-	}
-	if slices.ContainsFunc(leader.FSM().Intents().All(), fsm.IntentInfo.IsCommitted) {
-		s.reached(pathWaitingCommit)
 	}
 	if leader.Leases().Clock() > 0 {
 		s.reached(pathLeaseCheckpoint)
@@ -157,7 +149,7 @@ type reach struct {
 
 func newReach() *reach {
 	r := &reach{pairs: make(map[string]int), paths: make(map[string]int)}
-	paths := slices.Concat(rareMessages, slices.Collect(maps.Keys(rareMetrics)), []string{pathLeftovers, pathLeaseCheckpoint, pathWaitingCommit})
+	paths := slices.Concat(rareMessages, slices.Collect(maps.Keys(rareMetrics)), []string{pathLeftovers, pathLeaseCheckpoint})
 	for a, f := range features {
 		paths = append(paths, f.paths...)
 		for b := range features {

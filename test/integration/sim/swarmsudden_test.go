@@ -143,26 +143,20 @@ func (s *swarm) loseResponses(ctx context.Context, rng *rand.Rand) {
 	forEachLink(nodes, hosts, s.cluster.Net.Unblock)
 }
 
-// varyLatencies slows some links between nodes for a while, so that news through a client overtakes news from a peer. A slight
-// delay makes anchors choose different sequencers.
+// varyLatencies slows some links between nodes for a while, so that news through a client overtakes news from a peer.
 func (s *swarm) varyLatencies(ctx context.Context, rng *rand.Rand) {
 	defer s.activeSince("uneven-links", time.Now())
 	nodes := s.shuffledNodes(rng)
-	maxDelay := maxSlowTime
-	if s.has(blindBursts) {
-		maxDelay = oneOf(rng, maxSlowTime, 10*time.Millisecond, 10*time.Millisecond)
-	}
-
 	forEachLink(nodes, nodes, func(from, to string) {
 		if from != to && rng.IntN(3) == 0 {
-			s.cluster.Net.SetLatency(from, to, s.config.Latency+durationBelow(rng, maxDelay))
+			s.cluster.Net.SetLatency(from, to, s.config.Latency+durationBelow(rng, maxSlowTime))
 		}
 	})
 	sleepFor(ctx, durationBelow(rng, 3*time.Second))
 	forEachLink(nodes, nodes, func(from, to string) { s.cluster.Net.SetLatency(from, to, s.config.Latency) })
 }
 
-// transferLeaders has a node give up its leaderships during a burst. A sequencer then changes without a pause in the waves.
+// transferLeaders has a node give up its leaderships during a burst. Coordinators then change while they wait for turns.
 func (s *swarm) transferLeaders(ctx context.Context, rng *rand.Rand) {
 	if !sleepFor(ctx, time.Second+durationBelow(rng, 2*time.Second)) {
 		return

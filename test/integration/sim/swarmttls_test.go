@@ -28,8 +28,10 @@ var _ = registerFeatures(
 		constant:   true,
 		background: true,
 		paths:      []string{pathUpgradeFinish},
-		configure:  func(s *swarm) { s.config.BootstrapLevel = new(uint32(level.Newest - 1)) },
-		start:      startUpgradeFinish,
+		configure: func(s *swarm) {
+			s.config.BootstrapLevel = new([]uint32{level.StoredTTL - 1, level.TxnTurns - 1}[s.seed%2])
+		},
+		start: startUpgradeFinish,
 	},
 )
 

@@ -149,7 +149,7 @@ func startDense(s *swarm) {
 	s.checkHistory(dense.Check)
 }
 
-// useNearbyNodes shortens round trips to those at which anchors use a sequencer.
+// useNearbyNodes shortens round trips, so that a burst has many transactions.
 func useNearbyNodes(s *swarm) { s.config.Latency = min(s.config.Latency, 2*time.Millisecond) }
 
 // startBlindBursts makes its clients wait, because the dense workload must have started first.

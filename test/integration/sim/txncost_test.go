@@ -190,6 +190,10 @@ func putHotKeys(f *txnFleet, cl *client.Client) error {
 	return f.putAll(cl, false /* conditional */, twoOfEightKeys()...)
 }
 
+func putHotKeyFirst(f *txnFleet, cl *client.Client) error {
+	return f.putAll(cl, true /* conditional */, "hot", f.keysApart(1, uniformKey, f.shardOf("hot"))[0])
+}
+
 func transferHotKeys(f *txnFleet, cl *client.Client) error {
 	return f.transact(cl, true /* writes */, twoOfEightKeys()...)
 }
@@ -251,16 +255,17 @@ func TestTxnCosts(t *testing.T) {
 		{name: "60 per second", measured: fleetLoad{8, 60, putTwoKeys}, length: 3 * time.Second, maxEntries: 2.4, maxMedian: 3 * ms},
 		{name: "read back", measured: fleetLoad{8, 60, putAndReadBack}, length: time.Second, maxMedian: 5500 * time.Microsecond},
 		{name: "busy", measured: fleetLoad{64, 0, putTwoKeys}, length: 60 * ms, maxEntries: 0.22, maxMedian: 7 * ms},
-		{name: "conditional", measured: fleetLoad{64, 0, putKeysIf(2, uniformKey)}, length: 60 * ms, maxEntries: 0.22, maxRequests: 1.05},
-		{name: "conditional on three shards", measured: fleetLoad{64, 0, putKeysIf(3, uniformKey)}, length: 60 * ms, maxEntries: 0.23, maxRequests: 1.05},
-		{name: "conditional and skewed", measured: fleetLoad{64, 0, putKeysIf(2, skewedKey)}, length: 60 * ms, maxEntries: 0.33, maxRequests: 1.1},
+		{name: "conditional", measured: fleetLoad{64, 0, putKeysIf(2, uniformKey)}, length: 60 * ms, maxEntries: 0.22, maxRequests: 1.1},
+		{name: "conditional on three shards", measured: fleetLoad{64, 0, putKeysIf(3, uniformKey)}, length: 60 * ms, maxEntries: 0.26, maxRequests: 1.2},
+		{name: "conditional and skewed", measured: fleetLoad{64, 0, putKeysIf(2, skewedKey)}, length: 60 * ms, maxEntries: 0.28, maxRequests: 1.25},
 		{name: "update", measured: fleetLoad{64, 0, updateKeys(2, uniformKey)}, length: 60 * ms, maxEntries: 0.34},
-		{name: "hot keys", measured: fleetLoad{32, 0, putHotKeys}, length: 100 * ms, maxEntries: 0.5, maxMedian: 7 * ms},
+		{name: "hot keys", measured: fleetLoad{32, 0, putHotKeys}, length: 200 * ms, maxEntries: 2, maxMedian: 35 * ms},
+		{name: "hot key first", measured: fleetLoad{32, 0, putHotKeyFirst}, length: 100 * ms, maxEntries: 0.5, maxMedian: 7 * ms},
 		{name: "hot transfers", measured: fleetLoad{32, 0, transferHotKeys}, length: 400 * ms, maxEntries: 3.3},
 		{name: "get of a contended key", measured: fleetLoad{2, 200, getHotKey}, background: fleetLoad{16, 400, putHotKeys}, length: 600 * ms, maxMedian: 2 * ms},
 		{name: "put of a contended key", measured: fleetLoad{2, 100, putHotKey}, background: fleetLoad{16, 400, putHotKeys}, length: 600 * ms, maxMedian: 4 * ms},
-		{name: "get of a hot key", measured: fleetLoad{2, 200, getHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 7 * ms},
-		{name: "put of a hot key", measured: fleetLoad{2, 200, putHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 13 * ms},
+		{name: "get of a hot key", measured: fleetLoad{2, 200, getHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 4 * ms},
+		{name: "put of a hot key", measured: fleetLoad{2, 200, putHotKey}, background: fleetLoad{16, 0, putHotKeys}, length: 200 * ms, maxMedian: 7 * ms},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clients := tc.measured.clients
@@ -303,7 +308,7 @@ func TestWatchNextToHotKeys(t *testing.T) {
 		maxMedian time.Duration
 	}{
 		{name: "fast disks", syncDelay: ms / 2, perSecond: 300, length: 2 * time.Second, maxMedian: 6 * ms},
-		{name: "slow disks", syncDelay: 5 * ms, perSecond: 50, length: 15 * time.Second, maxMedian: 40 * ms},
+		{name: "slow disks", syncDelay: 5 * ms, perSecond: 50, length: 15 * time.Second, maxMedian: 25 * ms},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			withTxnFleet(t, Config{Nodes: 3, Shards: 4}, 10, func(t *testing.T, f *txnFleet) {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -50,19 +49,19 @@ type txnCase struct {
 	via         string // one of prepareMessages
 }
 
-// prepareMessages are the values of the label "via" of kvd_txn_prepares_total.
-var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound, viaWave, viaOrdered}
+// prepareMessages are the ways in which a part is prepared. All but the last are values of the label "via" of
+// kvd_txn_prepares_total.
+var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound, viaTurn}
 
 const (
 	viaIndividual  = "individual" // the transaction has a range
 	viaRound       = "round"
 	viaSharedRound = "shared_round" // several clients commit transactions until the fault occurs
-	viaWave        = "wave"         // so do many clients, and both shards are anchors
-	viaOrdered     = "ordered"      // the transactions are blind, and also write a common key
+	viaTurn        = "turn"         // they also write a common key
 )
 
 // writersVia is the number of clients whose prepares take a message. With more than one, they repeat their transactions.
-var writersVia = map[string]int{viaIndividual: 1, viaRound: 1, viaSharedRound: 4, viaWave: 24, viaOrdered: 4}
+var writersVia = map[string]int{viaIndividual: 1, viaRound: 1, viaSharedRound: 4, viaTurn: 4}
 
 func (c txnCase) String() string {
 	location := "on this node"
@@ -153,7 +152,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	if repeat {
 		go func() {
 			for inUse := false; !inUse && sleepFor(ctx, 30*time.Millisecond); {
-				inUse = c.Metric("n1", "kvd_txn_prepares_total", x.via) > 0
+				inUse = x.prepareCount(c) > 0
 				armed.Store(inUse)
 			}
 		}()
@@ -183,7 +182,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 		t.Errorf("the transaction was resolved %v after the fault", took)
 	}
 	time.Sleep(nodeDownTime - time.Since(start))
-	if c.Metric("n1", "kvd_txn_prepares_total", x.via) == 0 {
+	if x.prepareCount(c) == 0 {
 		t.Errorf("no prepare was sent via %s", x.via)
 	}
 
@@ -204,6 +203,14 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	return end, took
 }
 
+// prepareCount returns how many parts the first coordinator has prepared in the way of the case.
+func (x txnCase) prepareCount(c *Cluster) float64 {
+	if x.via == viaTurn {
+		return c.Metric("n1", "kvd_txn_turns_total", "")
+	}
+	return c.Metric("n1", "kvd_txn_prepares_total", x.via)
+}
+
 // txnWriter increments two keys in one transaction.
 type txnWriter struct {
 	client *client.Client
@@ -212,7 +219,7 @@ type txnWriter struct {
 	result client.TxnResult
 	err    error
 
-	commonKey string // all writers put it if their transactions are to be ordered
+	commonKey string // all writers put it if their transactions are to take turns
 }
 
 // connectWriters returns the writers of a case, each with keys of its own.
@@ -225,9 +232,6 @@ func (x txnCase) connectWriters(t *testing.T, c *Cluster, reader *client.Client)
 			key := fmt.Sprintf("{%s}%d", tag, i)
 			put(t, reader, key, "0")
 			w.keys = append(w.keys, key)
-		}
-		if x.via == viaWave && i%2 == 1 {
-			slices.Reverse(w.keys)
 		}
 		if _, err := w.client.GetMany(timeoutContext(t, recoverTimeout), w.keys); err != nil { // connects the client
 			t.Fatal(err)
@@ -248,8 +252,8 @@ func (w *txnWriter) increment(ctx context.Context, via string) bool {
 	switch via {
 	case viaIndividual:
 		txn.Else = []client.Op{client.OpDeleteRange(client.Prefix(w.keys[1] + "/"))}
-	case viaOrdered:
-		txn = client.Txn{Then: append(txn.Then, client.OpPut(w.commonKey, nil))}
+	case viaTurn:
+		txn.Then = append(txn.Then, client.OpPut(w.commonKey, nil))
 	}
 
 	w.result, w.err = w.client.Txn(ctx, txn)

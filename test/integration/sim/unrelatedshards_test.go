@@ -187,7 +187,6 @@ func TestDoubtSparesColdKeysOfClient(t *testing.T) {
 }
 
 // TestOlderTxnDelaysNoOthers: a transaction that is older than the one in doubt on its key does not keep its message waiting.
-// A blind one leaves the message after its tries in waves, and a conditional one after a limited wait for its latch.
 func TestOlderTxnDelaysNoOthers(t *testing.T) {
 	t.Run("blind", func(t *testing.T) { testOlderTxn(t, false /* conditional */) })
 	t.Run("conditional", func(t *testing.T) { testOlderTxn(t, true /* conditional */) })
@@ -210,12 +209,12 @@ func testOlderTxn(t *testing.T, conditional bool) {
 	})
 }
 
-// TestLatchQueueDrains: blind transactions on hot keys queue for latches while one is in doubt, and are ordered again afterward.
+// TestLatchQueueDrains: transactions queue for their anchor's hot key while it is in doubt, and share it again afterward.
 func TestLatchQueueDrains(t *testing.T) {
 	withSlowAnchor(t, 24, func(t *testing.T, f *txnFleet, key func(uint32, int) string) {
 		time.Sleep(3700 * time.Millisecond)
 		hot := f.start(f.clients, 0, func(f *txnFleet, cl *client.Client) error {
-			return f.putAll(cl, false /* conditional */, key(1, 0), key(2, 0))
+			return f.putAll(cl, false /* conditional */, key(2, 0), key(1, uniformKey()))
 		})
 
 		time.Sleep(2 * time.Second)
@@ -345,12 +344,12 @@ func TestSlowShardSparesColdKeys(t *testing.T) {
 	})
 }
 
-// TestSequencerFarFromParticipant: transactions on shards 2 and 3 are not delayed by a slow link between shards 1 and 3.
-func TestSequencerFarFromParticipant(t *testing.T) {
+// TestSlowLinkOfUnrelatedShard: transactions on shards 2 and 3 are not delayed by a slow link between shards 1 and 3.
+func TestSlowLinkOfUnrelatedShard(t *testing.T) {
 	withTxnFleet(t, Config{Nodes: 9, Shards: 3}, 24, func(t *testing.T, f *txnFleet) {
-		sequencer, participant := f.leaderOfShard(1), f.leaderOfShard(3)
-		f.Net.SetLatency(sequencer, participant, 20*time.Millisecond)
-		f.Net.SetLatency(participant, sequencer, 20*time.Millisecond)
+		unrelated, participant := f.leaderOfShard(1), f.leaderOfShard(3)
+		f.Net.SetLatency(unrelated, participant, 20*time.Millisecond)
+		f.Net.SetLatency(participant, unrelated, 20*time.Millisecond)
 
 		var used atomic.Int64
 		writeTo := func(anchor, other uint32) txnLoad {

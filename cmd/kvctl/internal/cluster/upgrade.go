@@ -39,8 +39,9 @@ var levelFeatures = []string{
 		"faster increments; key TTLs in transactions and without leftover leases;\n" +
 		"mirroring of users and key versions; lease IDs that stay unique after a restore or failover;\n" +
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
-	6: "TTLs stored with their keys, changing and keeping a TTL, queues that scale with their consumers, cheaper cross-shard transactions, " +
+	6: "TTLs stored with their keys, changing and keeping a TTL, queues that scale with their consumers, " +
 		"and protection against concurrent promotions",
+	7: "cross-shard transactions that keep their place in the queues of hot keys",
 }
 
 const noDowngradeNotice = "downgrading is no longer possible"
