@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -89,6 +90,16 @@ func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client
 	}
 	s.identities.Add("token", created.TokenID)
 	cfg.Token = created.Token
+
+	// No node relays for a revoked token, so such a request times out if the client cannot reach the leader directly.
+	var isRevoked atomic.Bool
+	if checkBound := cfg.Trace; checkBound != nil {
+		cfg.Trace = func(ctx context.Context, call client.Trace) {
+			if !isRevoked.Load() || !s.has("relays") {
+				checkBound(ctx, call)
+			}
+		}
+	}
 	visitor, err := client.New(cfg)
 	if err != nil {
 		return err
@@ -103,6 +114,7 @@ func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client
 	}
 
 	if revoked, err := admin.RevokeToken(ctx, created.TokenID); err == nil && len(revoked.Late) == 0 {
+		isRevoked.Store(true)
 		if _, err := visitor.Put(ctx, "visitor/revoked", nil); errors.Is(err, client.ErrUnauthenticated) {
 			s.reached(pathRevokedToken)
 		}

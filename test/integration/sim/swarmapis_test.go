@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
@@ -100,8 +102,19 @@ func (s *swarm) apiRecorder(featureName, kindName string, number int) func(strin
 		} else {
 			outage = fmt.Errorf("%w: %s: %w", client.ErrUnavailable, label, outage)
 		}
+		if outage != nil && s.sessionWasTooShort(featureName, outage) {
+			outage = errors.Join(outage, history.ErrProvoked)
+		}
 		s.recorder.RecordCall(kindName, number, history.CallRequest, outage)
 	}
+}
+
+// sessionWasTooShort reports whether a slot move explains a lost session or a closed ZooKeeper connection. The pause of a
+// handover grows with the cluster's latency, but the TTL of these sessions does not.
+func (s *swarm) sessionWasTooShort(featureName string, err error) bool {
+	isDisconnect := featureName == "zookeeper" && strings.HasSuffix(err.Error(), "EOF")
+	isLost := isDisconnect || errors.Is(err, concurrency.ErrSessionLost)
+	return isLost && s.has("slot-moves") && apis.OutlastsSessions(s.maxCallTime())
 }
 
 // runAPI stops a workload with the other clients. It must then complete its round and another within moveTimeout.

@@ -25,6 +25,8 @@ func classifyConsul(status int, body string) error {
 		return errConflict
 	case strings.HasPrefix(body, "No cluster leader"):
 		return errRejected
+	case status == http.StatusInternalServerError && strings.Contains(body, "lease not found"):
+		return errSessionEnded
 	case status == http.StatusInternalServerError:
 		return errUnknown
 	}
@@ -189,7 +191,7 @@ func (c consulLock) acquire(ctx context.Context, id string) (uint64, error) {
 
 	entry, err := c.readEntry(ctx)
 	if err == nil && entry.Session != id {
-		return 0, errGrantExpired
+		return 0, errSessionEnded
 	}
 	if isFault(err) {
 		return 0, fmt.Errorf("%w: cannot read the index of the lock", errUnknown)

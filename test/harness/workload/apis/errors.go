@@ -27,7 +27,7 @@ var (
 	errCompacted    = fmt.Errorf("%w: compacted", errRejected)
 	errReservedID   = fmt.Errorf("%w: the ID is reserved", errRejected)
 	errSessionMoved = fmt.Errorf("%w: the session has moved", errRejected)
-	errGrantExpired = fmt.Errorf("%w: the session ended before the index of its lock was read", errUnknown)
+	errSessionEnded = fmt.Errorf("%w: the session ended during the request", errUnknown)
 )
 
 func isFault(err error) bool { return isAny(err, errRejected, errUnknown) }
@@ -37,7 +37,7 @@ func outageOf(err error) error {
 	if !isFault(err) {
 		return nil
 	}
-	return ignore(err, errCompacted, errReservedID, errSessionMoved, errGrantExpired, client.ErrCompacted, client.ErrAnswerLost)
+	return ignore(err, errCompacted, errReservedID, errSessionMoved, errSessionEnded, client.ErrCompacted, client.ErrAnswerLost)
 }
 
 func isAny(err error, targets ...error) bool {

@@ -13,6 +13,9 @@ const (
 	sessionTTL = 6 * time.Second
 )
 
+// OutlastsSessions reports whether a pause of the cluster is too long for the workloads' sessions.
+func OutlastsSessions(pause time.Duration) bool { return pause > sessionTTL }
+
 // lockService is one lock in one API, and the sessions or leases that can hold it. Its methods return errNotFound if the
 // session is gone.
 type lockService interface {
