@@ -61,6 +61,9 @@ func apiFeature(name string, kindNames ...string) feature {
 			cfg := s.apiConfig(name, api, fmt.Sprint("192.0.2.", first+1))
 			for _, kindName := range kindNames {
 				s.slowWork = append(s.slowWork, kindName) // a request may wait for a lock, or for its timeout
+				if s.has(noFaults) {
+					cfg.Timeout = s.apiTimeout(apis.Kinds[indexOf(kindName)])
+				}
 				for i := range max(clientsPerWorkload, maxAPIClients/countWorkloads(s.features)) {
 					cfg.Seed = s.random(kindName, i).Uint64()
 					cfg.OnRequest = s.apiRecorder(name, kindName, i)
@@ -75,9 +78,6 @@ func apiFeature(name string, kindNames ...string) feature {
 func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	rng := s.random(name)
 	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake}
-	if s.has(noFaults) {
-		cfg.Timeout = 3 * s.longCallTimeout() // three contenders may take turns with a lock
-	}
 	if api == apis.Native {
 		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
 		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")
@@ -92,6 +92,14 @@ func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	cfg.User = "root"
 	cfg.Token = s.cluster.Token
 	return cfg
+}
+
+// apiTimeout bounds the requests of a workload in a run without faults.
+func (s *swarm) apiTimeout(kind apis.Kind) time.Duration {
+	if kind.API == apis.Native || strings.HasSuffix(kind.Name, "-locks") {
+		return 3 * s.longCallTimeout() // three contenders may take turns
+	}
+	return s.longCallTimeout()
 }
 
 // apiRecorder returns a function that records the requests of one client.

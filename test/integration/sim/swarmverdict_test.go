@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -17,11 +18,12 @@ type expectedFailure struct {
 	message  *regexp.Regexp
 }
 
+// expectedFailures lists a stall from its discovery until its fix.
 var expectedFailures = []expectedFailure{
 	{
-		cause:    "transactions: expiring leases ignore client latches and handovers evict them, so a transaction has to start over",
-		features: []string{noFaults, denseKeys, "slow-network", "slot-moves", "upgrade-finish"},
-		message:  regexp.MustCompile(`^dense keys: (transact|txn) took`),
+		cause:    "transactions: an attempt outlasts its latch, or loses it to an ended lease, and a reader then waits for the next time slice",
+		features: []string{noFaults, denseKeys, "slow-network", "slot-moves"},
+		message:  regexp.MustCompile(`^dense keys: (transact|txn|range|count).* took|^a txn of dense`),
 	},
 }
 
@@ -134,6 +136,7 @@ func (f *failedRuns) add(kind, command string) int {
 		f.commands = make(map[string][]string)
 	}
 	f.commands[kind] = append(f.commands[kind], command)
+	fmt.Printf("run with %s: %s\n", kind, command) // a later panic would lose the list
 	return len(f.commands[kind])
 }
 
