@@ -42,6 +42,8 @@ type keyLatch struct {
 	latestRevision uint64
 	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
 	appliedRevision uint64
+	// outdated are the shards whose slots have changed since the routing table.
+	outdated []*cluster.Shard
 }
 
 // granted reports whether the latch was obtained. It may have expired or been released since.
@@ -91,6 +93,7 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 			return latch, nil
 		}
 		reqs := requestsFor(t)
+		latch.followHandovers(t, reqs)
 		shards := slices.SortedFunc(maps.Keys(reqs), byID)
 		shards = slices.DeleteFunc(shards, func(sh *cluster.Shard) bool { return sh.ID <= highestHeld })
 		if len(shards) == 0 {
@@ -111,6 +114,18 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 		}
 		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return sh.ID > highestHeld })
 		wait = granted < len(shards) || pass >= 2*maxConcurrentLatchPasses
+	}
+}
+
+// followHandovers adds the shards that may just have taken over some of the keys. The routing table shows that only several round
+// trips later, and meanwhile their writers would make the attempt fail.
+func (h *keyLatch) followHandovers(t *cluster.RoutingTable, reqs map[*cluster.Shard]*kvdpb.HoldRequest) {
+	for _, source := range h.outdated {
+		for _, destination := range t.Destinations(source) {
+			if req := reqs[source]; req != nil && reqs[destination] == nil {
+				reqs[destination] = &kvdpb.HoldRequest{Keys: req.Keys, Ranges: req.Ranges}
+			}
+		}
 	}
 }
 
@@ -149,6 +164,9 @@ func (h *keyLatch) request(
 				}
 				h.latestRevision = max(h.latestRevision, resp.GetPresent())
 				h.appliedRevision = max(h.appliedRevision, resp.GetApplied())
+				if resp.GetLayout() > sh.LayoutRevision && !slices.Contains(h.outdated, sh) {
+					h.outdated = append(h.outdated, sh)
+				}
 				return resp.GetHeader(), err
 			})
 		})

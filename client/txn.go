@@ -419,6 +419,7 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		func(ctx context.Context, leader cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 			req.Header = leader.Header
 			req.Attempt = a
+			req.Impatient = req.Impatient && !leader.MayHaveExecuted
 			resp, err = leader.KV.Txn(ctx, req)
 			return resp.GetHeader(), err
 		})

@@ -40,8 +40,10 @@ type Txn struct {
 	Impatient bool
 	// SharesMessage says that other operations wait for the transaction's result.
 	SharesMessage bool
-	// ValidatesReads marks the commit of a Transact that has read something. A writer that it waits for is likely to make it fail.
+	// ValidatesReads marks the commit of a Transact that has read something.
 	ValidatesReads bool
+	// SkipsTurn marks such a commit whose client should latch the keys instead. The writers ahead would invalidate its reads.
+	SkipsTurn bool
 	// Parts maps each shard, including the deciding one, to its part.
 	Parts map[uint32]*logpb.Txn
 	// Slots, if set, are moved from the other shard to the deciding one.

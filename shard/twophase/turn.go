@@ -38,7 +38,8 @@ func (t *Txns) retry(ctx context.Context, request *Txn, age fsm.Age, cause error
 		}
 	}()
 
-	var took time.Duration // by the previous turn and its attempt
+	// took is the time of the previous turn and its attempt. Before the first, a log entry stands in for the round trip to each shard.
+	took := time.Duration(len(txn.Parts)) * t.cfg.Replica.EntryTime()
 	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
 		start := time.Now()
 		ready := errors.Is(cause, errRetryAlone)
@@ -73,7 +74,7 @@ func (t *Txns) timeoutError(ctx context.Context, cause error) error {
 // queue and has to back off, and latch.ErrLocked if its client has to take the next step.
 func (t *Txns) awaitTurn(ctx context.Context, txn *Txn, age fsm.Age, duration time.Duration) (granted bool, err error) {
 	hasTurns := t.cfg.Replica.FeatureLevel() >= level.TxnTurns
-	latchesItself := !hasTurns || (txn.SharesMessage && txn.ValidatesReads)
+	latchesItself := !hasTurns || txn.SkipsTurn
 	switch {
 	case txn.Impatient && latchesItself:
 		return false, fmt.Errorf("%w: %w", latch.ErrLocked, latch.ErrConflict)

@@ -69,7 +69,8 @@ func TestNextStepAfterConflict(t *testing.T) {
 		want                                     string
 	}{
 		{name: "alone", impatient: true, want: "turn"},
-		{name: "commit alone", impatient: true, validates: true, want: "turn"},
+		{name: "commit alone", impatient: true, validates: true, want: "locked"},
+		{name: "resent commit", validates: true, want: "turn"},
 		{name: "patient in a batch", shares: true, want: "turn"},
 		{name: "in a batch", impatient: true, shares: true, want: "send alone"},
 		{name: "commit in a batch", impatient: true, shares: true, validates: true, want: "locked"},
@@ -88,7 +89,7 @@ func TestNextStepAfterConflict(t *testing.T) {
 			s.holdFirstKey(2, 100*time.Millisecond)
 
 			txn := s.txn()
-			txn.Impatient, txn.SharesMessage, txn.ValidatesReads = tc.impatient, tc.shares, tc.validates
+			txn.Impatient, txn.SharesMessage, txn.SkipsTurn = tc.impatient, tc.shares, tc.validates
 			value := ""
 			switch res := s.executeBatch(t, txn)[0]; {
 			case errors.Is(res.Err, ErrSendAlone):

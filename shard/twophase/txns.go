@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -50,6 +51,8 @@ type Replica interface {
 	ProposeStep(ctx context.Context, g *logpb.Group, above uint64, onQueued func()) ([]fsm.Outcome, error)
 	// ProposeLazily is like ProposeStep, but waits for an entry that is needed anyway, until hurry is closed or for MaxLazyDelay.
 	ProposeLazily(ctx context.Context, g *logpb.Group, above uint64, hurry <-chan struct{}) ([]fsm.Outcome, error)
+	// EntryTime returns how long the last log entry took.
+	EntryTime() time.Duration
 
 	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader responds.
 	Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)

@@ -35,12 +35,20 @@ var turnBugs = []bug{
 		latchStoriesTest, []edit{{"shard/latch", `
 			- if givesWay && (other.Age.Older(req.Age) || other.isGrantedRead()) {
 			+ if givesWay && ((other.Age.Older(req.Age) && !BUG) || other.isGrantedRead()) {`}}},
+	{"latch-misses-handover", "A client latches its keys only on the shard that has just handed them over.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchFollowsHandover$", wantMessage: "on the destination"}, []edit{{"client", `
+			- latch.followHandovers(t, reqs)
+			+ if !BUG { latch.followHandovers(t, reqs) }`}}},
 
 	// Turns
 	{"coordinator-never-queues", "A resent transaction starves next to client latches.",
 		servedInTime("TestResentTxnGetsItsTurn"), []edit{{"shard/twophase", `
 			  hasTurns := t.cfg.Replica.FeatureLevel() >= level.TxnTurns
 			+ if BUG { hasTurns = false }`}}},
+	{"resent-commit-impatient", "The resent commit of a Transact never queues for its keys.",
+		servedInTime("TestResentCommitGetsItsTurn"), []edit{{"client/internal/cluster", `
+			- MayHaveExecuted: r.maybeExecuted,
+			+ MayHaveExecuted: r.maybeExecuted && !BUG,`}}},
 	{"turn-to-older-node", "Turns are requested before all nodes support them.",
 		nextStepTest.withMessage("older level: got"), []edit{{"shard/twophase", `
 			  hasTurns := t.cfg.Replica.FeatureLevel() >= level.TxnTurns
@@ -103,6 +111,6 @@ var turnBugs = []bug{
 			+ if steps <= 1 || BUG {`}}},
 	{"stall-repeats-as-pause", "After a stalled log entry, transactions pause for as long again.",
 		testRun{pkg: "shard/replica", pattern: "^TestPause$"}, []edit{{"shard/replica", `
-			  p.lastTook = took
-			+ if BUG { usual = took }`}}},
+			  previous := time.Duration(p.lastTook.Swap(int64(took)))
+			+ if BUG { previous = took }`}}},
 }

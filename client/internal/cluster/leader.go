@@ -30,6 +30,8 @@ type ShardConn struct {
 	Conn   *grpc.ClientConn
 	shard  *Shard
 	Header *kvdpb.Header // header to send with the request
+	// MayHaveExecuted says that an earlier attempt has an unknown outcome, so that no new request can replace this one.
+	MayHaveExecuted bool
 }
 
 // leaderCall makes an RPC to a leader, and returns the header of the response.
@@ -237,10 +239,11 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 	}
 
 	conn := ShardConn{
-		KV:     kvdpb.NewKVClient(userConn{l.conn, r.cluster}),
-		Conn:   l.conn,
-		shard:  sh,
-		Header: r.cluster.HeaderFor(sh),
+		KV:              kvdpb.NewKVClient(userConn{l.conn, r.cluster}),
+		Conn:            l.conn,
+		shard:           sh,
+		Header:          r.cluster.HeaderFor(sh),
+		MayHaveExecuted: r.maybeExecuted,
 	}
 	if r.AllowStale || r.PreferReplica { // use the short timeout, because another replica may respond sooner
 		rep.Node.AddStaleReads(1)

@@ -17,6 +17,16 @@ type slotMove struct {
 	from, to *Shard
 }
 
+// Destinations returns the shards to which slots of a shard are moving.
+func (t *RoutingTable) Destinations(source *Shard) (shards []*Shard) {
+	for _, m := range t.slotMoves {
+		if m.from.ID == source.ID {
+			shards = append(shards, m.to)
+		}
+	}
+	return shards
+}
+
 // IsSlotMoving reports whether the map lists a move of the slot. The move may have completed since.
 func (t *RoutingTable) IsSlotMoving(s uint16) bool { return t.otherOwner(s) != nil }
 

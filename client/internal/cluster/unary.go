@@ -68,6 +68,7 @@ func (cl *call) sendUnary(
 		}
 		req.Header = conn.Header
 		req.Attempt = attempt
+		req.Impatient = req.Impatient && !conn.MayHaveExecuted
 		out.Txn, err = conn.KV.Txn(ctx, req)
 		header = out.Txn.GetHeader()
 		out.Revision = out.Txn.GetRevision()

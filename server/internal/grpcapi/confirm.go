@@ -34,6 +34,7 @@ func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.Ho
 		Header:  s.responseHeader(r.ID()),
 		Present: s.shardNode.Clock().Now(),
 		Applied: r.Store().Revision(),
+		Layout:  r.Store().LayoutRevision(),
 	}, nil
 }
 

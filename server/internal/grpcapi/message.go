@@ -115,6 +115,7 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		}
 		if t != nil {
 			t.sharesMessage = !m.waitForTxns
+			t.cameToWait = m.waitForTxns
 		}
 
 		switch {

@@ -253,6 +253,7 @@ func (s *service) makeRejectionFinal(
 // forCoordinator converts a cross-shard transaction for its coordinator, the leader of the anchor shard.
 func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophase.Txn {
 	t.partByShard[anchor].Slot = t.command.Slot
+	validatesReads := t.req.Brief && len(t.req.Compares) > 0
 	return &twophase.Txn{
 		Group:            g,
 		Seq:              seq,
@@ -260,7 +261,8 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 		FirstTryRevision: t.req.Since,
 		Impatient:        t.req.Impatient,
 		SharesMessage:    t.sharesMessage,
-		ValidatesReads:   t.req.Brief && len(t.req.Compares) > 0,
+		ValidatesReads:   validatesReads,
+		SkipsTurn:        validatesReads && t.req.Hold == 0 && !t.cameToWait,
 		Slot:             uint16(t.command.GetSlot()),
 		Parts:            t.partByShard,
 	}

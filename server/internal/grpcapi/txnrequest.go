@@ -43,6 +43,7 @@ type txn struct {
 	singleShardOnly   bool                     // it writes keys that only transactions of a single shard may write
 	fromMirror        bool                     // see authz.Caller.IsMirror
 	sharesMessage     bool                     // other operations may be waiting for it
+	cameToWait        bool                     // the client has resent it in a message that waits
 	featureLevel      uint32                   // the cluster's feature level
 	copiedOwners      map[*logpb.KeyTTL]string // see setTTLOwner
 	partByShard       map[uint32]*logpb.Txn    // set by splitTxn

@@ -131,6 +131,9 @@ func (s *Shard) ProposeStep(ctx context.Context, g *logpb.Group, above uint64, o
 	return s.Propose(ctx, g, above)
 }
 
+// EntryTime returns 0, because commands are applied immediately.
+func (s *Shard) EntryTime() time.Duration { return 0 }
+
 // HasConflict reports whether a prepared transaction conflicts with one of the accesses.
 func (s *Shard) HasConflict(accesses ...conflict.Access) bool {
 	return len(s.fsm.Intents().Conflicting(accesses, 0)) > 0

@@ -7,10 +7,15 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/shard/twophase"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // These tests check that requests for hot keys get their turns.
@@ -70,6 +75,37 @@ func TestResentTxnGetsItsTurn(t *testing.T) {
 		f.Crash(f.leaderOfShard(2))
 		resent.Wait()
 	})
+}
+
+// The commit of a Transact is resent after a crash of its coordinator, so its client cannot take a latch for it.
+func TestResentCommitGetsItsTurn(t *testing.T) {
+	for _, unary := range []bool{false, true} {
+		withZonedFleet(t, 5, func(t *testing.T, f *txnFleet) {
+			hot, own := f.keyOn(1, "stock"), f.keyOn(2, "order")
+			f.clients[0] = f.Connect("resender", client.Config{Unary: unary})
+			put(t, f.clients[0], own, "")
+			f.start(f.clients[1:], 0, updateSlowly(10*time.Millisecond, hot))
+			time.Sleep(500 * time.Millisecond)
+
+			commits := make(chan struct{})
+			signal := sync.OnceFunc(func() { close(commits) })
+			var resent sync.WaitGroup
+			resent.Go(func() {
+				f.wantServed(3*time.Second, func(f *txnFleet, cl *client.Client) error {
+					_, err := cl.Transact(f.ctx, func(tx *client.Tx) error {
+						defer signal()
+						_, err := tx.Get(own)
+						return errors.Join(err, tx.Put(own, nil), tx.Put(hot, nil))
+					})
+					return err
+				})
+			})
+			<-commits
+			time.Sleep(500 * time.Microsecond)
+			f.Crash(f.leaderOfShard(2))
+			resent.Wait()
+		})
+	}
 }
 
 // A put keeps its place in a queue of about 8 s, although its client resends it meanwhile.
@@ -155,6 +191,34 @@ func TestWaitersLeaveHandlers(t *testing.T) {
 			others.Go(func() { f.wantServed(250*time.Millisecond, putBlindly(key(1, i), key(2, 1))) })
 		}
 		others.Wait()
+	})
+}
+
+// A client whose map does not show a handover yet also latches its keys on the destination.
+func TestLatchFollowsHandover(t *testing.T) {
+	var lastStep atomic.Value
+	cfg := Config{Nodes: 3, Shards: 1, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == replica.StepCopied || step == twophase.StepDecide {
+			lastStep.Store(string(step))
+			time.Sleep(500 * time.Millisecond)
+		}
+	}}
+	withTxnFleet(t, cfg, 1, func(t *testing.T, f *txnFleet) {
+		_, _, err := f.clients[0].Admin().Reshard(f.ctx, client.ShardChange{Add: 1}, false)
+		noError(t, err)
+		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the copy", func() bool { return lastStep.Load() != nil }))
+		time.Sleep(400 * time.Millisecond)
+		cl := f.Connect("late", client.Config{})
+		put(t, cl, "key", "")
+
+		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the handover", func() bool { return lastStep.Load() == twophase.StepDecide }))
+		held, err := cl.Latch(f.ctx, time.Second, "key")
+		noError(t, err)
+		defer held.Release(f.ctx)
+		time.Sleep(time.Second)
+		if got := f.Metric(f.leaderOfShard(2), "kvd_txn_latches", "2"); got != 1 {
+			t.Errorf("got %v latches on the destination, want 1", got)
+		}
 	})
 }
 
