@@ -101,13 +101,6 @@ func (a *attempts) hasEnded(id fsm.TxnID) bool {
 	return id.Term == a.term && a.live[id.Seq] == nil
 }
 
-// count returns the number of live attempts.
-func (a *attempts) count() int {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return len(a.live)
-}
-
 // liveIn returns the live attempts of a term, oldest first.
 func (a *attempts) liveIn(term uint64) (result []*attempt) {
 	a.mu.Lock()
