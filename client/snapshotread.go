@@ -32,8 +32,8 @@ import (
 // delays, so that writers get half of the time.
 
 // attemptsBeforeDelay is the number of optimistic attempts at a cross-shard read before it takes a latch that delays
-// writes. It also applies to a read-only transaction, whose first attempt can fail without any writer: it uses the revision
-// of a single shard, which may be compacted or outdated on others.
+// writes. A read-only transaction gets one more, because its first attempt uses the revision of a single shard, which may
+// be compacted or outdated on others.
 const attemptsBeforeDelay = 2
 
 // firstDelayLimit is the initial bound on how long shards delay writes. It grows if an attempt takes longer.

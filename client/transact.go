@@ -16,7 +16,7 @@ import (
 // attempt its validation, but works only on one shard and without fences. The choice depends on the attempt that conflicted:
 //
 //   - If it had writes, the next attempt gets an exclusive latch on everything that it read or wrote.
-//   - If it was read-only and before attempt attemptsBeforeDelay, the next one reads at a newer revision, from a snapshot
+//   - If it was read-only and among the first attemptsBeforeDelay, the next one reads at a newer revision, from a snapshot
 //     where that helps.
 //   - After that, it gets a snapshot or else a shared latch. Both are widened to nearby keys, in case the function reads
 //     different keys each time.
@@ -153,7 +153,7 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 	case len(tx.writes) > 0:
 		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, took)
 		retryNow = n.latch.granted()
-	case attempt >= attemptsBeforeDelay:
+	case attempt > attemptsBeforeDelay:
 		// The user may lack the permission to read the wider spans.
 		n.readSpans = n.readSpans.widenedBy(tx.spans())
 		retryNow = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
