@@ -198,7 +198,7 @@ func versionsAt(t *testing.T, r *Replica, rev uint64, key []byte) string {
 }
 
 // TestWritesWaitForClientLatches: writes to keys that a reader has latched wait, but not for ever, and in the order of their
-// arrival. Writes to other keys do not wait.
+// age. Writes to other keys do not wait.
 func TestWritesWaitForClientLatches(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -240,7 +240,7 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 			return func() error {
 				_, err := r.LatchKeys(t.Context(), replica.ClientLatch{
 					ID:          number,
-					Age:         fsm.Age{Revision: number},
+					Age:         fsm.Age{Revision: c.runningNodes()[0].Clock().Now()},
 					Accesses:    []conflict.Access{conflict.Key(key, false)},
 					AlwaysWaits: patient,
 					Duration:    most,

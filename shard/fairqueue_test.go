@@ -4,7 +4,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 	"github.com/kvd-io/kvd/test/harness/seeded"
@@ -18,33 +17,32 @@ func TestSmallAlongsideLarge(t *testing.T) {
 		c.awaitReady()
 		r := c.leader(1)
 
-		large := replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "large"})
+		propose := func(user string, key, bytes int) (entry uint64) {
+			call := &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: user}
+			if _, err := r.Propose(replica.WithCall(t.Context(), call), newPutGroup(c.keyInShard(1, key), make([]byte, bytes))); err != nil {
+				t.Error(err)
+			}
+			entry, _ = call.Entry()
+			if entry == 0 {
+				t.Error("the group has no entry")
+			}
+			return entry
+		}
+
 		const groups = 40
-		revisions := make(chan uint64, groups)
+		entries := make(chan uint64, groups)
 		for i := range groups {
-			go func() {
-				outcomes, err := r.Propose(large, newPutGroup(c.keyInShard(1, i), make([]byte, maxEntryBytes)))
-				if err != nil {
-					t.Error(err)
-					outcomes = make([]fsm.Outcome, 1)
-				}
-				revisions <- outcomes[0].Revision
-			}()
+			go func() { entries <- propose("large", i, maxEntryBytes) }()
 		}
 		time.Sleep(time.Microsecond)
 		if n, _ := r.QueueDepth(); n < groups/2 {
 			t.Fatalf("%d groups wait, which is no test", n)
 		}
 
-		outcomes, err := r.Propose(replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "small"}),
-			newPutGroup(c.keyInShard(1, groups), []byte("v")))
-		if err != nil {
-			t.Fatal(err)
-		}
-
+		small := propose("small", groups, 1)
 		before := 0 // entries before the small group: each group of the large user fills one
 		for range groups {
-			if <-revisions < outcomes[0].Revision {
+			if <-entries < small {
 				before++
 			}
 		}

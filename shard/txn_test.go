@@ -136,7 +136,8 @@ func TestLateResolve(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		resolve := &peerpb.ResolveRequest{Resolves: []*logpb.Resolve{{Id: r.FSM().Intents().All()[0].ID.PB()}}}
-		if _, err := r.Txns().Serve(ctx, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: resolve}}); err == nil {
+		_, _ = r.Txns().Serve(ctx, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: resolve}})
+		if ctx.Err() == nil {
 			t.Error("the request was in time: the test shows nothing")
 		}
 
