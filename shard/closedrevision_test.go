@@ -236,11 +236,12 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 			}
 		}
 
+		leader, _ := r.Leader()
 		latchKey := func(number uint64, patient bool) func() error {
 			return func() error {
 				_, err := r.LatchKeys(t.Context(), replica.ClientLatch{
 					ID:          number,
-					Age:         fsm.Age{Revision: c.runningNodes()[0].Clock().Now()},
+					Age:         fsm.Age{Revision: c.nodes[leader].Clock().Now()},
 					Accesses:    []conflict.Access{conflict.Key(key, false)},
 					AlwaysWaits: patient,
 					Duration:    most,
