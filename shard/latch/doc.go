@@ -10,7 +10,7 @@
 //     client latches, which reserve keys for a later request. A client takes one with the Hold RPC (see replica.ClientLatch), and a
 //     coordinator takes one for its transaction, a turn.
 //   - That later request takes the place of its client latch (Request.OwnClientLatch).
-//   - Latches of the same Request.Order do not conflict.
+//   - Latches of the same Request.Order do not conflict, and neither does a retry with its own aborted attempt.
 //   - A slot move (Request.MovesSlots) conflicts with everything, so the whole shard would queue behind it. It therefore gives way
 //     to older requests, and retries with its age. Once it is the oldest, it evicts all client latches, and waits only for running
 //     attempts and writes. Evicted latches that were granted end, as they do at a leader change, and those that were waiting queue

@@ -73,6 +73,9 @@ func (s *story) runLine(line string) string {
 		case "client":
 			q.ID = ID{ClientLatch: numberFromName(name)}
 		case "patient":
+			if q.ID.ClientLatch == 0 {
+				q.ID = ID{WriteNumber: numberFromName(name)}
+			}
 			q.Waits = true
 		case "turn":
 			q.ID, q.IsTurn, q.Waits = ID{ClientLatch: numberFromName(name)}, true, true

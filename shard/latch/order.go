@@ -138,7 +138,17 @@ func (r *Request) goesBefore(other *latch) bool {
 	return other.canBeOvertaken() && (r.MovesSlots || r.Age.Older(other.Age))
 }
 
-func (r *Request) sharesWith(other *latch) bool { return r.Order != 0 && r.Order == other.Order }
+func (r *Request) sharesWith(other *latch) bool {
+	return (r.Order != 0 && r.Order == other.Order) || r.retries(other)
+}
+
+// retries reports whether r is a later attempt at the transaction of other, whose abort is then on its way. If that counted as a
+// conflict, it could hide why the earlier attempt has failed, such as a lost fence.
+func (r *Request) retries(other *latch) bool {
+	later, earlier := r.ID.Txn, other.ID.Txn
+	sameCoordinator := later.AnchorShard == earlier.AnchorShard && later.Term == earlier.Term
+	return !r.MovesSlots && r.Age == other.Age && sameCoordinator && 0 < earlier.Seq && earlier.Seq < later.Seq
+}
 
 func (l *latch) canBeOvertaken() bool { return l.waits() && !l.MovesSlots }
 

@@ -31,6 +31,10 @@ var turnBugs = []bug{
 		latchStoriesTest, []edit{{"shard/latch", `
 			- case own != nil && added.waits():
 			+ case own != nil && added.waits() && !BUG:`}}},
+	{"retry-meets-itself", "A retry gives way to its own aborted attempt, so a rejection on three shards looks like a conflict.",
+		latchStoriesTest, []edit{{"shard/latch", `
+			  func (r *Request) retries(other *latch) bool {
+			+ if BUG { return false }`}}},
 	{"move-evicts-older", "Each of a series of slot moves evicts the same transaction.",
 		latchStoriesTest, []edit{{"shard/latch", `
 			- if givesWay && (other.Age.Older(req.Age) || other.isGrantedRead()) {
