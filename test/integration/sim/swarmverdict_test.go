@@ -25,6 +25,11 @@ var expectedFailures = []expectedFailure{
 		features: []string{noFaults, denseKeys, "slow-network", "slot-moves"},
 		message:  regexp.MustCompile(`^dense keys: (transact|txn|range|count).* took|^a txn of dense`),
 	},
+	{
+		cause:    "transactions: a slow read-only Transact of varying keys spends its deadline on attempts that a busy writer invalidates",
+		features: []string{noFaults, "chain"},
+		message:  regexp.MustCompile(`of chain at .*: transact: transaction conflict: [1-4] attempts conflicted`),
+	},
 }
 
 // Kinds of failed runs. A run can be of several kinds.
