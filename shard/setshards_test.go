@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/planner"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
@@ -35,13 +36,15 @@ func TestAddShards(t *testing.T) {
 		c.waitUntil(time.Minute, func() error { return c.checkComplete(3, 4) })
 		c.waitUntil(time.Minute, c.checkSettled)
 
-		m, _ := c.nodes[c.leader(MetaShard).Member().Node].clusterMap.Get()
+		metaLeader := c.leader(MetaShard).Member().Node
+		m := c.nodes[metaLeader].Map()
 		for id := range uint32(4) {
-			state := c.leader(id + 1).Store().State()
-			if n := state.Slots.Len(); n < slot.Count/5 || *state.Slots != *m.SlotsOf(id + 1) || state.LayoutRevision != m.LayoutRevision(id+1) {
-				t.Errorf("shard %d owns %d slots in layout %d, by the map %d in %d", id+1, n, state.LayoutRevision, m.SlotsOf(id+1).Len(), m.LayoutRevision(id+1))
+			if owned := c.leader(id + 1).Store().State().Slots; owned.Len() < slot.Count/5 || *owned != *m.SlotsOf(id + 1) {
+				t.Errorf("shard %d owns %d slots, by the map %d", id+1, owned.Len(), m.SlotsOf(id+1).Len())
 			}
 		}
+		// A move is done once the new owner has reported it. The old owner's report, which raises its layout, may still be in flight.
+		c.waitUntil(meta.ReportInterval, func() error { return c.checkOwnersMatchMap(metaLeader) })
 		if got := c.get(m.ShardOfKey(key), key); got != "v" {
 			t.Errorf("read %q", got)
 		}
