@@ -92,6 +92,24 @@ func (c *Client) readValidated(
 	return 0, errContended
 }
 
+// readOneShard makes a single read linearizable, and returns its revision. It needs neither marks nor a latch, because the leader
+// can choose the revision. But an idle shard would choose one below those that the client has seen, and the caller may go on to
+// read other shards at it. So the leader chooses only if the keys have changed above the client's revision.
+func (c *Client) readOneShard(ctx context.Context, deadline time.Time, read *cluster.ShardRead) (uint64, error) {
+	seen := max(c.cluster.Revision(), 1)
+	read.Request.Revision, read.Request.Since = seen, &seen
+	err := c.cluster.ReadShards(ctx, deadline, []*cluster.ShardRead{read})
+	if err == nil && read.Result.Changed {
+		read.Request.Revision, read.Request.Since = 0, nil
+		err = c.cluster.ReadShards(ctx, deadline, []*cluster.ShardRead{read})
+	}
+	if err != nil {
+		return 0, err
+	}
+	c.cluster.ObserveReadRevision(read.Result.Revision)
+	return read.Result.Revision, nil
+}
+
 // advanceMarks replaces the marks with those from the results. A result that was checked without a mark, or against the
 // mark of another tenure, proves nothing, so advanceMarks flags it as changed.
 func advanceMarks(marks []*cluster.ReadMark, reads []*cluster.ShardRead) {

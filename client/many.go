@@ -124,7 +124,13 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 // getBatched is getAtOneRevision with batched reads. The keys of each shard must be sorted.
 func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSet) (GetManyResult, error) {
 	reads := set.shardReads()
-	rev, err := c.readValidated(ctx, deadline, reads, noneChanged)
+	var rev uint64
+	var err error
+	if len(reads) == 1 {
+		rev, err = c.readOneShard(ctx, deadline, reads[0])
+	} else {
+		rev, err = c.readValidated(ctx, deadline, reads, noneChanged)
+	}
 	if err != nil {
 		return GetManyResult{}, err
 	}

@@ -14,6 +14,11 @@ func servedInTime(name string) testRun {
 
 // turnBugs are bugs in the conflict rule of transactions, and in their batching.
 var turnBugs = []bug{
+	{"one-shard-read-is-old", "A GetMany on one shard stays at the client's revision although its keys have changed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestGetManyOnOneShard$", wantMessage: "want the new value"}, []edit{{"client", `
+			  read.Request.Revision, read.Request.Since = 0, nil
+			+ if BUG { read.Request.Revision = seen }`}}},
+
 	// The order of waiters
 	{"waiters-by-arrival", "A request that has lost its latch joins the end of the queue.",
 		servedInTime("TestTxnGetsThroughTwoQueues"), []edit{{"shard/latch", `

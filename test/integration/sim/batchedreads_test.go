@@ -148,6 +148,26 @@ func TestReadsBeyondFirstPage(t *testing.T) {
 	})
 }
 
+// TestGetManyOnOneShard: hot keys of one shard are read without a latch, and the revision of idle ones covers the client's writes
+// to other shards.
+func TestGetManyOnOneShard(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		keys, elsewhere := putNumbered(t, cl, tagOnShard(m, 1), 2, ""), tagOnShard(m, 2)
+		reader := connectDistant(c, "reader", client.Config{})
+		put(t, reader, elsewhere, "")
+		res, err := reader.GetMany(t.Context(), keys)
+		noError(t, err)
+		wantKeys(t, reader, []string{elsewhere}, elsewhere, client.AtRevision(res.Revision))
+
+		defer hammer(t, c, keys[0])()
+		put(t, cl, keys[1], "new")
+		latches := requestsDuring(t, c, func() { res, err = reader.GetMany(t.Context(), keys) }, "Hold")
+		if got := string(res.KVs[keys[1]].Value); got != "new" || latches != 0 {
+			t.Errorf("got %q (%v) with %d latch requests, want the new value without any", got, err, latches)
+		}
+	})
+}
+
 // TestLimitIgnoresLaterKeys: a range with a limit neither validates nor latches the keys beyond those that it returns.
 func TestLimitIgnoresLaterKeys(t *testing.T) {
 	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {

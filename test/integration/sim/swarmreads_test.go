@@ -105,6 +105,10 @@ func (c *chain) keepReading(ctx context.Context, cl *client.Client, number int, 
 
 // read returns the versions of some keys, with 0 for those that it shows to be missing.
 func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (map[string]uint64, error) {
+	if rng.IntN(4) == 0 {
+		return c.readInTransact(ctx, cl, rng)
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
 	defer cancel()
 	keys, versions := slices.Sorted(slices.Values(c.keys)), make(map[string]uint64)
@@ -118,29 +122,11 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 		versions[key] = 0
 	}
 
-	switch rng.IntN(4) {
-	case 0:
+	if rng.IntN(3) == 0 {
 		res, err := cl.GetMany(ctx, keys[:limit])
 		for key, kv := range res.KVs {
 			versions[key] = kv.Version
 		}
-		return versions, err
-
-	case 1:
-		_, err := cl.Transact(ctx, func(tx *client.Tx) error {
-			clear(versions)
-			for _, i := range rng.Perm(len(keys))[:2+limit%2] {
-				kv, err := tx.Get(keys[i])
-				if err != nil && !errors.Is(err, client.ErrNotFound) {
-					return err
-				}
-				versions[keys[i]] = kv.Version
-				if rng.IntN(4) == 0 {
-					_, _ = cl.GetMany(ctx, keys) // gives the client newer marks than the attempt has
-				}
-			}
-			return nil
-		})
 		return versions, err
 	}
 
@@ -151,6 +137,45 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 		versions[kv.Key] = kv.Version
 	}
 	return versions, nil
+}
+
+// readInTransact reads other keys in each attempt. Between the reads it makes separate calls, which give the client newer marks
+// than the attempt has. Each call has the time of one call, and so has the rest of the transaction.
+func (c *chain) readInTransact(ctx context.Context, cl *client.Client, rng *rand.Rand) (map[string]uint64, error) {
+	s := c.swarm
+	ctx, cancel := context.WithTimeout(ctx, s.longCallTimeout())
+	defer cancel()
+	versions, count := make(map[string]uint64), 2+rng.IntN(2)
+	began, inOtherCalls := time.Now(), time.Duration(0)
+
+	_, err := cl.Transact(ctx, func(tx *client.Tx) error {
+		clear(versions)
+		for _, i := range rng.Perm(len(c.keys))[:count] {
+			kv, err := tx.Get(c.keys[i])
+			if err != nil && !errors.Is(err, client.ErrNotFound) {
+				return err
+			}
+			versions[c.keys[i]] = kv.Version
+			if rng.IntN(4) > 0 {
+				continue
+			}
+
+			callCtx, cancel := context.WithTimeout(ctx, s.callTimeout())
+			called := time.Now()
+			_, err = cl.GetMany(callCtx, c.keys)
+			inOtherCalls += time.Since(called)
+			cancel()
+			if err != nil && ctx.Err() == nil && s.has(noFaults) {
+				s.reportMiss(fmt.Errorf("chain: a read within a transact failed without any fault: %w", err))
+			}
+		}
+		return nil
+	})
+
+	if took := time.Since(began) - inOtherCalls; took > s.callTimeout() && s.has(noFaults) {
+		s.reportMiss(fmt.Errorf("chain: a transact took %v without any fault, want at most %v", took, s.callTimeout()))
+	}
+	return versions, err
 }
 
 // keepWatching checks that a watch returns each version of a key, and none below a revision that it has reported as complete.

@@ -2,8 +2,6 @@ package sim
 
 import (
 	"fmt"
-	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -11,33 +9,11 @@ import (
 	"github.com/kvd-io/kvd/test/harness/results"
 )
 
-// expectedFailure is a known stall of the product. It excuses a missed bound, and never a safety violation.
-type expectedFailure struct {
-	cause    string
-	features []string // the run must have all of them
-	message  *regexp.Regexp
-}
-
-// expectedFailures lists a stall from its discovery until its fix.
-var expectedFailures = []expectedFailure{
-	{
-		cause:    "transactions: an attempt outlasts its latch, or loses it to an ended lease, and a reader then waits for the next time slice",
-		features: []string{noFaults, denseKeys, "slow-network", "slot-moves"},
-		message:  regexp.MustCompile(`^dense keys: (transact|txn|range|count).* took|^a txn of dense`),
-	},
-	{
-		cause:    "transactions: a slow read-only Transact of varying keys spends its deadline on attempts that a busy writer invalidates",
-		features: []string{noFaults, "chain"},
-		message:  regexp.MustCompile(`of chain at .*: transact: transaction conflict: [1-4] attempts conflicted`),
-	},
-}
-
 // Kinds of failed runs. A run can be of several kinds.
 const (
 	safetyViolations = "safety violations"
 	missedBounds     = "missed bounds"
 	otherFailures    = "other failures" // such as a node that does not start
-	expectedStalls   = "expected failures"
 )
 
 const (
@@ -52,7 +28,6 @@ type verdict struct {
 	mu       sync.Mutex // guards the fields below
 	violated bool
 	misses   []error
-	expected []string // causes
 }
 
 // report fails the run with a safety violation if err is not nil.
@@ -77,14 +52,6 @@ func (s *swarm) reportMiss(err error) {
 	v := &s.verdict
 	v.mu.Lock()
 	defer v.mu.Unlock()
-
-	for _, known := range expectedFailures {
-		lacksFeature := slices.ContainsFunc(known.features, func(name string) bool { return !s.has(name) })
-		if !lacksFeature && known.message.MatchString(err.Error()) {
-			v.expected = append(v.expected, known.cause)
-			return
-		}
-	}
 	if len(v.misses) < maxLoggedMisses {
 		v.misses = append(v.misses, err)
 	}
@@ -93,7 +60,7 @@ func (s *swarm) reportMiss(err error) {
 // conclude reports the verdict after the cluster has stopped, and saves the files of a failed run.
 func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
 	v := &s.verdict
-	if !t.Failed() && len(v.misses)+len(v.expected) == 0 {
+	if !t.Failed() && len(v.misses) == 0 {
 		return
 	}
 
@@ -111,10 +78,6 @@ func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
 	if len(v.misses) > 0 {
 		add(missedBounds)
 	}
-	if len(v.expected) > 0 {
-		failures.add(expectedStalls, run.Command)
-		t.Logf("expected failure: %q", slices.Compact(v.expected))
-	}
 	for _, err := range v.misses {
 		t.Errorf("progress violation: %v", err)
 	}
@@ -122,9 +85,7 @@ func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
 	if !keepsData {
 		run.Dirs = nil
 	}
-	if t.Failed() {
-		results.KeepFailure(t, run)
-	}
+	results.KeepFailure(t, run)
 }
 
 // failedRuns has the commands that repeat the failed runs of a search. It is safe for concurrent use.
@@ -148,7 +109,7 @@ func (f *failedRuns) add(kind, command string) int {
 func (f *failedRuns) log(t *testing.T) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, kind := range []string{safetyViolations, missedBounds, otherFailures, expectedStalls} {
+	for _, kind := range []string{safetyViolations, missedBounds, otherFailures} {
 		t.Logf("runs with %s: %d\n%s", kind, len(f.commands[kind]), strings.Join(f.commands[kind], "\n"))
 	}
 }
