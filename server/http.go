@@ -79,7 +79,7 @@ func (n *Node) metricsPage() http.Handler {
 		api := n.readyAPI.Load()
 		caller := n.auth.HTTPCaller(r)
 		if api != nil && caller != nil {
-			gatherers = append(gatherers, api.AllShardMetricsFor(caller))
+			gatherers = append(gatherers, api.AllShardMetricsFor(caller), n.queueMetrics(r.Context(), caller))
 		}
 		promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/meta"
+	"github.com/kvd-io/kvd/shard/queues"
 	"github.com/kvd-io/kvd/store"
 )
 
@@ -44,7 +45,7 @@ func (q *quotas) update(uses []*kvdpb.QuotaUse) {
 	q.sums.Store(sums)
 }
 
-// run periodically counts quota usage, and the owned keys of shards whose slots have moved, until ctx is done.
+// run periodically counts quota usage, queue messages, and the owned keys of shards whose slots have moved, until ctx is done.
 func (q *quotas) run(ctx context.Context) {
 	pause := meta.ReportInterval
 	for {
@@ -65,7 +66,8 @@ func (q *quotas) run(ctx context.Context) {
 			}
 			owned, _ := r.CountOwnedKeys(ctx)
 			usageIncomplete := r.CountUses(ctx, prefixes)
-			if usageIncomplete || owned.Estimated {
+			messagesIncomplete := queues.CountMessages(ctx, r.Store())
+			if usageIncomplete || messagesIncomplete || owned.Estimated {
 				counting = true
 			}
 		}

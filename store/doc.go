@@ -31,7 +31,8 @@
 // one after the other (Store.findRecord). Range merges them by key (mergeIterator.next). [Store.Changes] returns the
 // writes above a revision, in the order of revisions, for watches.
 //
-// [Store.Count] and [Store.Usage], which serves quotas, cache their results and update them from the memtables.
+// [Store.Count], [Store.Usage], which serves quotas, and [Store.Tally], which serves the metrics of queues, cache their
+// results and update them from the memtables.
 //
 // # Slot moves
 //

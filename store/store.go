@@ -51,6 +51,7 @@ type Store struct {
 	countCache        countCache
 	usage             usageCounter
 	ownedUsage        usageCounter // has only the empty prefix
+	tally             tallyCounter
 	hints             hints
 	lastInstallNumber atomic.Uint64 // makes the file names of installs unique
 	wantedFormat      atomic.Uint32 // set by UpgradeFormat; 0 keeps the current format

@@ -87,6 +87,7 @@ func (u *usageCounter) get(ctx context.Context, s *Store, prefixes Prefixes) ([]
 func (s *Store) updateUsage() {
 	s.usage.update(s)
 	s.ownedUsage.update(s)
+	s.tally.update(s)
 }
 
 func (u *usageCounter) update(s *Store) {

@@ -2,7 +2,6 @@ package concurrency
 
 import (
 	"context"
-	"strings"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
@@ -31,7 +30,7 @@ func Queues(ctx context.Context, c *client.Client, limit int) (names []string, m
 		if len(names) == limit {
 			return names, true, nil
 		}
-		names = append(names, queueNameFromPrefix(prefix))
+		names = append(names, queue.Prefix(prefix).Name())
 		from = prefix[:len(prefix)-1] + "0" // after all keys with the prefix
 	}
 	return names, true, nil
@@ -49,14 +48,5 @@ func queuePrefixOf(key string) (prefix string, ok bool) {
 // QueueOf returns the name of the queue to which a key belongs.
 func QueueOf(key string) (name string, ok bool) {
 	prefix, ok := queuePrefixOf(key)
-	return queueNameFromPrefix(prefix), ok
-}
-
-// queueNameFromPrefix returns the name of the queue with a prefix.
-func queueNameFromPrefix(prefix string) string {
-	name := strings.TrimSuffix(strings.TrimPrefix(prefix, queue.Root), "/")
-	if inner := strings.TrimSuffix(strings.TrimPrefix(name, "{"), "}"); QueuePrefix(inner) == prefix {
-		return inner
-	}
-	return name
+	return queue.Prefix(prefix).Name(), ok
 }

@@ -47,6 +47,8 @@ var reasonsByError = []struct {
 	{client.ErrLockHeld, http.StatusConflict, "locked"},
 	{client.ErrNotHeld, http.StatusConflict, "not_held"},
 	{concurrency.ErrNotTaken, http.StatusConflict, "not_taken"},
+	{concurrency.ErrInFlight, http.StatusConflict, "in_flight"},
+	{concurrency.ErrNoMessage, http.StatusNotFound, "not_found"},
 	{client.ErrConflict, http.StatusConflict, "conflict"},
 	{client.ErrRefused, http.StatusConflict, "refused"},
 	{client.ErrQuota, http.StatusInsufficientStorage, "over_quota"},

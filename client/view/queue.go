@@ -2,6 +2,7 @@ package view
 
 import (
 	"encoding/base64"
+	"time"
 
 	"github.com/kvd-io/kvd/client/concurrency"
 )
@@ -30,18 +31,34 @@ func NewMessage(m *concurrency.Message) Message {
 // ListedMessage is a message in a list.
 type ListedMessage struct {
 	Message
-	Priority int `json:"priority"`
+	Priority int    `json:"priority"`
+	Since    string `json:"since"`         // when it entered its state, in RFC 3339
+	Due      string `json:"due,omitempty"` // when its delay ends
 }
 
-// NewListedMessage converts a waiting message.
-func NewListedMessage(m *concurrency.Message) ListedMessage {
-	return ListedMessage{NewMessage(m), m.Priority}
-}
-
-// Messages lists the messages at the head of a queue.
+// Messages is a page of the messages in one state.
 type Messages struct {
-	Messages []ListedMessage `json:"messages"`
-	More     bool            `json:"more"`
+	Messages  []ListedMessage `json:"messages"`
+	More      bool            `json:"more"`
+	NextToken string          `json:"next_token,omitempty"`
+}
+
+// NewMessages converts a page.
+func NewMessages(page concurrency.MessagePage) Messages {
+	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken}
+	for _, m := range page.Messages {
+		listed := ListedMessage{Message: NewMessage(&m.Message), Priority: m.Priority, Since: m.Since.UTC().Format(time.RFC3339)}
+		if !m.Due.IsZero() {
+			listed.Due = m.Due.UTC().Format(time.RFC3339)
+		}
+		out.Messages = append(out.Messages, listed)
+	}
+	return out
+}
+
+// Purged reports the number of messages that a purge has deleted.
+type Purged struct {
+	Purged int `json:"purged"`
 }
 
 // PushResponse reports the number of messages pushed.
@@ -60,6 +77,17 @@ type Depth struct {
 	Taken   uint64 `json:"taken"`
 	Dead    uint64 `json:"dead"`
 	Delayed uint64 `json:"delayed,omitempty"`
+	// OldestAge is the number of seconds that the oldest available message has waited.
+	OldestAge int64 `json:"oldest_age_s,omitempty"`
+}
+
+// NewDepth converts the measurements of a queue.
+func NewDepth(s concurrency.QueueStats) Depth {
+	d := Depth{Waiting: s.Waiting, Taken: s.Taken, Dead: s.Dead, Delayed: s.Delayed}
+	if !s.WaitingSince.IsZero() {
+		d.OldestAge = max(0, int64(time.Since(s.WaitingSince)/time.Second))
+	}
+	return d
 }
 
 // Queue is a queue in a list.

@@ -47,6 +47,8 @@ var jsonResponses = []struct {
 		{"queue pop", "", view.Message{}},
 		{"queue list", "", view.Queues{}},
 		{"queue depth", "", view.Depth{}},
+		{"queue cancel", "", view.MessageID{}},
+		{"queue purge", "", view.Purged{}},
 		{"queue dead list", "", view.Messages{}},
 	}},
 	{"Cluster", []jsonResponse{

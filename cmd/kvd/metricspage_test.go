@@ -29,6 +29,7 @@ var metricSections = []struct{ title, pattern string }{
 	{"Cluster", "map|nodes|plan|move|member|quotas|clock"},
 	{"Shards", "shard|fsm"},
 	{"Transactions, leases and locks", "txn|lease|lock"},
+	{"Queues", "queue"},
 	{"Storage", "store|disk|history"},
 	{"Raft log", "log|nodelog"},
 	{"Peer network", "peer"},

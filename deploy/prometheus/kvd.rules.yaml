@@ -302,6 +302,15 @@ groups:
           description: "The p99 wait for conflicting transactions is {{ $value | humanizeDuration }}. Run `kvctl txn list` to see open transactions."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxnswait
 
+      - alert: KvdQueueNotServed
+        expr: max by (cluster, queue) (kvd_queue_oldest_age_seconds) > 900
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Queue is not being served
+          description: "A message in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}. Run `kvctl queue list`, and check the queue's workers."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuenotserved
+
       - alert: KvdMemoryPressure
         expr: |
           sum by (cluster, instance) (rate(kvd_memory_rejected_total[2m])) > 0

@@ -113,6 +113,7 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_fsm_commit_violations_total", kind: kindSum},
 	{name: "kvd_replicas_corrupt", kind: kindSum},
 	{name: "kvd_txn_in_doubt_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_queue_oldest_age_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_clock_offset_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_certificate_warning", kind: kindMaxMagnitude},
 	{name: "kvd_connections_refused_total", kind: kindIncrease},

@@ -557,5 +557,5 @@ var bugs = append([]bug{
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
-	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs, queueOpsBugs,
 )...)

@@ -291,14 +291,28 @@ paths:
     get:
       operationId: listWaitingMessages
       summary: List pending messages in delivery order
-      parameters: [{$ref: "#/components/parameters/limit"}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/delayed:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    get:
+      operationId: listDelayedMessages
+      summary: List delayed messages by due time
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/taken:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    get:
+      operationId: listTakenMessages
+      summary: List messages that were delivered but not acknowledged
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listDeadLetters
       summary: List dead-lettered messages
-      parameters: [{$ref: "#/components/parameters/limit"}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
@@ -312,6 +326,22 @@ paths:
     post:
       operationId: retryDeadLetter
       summary: Requeue a dead letter and reset its attempt count
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/purge:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: purgeQueue
+      summary: Delete all messages of a queue
+      description: This includes delayed, taken and dead messages. It is not atomic, so retry it after an error.
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The number of messages deleted, content: {application/json: {schema: {$ref: "#/components/schemas/Purged"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/{id}/cancel:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: cancelMessage
+      summary: Cancel a message
+      description: Takes the push_id of a message, or its ID from a list. Fails with 404 if the message is gone, and with 409 in_flight while a consumer has it.
       parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
@@ -692,7 +722,7 @@ components:
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
-    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}}}
+    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Queues:
       type: object
       required: [queues, more]
@@ -700,7 +730,7 @@ components:
         more: {type: boolean}
         queues:
           type: array
-          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}}}
+          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Message:
       type: object
       required: [id, value, attempts]
@@ -714,10 +744,12 @@ components:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}}}]}}
+        next_token: {type: string, description: Set if there are more messages}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}}}
     MessageID: {type: object, required: [id], properties: {id: {type: string}}}
+    Purged: {type: object, required: [purged], properties: {purged: {type: integer, format: int64}}}
     Replica: {type: object, required: [node, role], properties: {node: {type: string}, role: {type: string, description: Empty if the node is unreachable}, applied: {type: integer, format: int64}}}
     Cluster:
       type: object

@@ -8,8 +8,6 @@ import (
 	"net/url"
 	"strings"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 )
@@ -20,13 +18,14 @@ import (
 // The paths below /v1/queues/ are:
 //
 //	GET    NAME                          depth of the queue
-//	GET    NAME/waiting, NAME/dead       list waiting messages or dead letters
+//	GET    NAME/STATE                    list the waiting, delayed, taken or dead messages
 //	POST   NAME                          push
 //	POST   NAME/pop                      take a message for the visibility timeout
 //	POST   NAME/ID/renew, NAME/ID/nack   extend that timeout, or return the message
 //	DELETE NAME/ID                       acknowledge
 //	POST   NAME/dead/ID/retry            requeue a dead letter
 //	DELETE NAME/dead/ID                  drop a dead letter
+//	POST   NAME/ID/cancel, NAME/purge    delete one message, or all
 
 const renewAction = "renew"
 
@@ -79,104 +78,14 @@ func withQueue(handler queueHandler) func(context.Context, *call) error {
 	}
 }
 
-const (
-	// defaultListedQueues and maxListedQueues bound the number of queues in a response. Each queue costs a transaction.
-	defaultListedQueues = 50
-	maxListedQueues     = 1000
-	// maxConcurrentCounts bounds the queues whose messages are counted concurrently.
-	maxConcurrentCounts = 16
-)
-
-// listQueues responds with the queues that have messages.
-func listQueues(ctx context.Context, c *call) error {
-	limit, err := c.uintParam("limit", maxListedQueues)
-	if err != nil {
-		return err
-	}
-	if limit == 0 {
-		limit = defaultListedQueues
-	}
-
-	names, more, err := concurrency.Queues(ctx, c.client, int(limit))
-	if err != nil {
-		return err
-	}
-
-	session, err := concurrency.NewSession(c.client)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = session.Close(ctx) }() // it has no lease
-
-	out := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentCounts)
-	for i, name := range names {
-		group.Go(func() error {
-			depth, err := session.Queue(name).Depth(ctx)
-			out.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(depth)}
-			return err
-		})
-	}
-	if err := group.Wait(); err != nil {
-		return err
-	}
-
-	return c.respond(out)
-}
-
-// showQueue responds with the first messages of a queue, or with its depth.
-func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
-	limit, err := c.uintParam("limit", maxPageSize)
-	if err != nil {
-		return err
-	}
-
-	list := q.WaitingMessages
-	switch rest {
-	case "":
-		depth, err := q.Depth(ctx)
-		if err != nil {
-			return err
-		}
-		return c.respond(view.Depth(depth))
-	case "waiting":
-	case "dead":
-		list = q.DeadLetters
-	default:
-		return errUnknownQueuePath
-	}
-
-	if limit == 0 {
-		limit = defaultPageSize
-	}
-	out := view.Messages{Messages: []view.ListedMessage{}}
-	size := 0
-	for m, err := range list(ctx) {
-		if err != nil {
-			return err
-		}
-		out.More = uint64(len(out.Messages)) == limit || size >= maxPageBytes
-		if out.More {
-			break
-		}
-
-		if err := c.Response.Add(viewCopies * len(m.Value)); err != nil {
-			return err
-		}
-		out.Messages = append(out.Messages, view.NewListedMessage(&m))
-		size += len(m.Value)
-	}
-	return c.respond(out)
-}
-
 var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
-	Message:    "unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/dead/ID, NAME/pop or NAME/ID (see /v1/openapi.yaml)",
+	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, " +
+		"NAME/pop, NAME/purge or NAME/ID (see /v1/openapi.yaml)",
 }
 
-// postQueue pushes, pops, nacks or renews a message, or retries a dead letter, depending on the rest of the path.
+// postQueue performs the action that the rest of the path names.
 func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
 	id, action, _ := strings.Cut(rest, "/")
 	isPushOrNack := rest == "" || action == "nack"
@@ -197,6 +106,10 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		return pushMessage(ctx, c, q, concurrency.PushDelay(delay))
 	case rest == "pop":
 		return popMessage(ctx, c, q)
+	case rest == "purge":
+		return purgeQueue(ctx, c, q)
+	case action == "cancel":
+		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id) })
 	case id == "dead" && strings.HasSuffix(action, "/retry"):
 		id = strings.TrimSuffix(action, "/retry")
 		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) })

@@ -15,7 +15,7 @@ const (
 	// defaultPageSize and maxPageSize bound the number of keys, versions or names in a response.
 	defaultPageSize = client.DefaultPageSize
 	maxPageSize     = 10_000
-	// maxPageBytes is the total value size at which a list of versions or messages is cut short, as in client.RangePage.
+	// maxPageBytes is the total value size at which a list of versions is cut short, as in client.RangePage.
 	maxPageBytes = 8 << 20
 	// scanBytes is reserved for a large range with values: for a page, and for what the client prefetches.
 	scanBytes = 2 * maxPageBytes

@@ -174,7 +174,7 @@ var routes = []route{
 		path:         "queues",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"limit"},
+		params:       []string{"limit", "token"},
 		serve:        withQueue(showQueue),
 	},
 	{

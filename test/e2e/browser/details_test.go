@@ -71,6 +71,7 @@ func TestQueueAndLeasePages(t *testing.T) {
 	noError(t, err)
 	noError(t, queue.Nack(ctx, message.ID))
 	noError(t, queue.Push(ctx, []byte("welcome")))
+	noError(t, queue.PushWith(ctx, []byte("reminder"), concurrency.PushDelay(time.Hour)))
 	noError(t, session.Close(ctx))
 	lease, err := c.Client().Grant(ctx, time.Hour)
 	noError(t, err)
@@ -82,9 +83,11 @@ func TestQueueAndLeasePages(t *testing.T) {
 	noError(t, err)
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
+	page.awaitTrue(`document.querySelector("[data-head=Oldest]") !== null`)
 	page.click("mail/out")
 	page.awaitText("welcome")
 	page.awaitTrue(`document.querySelector("[data-key='allDead letters']").innerText.includes("poison")`)
+	page.awaitTrue(`document.querySelector("[data-key='allDelayed messages']").innerText.includes("reminder")`)
 	page.checkFit("queue")
 
 	page.click("Queues")

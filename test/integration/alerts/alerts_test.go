@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
@@ -82,6 +83,11 @@ var scenarios = []scenario{
 		{noChange, 8 * time.Minute, []string{"KvdBackupOld"}},
 		{reportBackup, time.Minute, nil},
 	}},
+	{name: "a queue has no worker", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+		{withJobs(pushDelayedJob), 14 * time.Minute, nil},
+		{noChange, 5 * time.Minute, []string{"KvdQueueNotServed"}},
+		{withJobs(takeJob), time.Minute, nil},
+	}},
 	{name: "a clock is wrong", events: []event{
 		{noChange, time.Minute, nil},
 		{func(c *sim.Cluster) { c.JumpClock("n3", 1500*time.Millisecond) }, 6 * time.Minute, []string{"KvdClockWrong"}},
@@ -102,6 +108,32 @@ func reportBackup(c *sim.Cluster) {
 	if err != nil {
 		panic(err)
 	}
+}
+
+// withJobs returns a change that uses a queue.
+func withJobs(use func(*concurrency.Queue) error) func(*sim.Cluster) {
+	return func(c *sim.Cluster) {
+		c.WaitReady(time.Minute, c.Names()...)
+		cl := c.Connect("worker", client.Config{})
+		defer cl.Close()
+		session, err := concurrency.NewSession(cl)
+		if err != nil {
+			panic(err)
+		}
+		defer session.Close(context.Background())
+		if err := use(session.Queue("jobs", concurrency.Visibility(time.Hour))); err != nil {
+			panic(err)
+		}
+	}
+}
+
+func pushDelayedJob(q *concurrency.Queue) error {
+	return q.PushWith(context.Background(), nil, concurrency.PushDelay(time.Second))
+}
+
+func takeJob(q *concurrency.Queue) error {
+	_, err := q.TryPop(context.Background())
+	return err
 }
 
 func stopNode(node string) func(*sim.Cluster) { return func(c *sim.Cluster) { c.StopNode(node) } }

@@ -277,6 +277,12 @@ POST /queues/{name}/pop
 POST /queues/{name}/{id}/nack max_attempts=1
 GET /queues/{name}/dead
 DELETE /queues/{name}/dead/{id}
+POST /queues/{name}
+POST /queues/{name}/pop
+GET /queues/{name}/taken
+GET /queues/{name}/delayed
+POST /queues/{name}/{id}/cancel
+POST /queues/{name}/purge
 GET /queues/{name}
 DELETE /keys/{key} prev
 DELETE /keys prefix

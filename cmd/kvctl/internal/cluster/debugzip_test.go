@@ -64,6 +64,7 @@ func TestNodePagesHideKeys(t *testing.T) {
 requests{op="range",prefix=%s} 2
 watches{prefix="(others)"} 3
 watches{prefix=%[1]s} 4
+messages{queue=%[1]s,state="dead"} 5
 `
 	pages := map[string]string{
 		"/version": `{"node":"n1"}`,

@@ -39,6 +39,16 @@ var outcomes = []cli.Outcome{
 		Advice:  "nothing was changed: the message was already acknowledged, requeued or delivered to another consumer",
 	},
 	{
+		Matches: cli.MatchesAny(concurrency.ErrInFlight),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: retry if its consumer fails, or ack its ID from 'kvctl queue list NAME --state taken'",
+	},
+	{
+		Matches: cli.MatchesAny(concurrency.ErrNoMessage),
+		Status:  cli.ExitNotFound,
+		Advice:  "it may have been acknowledged or canceled: see 'kvctl queue list NAME --state STATE'",
+	},
+	{
 		Matches: cli.MatchesAny(errNoDeadLetter),
 		Status:  cli.ExitNotFound,
 		Advice:  "see 'kvctl queue dead list'",

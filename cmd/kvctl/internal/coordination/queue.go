@@ -19,7 +19,7 @@ import (
 
 func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "queue push|pop|ack|nack|renew|list|depth|dead",
+		Use:   "queue push|pop|ack|nack|renew|list|depth|cancel|purge|dead",
 		Short: "Push, pop and manage queue messages",
 		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority, although messages\n" +
 			"pushed within a second of each other may be reordered. Delivery is at least once:\n" +
@@ -31,7 +31,7 @@ func newQueue(a *cli.App) *cobra.Command {
 	}
 	cli.AddCommands(cmd,
 		newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a),
-		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueDead(a))
+		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueCancel(a), newQueuePurge(a), newQueueDead(a))
 	return cmd
 }
 
@@ -288,122 +288,4 @@ func newQueueRenew(a *cli.App) *cobra.Command {
 	}
 	addVisibilityFlag(cmd, &visibility)
 	return cmd
-}
-
-func newQueueDepth(a *cli.App) *cobra.Command {
-	return &cobra.Command{
-		Use:   "depth NAME",
-		Short: "Count the messages in a queue",
-		Long: "Count the messages in a queue by state:\n\n" +
-			"  waiting  ready for delivery\n" +
-			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
-			"  delayed  hidden by --delay or --backoff, or due but not yet seen by a consumer (omitted if 0)\n" +
-			"  dead     dead-lettered after --max-attempts deliveries",
-		Args: cli.UsageArgs(cobra.ExactArgs(1)),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				depth, err := q.Depth(ctx)
-				if err != nil {
-					return err
-				}
-
-				headers := []string{"WAITING", "TAKEN", "DEAD"}
-				cells := []any{depth.Waiting, depth.Taken, depth.Dead}
-				text := fmt.Sprintf("%d waiting, %d taken, %d dead", cells...)
-				if depth.Delayed > 0 {
-					headers = append(headers, "DELAYED")
-					cells = append(cells, depth.Delayed)
-					text += fmt.Sprintf(", %d delayed", depth.Delayed)
-				}
-				return a.PrintRow(view.Depth(depth), headers, cells, text)
-			})
-		},
-	}
-}
-
-// defaultMessages is the default --limit of the list commands.
-const defaultMessages = 100
-
-func newQueueList(a *cli.App) *cobra.Command {
-	dead := false
-	limit := 0
-	cmd := &cobra.Command{
-		Use:   "list [NAME]",
-		Short: "List queues, or a queue's waiting messages without consuming them",
-		Args:  cli.UsageArgs(cobra.MaximumNArgs(1)),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			switch {
-			case limit < 1:
-				return cli.Usagef("invalid --limit %d: must be positive", limit)
-			case len(args) == 0 && dead:
-				return cli.Usagef("--dead requires a queue name")
-			case len(args) == 0:
-				return listQueueNames(a, cmd, limit)
-			case dead:
-				return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, false /* withIDs */)
-			}
-			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false /* withIDs */)
-		},
-	}
-
-	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
-	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` queues or messages")
-	return cmd
-}
-
-// listQueue prints the messages that list returns. withIDs adds an ID column, which only dead letters need.
-func listQueue(
-	a *cli.App, cmd *cobra.Command, name string,
-	list func(concurrency.PriorityQueue, context.Context, int) ([]concurrency.Message, error), limit int, withIDs bool,
-) error {
-	if limit < 1 {
-		return cli.Usagef("invalid --limit %d: must be positive", limit)
-	}
-	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
-		// Request one extra message to detect truncation.
-		messages, err := list(q, ctx, limit+1)
-		if err != nil {
-			return err
-		}
-		more := len(messages) > limit
-		if more {
-			messages = messages[:limit]
-		}
-		return printMessages(a, messages, more, withIDs)
-	})
-}
-
-func printMessages(a *cli.App, messages []concurrency.Message, more, withIDs bool) error {
-	if a.Output == cli.OutputJSON {
-		out := make([]view.ListedMessage, len(messages))
-		for i := range messages {
-			out[i] = view.NewListedMessage(&messages[i])
-		}
-		return a.PrintJSON(view.Messages{Messages: out, More: more})
-	}
-	if len(messages) == 0 {
-		_, err := fmt.Fprintln(a.Stdout, "there are none")
-		return err
-	}
-
-	headers := []string{"ATTEMPTS", "PRIORITY", "VALUE"}
-	if withIDs {
-		headers = append([]string{"ID"}, headers...)
-	}
-	t := a.NewTable(headers...)
-	for _, m := range messages {
-		cells := []any{m.Attempts, m.Priority, cli.FormatCell(string(m.Value))}
-		if withIDs {
-			cells = append([]any{m.ID}, cells...)
-		}
-		t.AddRow(cells...)
-	}
-	if err := t.Flush(); err != nil {
-		return err
-	}
-
-	if more {
-		fmt.Fprintln(a.Stderr, "kvctl: output truncated: increase --limit, or count the messages with 'kvctl queue depth'")
-	}
-	return nil
 }

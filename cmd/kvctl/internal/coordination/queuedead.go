@@ -26,16 +26,16 @@ func newQueueDead(a *cli.App) *cobra.Command {
 }
 
 func newQueueDeadList(a *cli.App) *cobra.Command {
-	limit := 0
+	l := messageListing{state: concurrency.StateDead, withIDs: true}
 	cmd := &cobra.Command{
 		Use:   "list NAME",
 		Short: "List a queue's dead letters and their IDs",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, true /* withIDs */)
+			return l.run(a, cmd, args[0])
 		},
 	}
-	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` messages")
+	l.addPageFlags(cmd, "messages")
 	return cmd
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -30,11 +31,11 @@ func listQueueNames(a *cli.App, cmd *cobra.Command, limit int) error {
 
 		list := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
 		for i, name := range names {
-			depth, err := session.Queue(name).Depth(ctx)
+			stats, err := session.Queue(name).Stats(ctx)
 			if err != nil {
 				return err
 			}
-			list.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(depth)}
+			list.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.NewDepth(stats)}
 		}
 		return printQueues(a, list)
 	})
@@ -45,9 +46,9 @@ func printQueues(a *cli.App, list view.Queues) error {
 		return a.PrintJSON(list)
 	}
 
-	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD")
+	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST")
 	for _, q := range list.Queues {
-		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead)
+		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, (time.Duration(q.OldestAge) * time.Second).String())
 	}
 	err := errors.Join(t.Flush(), a.Stdout.Flush())
 	if list.More {

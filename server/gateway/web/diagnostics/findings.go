@@ -172,6 +172,11 @@ var alertRules = map[string]func(c *Cluster) []string{
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
 		return findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
+	"KvdQueueNotServed": forEachNode(func(n *nodeSamples) string {
+		const metric = "kvd_queue_oldest_age_seconds"
+		unserved := n.holdsThroughout(metric, time.Minute, magnitudeAbove(15*60))
+		return findingIf(unserved, "a queue message has waited for %s", formatSeconds(n.lastValue(metric)))
+	}),
 	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
 	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "log lines dropped"),

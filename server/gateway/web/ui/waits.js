@@ -68,6 +68,7 @@ const leaseCount = ({ leases, next_token: next }) =>
 const queueTable = queues => queues.length === 0 ? hint("No queued messages.") : table([
   text("Queue", q => q.queue, queue => h("b", { class: "name", title: queue }, link("queue", queue))),
   number("Waiting", q => q.waiting),
+  number("Oldest", q => q.oldest_age_s, seconds => span(1000 * seconds)),
   number("Delayed", q => q.delayed),
   number("Taken", q => q.taken),
   number("Dead letters", q => q.dead, (n, q) => n > 0 ? link("queue", q.queue, state("warn", whole(n))) : "0"),

@@ -1,0 +1,227 @@
+package concurrency
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// A message moves to another key with each change of state, and no index follows it, because released consumers would not update
+// one. Cancel and Purge therefore find their messages in a snapshot, delete those keys, and look again for any that has moved.
+
+const (
+	// scanPageSize is the number of keys per read.
+	scanPageSize = 4096
+	// maxPurgeBatch limits the messages that one transaction deletes.
+	maxPurgeBatch = 1000
+	// maxMovedMessages limits the IDs that a purge remembers for its next pass.
+	maxMovedMessages = 100_000
+)
+
+var (
+	// ErrNoMessage means that a queue has no message with an ID. It may have been acknowledged, canceled or purged.
+	ErrNoMessage = errors.New("no such message")
+	// ErrInFlight means that a consumer has the message, and its visibility timeout has not expired.
+	ErrInFlight = errors.New("message is in flight")
+)
+
+// Cancel deletes a message that no consumer has, so that it is not delivered again. id is the ID that its push returned, or its
+// current ID from List. Cancel reads the keys of all messages in the queue.
+//
+// Errors: ErrNoMessage, ErrInFlight, client.ErrInvalid, and any error from client.Txn.
+func (q *Queue) Cancel(ctx context.Context, id string) error {
+	if err := q.check(); err != nil {
+		return err
+	}
+	_, isTaken := q.prefix.KeyOf(queue.StateTaken, id)
+	_, isDelayed := q.prefix.KeyOf(queue.StateDelayed, id)
+	if !queue.IsPushID(id) && !isTaken && !isDelayed {
+		return fmt.Errorf("queue %q: %w: %q is not the ID of a pushed or listed message", q.name, client.ErrInvalid, id)
+	}
+
+	for canceled := false; !canceled; {
+		err := q.withSnapshot(ctx, func(read queue.Reader) (err error) {
+			canceled, err = q.tryCancel(ctx, read, id)
+			return err
+		})
+		if err != nil {
+			return fmt.Errorf("cancel message %s in queue %q: %w", id, q.name, err)
+		}
+	}
+	return nil
+}
+
+// tryCancel returns false if the message has changed since the snapshot.
+func (q *Queue) tryCancel(ctx context.Context, read queue.Reader, id string) (canceled bool, err error) {
+	m, err := q.findMessage(read, id)
+	if err != nil {
+		return false, err
+	}
+
+	txn := client.Txn{If: []client.Compare{client.IfExists(m.Key)}, Then: []client.Op{client.OpDelete(m.Key)}}
+	timer, isOwn := q.timerOf(&m)
+	if isOwn {
+		txn.Then = append(txn.Then, client.OpDelete(timer))
+	}
+	if _, state, _ := queue.StateOf(m.Key); state == queue.StateTaken {
+		timers, _, err := read(timer, timer+"\x00", 1, false /* withValues */)
+		if err != nil {
+			return false, err
+		}
+		if len(timers) > 0 && timers[0].Lease != 0 {
+			return false, ErrInFlight
+		}
+
+		// A late renewal can restart the timer.
+		txn.If = append(txn.If, client.IfLease(timer, client.Equal, 0))
+	}
+
+	res, err := q.session.client.Txn(ctx, txn)
+	return res.Succeeded, err
+}
+
+// findMessage returns the only message with a push ID, or with the position in a listed ID.
+func (q *Queue) findMessage(read queue.Reader, id string) (queue.Message, error) {
+	var found []queue.Message
+	wantedPosition := queue.PositionOf(id)
+	err := q.scanKeys(read, func(m queue.Message) bool {
+		if position := queue.PositionOf(m.ID); position == wantedPosition || queue.PushID(position) == id {
+			found = append(found, m)
+		}
+		return len(found) < 2
+	})
+
+	switch {
+	case err != nil:
+		return queue.Message{}, err
+	case len(found) == 0:
+		return queue.Message{}, ErrNoMessage
+	case len(found) > 1: // producers up to release 1.0 draw only 32 random bits
+		return queue.Message{}, fmt.Errorf("%w: several messages have this ID: use %s or %s instead", client.ErrInvalid, found[0].ID, found[1].ID)
+	}
+	return found[0], nil
+}
+
+// scanKeys calls visit with each message, without its value, until it returns false.
+func (q *Queue) scanKeys(read queue.Reader, visit func(queue.Message) bool) error {
+	more := true
+	for _, part := range []string{queue.Waiting, queue.Taken, queue.Dead} {
+		from, to := q.prefix.Range(part)
+		err := q.prefix.Scan(read, from, to, scanPageSize, false /* withValues */, func(m queue.Message) bool {
+			more = visit(m)
+			return more
+		})
+		if err != nil || !more {
+			return err
+		}
+	}
+	return nil
+}
+
+// timerOf returns the timer of a taken or delayed message. isOwn is false if it has none, or if others may share it.
+func (q *Queue) timerOf(m *queue.Message) (key string, isOwn bool) {
+	key, isOwn = q.prefix.OwnTimer(m.ID)
+	return key, isOwn || queue.IsDelayed(m.Bucket())
+}
+
+// Purge deletes all messages that were pushed before the call, in every state, and returns their number. Those that are pushed
+// while it runs may be deleted too. A consumer that has one of the messages gets ErrNotTaken.
+//
+// Purge is not atomic. After an error, n counts the messages that are known to be deleted, and another call deletes the rest. It
+// returns the same errors as client.Txn.
+func (q *Queue) Purge(ctx context.Context) (n int, err error) {
+	if err := q.check(); err != nil {
+		return 0, err
+	}
+
+	p := purge{queue: q}
+	for {
+		if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.runPass(ctx, read) }); err != nil {
+			return p.deleted, fmt.Errorf("purge queue %q: %w", q.name, err)
+		}
+		if len(p.moved) == 0 {
+			return p.deleted, nil
+		}
+
+		// Later passes leave new messages alone, so that producers cannot prolong the purge.
+		p.wanted = p.moved
+		if len(p.moved) == maxMovedMessages {
+			p.wanted = nil
+		}
+	}
+}
+
+// purge is the state of a call of Purge.
+type purge struct {
+	queue   *Queue
+	wanted  map[string]bool // the lastingID of each message that this pass deletes; nil means all
+	moved   map[string]bool // those whose keys were already gone
+	deleted int
+}
+
+// lastingID returns the part of a message's position that no move changes. Unlike a push ID, it need not be unique.
+func lastingID(m *queue.Message) string { return queue.WithRevision(queue.PositionOf(m.ID), 0) }
+
+func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
+	p.moved = make(map[string]bool)
+	batchSize := min(maxPurgeBatch, queue.MaxBatchBytes/len(p.queue.prefix))
+	var batch []queue.Message
+	var deleteErr error
+	scanErr := p.queue.scanKeys(read, func(m queue.Message) bool {
+		if p.wanted == nil || p.wanted[lastingID(&m)] {
+			batch = append(batch, m)
+		}
+		if len(batch) == batchSize {
+			deleteErr = p.deleteBatch(ctx, batch)
+			batch = batch[:0]
+		}
+		return deleteErr == nil
+	})
+
+	if err := cmp.Or(deleteErr, scanErr); err != nil || len(batch) == 0 {
+		return err
+	}
+	return p.deleteBatch(ctx, batch)
+}
+
+// deleteBatch deletes messages by their keys. A range could include the keys of another queue.
+func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
+	q := p.queue
+	var keys []string
+	for _, m := range batch {
+		// A consumer that keeps taking and returning a message would outrun each pass, but it always returns it to the same key.
+		keys = append(keys, m.Key, q.prefix.Key(queue.Waiting, queue.PositionOf(m.ID)))
+		if timer, isOwn := q.timerOf(&m); isOwn {
+			keys = append(keys, timer)
+		}
+	}
+	slices.Sort(keys)
+	keys = slices.Compact(keys)
+
+	var txn client.Txn
+	for _, key := range keys {
+		txn.Then = append(txn.Then, client.OpDelete(key))
+	}
+	res, err := q.session.client.Txn(ctx, txn)
+	if err != nil {
+		return err
+	}
+
+	for i, key := range keys {
+		if _, _, isMessage := queue.StateOf(key); isMessage {
+			p.deleted += int(res.Results[i].Count)
+		}
+	}
+	for _, m := range batch {
+		i, _ := slices.BinarySearch(keys, m.Key)
+		if res.Results[i].Count == 0 && len(p.moved) < maxMovedMessages {
+			p.moved[lastingID(&m)] = true
+		}
+	}
+	return nil
+}

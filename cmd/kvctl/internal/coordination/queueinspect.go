@@ -1,0 +1,156 @@
+package coordination
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+)
+
+func newQueueDepth(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "depth NAME",
+		Short: "Count the messages in a queue",
+		Long: "Count the messages in a queue by state:\n\n" +
+			"  waiting  ready for delivery\n" +
+			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
+			"  delayed  hidden by --delay or --backoff, or due but not yet seen by a consumer (omitted if 0)\n" +
+			"  dead     dead-lettered after --max-attempts deliveries",
+		Args: cli.UsageArgs(cobra.ExactArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+				depth, err := q.Stats(ctx)
+				if err != nil {
+					return err
+				}
+
+				headers := []string{"WAITING", "TAKEN", "DEAD"}
+				cells := []any{depth.Waiting, depth.Taken, depth.Dead}
+				text := fmt.Sprintf("%d waiting, %d taken, %d dead", cells...)
+				if depth.Delayed > 0 {
+					headers = append(headers, "DELAYED")
+					cells = append(cells, depth.Delayed)
+					text += fmt.Sprintf(", %d delayed", depth.Delayed)
+				}
+				return a.PrintRow(view.NewDepth(depth), headers, cells, text)
+			})
+		},
+	}
+}
+
+// defaultMessages is the default --limit of the list commands.
+const defaultMessages = 100
+
+// messageListing selects a page of messages, and its optional columns.
+type messageListing struct {
+	state     concurrency.MessageState
+	limit     int
+	token     string
+	withIDs   bool
+	withTimes bool
+}
+
+func (l *messageListing) addPageFlags(cmd *cobra.Command, items string) {
+	cmd.Flags().IntVar(&l.limit, "limit", defaultMessages, "list at most `N` "+items)
+	cmd.Flags().StringVar(&l.token, "token", "", "continuation `token` from the previous page of messages")
+}
+
+func newQueueList(a *cli.App) *cobra.Command {
+	dead := false
+	var l messageListing
+	cmd := &cobra.Command{
+		Use:   "list [NAME]",
+		Short: "List queues, or a queue's messages without consuming them",
+		Long: "List the non-empty queues, and how long the oldest available message of each has waited. With NAME, list the\n" +
+			"queue's messages without consuming them. With --state, the table includes their IDs and times.",
+		Example: "  kvctl queue list\n  kvctl queue list jobs --state delayed",
+		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			hasState := cmd.Flags().Changed("state")
+			switch {
+			case l.limit < 1:
+				return cli.Usagef("invalid --limit %d: must be positive", l.limit)
+			case !l.state.Valid():
+				return cli.Usagef("invalid --state %q: must be waiting, delayed, taken or dead", l.state)
+			case dead && hasState:
+				return cli.Usagef("specify either --dead or --state")
+			case len(args) == 0 && (dead || hasState || l.token != ""):
+				return cli.Usagef("--dead, --state and --token require a queue name")
+			case len(args) == 0:
+				return listQueueNames(a, cmd, l.limit)
+			case dead:
+				l.state = concurrency.StateDead
+			}
+
+			l.withIDs = hasState
+			l.withTimes = hasState
+			return l.run(a, cmd, args[0])
+		},
+	}
+
+	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
+	cmd.Flags().StringVar((*string)(&l.state), "state", "waiting", "list the messages in this `state`: waiting, delayed, taken or dead")
+	l.addPageFlags(cmd, "queues or messages")
+	return cmd
+}
+
+func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error {
+	if l.limit < 1 {
+		return cli.Usagef("invalid --limit %d: must be positive", l.limit)
+	}
+	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+		// Large messages fill a page before the limit does.
+		all := concurrency.MessagePage{NextToken: l.token}
+		for {
+			page, err := q.List(ctx, l.state, l.limit-len(all.Messages), all.NextToken)
+			if err != nil {
+				return err
+			}
+			all.Messages = append(all.Messages, page.Messages...)
+			all.NextToken = page.NextToken
+			if all.NextToken == "" || len(all.Messages) == l.limit {
+				return l.print(a, all)
+			}
+		}
+	})
+}
+
+func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
+	out := view.NewMessages(page)
+	if a.Output == cli.OutputJSON {
+		return a.PrintJSON(out)
+	}
+	if len(out.Messages) == 0 {
+		_, err := fmt.Fprintln(a.Stdout, "there are none")
+		return err
+	}
+
+	t := a.NewTable(selectColumns(l, "ID", "SINCE", "DUE", "ATTEMPTS", "PRIORITY", "VALUE")...)
+	for i, m := range out.Messages {
+		t.AddRow(selectColumns[any](l, m.ID, m.Since, m.Due, m.Attempts, m.Priority, cli.FormatCell(string(page.Messages[i].Value)))...)
+	}
+	err := errors.Join(t.Flush(), a.Stdout.Flush())
+	if out.More {
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated: increase --limit, or continue with --token %s\n", out.NextToken)
+	}
+	return err
+}
+
+// selectColumns returns the cells of a row that the listing shows.
+func selectColumns[T any](l *messageListing, id, since, due T, rest ...T) (cells []T) {
+	if l.withIDs {
+		cells = append(cells, id)
+	}
+	if l.withTimes {
+		cells = append(cells, since)
+	}
+	if l.state == concurrency.StateDelayed {
+		cells = append(cells, due)
+	}
+	return append(cells, rest...)
+}
