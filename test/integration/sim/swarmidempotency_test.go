@@ -98,11 +98,13 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 	for !ok && sleepFor(ctx, 100*time.Millisecond) && time.Now().Before(expiry) {
 		var responses [2]keyedResponse
 		var sending sync.WaitGroup
-		isProvoked := true // unless an attempt has enough time
+		shortAttempts := 0
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
-			isProvoked = isProvoked && timeout < time.Second
+			if timeout < time.Second {
+				shortAttempts++
+			}
 			attempt := req
 			if len(suffixes) > 0 {
 				attempt.line += oneOf(c.rng, suffixes...)
@@ -117,7 +119,11 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		sending.Wait()
 
 		err := fmt.Errorf("%w: %s: %v", client.ErrUnavailable, line, responses)
+		isProvoked := shortAttempts == len(responses)
 		for _, resp := range responses {
+			if shortAttempts > 0 && strings.Contains(resp.body, "superseded this request") { // by the duplicate that then gave up
+				isProvoked = true
+			}
 			// Replayed values come from the history.
 			if strings.Contains(resp.body, "answer_lost") && slices.ContainsFunc(compactingFeatures, s.has) {
 				return resp, false
