@@ -77,6 +77,20 @@ func (r *IdempotentRequest) Bind(ctx context.Context) context.Context { return r
 // Experimental: see [IdempotentRequest].
 func IsIdempotent(ctx context.Context) bool { return cluster.SharedSequenceOf(ctx) != nil }
 
+// IdempotentSeed returns a random number on which all runs of a request agree. ok is false unless ctx comes from
+// IdempotentRequest.Bind.
+//
+// Experimental: see [IdempotentRequest].
+func IdempotentSeed(ctx context.Context) (seed uint64, ok bool) {
+	sequence := cluster.SharedSequenceOf(ctx)
+	if sequence == nil {
+		return 0, false
+	}
+	// The seed may be shown to other users, who must not learn the client ID.
+	hash := sha256.Sum256(binary.BigEndian.AppendUint64(nil, sequence.ClientID()))
+	return binary.BigEndian.Uint64(hash[:]), true
+}
+
 // TakeOver is for writes that depend on reads, and so differ between runs. It stops all earlier runs, and returns the
 // revision of their last successful write, or 0. Bound writes are new afterwards. They must go to the slot of key.
 // A second call covers the runs that have started since the first.

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -17,9 +18,10 @@ import (
 //
 // Experimental: it may change in any release.
 type QueueConsumer struct {
-	client *Client
-	name   string
-	slot   uint16
+	client     *Client
+	name       string
+	slot       uint16
+	othersIdle atomic.Bool
 }
 
 // QueueConsumer returns nil if the cluster cannot take messages from this queue by itself: below feature level 6, and for
@@ -39,9 +41,16 @@ func (c *Client) QueueConsumer(ctx context.Context, name string) (*QueueConsumer
 // error from Txn.
 func (q *QueueConsumer) Take(ctx context.Context, count int, hide time.Duration, maxAttempts uint32) ([]*kvdpb.QueueMessage, error) {
 	c := q.client.cluster
+	reportsUnrecorded, err := c.HasLevel(ctx, level.UnrecordedTakes)
+	if err != nil {
+		return nil, &Error{Op: "take", Key: q.name, Err: err}
+	}
+
+	// Runs of an idempotent request rely on a recorded outcome for each sequence number that they use up.
+	shared := cluster.SharedSequenceOf(ctx)
+	mustRecord := shared != nil && (!reportsUnrecorded || !shared.OwnsNext())
 	for {
-		// Runs of an idempotent request rely on the recorded outcome of each write.
-		retry := IsIdempotent(ctx)
+		retry := mustRecord
 		var resp *kvdpb.QueueTakeResponse
 		send := func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 			req := &kvdpb.QueueTakeRequest{
@@ -61,11 +70,18 @@ func (q *QueueConsumer) Take(ctx context.Context, count int, hide time.Duration,
 		if err := c.Execute(ctx, cluster.Operation{Slot: q.slot, ClusterEra: c.Era()}, send); err != nil {
 			return nil, &Error{Op: "take", Key: q.name, Err: err}
 		}
+		if shared != nil && resp.Unrecorded {
+			shared.ReuseLast()
+		}
 		if !resp.Again {
+			q.othersIdle.Store(resp.IdleConsumers)
 			return resp.Messages, nil
 		}
 	}
 }
+
+// OthersIdle reports whether the last Take got messages while other consumers were waiting.
+func (q *QueueConsumer) OthersIdle() bool { return q.othersIdle.Load() }
 
 // Await blocks until Take would probably get a message.
 func (q *QueueConsumer) Await(ctx context.Context) error {
@@ -74,4 +90,23 @@ func (q *QueueConsumer) Await(ctx context.Context) error {
 		n.ObserveHeader(resp.GetHeader())
 		return err == nil, err
 	})
+}
+
+// SupportsPush reports whether OpPush works for a queue. It requires feature level 7, and a name that does not begin with '}'.
+//
+// Experimental: see [QueueConsumer].
+func (c *Client) SupportsPush(ctx context.Context, name string) (bool, error) {
+	supported, err := c.cluster.HasLevel(ctx, level.QueuePush)
+	_, oneSlot := queue.PrefixOf(name).Slot()
+	return supported && oneSlot, err
+}
+
+// OpPush puts a waiting message, and lets the shard set the revision in its key. Its transaction can only have such operations, for
+// one queue. Applications use concurrency.Queue instead.
+//
+// Experimental: see [QueueConsumer].
+func OpPush(key string, value []byte) Op {
+	op := OpPut(key, value)
+	op.isPush = true
+	return op
 }

@@ -160,6 +160,7 @@ func (c Compare) Count(n uint64) Compare { return c.Exactly(n) }
 
 // Op is an operation of a transaction.
 type Op struct {
+	isPush  bool // see OpPush
 	pb      *kvdpb.TxnOp
 	span    span
 	isWrite bool
@@ -389,6 +390,7 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 // tryTxn makes one attempt at a transaction that began in the given era (see Cluster.Era). It adds the
 // transaction to req, which has the options.
 func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRequest) (res TxnResult, err error) {
+	req.Push = slices.ContainsFunc(t.Then, func(op Op) bool { return op.isPush })
 	operation, err := t.fillRequest(req)
 	if err != nil {
 		return res, err

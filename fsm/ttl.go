@@ -102,7 +102,7 @@ func (r *applier) expireKeys(op *logpb.ExpireKeys, o *Outcome) error {
 
 // expireKey is like deleteKey, but watches and the history show that the key has expired.
 func (r *applier) expireKey(rev uint64, key []byte) (prev store.Version, existed bool, err error) {
-	r.noteQueueKey(key, false /* exists */, false /* leased */)
+	r.noteExpiredQueueKey(key)
 	prev, existed, err = r.batch.Expire(rev, key)
 	r.detachKey(&prev)
 	return prev, existed, err

@@ -18,7 +18,8 @@ const (
 // emptyRange is a range [start, end) that has no live key in any slot.
 type emptyRange struct{ start, end []byte }
 
-// emptyRanges belong to the active memtable, and only its writer uses them. They are ordered from oldest to newest.
+// emptyRanges belong to the active memtable, and only its writer changes them. It copies them first, because readers use those
+// of the published state. They are ordered from oldest to newest.
 type emptyRanges []emptyRange
 
 // skip returns the key at which a scan from start may begin.
@@ -33,7 +34,7 @@ func (rs emptyRanges) skip(start []byte) []byte {
 
 // record notes that [start, end) has no live key.
 func (rs *emptyRanges) record(start, end []byte) {
-	*rs = slices.DeleteFunc(*rs, func(r emptyRange) bool { return bytes.Equal(r.start, start) })
+	*rs = slices.DeleteFunc(slices.Clone(*rs), func(r emptyRange) bool { return bytes.Equal(r.start, start) })
 	if len(*rs) == maxEmptyRanges {
 		*rs = slices.Delete(*rs, 0, 1)
 	}
@@ -41,10 +42,11 @@ func (rs *emptyRanges) record(start, end []byte) {
 }
 
 // exclude shortens the ranges that contain a key that has become live.
-func (rs emptyRanges) exclude(key []byte) {
-	for i, r := range rs {
+func (rs *emptyRanges) exclude(key []byte) {
+	for i, r := range *rs {
 		if bytes.Compare(key, r.end) < 0 && bytes.Compare(key, r.start) >= 0 {
-			rs[i].end = bytes.Clone(key)
+			*rs = slices.Clone(*rs)
+			(*rs)[i].end = bytes.Clone(key)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 )
 
-// TestBatchSkipsEmptyRange: taking the first key of a range does not step over the keys that were taken before, and still finds
+// TestBatchSkipsEmptyRange: reading or taking the first key of a range does not step over the keys that were taken before, and still finds
 // a key that is written among them.
 func TestBatchSkipsEmptyRange(t *testing.T) {
 	const keys = 4 * minSlowScanTombstones
@@ -29,8 +29,15 @@ func TestBatchSkipsEmptyRange(t *testing.T) {
 			}
 			live[key] = true
 		}
+		wantFirst := func(rev uint64, want string) {
+			page, err := s.Range(t.Context(), RangeOptions{Start: []byte("q/"), End: []byte("q0"), Limit: 1, Revision: rev})
+			if err != nil || len(page.Versions) != 1 || string(page.Versions[0].Key) != want {
+				t.Fatalf("range at revision %d: got %v, %v, want the key %s", rev, page.Versions, err, want)
+			}
+		}
 		take := func() {
 			want, rev := slices.Min(slices.Collect(maps.Keys(live))), s.AppliedIndex()+1
+			wantFirst(0 /* rev */, want)
 			b := s.Begin(rev, 1)
 			defer b.Commit(rev)
 			got, _, err := b.Versions([]byte("q/"), []byte("q0"), 1 /* limit */)
@@ -49,6 +56,11 @@ func TestBatchSkipsEmptyRange(t *testing.T) {
 		}
 		if got := s.checkpoint.skippedTombstones.Load(); got != 0 || s.view.Load().active.base.index != 0 {
 			t.Errorf("slow scans have skipped %d tombstones or caused a checkpoint, want neither", got)
+		}
+
+		wantFirst(1 /* rev */, "q/00000")
+		if page, err := s.Range(t.Context(), RangeOptions{Start: []byte("q/"), End: []byte("q/00001")}); err != nil || len(page.Versions) > 0 {
+			t.Errorf("got %v, %v within the empty range, want no key", page.Versions, err)
 		}
 
 		put(2 * keys)

@@ -247,6 +247,10 @@ func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedS
 	applied = reader.appliedIndex
 	err = catchFaults(func() error {
 		sp := span{start: pager.options.Start, end: pager.options.End, reverse: pager.options.Reverse}
+		readsState := pager.page.Revision >= state.Revision && applied <= state.AppliedIndex
+		if readsState && !sp.reverse {
+			sp.start = state.emptyRanges.skip(sp.start)
+		}
 		m := newMergeIterator(v, reader, sp, pager.page.Revision, state.AppliedIndex)
 		if pager.options.Slots == nil {
 			s.scanOwned(m, pager.filter)

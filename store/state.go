@@ -30,6 +30,8 @@ type appliedState struct {
 	// stored since format 4.
 	mayHaveUnownedKeys bool
 	unknownFields      []byte // fields of the state record that a later version has added
+
+	emptyRanges emptyRanges // have no live key in this state; not stored
 }
 
 // SnapshotMeta describes a checkpoint, and the snapshot that can be made from it.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -44,11 +45,16 @@ type QueueOption func(*Queue)
 
 // Visibility sets the visibility timeout: how long a delivered message is hidden from other consumers. A message that
 // is not acknowledged in time is redelivered. The timeout must be at least a second. It can run up to 25% longer, or
-// 75% longer after a slow request.
-func Visibility(d time.Duration) QueueOption { return func(q *Queue) { q.visibility = d } }
+// more after a slow request.
+func Visibility(d time.Duration) QueueOption {
+	return func(q *Queue) {
+		q.visibility = d
+		q.hasVisibility = true
+	}
+}
 
 // MaxAttempts sets how many times a message is delivered without an Ack before it becomes a dead letter. By default
-// there is no limit.
+// there is no limit. A delivery that ends with Release does not count.
 func MaxAttempts(n int) QueueOption { return func(q *Queue) { q.maxAttempts = n } }
 
 // Queue delivers messages at least once, by priority and then in push order. If one Push begins after another has
@@ -77,6 +83,9 @@ type Queue struct {
 	visibility  time.Duration
 	maxAttempts int
 	backoff     backoff.Policy
+
+	hasVisibility bool        // the visibility timeout is not just the default
+	othersIdle    atomic.Bool // see OthersIdle
 
 	pushBatcher      batcher[*pushRequest]
 	popBatcher       batcher[*popRequest]
@@ -163,6 +172,15 @@ type Message struct {
 	Value    []byte
 	Priority int
 	Attempts int // number of deliveries, including this one
+}
+
+// PushID returns the ID that Enqueue has returned for the message. Unlike ID, it is the same for all deliveries.
+func (m Message) PushID() string {
+	position := queue.PositionOf(m.ID)
+	if !queue.IsPosition(position) {
+		return ""
+	}
+	return queue.PushID(position)
 }
 
 // newMessage converts a stored message.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/revision"
 )
 
 // Below feature level 6, the client finds the available messages, and moves them in a transaction if they are unchanged. Of the
@@ -27,9 +28,10 @@ const (
 type compatConsumer struct {
 	*Queue
 
-	mu       sync.Mutex // guards the fields below
-	bucket   bucket     // receives newly taken messages
-	lastScan time.Time
+	mu              sync.Mutex // guards the fields below
+	bucket          bucket     // receives newly taken messages
+	lastScan        time.Time
+	lastDueRevision uint64 // see dueRevision
 	// emptyAt is a revision before the last search that found no message, and scannedAll whether that included a scan.
 	emptyAt    uint64
 	scannedAll bool
@@ -44,14 +46,14 @@ type bucket struct {
 }
 
 // take is Queue.take.
-func (c *compatConsumer) take(ctx context.Context, count int) ([]Message, error) {
+func (c *compatConsumer) take(ctx context.Context, count int) (deliveries, error) {
 	found, err := c.find(ctx, count)
 	if err != nil {
-		return nil, err
+		return deliveries{}, err
 	}
 	b, err := c.currentBucket(ctx)
 	if err != nil {
-		return nil, err
+		return deliveries{}, err
 	}
 
 	timer := c.prefix.Key(queue.Timers, b.name)
@@ -68,18 +70,15 @@ func (c *compatConsumer) take(ctx context.Context, count int) ([]Message, error)
 
 	res, err := c.session.client.Txn(ctx, txn)
 	if err != nil {
-		return nil, err
+		return deliveries{}, err
 	}
 	if !res.Succeeded {
 		if res.Results[0].KV == nil {
 			c.retire(b)
 		}
-		return nil, nil
+		return deliveries{}, nil
 	}
-	if alive, err := c.extendBucket(ctx, b); !alive {
-		return nil, err
-	}
-	return messages, nil
+	return deliveries{messages: messages, usableUntil: c.extendBucket(ctx, b)}, nil
 }
 
 // stillAvailable returns the compares that hold while no other consumer has taken or renewed a message.
@@ -130,8 +129,10 @@ func (c *compatConsumer) find(ctx context.Context, count int) ([]queue.Message, 
 }
 
 // scan returns buckets whose visibility timeout has expired, and enqueues the first delayed messages that are due.
-func (c *compatConsumer) scan(ctx context.Context, revision uint64) (expired []string, err error) {
-	ended, err := c.prefix.EndedBuckets(c.reader(ctx), time.Now(), queue.MaxBatch)
+func (c *compatConsumer) scan(ctx context.Context, rev uint64) (expired []string, err error) {
+	// This host's clock may be behind, and so may the revision of an idle shard.
+	now := revision.Time(max(rev, revision.FromTime(time.Now())))
+	ended, err := c.prefix.EndedBuckets(c.reader(ctx), now, queue.MaxBatch)
 	if len(ended.Expired)+len(ended.Delayed) > 0 || err != nil {
 		c.forceScan() // there may be more
 	}
@@ -139,11 +140,11 @@ func (c *compatConsumer) scan(ctx context.Context, revision uint64) (expired []s
 		return nil, err
 	}
 
-	due, err := c.restartTimers(ctx, ended.Delayed)
+	due, err := c.restartTimers(ctx, ended.Delayed, now)
 	if err != nil {
 		return nil, err
 	}
-	return ended.Expired, c.enqueueDue(ctx, due, revision)
+	return ended.Expired, c.enqueueDue(ctx, due, rev)
 }
 
 func (c *compatConsumer) forceScan() {
@@ -152,16 +153,20 @@ func (c *compatConsumer) forceScan() {
 	c.lastScan = time.Time{}
 }
 
-// restartTimers sets a new timer for each delayed bucket that has ended before its due time, and returns the other buckets.
-func (c *compatConsumer) restartTimers(ctx context.Context, ended []string) (due []string, err error) {
-	for _, bucket := range ended {
-		left, early := queue.EndedEarly(bucket, time.Now())
+// restartTimers sets a new timer for each delayed bucket that has ended before its due time, and returns the other messages.
+func (c *compatConsumer) restartTimers(ctx context.Context, ended []string, now time.Time) (due []queue.Message, err error) {
+	messages, err := c.prefix.InBuckets(c.reader(ctx), ended)
+	if err != nil {
+		return nil, err
+	}
+	for _, m := range messages {
+		left, early := m.EndedEarly(now)
 		if !early {
-			due = append(due, bucket)
+			due = append(due, m)
 			continue
 		}
 
-		key := c.prefix.Key(queue.Timers, bucket)
+		key := c.prefix.Key(queue.Timers, m.Bucket())
 		err := c.withTimer(ctx, min(left, client.MaxLeaseTTL), func(timer client.PutOption) error {
 			_, err := c.session.client.Txn(ctx, client.Txn{
 				If:   []client.Compare{client.IfLease(key, client.Equal, 0)},
@@ -178,24 +183,31 @@ func (c *compatConsumer) restartTimers(ctx context.Context, ended []string) (due
 	return due, nil
 }
 
-// enqueueDue moves the messages of sorted delayed buckets behind those that were pushed up to a revision.
-func (c *compatConsumer) enqueueDue(ctx context.Context, buckets []string, revision uint64) error {
-	due, err := c.prefix.InBuckets(c.reader(ctx), buckets)
-	if len(due) == 0 || err != nil {
-		return err
+// dueRevision returns increasing revisions from rev on. A message keeps its sequence number, so only these can order a batch.
+func (c *compatConsumer) dueRevision(rev uint64) uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.lastDueRevision = max(c.lastDueRevision+1, rev)
+	return c.lastDueRevision
+}
+
+// enqueueDue moves delayed messages behind those that were pushed up to a revision.
+func (c *compatConsumer) enqueueDue(ctx context.Context, due []queue.Message, rev uint64) error {
+	if len(due) == 0 {
+		return nil
 	}
 
 	var txn client.Txn
 	for i := range due {
 		m := &due[i]
-		position := c.newPosition(queue.PriorityOf(queue.PositionOf(m.ID)), revision)
+		position := queue.WithRevision(queue.PositionOf(m.ID), c.dueRevision(rev))
 		txn.If = append(txn.If, c.stillAvailable(m)...)
 		txn.Then = append(txn.Then,
 			client.OpDelete(m.Key),
 			client.OpDelete(c.prefix.Key(queue.Timers, m.Bucket())), // it may exist without a lease
 			client.OpPut(c.prefix.Key(queue.Waiting, position), m.Value))
 	}
-	_, err = c.session.client.Txn(ctx, txn) // a failed compare means that another consumer was first
+	_, err := c.session.client.Txn(ctx, txn) // a failed compare means that another consumer was first
 	return err
 }
 
@@ -224,20 +236,18 @@ func (c *compatConsumer) currentBucket(ctx context.Context) (bucket, error) {
 	return b, nil
 }
 
-// extendBucket is like Queue.ensureHidden. It returns false if the bucket has expired, which makes its messages available again.
-func (c *compatConsumer) extendBucket(ctx context.Context, b bucket) (alive bool, err error) {
-	for c.session.pollExpired(b.usableUntil) {
-		c.retire(b) // its messages now stay hidden for longer
-		b.usableUntil = c.session.now().Add(c.slack())
-		_, err := c.session.client.KeepAlive(ctx, b.lease)
-		if errors.Is(err, client.ErrLeaseNotFound) {
-			return false, nil
-		}
-		if err != nil {
-			return false, err
-		}
+// extendBucket renews the lease of a bucket whose slack is used up, and returns until when it is usable. If that fails or is too
+// slow, Queue.ensureHidden renews each message, which costs more.
+func (c *compatConsumer) extendBucket(ctx context.Context, b bucket) (usableUntil time.Time) {
+	if !c.session.pollExpired(b.usableUntil) {
+		return b.usableUntil
 	}
-	return true, nil
+	c.retire(b) // its messages now stay hidden for longer
+	requestedAt := c.session.now()
+	if _, err := c.session.client.KeepAlive(ctx, b.lease); err != nil {
+		return b.usableUntil
+	}
+	return requestedAt.Add(c.slack())
 }
 
 // retire makes the next take use a new bucket.

@@ -74,7 +74,7 @@ type Session struct {
 	ctx    context.Context //nolint:containedctx // see above
 	cancel context.CancelCauseFunc
 
-	positionSequence atomic.Uint64 // see Queue.newPosition
+	positionSequence atomic.Uint64 // see pushRequest.sequence
 	suspendedTime    atomic.Int64  // see now
 	wake             chan struct{} // wakes an idle renewLoop; capacity 1
 	stopOnReplaced   func()        // unregisters the callback for replaced clusters

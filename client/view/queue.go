@@ -14,6 +14,7 @@ type Message struct {
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
 	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
+	PushID      string  `json:"push_id"`        // the same for all deliveries
 }
 
 // NewMessage converts a message that was taken.
@@ -25,6 +26,7 @@ func NewMessage(m *concurrency.Message) Message {
 		ValueBase64: value,
 		Text:        TextOrNil(m.Value),
 		Attempts:    m.Attempts,
+		PushID:      m.PushID(),
 	}
 }
 
@@ -63,7 +65,8 @@ type Purged struct {
 
 // PushResponse reports the number of messages pushed.
 type PushResponse struct {
-	Pushed int `json:"pushed"`
+	Pushed int    `json:"pushed"`
+	PushID string `json:"push_id,omitempty"` // not set in a transaction
 }
 
 // MessageID identifies a taken message.

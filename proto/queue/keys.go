@@ -34,6 +34,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -82,6 +83,9 @@ const PositionLength = 1 + 14 + 12
 func Position(priority int, revision, sequence uint64) string {
 	return fmt.Sprintf("%d%014x%012x", MaxPriority-priority, revision, sequence)
 }
+
+// LastRevision is the highest revision that a position can have. A push uses it if the shard sets the real one.
+const LastRevision = 1<<56 - 1
 
 // PriorityOf returns the priority in a position.
 func PriorityOf(position string) int { return MaxPriority - int(position[0]-'0') }
@@ -173,14 +177,14 @@ func cutLast(s string) (dir, last string) {
 	return s[:i], s[i:]
 }
 
-// Delayed begins the names of the buckets of delayed messages, and sorts after all others. The due time follows, so that a scan
-// can stop early. It comes from the producer's clock, so it can postpone a message, but never makes one due.
+// Delayed begins the names of the buckets of delayed messages, and sorts after all others. The due time follows, so that they are
+// stored in the order in which they become due. It comes from the producer's clock, so it never overrides a running timer.
 const Delayed = "ffffffffffffffff"
 
 // dueTimeDigits is the length of the due time in a bucket's name.
 const dueTimeDigits = 16
 
-// maxDueAhead is how far ahead of the local clock the due time of an expired timer may be, because of clock skew.
+// maxDueAhead is how far ahead of the cluster's time the due time of an expired timer may be, because of clock skew.
 const maxDueAhead = time.Second
 
 // DelayedUntil returns the beginning of the names of the buckets that are due at a time.
@@ -189,15 +193,18 @@ func DelayedUntil(due time.Time) string { return fmt.Sprintf("%s%016x", Delayed,
 // IsDelayed reports whether a bucket holds a delayed message.
 func IsDelayed(bucket string) bool { return bucket >= Delayed }
 
-// EndedEarly reports whether a delayed bucket that has ended needs a new timer, and for how long. A timer can be missing or
-// permanent before its time, for example during or after a restore.
-func EndedEarly(bucket string, now time.Time) (left time.Duration, early bool) {
-	digits := strings.TrimPrefix(bucket, Delayed)
+// EndedEarly reports whether a delayed message without a running timer needs a new one, and for how long. A timer can be missing
+// or permanent before its time, for example during or after a restore. now is the cluster's time.
+func (m *Message) EndedEarly(now time.Time) (left time.Duration, early bool) {
+	digits := strings.TrimPrefix(m.Bucket(), Delayed)
 	nanos, err := strconv.ParseInt(digits[:min(len(digits), dueTimeDigits)], 16, 64)
 	if err != nil {
 		return 0, false
 	}
-	left = time.Unix(0, nanos).Sub(now)
+
+	// The position has the time of the write by the producer's clock, and the mod revision has it by the cluster's.
+	producerAhead := revision.Time(RevisionOf(PositionOf(m.ID))).Sub(revision.Time(m.ModRevision))
+	left = time.Unix(0, nanos).Add(-max(producerAhead, 0)).Sub(now)
 	return left, left > maxDueAhead
 }
 

@@ -38,7 +38,7 @@ func (c *Controller) setPolicy(ctx context.Context, req request, reply *peerpb.M
 		}
 
 		next := proto.CloneOf(m)
-		if err := changePolicy(next, change, time.Now()); err != nil {
+		if err := changePolicy(next, change, c.cfg.WallClock()); err != nil {
 			return err
 		}
 		reply.State = &kvdpb.ClusterState{Policy: next.Policy, Open: planner.AllOpenWork(c.reports.facts(next))}

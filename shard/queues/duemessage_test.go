@@ -2,52 +2,21 @@ package queues
 
 import (
 	"bytes"
-	"context"
+	"fmt"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/store"
-	"github.com/kvd-io/kvd/test/harness/noraft"
 )
 
-// overtakenReplica lets a test write before each proposal.
-type overtakenReplica struct {
-	*noraft.Shard
-	beforeProposal func(*logpb.Command)
-}
-
-func (r *overtakenReplica) ProposeInTurn(ctx context.Context, g *logpb.Group, _ uint64) (*fsm.Outcome, error) {
-	r.beforeProposal(g.Commands[0])
-	return r.Shard.ProposeInTurn(ctx, 0 /* term */, g, nil /* accesses */)
-}
-
-func (r *overtakenReplica) putMessage(t *testing.T, key []byte, payload string) {
-	t.Helper()
-	put := &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: key, Value: queue.Encode(0, []byte(payload))}}}
-	if _, err := r.Propose(t.Context(), &logpb.Group{Commands: []*logpb.Command{put}}, 0 /* above */); err != nil {
-		t.Fatal(err)
-	}
-}
-
 // TestDueMessageKeepsWaitingMessage: no message is lost if another one gets the position that the leader has chosen for a due
-// message, as a canceled proposal that is still in flight can.
+// message.
 func TestDueMessageKeepsWaitingMessage(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		replica := &overtakenReplica{}
-		replica.Shard = noraft.New(t, 1, func(s *noraft.Shard, _ *fsm.Config) {
-			s.Run = func(context.Context, uint64) {}
-			s.LeaseClock = func(uint64) uint64 { return 1 }
-		}).Shard(1)
-		replica.Elect()
-		defer replica.Depose()
-
-		jobs := queue.PrefixOf("jobs")
-		bucket := queue.DelayedUntil(time.Now().Add(-time.Second))
+	withQueue(t, func(t *testing.T, replica *testReplica, q *Queue) {
+		bucket := queue.DelayedUntil(replica.now.Add(-time.Second))
 		replica.putMessage(t, []byte(jobs.Key(queue.Taken, bucket+"/"+queue.Position(0, 1, 1)+".0")), "due")
 
 		collided := false
@@ -60,15 +29,8 @@ func TestDueMessageKeepsWaitingMessage(t *testing.T) {
 			}
 		}
 
-		q := New(replica).Open(jobs)
-		defer q.Close()
-		for range 2 {
-			take := &logpb.Take{Prefix: []byte(jobs), Count: 1, Timer: &logpb.KeyTTL{TtlMs: 60_000}}
-			g := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Take{Take: take}}}}
-			if _, err := q.Take(t.Context(), g, false /* always */); err != nil {
-				t.Fatal(err)
-			}
-		}
+		take(t, q)
+		take(t, q)
 		if !collided {
 			t.Fatal("the due message was not moved into the queue")
 		}
@@ -86,5 +48,47 @@ func TestDueMessageKeepsWaitingMessage(t *testing.T) {
 		if want := []string{string(queue.Encode(1, []byte("due"))), string(queue.Encode(1, []byte("waiting")))}; !slices.Equal(got, want) {
 			t.Errorf("got the taken messages %q, want %q", got, want)
 		}
+	})
+}
+
+// pushDelayed stores a message whose timer runs for a second, and returns the timer's key.
+func (r *testReplica) pushDelayed(t *testing.T, due time.Time, sequence uint64, payload string) (timer []byte) {
+	bucket := queue.DelayedUntil(due)
+	timer = []byte(jobs.Key(queue.Timers, bucket))
+	r.execute(t, &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: timer, Ttl: &logpb.KeyTTL{TtlMs: 1000}}}})
+	r.putMessage(t, []byte(jobs.Key(queue.Taken, bucket+"/"+queue.Position(0, 1, sequence)+".0")), payload)
+	return timer
+}
+
+// TestDueOrder: a backlog of several batches is delivered in the order of its due times, while further messages become due.
+func TestDueOrder(t *testing.T) {
+	const backlog = 2*queue.MaxBatch + 10
+	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {
+		wantTake(t, q, "")
+		becomeDue := func(i int) {
+			r.expire(t, r.pushDelayed(t, r.now.Add(time.Duration(i)), uint64(1e6-i), fmt.Sprint(i)))
+		}
+		for i := range backlog {
+			becomeDue(i)
+		}
+		for i := range backlog + 5 {
+			if i < 5 {
+				becomeDue(backlog + i)
+			}
+			wantTake(t, q, fmt.Sprint(i))
+		}
+	})
+}
+
+// TestElapsedTimerOverridesClocks: a message is due when its timer runs out, although its due time is far in the future, behind
+// pages of other messages.
+func TestElapsedTimerOverridesClocks(t *testing.T) {
+	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {
+		for i := range 3 * queue.MaxBatch {
+			r.pushDelayed(t, r.now.Add(time.Minute+time.Duration(i)), 1, "later")
+		}
+		r.expire(t, r.pushDelayed(t, r.now.Add(time.Hour), 1, "due"))
+		wantTake(t, q, "due")
+		wantTake(t, q, "")
 	})
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -82,6 +83,7 @@ func (q httpQueue) send(ctx context.Context, method, path string, body []byte) (
 	if err != nil {
 		return nil, err
 	}
+	req.Header.Set("Idempotency-Key", rand.Text()) // as the Python and TypeScript clients do
 	res, err := q.client.Do(req)
 	if err != nil {
 		return nil, err

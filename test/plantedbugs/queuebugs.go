@@ -5,6 +5,10 @@ var (
 	queueCostTest = testRun{pkg: "test/integration/sim", pattern: "^TestQueueCostPerMessage$/^go$/^50$"}
 )
 
+func queueRuleTest(name, wantMessage string) testRun {
+	return testRun{pkg: "shard/queues", pattern: "^" + name + "$", wantMessage: wantMessage}
+}
+
 // queueBugs are bugs in queues.
 var queueBugs = []bug{
 	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
@@ -42,11 +46,9 @@ var queueBugs = []bug{
 			  waiting := []byte(q.prefix.Key(queue.Waiting, position))
 			+ if BUG { defer func() { txn.Compares = txn.Compares[:len(txn.Compares)-1] }() }`}}},
 	{"push-wakes-all", "Each push wakes all waiting consumers.",
-		queueCostTest.withMessage("per message, want"), []edit{{"shard/queues", `
-			- case c.Bucket == "":
-			+ case c.Bucket == "" && BUG:
-			+ q.wake(q.waiters.Len())
-			+ case c.Bucket == "":`}}},
+		queueRuleTest("TestMessageWakesOne", "were woken"), []edit{{"shard/queues", `
+			  q.unserved = available < enough
+			+ if BUG && woken > 0 { q.wake(q.waiters.Len()) }`}}},
 	{"ack-leaves-timer", "The timer of a message outlives its ack.",
 		queueCostTest.withMessage("outlive their acks"), []edit{{"client/concurrency", `
 			- if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 {
@@ -55,10 +57,44 @@ var queueBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueAcrossUpgrade$"}, []edit{{"proto/queue", `
 			- return p.Key(Timers, bucket), bucket == OwnBucket(delivery)
 			+ return p.Key(Timers, bucket), bucket == OwnBucket(delivery) || BUG`}}},
-	{"queue-wakeup-lost", "A message stays in the queue because the consumer that it has woken is gone.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestWakeupIsNotLost$"}, []edit{{"shard/queues", `
-			- if q.willWakeAgain {
-			+ if q.willWakeAgain || BUG {`}}},
+	{"queue-wakeup-lost", "A message stays in the queue because the consumers that it wakes are gone.",
+		queueRuleTest("TestLostWaiters", "were woken"), []edit{{"shard/queues", `
+			- if r.owed > 0 {
+			+ if r.owed > 0 && !BUG {`}}},
+	{"due-messages-unordered", "The due messages of a batch join the queue in any order.",
+		queueRuleTest("TestDueOrder", "got the message"), []edit{{"shard/queues", `
+			- position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)
+			+ if BUG { q.delayed.lastRevision = 1 }
+			+ position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)`}}},
+	{"clock-postpones-message", "A clock postpones a message whose timer has run out.",
+		queueRuleTest("TestElapsedTimerOverridesClocks", "got the message"), []edit{{"shard/queues", `
+			- if early && !q.delayed.elapsed.contains(m.Key) {
+			+ if early && (BUG || !q.delayed.elapsed.contains(m.Key)) {`}}},
+	{"expired-messages-starve", "Newly expired messages keep the leader from scanning for older ones.",
+		queueRuleTest("TestExpiredOrder", "got the message"), []edit{{"shard/queues", `
+			- case !known && (e.incomplete || len(e.byName) >= limit):
+			+ case !known && (e.incomplete && !BUG || len(e.byName) >= limit):`}}},
+	{"take-chooses-locked-message", "One ack in doubt blocks all takes.",
+		queueRuleTest("TestLockedMessageIsSkipped", "got the message"), []edit{{"shard/queues", `
+			- if len(buckets) == 0 || !isLocked(queue.Taken) {
+			+ if BUG || len(buckets) == 0 || !isLocked(queue.Taken) {`}}},
+	{"push-without-position", "Transactional pushes overtake all plain ones.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueuePushRoundTrips$"}, []edit{{"server/internal/grpcapi", `
+			- t.command.Push = true
+			+ t.command.Push = !BUG`}}},
+	{"slow-pop-never-returns", "A slow pop renews its message forever.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueSlowPop$"}, []edit{{"client/concurrency", `
+			- slack = 2 * max(slack, min(latency, maxExpectedLatency))
+			+ if !BUG { slack = 2 * max(slack, min(latency, maxExpectedLatency)) }`}}},
+	{"release-repeats-id", "A late ack ends the delivery that follows a release.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueShutdownKeepsAttempts$"}, []edit{{"client/concurrency", `
+			- position := queue.Reissued(queue.PositionOf(id))
+			+ position := queue.PositionOf(id)
+			+ if !BUG { position = queue.Reissued(position) }`}}},
+	{"empty-take-leaves-gap", "A resent pop misses the message that it has taken after a wait.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueHTTPBurst$"}, []edit{{"client", `
+			- shared.ReuseLast()
+			+ if !BUG { shared.ReuseLast() }`}}},
 	{"queue-in-use-evicted", "After a reset, a stale entry evicts a queue that is in use, and pushes no longer wake its consumers.",
 		testRun{pkg: "shard/queues", pattern: "^TestQueueInUseIsNotEvicted$", wantMessage: "did not wake"}, []edit{{"shard/queues", `
 			- qs.unused.Init()

@@ -60,6 +60,13 @@ func SharedSequenceOf(ctx context.Context) *SharedSequence {
 // ClientID returns the random ID that all runs share.
 func (s *SharedSequence) ClientID() uint64 { return s.space.clientID }
 
+// OwnsNext reports whether no other run can have sent a write with the next number.
+func (s *SharedSequence) OwnsNext() bool { return s.isOwner && !s.isRetry }
+
+// ReuseLast gives the number of the last write to the next one. That write must have been sent once, and answered without being
+// logged. A gap in the recorded numbers would hide the later writes from TakeOver.
+func (s *SharedSequence) ReuseLast() { s.next-- }
+
 // execute sends r.call as the next write in the sequence.
 func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 	if s.failure != nil {

@@ -372,11 +372,19 @@ paths:
       summary: Return a message to the queue
       parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/{id}/release:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: releaseMessage
+      summary: Return a message to the queue without using up an attempt
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/renew:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: renewMessage
       summary: Extend the visibility timeout of a message
+      description: Without `visibility`, the timeout restarts with its current length, or with 30 seconds if that is longer.
       parameters: [{$ref: "#/components/parameters/visibility"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /cluster:
@@ -740,6 +748,7 @@ components:
         value_base64: {type: string}
         text: {type: string}
         attempts: {type: integer, format: int64}
+        push_id: {type: string, description: The ID that the push returned}
     Messages:
       type: object
       required: [messages, more]
@@ -747,7 +756,7 @@ components:
         messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}}}]}}
         next_token: {type: string, description: Set if there are more messages}
         more: {type: boolean}
-    Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}}}
+    Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}}}
     MessageID: {type: object, required: [id], properties: {id: {type: string}}}
     Purged: {type: object, required: [purged], properties: {purged: {type: integer, format: int64}}}
     Replica: {type: object, required: [node, role], properties: {node: {type: string}, role: {type: string, description: Empty if the node is unreachable}, applied: {type: integer, format: int64}}}

@@ -22,6 +22,7 @@ import (
 //	POST   NAME                          push
 //	POST   NAME/pop                      take a message for the visibility timeout
 //	POST   NAME/ID/renew, NAME/ID/nack   extend that timeout, or return the message
+//	POST   NAME/ID/release               return it without using up an attempt
 //	DELETE NAME/ID                       acknowledge
 //	POST   NAME/dead/ID/retry            requeue a dead letter
 //	DELETE NAME/dead/ID                  drop a dead letter
@@ -52,10 +53,7 @@ func withQueue(handler queueHandler) func(context.Context, *call) error {
 		if err != nil {
 			return err
 		}
-		if visibility == 0 {
-			visibility = concurrency.DefaultVisibility
-		}
-		if visibility < concurrency.MinVisibility {
+		if visibility != 0 && visibility < concurrency.MinVisibility {
 			return badRequest("visibility is %v: must be at least %v", visibility, concurrency.MinVisibility)
 		}
 		maxAttempts, err := c.uintParam("max_attempts", math.MaxInt32)
@@ -73,8 +71,11 @@ func withQueue(handler queueHandler) func(context.Context, *call) error {
 			_ = session.Close(closeCtx) // after an error, the session ends with its lease
 		}()
 
-		q := session.PriorityQueue(name, concurrency.Visibility(visibility), concurrency.MaxAttempts(int(maxAttempts)))
-		return handler(ctx, c, q, rest)
+		opts := []concurrency.QueueOption{concurrency.MaxAttempts(int(maxAttempts))}
+		if visibility != 0 {
+			opts = append(opts, concurrency.Visibility(visibility))
+		}
+		return handler(ctx, c, session.PriorityQueue(name, opts...), rest)
 	}
 }
 
@@ -115,6 +116,8 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) })
 	case action == "nack":
 		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.NackAfter(ctx, id, delay) })
+	case action == "release":
+		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Release(ctx, id) })
 	case action == renewAction:
 		err = q.Renew(ctx, id)
 	default:
@@ -147,10 +150,11 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 	if err != nil {
 		return err
 	}
-	if err := q.PushWith(c.once(ctx), c.body, concurrency.Priority(int(priority)), delay); err != nil {
+	pushID, err := q.Enqueue(c.once(ctx), c.body, concurrency.Priority(int(priority)), delay)
+	if err != nil {
 		return err
 	}
-	return c.respond(view.PushResponse{Pushed: 1})
+	return c.respond(view.PushResponse{Pushed: 1, PushID: pushID})
 }
 
 // popMessage responds with the next message, or with status 204 if none arrives before the wait expires.
@@ -163,13 +167,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 		return badRequest("wait is %v: must be less than %v", wait, maxTimeout)
 	}
 
-	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) {
-		msg, err := q.TryPop(c.once(ctx))
-		if wait > 0 && errors.Is(err, concurrency.ErrQueueEmpty) {
-			return c.awaitMessage(q, wait)
-		}
-		return msg, err
-	})
+	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) { return c.popOrWait(ctx, q, wait) })
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
 		c.WriteHeader(http.StatusNoContent)
@@ -181,7 +179,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 
 	// If the client has disconnected and no retry can recover the message, return it to the queue.
 	if c.request.Context().Err() != nil && c.idempotent == nil {
-		_ = q.Nack(context.WithoutCancel(ctx), msg.ID)
+		_ = q.Release(context.WithoutCancel(ctx), msg.ID)
 	}
 	return c.respond(view.NewMessage(&msg))
 }

@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// consumerLines orders the requests that wait for a message. Only the first in each line watches and reads its queue, with
-// its own credentials, so the cost of a push does not depend on the number of waiters. The zero value is ready for use.
+// consumerLines has what the pops that may wait on the same queue share. The zero value is ready for use.
 type consumerLines struct {
 	mu       sync.Mutex // guards byPrefix and the lengths of the lines
 	byPrefix map[string]*consumerLine
@@ -18,12 +18,15 @@ type consumerLines struct {
 
 // consumerLine is the line of requests that wait on one queue.
 type consumerLine struct {
-	length int
-	turn   chan struct{} // capacity 1: full while a request has its turn
+	length     int
+	othersIdle atomic.Bool // concurrency.Queue.OthersIdle of the last pop
+	// turn has capacity 1, and is full while a request has its turn. Below feature level 6, only that request watches and reads the
+	// queue, so that the cost of a push does not depend on the number of waiters. From then on, the shard's leader orders them.
+	turn chan struct{}
 }
 
-// join adds a request to the line of a queue. The request sends to turn to await its turn, and receives to end it.
-func (l *consumerLines) join(queue string) (turn chan struct{}, leave func()) {
+// join adds a request to the line of a queue.
+func (l *consumerLines) join(queue string) (_ *consumerLine, leave func()) {
 	prefix := concurrency.QueuePrefix(queue)
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -38,7 +41,7 @@ func (l *consumerLines) join(queue string) (turn chan struct{}, leave func()) {
 	}
 	line.length++
 
-	return line.turn, func() {
+	return line, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		line.length--
@@ -48,16 +51,66 @@ func (l *consumerLines) join(queue string) (turn chan struct{}, leave func()) {
 	}
 }
 
-// awaitMessage takes the next message of a queue that was empty. It returns ErrQueueEmpty if the wait ends first.
+// popOrWait takes the next message. It returns ErrQueueEmpty if the wait ends first.
+func (c *call) popOrWait(ctx context.Context, q concurrency.PriorityQueue, wait time.Duration) (concurrency.Message, error) {
+	if wait <= 0 {
+		return q.TryPop(c.once(ctx))
+	}
+	line, leave := c.consumers.join(q.Name())
+	defer leave()
+	defer func() { line.othersIdle.Store(q.OthersIdle()) }()
+
+	triesFirst := !line.othersIdle.Load()
+	if triesFirst {
+		if msg, err := q.TryPop(c.once(ctx)); !errors.Is(err, concurrency.ErrQueueEmpty) {
+			return msg, err
+		}
+	}
+
+	consumer, err := c.client.QueueConsumer(ctx, q.Name())
+	if err != nil {
+		return concurrency.Message{}, err
+	}
+	if consumer == nil {
+		return c.awaitMessageInTurn(q, wait, line.turn)
+	}
+
+	msg, err := c.awaitMessage(q, wait)
+	if errors.Is(err, concurrency.ErrQueueEmpty) && !triesFirst && c.waitCtx.Err() == nil {
+		return c.tryPop(q) // a wait alone does not show that the queue is empty
+	}
+	return msg, err
+}
+
+// awaitMessage tries to take a message whenever the shard's leader wakes the request.
 func (c *call) awaitMessage(q concurrency.PriorityQueue, wait time.Duration) (concurrency.Message, error) {
+	ctx, endWait, err := c.beginWait(c.waitCtx, wait, lockWaitBytes) // it has an RPC open too
+	if err != nil {
+		return concurrency.Message{}, err
+	}
+	defer endWait()
+
+	for {
+		if err := q.Wait(ctx); err != nil {
+			if ctx.Err() != nil {
+				err = concurrency.ErrQueueEmpty
+			}
+			return concurrency.Message{}, err
+		}
+		if msg, err := c.tryPop(q); !errors.Is(err, concurrency.ErrQueueEmpty) {
+			return msg, err
+		}
+	}
+}
+
+// awaitMessageInTurn is awaitMessage below feature level 6.
+func (c *call) awaitMessageInTurn(q concurrency.PriorityQueue, wait time.Duration, turn chan struct{}) (concurrency.Message, error) {
 	ctx, endWait, err := c.beginWait(c.waitCtx, wait, queueWaitBytes)
 	if err != nil {
 		return concurrency.Message{}, err
 	}
 	defer endWait()
 
-	turn, leave := c.consumers.join(q.Name())
-	defer leave()
 	select {
 	case turn <- struct{}{}:
 		defer func() { <-turn }()

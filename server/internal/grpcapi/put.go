@@ -55,6 +55,12 @@ func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature str
 
 // admitTxnPuts checks the TTLs and increments of a transaction, and sets the owner of its key leases.
 func (s *service) admitTxnPuts(ctx context.Context, t *txn) error {
+	if t.req.Push {
+		if err := s.admitPush(t); err != nil {
+			return err
+		}
+	}
+
 	for branch, ops := range [][]*kvdpb.TxnOp{t.req.Then, t.req.Otherwise} {
 		for i, op := range ops {
 			isFirstThenOp := branch == 0 && i == 0

@@ -8,12 +8,22 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestQueueSharedWithRelease: consumers of the first release and of this one respect each other's visibility timeouts, redeliver
+// TestQueueSharedWithRelease: consumers of a release and of this one respect each other's visibility timeouts, redeliver
 // each other's messages, and acknowledge each other's deliveries.
 func TestQueueSharedWithRelease(t *testing.T) {
 	t.Parallel()
+	t.Run("first", func(t *testing.T) {
+		testQueueSharedWith(t, filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl"))
+	})
+	t.Run("latest", func(t *testing.T) {
+		testQueueSharedWith(t, cluster.BuildLatestKvctl(t))
+	})
+}
+
+func testQueueSharedWith(t *testing.T, releasedKvctl string) {
+	t.Parallel()
 	current := newKvctl(t, cluster.Start(t, cluster.Options{}).Endpoints()...)
-	released := &kvctl{binary: filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl"), env: current.env}
+	released := &kvctl{binary: releasedKvctl, env: current.env}
 	pop := func(k *kvctl, visibility, wantValue string, wantAttempts int) (id string) {
 		t.Helper()
 		m := k.runJSON(t, "queue", "pop", "jobs", "--visibility", visibility, "--wait", "1m")
@@ -29,6 +39,13 @@ func TestQueueSharedWithRelease(t *testing.T) {
 	first, second := pop(current, "1h", a, 1), pop(released, "1h", b, 1)
 	released.runOK(t, "queue", "ack", "jobs", first)
 	current.runOK(t, "queue", "ack", "jobs", second)
+
+	current.runOK(t, "queue", "push", "jobs", "a")
+	released.runOK(t, "queue", "push", "jobs", "b")
+	current.runOK(t, "queue", "release", "jobs", pop(released, "1h", a, 1))
+	released.runOK(t, "queue", "ack", "jobs", pop(released, "1h", a, 1))
+	current.runOK(t, "queue", "nack", "jobs", pop(current, "1h", b, 1), "--delay", "1s")
+	released.runOK(t, "queue", "ack", "jobs", pop(released, "1h", b, 2))
 
 	current.runOK(t, "queue", "push", "jobs", "c")
 	pop(current, "4s", c, 1)

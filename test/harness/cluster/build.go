@@ -39,6 +39,7 @@ var (
 	shippedBuild      = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}}
 	faultsBuild       = &build{tag: faultsTag, programs: []string{"cmd/kvd"}}
 	firstReleaseBuild = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}, commit: Releases[0]}
+	latestKvctlBuild  = &build{programs: []string{"cmd/kvctl"}, commit: Releases[len(Releases)-1]}
 )
 
 // releases has a build of each released commit with support for faults.
@@ -219,4 +220,10 @@ func Run(m *testing.M) int {
 		_ = os.RemoveAll(dir) // the directory is temporary, so an error does not matter
 	}
 	return code
+}
+
+// BuildLatestKvctl returns the path of the latest release's kvctl.
+func BuildLatestKvctl(t testing.TB) string {
+	t.Helper()
+	return filepath.Join(filepath.Dir(latestKvctlBuild.kvdPath(t)), "kvctl")
 }

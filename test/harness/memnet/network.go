@@ -20,7 +20,7 @@ import (
 )
 
 // backlog is how many connections can wait for Accept.
-const backlog = 128
+const backlog = 1024
 
 // firstPort is the first port that the network chooses for port 0.
 const firstPort = 40000

@@ -92,6 +92,8 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
+	// SameDate advances the bubble's clock to the date of the nodes. Otherwise the clocks of clients are decades behind.
+	SameDate bool
 	// ShrinkLimits lowers the fixed limits of the nodes.
 	ShrinkLimits shrink.Divisor
 	// ScrubInterval and VerifyAtStartBytes are passed to server.Config.
@@ -189,6 +191,12 @@ func Start(t testing.TB, cfg Config) *Cluster {
 	}
 	c.Net.SetDefaultLatency(cfg.Latency)
 
+	clockOffset := bubbleClockOffset
+	if cfg.SameDate {
+		time.Sleep(clockOffset)
+		clockOffset = 0
+	}
+
 	for i := range cfg.Nodes {
 		name := fmt.Sprintf("n%d", i+1)
 		c.peers[name] = net.JoinHostPort(name, PeerPort)
@@ -196,7 +204,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 			c.initialPeers[name] = c.peers[name]
 		}
 		c.clockOffsets[name] = new(atomic.Int64)
-		c.clockOffsets[name].Store(int64(bubbleClockOffset + cfg.ClockAhead[name]))
+		c.clockOffsets[name].Store(int64(clockOffset + cfg.ClockAhead[name]))
 		c.openLog(name)
 	}
 

@@ -15,7 +15,7 @@ var errJobFailed = errors.New("the job failed")
 
 func withJobQueue(t *testing.T, test func(t *testing.T, cl *client.Client, q *concurrency.Queue)) {
 	t.Helper()
-	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2, SameDate: true}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
 		s := openSession(t, cl)
 		defer s.Close(t.Context())
 		test(t, cl, s.Queue("jobs", concurrency.Visibility(6*time.Second)))

@@ -15,7 +15,7 @@ import (
 // scan reads.
 func TestManyDelayedMessagesWithoutTimers(t *testing.T) {
 	const messages = 600
-	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1, SameDate: true}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
 		ctx, s := t.Context(), openSession(t, cl)
 		defer s.Close(ctx)
 		q := s.Queue("jobs", concurrency.Visibility(time.Hour))

@@ -70,7 +70,7 @@ func startConsumers(t *testing.T, c *Cluster, n int, newConsumer func(*testing.T
 	done = new(atomic.Int64)
 	var running sync.WaitGroup
 	for i := range n {
-		time.Sleep(time.Millisecond) // a listener's backlog is limited
+		time.Sleep(time.Millisecond) // they do not all connect at the same instant
 		consume := newConsumer(t, c, fmt.Sprint("consumer", i))
 		running.Go(func() {
 			for ; ; time.Sleep(20 * time.Millisecond) {

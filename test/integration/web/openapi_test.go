@@ -263,6 +263,8 @@ GET /queues/{name}/waiting
 GET /queues/{name}/dead
 POST /queues/{name}/pop
 POST /queues/{name}/{id}/renew
+POST /queues/{name}/{id}/release
+POST /queues/{name}/pop
 POST /queues/{name}/{id}/nack
 POST /queues/{name}/pop
 DELETE /queues/{name}/{id}

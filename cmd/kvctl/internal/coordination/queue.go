@@ -15,11 +15,12 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "queue push|pop|ack|nack|renew|list|depth|cancel|purge|dead",
+		Use:   "queue push|pop|ack|nack|release|renew|list|depth|cancel|purge|dead",
 		Short: "Push, pop and manage queue messages",
 		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority, although messages\n" +
 			"pushed within a second of each other may be reordered. Delivery is at least once:\n" +
@@ -30,7 +31,7 @@ func newQueue(a *cli.App) *cobra.Command {
 			"  kvctl queue ack jobs ID",
 	}
 	cli.AddCommands(cmd,
-		newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a),
+		newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRelease(a),
 		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueCancel(a), newQueuePurge(a), newQueueDead(a))
 	return cmd
 }
@@ -48,6 +49,7 @@ func withQueue(
 func newQueuePush(a *cli.App) *cobra.Command {
 	fromFile := ""
 	priority := 0
+	printID := false
 	var delay time.Duration
 	cmd := &cobra.Command{
 		Use:   "push NAME [VALUE]",
@@ -65,18 +67,24 @@ func newQueuePush(a *cli.App) *cobra.Command {
 			}
 
 			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				err := q.PushWith(ctx, value, concurrency.Priority(priority), concurrency.PushDelay(delay))
+				pushID, err := q.Enqueue(ctx, value, concurrency.Priority(priority), concurrency.PushDelay(delay))
 				err = cli.SettleOutcome(ctx, err, func(client.Settled) error { return nil })
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.PushResponse{Pushed: 1}, []string{"PUSHED"}, []any{1}, "pushed 1")
+
+				text := "pushed 1"
+				if printID {
+					text = pushID
+				}
+				return a.PrintRow(view.PushResponse{Pushed: 1, PushID: pushID}, []string{"PUSHED", "PUSH ID"}, []any{1, pushID}, text)
 			})
 		},
 	}
 
 	cmd.Flags().StringVar(&fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
 	cmd.Flags().IntVar(&priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
+	cmd.Flags().BoolVar(&printID, "print-id", false, "print only the push ID, which identifies the message until it is deleted")
 	addDelayFlag(cmd, &delay)
 	return cmd
 }
@@ -104,7 +112,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. COMMAND receives the message on stdin,\n" +
 			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
 			"message is too large or contains NUL bytes. After a signal, the message stays hidden until the processes that\n" +
-			"COMMAND has started have exited too.\n\n" +
+			"COMMAND has started have exited too. If COMMAND then fails, the delivery does not count as an attempt.\n\n" +
 			"COMMAND must not acknowledge or requeue the message itself: kvctl treats that as a lost message and terminates\n" +
 			"COMMAND. To acknowledge a message in a transaction, pop it without COMMAND.",
 		Example: "  kvctl queue pop jobs --visibility 5m\n  kvctl queue pop jobs --wait 1h --max-attempts 5 -- ./resize.sh",
@@ -131,10 +139,11 @@ func newQueuePop(a *cli.App) *cobra.Command {
 		},
 	}
 
-	addVisibilityFlag(cmd, &f.visibility)
+	cli.DurationVar(cmd.Flags(), &f.visibility, "visibility", concurrency.DefaultVisibility,
+		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
 	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
 	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0,
-		"dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
+		"dead-letter the message after `N` failed deliveries (0 for no limit)")
 	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
 		"how long to delay the message if COMMAND fails; doubles with each attempt (0 requeues it immediately)")
 	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff, "upper limit for the backoff")
@@ -143,11 +152,6 @@ func newQueuePop(a *cli.App) *cobra.Command {
 
 func addDelayFlag(cmd *cobra.Command, d *time.Duration) {
 	cli.DurationVar(cmd.Flags(), d, "delay", 0, "how long to hide the message before it joins the end of the queue")
-}
-
-func addVisibilityFlag(cmd *cobra.Command, d *time.Duration) {
-	cli.DurationVar(cmd.Flags(), d, "visibility", concurrency.DefaultVisibility,
-		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
 }
 
 func checkVisibility(d time.Duration) error {
@@ -201,10 +205,17 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 // errMessageLost is returned if the message disappeared while the command was running. kvctl cannot tell why.
 var errMessageLost = errors.New("lost the message: the command has acknowledged or requeued it, or it was redelivered after its visibility timeout")
 
+// shutdownSignalDelay is how long kvctl waits for a signal after the command has failed. A terminal or a service manager signals
+// both processes, and the command can exit first.
+const shutdownSignalDelay = 50 * time.Millisecond
+
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
 func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
+	doCtx, reportShutdown := context.WithCancel(context.WithoutCancel(ctx))
+	defer reportShutdown()
+
 	var runErr error
-	err := q.Do(context.WithoutCancel(ctx), m, func(deliveryCtx context.Context) error {
+	err := q.Do(doCtx, m, func(deliveryCtx context.Context) error {
 		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 		cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"), "KVD_QUEUE_ID="+m.ID, "KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts))
 		cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
@@ -212,6 +223,9 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 		cmd.Stdout = a.RawStdout
 		cmd.Stderr = a.RawStderr
 		runErr = cli.RunWhile(ctx, deliveryCtx, cmd, f.visibility/graceDivisor)
+		if runErr != nil && notify.Pause(ctx, shutdownSignalDelay) != nil {
+			reportShutdown()
+		}
 		return runErr
 	})
 
@@ -245,6 +259,10 @@ func newQueueNack(a *cli.App) *cobra.Command {
 	return cmd
 }
 
+func newQueueRelease(a *cli.App) *cobra.Command {
+	return newMessageEndCommand(a, "release NAME ID", "Requeue a message without using up an attempt", "released", concurrency.PriorityQueue.Release)
+}
+
 // messageAction is a queue method, such as Ack, that acts on an in-flight message by ID.
 type messageAction func(concurrency.PriorityQueue, context.Context, string) error
 
@@ -275,17 +293,20 @@ func newQueueRenew(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "renew NAME ID",
 		Short: "Extend a message's visibility timeout",
-		Long: "Reset a message's visibility timeout to --visibility from now. The message ID does not change. Exits with status 3\n" +
+		Long: "Restart a message's visibility timeout. Only --visibility can shorten it. The message ID does not change. Exits with status 3\n" +
 			"if the message has been delivered to another consumer.",
 		Example: "  kvctl queue renew jobs ID --visibility 10m",
 		Args:    cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if !cmd.Flags().Changed("visibility") {
+				return withMessage(a, cmd, args, "renewed", concurrency.PriorityQueue.Renew)
+			}
 			if err := checkVisibility(visibility); err != nil {
 				return err
 			}
 			return withMessage(a, cmd, args, "renewed", concurrency.PriorityQueue.Renew, concurrency.Visibility(visibility))
 		},
 	}
-	addVisibilityFlag(cmd, &visibility)
+	cli.DurationVar(cmd.Flags(), &visibility, "visibility", 0, "the new timeout (default: the length of the current one, and at least 30s)")
 	return cmd
 }

@@ -1,0 +1,127 @@
+package queues
+
+import (
+	"context"
+	"slices"
+
+	"github.com/kvd-io/kvd/proto/limits"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/revision"
+)
+
+// delayedBuckets tells where delayed messages may be due. They are stored in the order of their due times, so two ranges describe
+// a backlog of any size. Each shrinks from its start as it is read.
+type delayedBuckets struct {
+	// elapsed spans the timers that were seen to run out. A message in it that has no timer is due, whatever any clock says.
+	elapsed keyRange
+	// unchecked spans the timers that may be gone for an unknown reason: they ran out under another leader, or a restore lost them.
+	unchecked keyRange
+
+	due          []string // the first batch of buckets without a running timer, sorted
+	lastRevision uint64   // in the position of the last message that was enqueued
+}
+
+// keyRange is the range [from, to). The zero value is empty.
+type keyRange struct{ from, to string }
+
+func (r *keyRange) isEmpty() bool { return r.from >= r.to }
+
+func (r *keyRange) contains(key string) bool { return r.from <= key && key < r.to }
+
+// cover extends the range to include another one.
+func (r *keyRange) cover(other keyRange) {
+	switch {
+	case r.isEmpty():
+		*r = other
+	case !other.isEmpty():
+		*r = keyRange{min(r.from, other.from), max(r.to, other.to)}
+	}
+}
+
+// keysOf returns the range of a bucket's messages.
+func (q *Queue) keysOf(bucket string) keyRange {
+	from, to := q.prefix.Range(queue.Taken + bucket + "/")
+	return keyRange{from, to}
+}
+
+// firstRange returns the range to read next, which is empty only if both are.
+func (d *delayedBuckets) firstRange() *keyRange {
+	if d.elapsed.isEmpty() || (!d.unchecked.isEmpty() && d.unchecked.from < d.elapsed.from) {
+		return &d.unchecked
+	}
+	return &d.elapsed
+}
+
+// findDue finds the next batch of due messages. Of the unchecked ones whose due time is in the future, it reads only one page per
+// call, so that a new leader does not delay its first pop by reading them all.
+func (q *Queue) findDue(ctx context.Context) error {
+	d := &q.delayed
+	for r := d.firstRange(); len(d.due) == 0 && !r.isEmpty(); r = d.firstRange() {
+		found, next, err := q.prefix.EndedMessages(q.queues.reader(ctx), r.from, r.to)
+		if err != nil {
+			return err
+		}
+		if len(found) > 0 {
+			next = found[0].Key // they stay in the range until they are gone
+		}
+		r.from = next
+		for i := range found {
+			d.due = append(d.due, found[i].Bucket())
+		}
+
+		present := q.prefix.Key(queue.Taken, queue.DelayedUntil(revision.Time(q.queues.now())))
+		if d.elapsed.isEmpty() && d.unchecked.from > present {
+			break
+		}
+	}
+	return nil
+}
+
+// enqueueDue moves the batch of due messages to the end of the queue, so that they overtake neither higher priorities nor messages
+// that have not failed. If a compare fails, because a released client was first, findDue finds the remaining ones again.
+func (q *Queue) enqueueDue(ctx context.Context) error {
+	due, err := q.prefix.InBuckets(q.queues.reader(ctx), q.delayed.due)
+	q.delayed.due = nil
+	if len(due) == 0 || err != nil {
+		return err
+	}
+
+	// A transaction can write a timer only once. Only a foreign writer puts several messages into such a bucket.
+	due = slices.CompactFunc(due, func(a, b queue.Message) bool { return a.Bucket() == b.Bucket() })
+	slot, _ := q.prefix.Slot()
+	txn := &logpb.Txn{Slot: new(uint32(slot))}
+	for i := range due {
+		q.addDueMessage(txn, &due[i])
+	}
+	g := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}}
+	_, err = q.queues.replica.ProposeInTurn(ctx, g, 0 /* ownLatch */)
+	return err
+}
+
+// addDueMessage adds the writes that enqueue a delayed message, or that restart its timer if it is not due yet.
+func (q *Queue) addDueMessage(txn *logpb.Txn, m *queue.Message) {
+	timer := []byte(q.prefix.Key(queue.Timers, m.Bucket()))
+	txn.Compares = append(txn.Compares,
+		&logpb.Compare{Key: []byte(m.Key), Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{ModRevision: m.ModRevision}},
+		&logpb.Compare{Key: timer, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_Lease{}})
+
+	left, early := m.EndedEarly(revision.Time(q.queues.now()))
+	if early && !q.delayed.elapsed.contains(m.Key) {
+		ttl := &logpb.KeyTTL{TtlMs: uint64(min(left, limits.MaxLeaseTTL).Milliseconds()) + 1}
+		txn.Then = append(txn.Then, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: timer, Ttl: ttl}}})
+		return
+	}
+
+	// A message keeps its sequence number, so only the revisions can order a batch.
+	q.delayed.lastRevision = max(q.delayed.lastRevision+1, q.queues.replica.Store().State().Revision)
+	position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)
+	waiting := []byte(q.prefix.Key(queue.Waiting, position))
+	// Sequence numbers are not certain to be unique, so another message may have this position.
+	txn.Compares = append(txn.Compares,
+		&logpb.Compare{Key: waiting, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{}})
+	txn.Then = append(txn.Then,
+		&logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: []byte(m.Key)}}},
+		&logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: timer}}}, // it may exist without a lease
+		&logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: waiting, Value: m.Value}}})
+}

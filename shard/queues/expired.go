@@ -1,0 +1,82 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// expiredBuckets tracks the buckets whose visibility timeout has expired. Their names are hashes, so finding them in the store
+// takes a scan of all messages in flight.
+type expiredBuckets struct {
+	byName map[string]expiredBucket
+	// incomplete is set if there may be others. None is added then, so that the tracked ones run out and a scan finds the oldest.
+	incomplete bool
+}
+
+// expiredBucket describes the messages in a bucket.
+type expiredBucket struct {
+	position string // of the first
+	count    int
+}
+
+// update records the available messages of a bucket, unless that would track more than limit buckets.
+func (e *expiredBuckets) update(bucket string, found []queue.Message, limit int) {
+	_, known := e.byName[bucket]
+	switch {
+	case len(found) == 0:
+		delete(e.byName, bucket)
+	case !known && (e.incomplete || len(e.byName) >= limit):
+		e.incomplete = true
+	default:
+		e.byName[bucket] = expiredBucket{position: queue.PositionOf(found[0].ID), count: len(found)}
+	}
+}
+
+// scanExpired finds further buckets once the tracked ones are used up.
+func (q *Queue) scanExpired(ctx context.Context) error {
+	if !q.expired.incomplete || len(q.takableBuckets()) > 0 {
+		return nil
+	}
+	buckets, err := q.prefix.ExpiredBuckets(q.queues.reader(ctx), q.queues.maxBuckets)
+	if err != nil {
+		return err
+	}
+
+	clear(q.expired.byName)
+	q.expired.incomplete = false
+	err = q.checkSuspects(ctx, buckets)
+	q.expired.incomplete = err != nil || len(buckets) == q.queues.maxBuckets
+	return err
+}
+
+// takableBuckets returns the expired buckets that would not block a take, in any order.
+func (q *Queue) takableBuckets() []string {
+	return q.queues.withoutLocked(q.prefix, slices.Collect(maps.Keys(q.expired.byName)))
+}
+
+// withoutLocked removes the buckets that a prepared transaction writes. It may be an ack that stays in doubt for a long time.
+func (qs *Queues) withoutLocked(prefix queue.Prefix, buckets []string) []string {
+	isLocked := func(part string) bool {
+		return qs.replica.HasConflict(0 /* upTo */, fsm.QueueAccess(prefix, part, false /* write */))
+	}
+	if len(buckets) == 0 || !isLocked(queue.Taken) {
+		return buckets
+	}
+	return slices.DeleteFunc(slices.Clone(buckets), func(bucket string) bool { return isLocked(queue.Taken + bucket + "/") })
+}
+
+// chooseBuckets returns up to n expired buckets. It skips as many as the takes in progress probably empty.
+func (q *Queue) chooseBuckets(skip, n int) []string {
+	buckets := q.takableBuckets()
+	if len(buckets) == 0 {
+		return nil
+	}
+	slices.SortFunc(buckets, func(a, b string) int { return cmp.Compare(q.expired.byName[a].position, q.expired.byName[b].position) })
+	skip %= len(buckets)
+	return slices.Concat(buckets[skip:], buckets[:skip])[:min(n, len(buckets))]
+}
