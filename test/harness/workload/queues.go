@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -34,7 +35,8 @@ type Queues struct {
 	messages        map[string]*message
 	pushedCount     int
 	lastState       queueState
-	redelivered     int // deliveries that were not the first
+	failedPops      []time.Duration // when they ended; see blameFailedPop
+	redelivered     int             // deliveries that were not the first
 	renewedCount    int
 	deadLetterCount int // dead letters that were put back or deleted
 }
@@ -127,6 +129,10 @@ func (w *Queues) pop(ctx context.Context, q *concurrency.Queue, rng *rand.Rand) 
 		w.mu.Lock()
 		w.lastState.emptyAt = max(w.lastState.emptyAt, call.began)
 		w.mu.Unlock()
+	} else if err != nil {
+		w.mu.Lock()
+		w.failedPops = append(w.failedPops, call.ended)
+		w.mu.Unlock()
 	}
 	if err != nil {
 		return err
@@ -173,7 +179,8 @@ func (w *Queues) checkDeliveryLocked(got concurrency.Message, call callTimes, be
 			w.failf("message %s was delivered twice within %v: %v and %v", value, apart, other, call)
 		}
 	}
-	if got.Attempts == 1 && m.pushEnded != 0 && !m.mayBeReturned { // the message has waited since its push
+	passedOver := m.pushEnded != 0 && m.pushEnded < max(before.takenUpTo, before.emptyAt)
+	if got.Attempts == 1 && passedOver && !m.mayBeReturned && !w.blameFailedPop(m) { // the message has waited since its push
 		if m.pushEnded < before.takenUpTo {
 			w.failf("message %s was pushed before %v, but one that was pushed after %v was delivered first", value, m.pushEnded, before.takenUpTo)
 		}
@@ -188,6 +195,18 @@ func (w *Queues) checkDeliveryLocked(got concurrency.Message, call callTimes, be
 	m.deliveries = append(m.deliveries, call)
 	w.lastState.takenUpTo = max(w.lastState.takenUpTo, min(m.pushBegan, call.began-reorderWindow))
 	return m
+}
+
+// blameFailedPop reports whether a failed pop may have taken and released a message, which leaves no trace in its attempts. Each
+// such pop accounts for one message. Its take can outlast it by the client's timeout. The caller holds mu.
+func (w *Queues) blameFailedPop(m *message) bool {
+	for i, ended := range w.failedPops {
+		if m.pushBegan < ended+max(client.DefaultTimeout, 4*w.CallTimeout) {
+			w.failedPops = slices.Delete(w.failedPops, i, i+1)
+			return true
+		}
+	}
+	return false
 }
 
 // workSlowly renews a message several times, and then acknowledges or forgets it.
