@@ -130,8 +130,11 @@ func (c *compatConsumer) find(ctx context.Context, count int) ([]queue.Message, 
 
 // scan returns buckets whose visibility timeout has expired, and enqueues the first delayed messages that are due.
 func (c *compatConsumer) scan(ctx context.Context, rev uint64) (expired []string, err error) {
-	// This host's clock may be behind, and so may the revision of an idle shard.
-	now := revision.Time(max(rev, revision.FromTime(time.Now())))
+	// This host's clock may be behind, and so may the revision of an idle shard. After a restore, that revision is ahead.
+	now := time.Now()
+	if atLeast := revision.Time(rev).Add(-revision.SuccessorMargin); atLeast.After(now) {
+		now = atLeast
+	}
 	ended, err := c.prefix.EndedBuckets(c.reader(ctx), now, queue.MaxBatch)
 	if len(ended.Expired)+len(ended.Delayed) > 0 || err != nil {
 		c.forceScan() // there may be more

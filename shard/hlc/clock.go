@@ -75,11 +75,16 @@ func (c *Clock) Now() uint64 {
 
 // UntrustedNow is like Now, but uses this node's own wall clock while there is no reading of a peer's clock.
 func (c *Clock) UntrustedNow() uint64 {
+	return max(c.WallNow(), c.highestKnown.Load())
+}
+
+// WallNow is like UntrustedNow, but ignores the known revisions, which are ahead of the time after a restore. It can go backward.
+func (c *Clock) WallNow() uint64 {
 	t, ok := c.trustedTime()
 	if !ok {
 		t = c.cfg.WallClock()
 	}
-	return max(c.highestKnown.Load(), revision.FromTime(t))
+	return revision.FromTime(t)
 }
 
 // Since returns roughly how long ago a revision was issued.

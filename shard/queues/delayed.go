@@ -13,7 +13,7 @@ import (
 // delayedBuckets tells where delayed messages may be due. They are stored in the order of their due times, so two ranges describe
 // a backlog of any size. Each shrinks from its start as it is read.
 type delayedBuckets struct {
-	// elapsed spans the timers that were seen to run out. A message in it that has no timer is due, whatever any clock says.
+	// elapsed spans the timers that were seen to run out. See hasElapsed.
 	elapsed keyRange
 	// unchecked spans the timers that may be gone for an unknown reason: they ran out under another leader, or a restore lost them.
 	unchecked keyRange
@@ -99,6 +99,14 @@ func (q *Queue) enqueueDue(ctx context.Context) error {
 	return err
 }
 
+// hasElapsed reports whether a message's missing timer is known to have run out, which makes it due whatever any clock says. Where
+// the ranges overlap, lost timers can lie between the elapsed ones.
+func (q *Queue) hasElapsed(m *queue.Message) bool {
+	d := &q.delayed
+	isLast := q.keysOf(m.Bucket()).to == d.elapsed.to
+	return d.elapsed.contains(m.Key) && (isLast || !d.unchecked.contains(m.Key))
+}
+
 // addDueMessage adds the writes that enqueue a delayed message, or that restart its timer if it is not due yet.
 func (q *Queue) addDueMessage(txn *logpb.Txn, m *queue.Message) {
 	timer := []byte(q.prefix.Key(queue.Timers, m.Bucket()))
@@ -106,8 +114,10 @@ func (q *Queue) addDueMessage(txn *logpb.Txn, m *queue.Message) {
 		&logpb.Compare{Key: []byte(m.Key), Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{ModRevision: m.ModRevision}},
 		&logpb.Compare{Key: timer, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_Lease{}})
 
-	left, early := m.EndedEarly(revision.Time(q.queues.now()))
-	if early && !q.delayed.elapsed.contains(m.Key) {
+	// Even if all clocks were set back, no more than the whole delay remains.
+	delayedAt := min(queue.RevisionOf(queue.PositionOf(m.ID)), m.ModRevision)
+	left, early := m.EndedEarly(revision.Time(max(q.queues.now(), delayedAt)))
+	if early && !q.hasElapsed(m) {
 		ttl := &logpb.KeyTTL{TtlMs: uint64(min(left, limits.MaxLeaseTTL).Milliseconds()) + 1}
 		txn.Then = append(txn.Then, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: timer, Ttl: ttl}}})
 		return

@@ -92,3 +92,18 @@ func TestElapsedTimerOverridesClocks(t *testing.T) {
 		wantTake(t, q, "")
 	})
 }
+
+// TestLostTimerAmongElapsedOnes: a message whose timer was lost is not early, although timers on both sides of it have run out.
+func TestLostTimerAmongElapsedOnes(t *testing.T) {
+	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {
+		wantTake(t, q, "")
+		lost := r.pushDelayed(t, r.now.Add(time.Minute), 1, "early")
+		r.execute(t, &logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: lost}}})
+		r.expire(t, r.pushDelayed(t, r.now, 2, "due"))
+		r.expire(t, r.pushDelayed(t, r.now.Add(time.Hour), 3, "from a fast clock"))
+
+		wantTake(t, q, "due")
+		wantTake(t, q, "from a fast clock")
+		wantTake(t, q, "")
+	})
+}

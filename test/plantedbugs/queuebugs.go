@@ -68,8 +68,16 @@ var queueBugs = []bug{
 			+ position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)`}}},
 	{"clock-postpones-message", "A clock postpones a message whose timer has run out.",
 		queueRuleTest("TestElapsedTimerOverridesClocks", "got the message"), []edit{{"shard/queues", `
-			- if early && !q.delayed.elapsed.contains(m.Key) {
-			+ if early && (BUG || !q.delayed.elapsed.contains(m.Key)) {`}}},
+			- if early && !q.hasElapsed(m) {
+			+ if early && (BUG || !q.hasElapsed(m)) {`}}},
+	{"lost-timer-counts-as-elapsed", "A message whose timer was lost comes early, because those of its neighbors have run out.",
+		queueRuleTest("TestLostTimerAmongElapsedOnes", "got the message"), []edit{{"shard/queues", `
+			- isLast := q.keysOf(m.Bucket()).to == d.elapsed.to
+			+ isLast := BUG || q.keysOf(m.Bucket()).to == d.elapsed.to`}}},
+	{"restore-hastens-message", "A message whose timer was lost comes early, because revisions are ahead of the clock.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueRevisionsAhead$", wantMessage: "came after"}, []edit{{"shard/replica", `
+			  r.queues = queues.New(r, cfg.Clock.WallNow, cfg.ShrinkLimits)
+			+ if BUG { r.queues = queues.New(r, cfg.Clock.Now, cfg.ShrinkLimits) }`}}},
 	{"expired-messages-starve", "Newly expired messages keep the leader from scanning for older ones.",
 		queueRuleTest("TestExpiredOrder", "got the message"), []edit{{"shard/queues", `
 			- case !known && (e.incomplete || len(e.byName) >= limit):

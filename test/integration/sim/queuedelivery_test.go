@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -210,6 +211,37 @@ func TestQueueSlowNodeClock(t *testing.T) {
 			time.Sleep(10 * time.Second)
 		}
 	})
+}
+
+// TestQueueRevisionsAhead: a message whose timer was lost is on time while revisions are ahead of the clock, as after a restore.
+func TestQueueRevisionsAhead(t *testing.T) {
+	const delay = 30 * time.Second
+	for _, featureLevel := range []uint32{level.QueueTake - 1, level.Newest} {
+		t.Run(fmt.Sprint("level", featureLevel), func(t *testing.T) {
+			cfg := Config{Nodes: 1, Shards: 1, SameDate: true, BootstrapLevel: &featureLevel}
+			withQueueConfig(t, cfg, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+				ctx, q, pushed := timeoutContext(t, 2*delay), s.Queue("jobs"), time.Now()
+				noError(t, q.PushWith(ctx, nil, concurrency.PushDelay(delay)))
+				_, timers := concurrency.DelayKeys("jobs")
+				page, err := s.Client().RangePage(ctx, client.Prefix(timers))
+				noError(t, err)
+
+				c.JumpClock("n1", revision.SuccessorMargin)
+				res, err := s.Client().Txn(ctx, client.Txn{Then: []client.Op{client.OpDelete(page.KVs[0].Key)}})
+				noError(t, err)
+				c.JumpClock("n1", -revision.SuccessorMargin)
+				if ahead := time.Until(revision.Time(res.Revision)); ahead < delay {
+					t.Fatalf("revisions are %v ahead, want at least %v", ahead, delay)
+				}
+
+				_, err = q.Pop(ctx)
+				noError(t, err)
+				if waited := time.Since(pushed); waited < delay || waited > delay+maxDeliveryDelay {
+					t.Errorf("the message came after %v, want %v", waited, delay)
+				}
+			})
+		})
+	}
 }
 
 // TestQueueRenewalKeepsTimeout: only a renewal with a duration shortens the visibility timeout.

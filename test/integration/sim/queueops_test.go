@@ -17,7 +17,7 @@ import (
 
 func enqueueJob(t *testing.T, q *concurrency.Queue, value string, opts ...concurrency.PushOption) (pushID string) {
 	t.Helper()
-	pushID, err := pushAndFindID(t.Context(), q, value, opts...)
+	pushID, err := q.Enqueue(t.Context(), []byte(value), opts...)
 	noError(t, err)
 	return pushID
 }

@@ -71,26 +71,8 @@ func (r *queueRound) run(ctx context.Context) {
 
 func (r *queueRound) push(ctx context.Context) (err error) {
 	value := fmt.Sprint(len(r.pushIDs))
-	r.pushIDs[value], err = pushAndFindID(ctx, r.queue, value)
+	r.pushIDs[value], err = r.queue.Enqueue(ctx, []byte(value))
 	return err
-}
-
-func pushAndFindID(ctx context.Context, q *concurrency.Queue, value string, opts ...concurrency.PushOption) (string, error) {
-	if err := q.PushWith(ctx, []byte(value), opts...); err != nil {
-		return "", err
-	}
-	for _, state := range []concurrency.MessageState{concurrency.StateWaiting, concurrency.StateDelayed} {
-		page, err := q.List(ctx, state, 100, "" /* token */)
-		if err != nil {
-			return "", err
-		}
-		for _, m := range page.Messages {
-			if string(m.Value) == value {
-				return queue.PushID(queue.PositionOf(m.ID)), nil
-			}
-		}
-	}
-	return "", fmt.Errorf("the message %s is not listed after its push", value)
 }
 
 // amongMoves runs a step while a consumer takes messages and returns them.
