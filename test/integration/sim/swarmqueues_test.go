@@ -150,7 +150,8 @@ func (p *workerPool) playBlockedConsumers(runCtx context.Context, session *concu
 	}
 }
 
-// playDelayedBacklog lets messages become due while no consumer runs. With shrunk limits, they exceed what the leader tracks.
+// playDelayedBacklog lets messages become due while no consumer runs. With shrunk limits, they exceed what the leader tracks. While the
+// backlog drains, further ones become due, and must not pass it.
 func (p *workerPool) playDelayedBacklog(ctx context.Context, session *concurrency.Session) {
 	q := workerQueue(session)
 	var values []string
@@ -165,7 +166,15 @@ func (p *workerPool) playDelayedBacklog(ctx context.Context, session *concurrenc
 
 	// Below feature level 6, timers are leases, which a new leader restarts.
 	isExact := p.swarm.has(noFaults) && !p.swarm.has("upgrade-finish")
-	for len(values) > 0 {
+	for latecomers := 2; len(values) > 0; latecomers-- {
+		if latecomers > 0 {
+			value, ok := p.push(ctx, q, time.Second)
+			if !ok || !sleepFor(ctx, 1200*time.Millisecond) {
+				return
+			}
+			values = append(values, value)
+		}
+
 		popCtx, cancel := context.WithTimeout(ctx, p.deliveryBound())
 		m, err := q.Pop(popCtx)
 		cancel()
