@@ -14,7 +14,7 @@ import (
 // OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
 //
 // If kv has a version and an expiry, the key gets the remaining time as its TTL instead of the lease, but at least
-// MinLeaseTTL. That requires feature level 6.
+// MinLeaseTTL. That requires feature level 6. From level 7 on, a renewal restores kv.Expiry.TTL if that is longer.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func OpCopy(kv KeyValue) Op {
@@ -25,7 +25,9 @@ func OpCopy(kv KeyValue) Op {
 		return op
 	}
 
-	op.pb.GetPut().TtlMs = uint64(max(kv.Expiry.toProto().LeftMs, MinLeaseTTL.Milliseconds()))
+	expiry := kv.Expiry.toProto()
+	op.pb.GetPut().TtlMs = uint64(max(expiry.LeftMs, MinLeaseTTL.Milliseconds()))
+	op.pb.FullTtlMs = expiry.TtlMs
 	op.pb.TtlOwner = new(kv.Expiry.Owner)
 	return op
 }

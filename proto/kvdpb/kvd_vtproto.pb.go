@@ -2286,6 +2286,11 @@ func (m *TxnOp) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		}
 		i -= size
 	}
+	if m.FullTtlMs != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.FullTtlMs))
+		i--
+		dAtA[i] = 0x40
+	}
 	if m.TtlOwner != nil {
 		i -= len(*m.TtlOwner)
 		copy(dAtA[i:], *m.TtlOwner)
@@ -4645,6 +4650,9 @@ func (m *TxnOp) SizeVT() (n int) {
 	if m.TtlOwner != nil {
 		l = len(*m.TtlOwner)
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.FullTtlMs != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.FullTtlMs))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -10876,6 +10884,25 @@ func (m *TxnOp) UnmarshalVTUnsafe(dAtA []byte) error {
 			s := stringValue
 			m.TtlOwner = &s
 			iNdEx = postIndex
+		case 8:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field FullTtlMs", wireType)
+			}
+			m.FullTtlMs = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.FullTtlMs |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -20,7 +20,12 @@ var standbyBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorStoresTTLs$", wantMessage: "later in the target"},
 		[]edit{{"client/mirror", `
 			+ if BUG { return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() / 2)} }
-			  return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() + ttlGrace), Owner: kv.Expiry.Owner}`}}},
+			  return &client.Expiry{TTL: kv.Expiry.TTL, At: time.Now().Add(kv.Expiry.Left() + ttlGrace), Owner: kv.Expiry.Owner}`}}},
+	{"standby-forgets-full-ttl", "A promoted standby renews a key only for the time that was left when it was copied.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTTLAfterSwitchover$", wantMessage: "is renewed for"},
+		[]edit{{"client/mirror", `
+			+ if BUG && kv.Expiry != nil { kv.Expiry.TTL = 0 }
+			  return client.OpCopy(kv)`}}},
 	{"mirror-misses-key-lease", "A mirror does not notice that a client renews the TTL of a key that it has copied.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorTTLBecomesLease$", wantMessage: "want the key in both clusters"},
 		[]edit{{"client/mirror", `

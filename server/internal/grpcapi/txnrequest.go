@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -260,6 +261,9 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 		if err == nil && op.TtlOwner != nil {
 			err = t.setTTLOwner(w.GetPut(), *op.TtlOwner)
 		}
+		if err == nil && op.FullTtlMs != 0 {
+			err = t.setFullTTL(w.GetPut(), op)
+		}
 		if err != nil {
 			return nil, apierr.AddContext(err, "operation %d of %s", i+1, name)
 		}
@@ -301,6 +305,20 @@ func (t *txn) setTTLOwner(put *logpb.Put, name string) error {
 		t.copiedOwners = make(map[*logpb.KeyTTL]string)
 	}
 	t.copiedOwners[put.Ttl] = name
+	return nil
+}
+
+// setFullTTL sets the TTL that a renewal of a copied key restores. It must follow setTTLOwner, which checks that put has a TTL.
+func (t *txn) setFullTTL(put *logpb.Put, op *kvdpb.TxnOp) error {
+	maxMs := uint64(limits.MaxLeaseTTL.Milliseconds())
+	if op.TtlOwner == nil || op.FullTtlMs < put.Ttl.TtlMs || op.FullTtlMs > maxMs {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "full_ttl_ms requires ttl_owner, and must be between the put's ttl_ms and %d", maxMs)
+	}
+
+	// Older nodes ignore the field, so a mirror can send it at any level.
+	if t.featureLevel >= level.CopiedFullTTL {
+		put.Ttl.FullTtlMs = op.FullTtlMs
+	}
 	return nil
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // putTTL writes a key with a TTL, and returns it.
@@ -262,4 +263,33 @@ func TestFailoverKeepsDelays(t *testing.T) {
 			t.Errorf("the message came %v early", early)
 		}
 	})
+}
+
+// A key that is mirrored late in its life keeps its deadline, and is renewed for its full TTL after a promotion. A standby at
+// an older level knows only the time that was left.
+func TestTTLAfterSwitchover(t *testing.T) {
+	const ttl = 10 * time.Minute
+	for standbyLevel, want := range map[uint32]time.Duration{level.StoredTTL: time.Minute, level.CopiedFullTTL: ttl} {
+		synctest.Test(t, func(t *testing.T) {
+			_, from := startAtLevel(t, level.StoredTTL)
+			putTTL(t, from, "session", ttl)
+			time.Sleep(ttl - time.Minute)
+
+			_, to := startAtLevel(t, standbyLevel)
+			m := startMirror(t, from, to, mirror.Options{})
+			defer m.stop()
+			m.awaitCopied(put(t, from, "mark", "1"))
+			wantMirroredExpiry(t, from, to, "session")
+			_, err := mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: from, WritersStopped: true})
+			noError(t, err)
+
+			kv, err := to.Get(t.Context(), "session")
+			noError(t, err)
+			renewed, err := to.KeepAlive(t.Context(), kv.Lease)
+			noError(t, err)
+			if renewed < want || renewed > want+time.Minute {
+				t.Errorf("level %d: the key is renewed for %v, want %v or up to a minute more", standbyLevel, renewed, want)
+			}
+		})
+	}
 }
