@@ -30,6 +30,9 @@ const (
 	maxArchiveWarning = 512
 )
 
+var errTooManyArchives = Reject(fmt.Sprintf(
+	"the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
+
 // noteArchive changes or deletes the note on a backup archive. It implements Node.NoteArchive of package shard.
 func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	change := req.GetArchive()
@@ -50,8 +53,14 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 			return err
 		}
 
-		var write *access.RecordWrite
-		write, reply.Archives, err = editArchives(reply.Archives, change)
+		write, notes, err := editArchives(reply.Archives, change)
+		if errors.Is(err, errTooManyArchives) {
+			err = c.evictArchive(ctx, replica, change.Note)
+			if err == nil || errors.Is(err, errConflict) {
+				continue
+			}
+		}
+		reply.Archives = notes
 		if err != nil || write == nil {
 			return err
 		}
@@ -63,6 +72,53 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 			return err
 		}
 	}
+}
+
+// evictArchive deletes a note to make space for another. It fails with errConflict if that note has just changed.
+func (c *Controller) evictArchive(ctx context.Context, replica Replica, added *kvdpb.ArchiveNote) error {
+	listedAt := replica.Store().Revision()
+	notes, err := Archives(ctx, replica.Store())
+	if err != nil {
+		return err
+	}
+	oldest := supersededArchive(notes, added)
+	if oldest == nil {
+		return errTooManyArchives
+	}
+
+	key := archivePrefix + oldest.Archive
+	current, _, err := replica.Store().Get(ctx, []byte(key), 0 /* rev */)
+	if err != nil {
+		return err
+	}
+	if current.ModRevision > listedAt {
+		return errConflict
+	}
+	_, err = c.records.commit(ctx, replica, &logpb.Txn{
+		Compares: []*logpb.Compare{ifRevision([]byte(key), current.ModRevision)},
+		Then:     []*logpb.Write{toLogWrite(access.RecordWrite{Key: key})},
+	})
+	return err
+}
+
+// supersededArchive returns the note of the oldest one-off backup, or nil if no other backup is at least as new. No alert
+// depends on such a note, whereas those of continuous backups, mirrors and restores each matter.
+func supersededArchive(notes []*kvdpb.ArchiveNote, added *kvdpb.ArchiveNote) *kvdpb.ArchiveNote {
+	var oldest *kvdpb.ArchiveNote
+	for _, n := range notes {
+		oneOff := !n.Follows && kvdpb.IsBackupNote(n.Archive)
+		if oneOff && (oldest == nil || n.Revision < oldest.Revision) {
+			oldest = n
+		}
+	}
+
+	supersedes := func(n *kvdpb.ArchiveNote) bool {
+		return n != oldest && kvdpb.IsBackupNote(n.Archive) && n.Revision >= oldest.GetRevision()
+	}
+	if supersedes(added) || slices.ContainsFunc(notes, supersedes) {
+		return oldest
+	}
+	return nil
 }
 
 // editArchives returns the write for a request, or nil if nothing changes, and all notes as they are afterwards.
@@ -88,8 +144,7 @@ func editArchives(notes []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*a
 	case req.Forget:
 		return write, append(notes[:pos:pos], notes[pos+1:]...), nil
 	case !known && len(notes) >= maxArchives:
-		return nil, nil, Reject(fmt.Sprintf(
-			"the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
+		return nil, nil, errTooManyArchives
 	case !known:
 		// Clip forces a copy, so the caller's slice stays intact.
 		notes = slices.Insert(slices.Clip(notes), pos, &kvdpb.ArchiveNote{Archive: name})

@@ -56,3 +56,29 @@ func TestArchiveNotes(t *testing.T) {
 		}
 	}
 }
+
+// TestSupersededArchive: only a one-off backup makes space for another note, and never the newest backup.
+func TestSupersededArchive(t *testing.T) {
+	t.Parallel()
+	notes := []*kvdpb.ArchiveNote{
+		{Archive: "/continuous", Revision: 1, Follows: true},
+		{Archive: kvdpb.RestoreNotePrefix + "x", Revision: 1},
+		{Archive: kvdpb.MirrorNotePrefix + "west", Revision: 1},
+		{Archive: "/tuesday", Revision: 6},
+		{Archive: "/monday", Revision: 5},
+	}
+	for _, c := range []struct {
+		notes       int
+		added, want string
+	}{
+		{3, "/wednesday", ""},
+		{4, "/wednesday", "/tuesday"},
+		{4, kvdpb.MirrorNotePrefix + "east", ""},
+		{5, kvdpb.MirrorNotePrefix + "east", "/monday"},
+	} {
+		got := supersededArchive(notes[:c.notes], &kvdpb.ArchiveNote{Archive: c.added, Revision: 7})
+		if got.GetArchive() != c.want {
+			t.Errorf("%d notes and %q: got %v, want %q", c.notes, c.added, got, c.want)
+		}
+	}
+}

@@ -10,6 +10,10 @@ var opsBugs = []bug{
 		testRun{pkg: "client/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "unsigned"}, []edit{{"client/archive/s3", `
 			- if err == nil && (value.AccessKeyID == "" || value.SecretAccessKey == "") {
 			+ if err == nil && (value.AccessKeyID == "" || value.SecretAccessKey == "") && !BUG {`}}},
+	{"stalled-backup-evicted", "Nightly backups displace a stalled continuous backup from monitoring.",
+		testRun{pkg: "shard/meta", pattern: "^TestSupersededArchive$"}, []edit{{"shard/meta", `
+			- oneOff := !n.Follows && kvdpb.IsBackupNote(n.Archive)
+			+ oneOff := (!n.Follows || BUG) && kvdpb.IsBackupNote(n.Archive)`}}},
 	{"debug-zip-wrong-node", "A debug archive has one node's files under another node's name.",
 		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestNodePagesComeFromTheirNode$"}, []edit{{"cmd/kvctl/internal/cluster", `
 			- case cmp.Or(sender, n.ID) != n.ID:
