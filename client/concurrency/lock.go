@@ -173,16 +173,18 @@ func (m *Mutex) acquire(ctx context.Context, req client.LockRequest) (*Held, err
 // background.
 func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*Held, error) {
 	s := m.session
+	var shared *sharedLease
 	if req.Reentrant { // all requests of the owner must have the same lease
 		waitsForExclusive := !req.Shared && !req.Try
 		if waitsForExclusive && s.holdsShared(m.name, req.Owner) {
 			return nil, fmt.Errorf("lock %q: %w", m.name, ErrShared)
 		}
-		lease, err := s.ensureSharedLease(ctx, slot.Of([]byte(m.name)), []client.GrantOption{client.ForLock(m.name)})
+		lease, err := s.useSharedLease(ctx, slot.Of([]byte(m.name)), []client.GrantOption{client.ForLock(m.name)})
 		if err != nil {
 			return nil, fmt.Errorf("lock %q: %w", m.name, err)
 		}
-		req.Lease = lease
+		shared = lease
+		req.Lease = lease.id
 	} else {
 		req.TTL = s.ttl
 	}
@@ -194,13 +196,15 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 	}
 	var unknown *client.OutcomeUnknownError
 	if errors.As(err, &unknown) {
-		s.cleanUp(m.releaseUnknown(unknown))
+		s.cleanUp(m.releaseUnknown(unknown, shared))
+		return nil, err
 	}
 	if err != nil {
+		s.dropSharedLease(shared)
 		return nil, err
 	}
 
-	held := m.newHeld(grant.Token, grant.Lease)
+	held := m.newHeld(grant.Token, grant.Lease, shared)
 	if held.lease != 0 {
 		err = s.keepRenewed(ctx, held.lease, requestedAt, held.lossSignal)
 	}
@@ -220,16 +224,20 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 }
 
 // releaseUnknown returns a function for Session.cleanUp that releases the lock if a request with an unknown outcome
-// has acquired it.
-func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError) func(context.Context) error {
+// has acquired it. It takes over the request's use of shared, which may be nil.
+func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError, shared *sharedLease) func(context.Context) error {
 	var h *Held
 	return func(ctx context.Context) error {
 		if h == nil {
 			settled, err := m.session.settleLock(ctx, unknown, m.request.Reentrant)
-			if err != nil || !settled.Executed || settled.Err != nil {
+			if err != nil {
 				return err
 			}
-			h = m.newHeld(settled.Token, 0 /* lease */)
+			if !settled.Executed || settled.Err != nil {
+				m.session.dropSharedLease(shared)
+				return nil
+			}
+			h = m.newHeld(settled.Token, 0 /* lease */, shared)
 		}
 		return h.release(ctx)
 	}
@@ -253,12 +261,12 @@ const forcedReleaseDelay = 100 * time.Millisecond
 
 // Held is a lock that was acquired. It is safe for concurrent use.
 type Held struct {
-	session   *Session
-	name      string
-	token     uint64
-	lease     uint64 // the lock's dedicated lease, or 0
-	reentrant bool
-	owner     string // owner of a reentrant lock, or empty
+	session *Session
+	name    string
+	token   uint64
+	lease   uint64       // the lock's dedicated lease, or 0
+	shared  *sharedLease // the lease of a reentrant lock, or nil
+	owner   string       // owner of a reentrant lock, or empty
 
 	lossSignal *lossSignal // nil if the lock has no lease of its own
 
@@ -269,12 +277,12 @@ type Held struct {
 	unknownRelease   *client.OutcomeUnknownError // the last attempt to release the lock, if its outcome is unknown
 }
 
-func (m *Mutex) newHeld(token, lease uint64) *Held {
+func (m *Mutex) newHeld(token, lease uint64, shared *sharedLease) *Held {
 	s := m.session
 	h := &Held{
 		session:          s,
 		name:             m.name,
-		reentrant:        m.request.Reentrant,
+		shared:           shared,
 		token:            token,
 		lease:            lease,
 		releaseSemaphore: make(chan struct{}, 1),
@@ -389,6 +397,7 @@ func (h *Held) recordEnd(err error) {
 	h.released = true
 	h.releaseErr = err
 	h.session.dropAcquisition(h)
+	h.session.dropSharedLease(h.shared)
 
 	if h.lossSignal == nil {
 		return
@@ -405,7 +414,7 @@ func (h *Held) tryRelease(ctx context.Context) error {
 	s := h.session
 	s.stopRenewing(h.lease)
 	if h.unknownRelease != nil {
-		settled, err := s.settleLock(ctx, h.unknownRelease, h.reentrant)
+		settled, err := s.settleLock(ctx, h.unknownRelease, h.shared != nil)
 		if err != nil || settled.Executed {
 			return errors.Join(err, settled.Err)
 		}

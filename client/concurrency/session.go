@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
-	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // A session must report the loss of a lease before the cluster can give its lock to another client. It therefore measures each
@@ -105,16 +104,6 @@ type renewedLease struct {
 	lock       *lossSignal // signal of the lock that owns the lease; nil for shared leases
 }
 
-// sharedLease is a lease that does not belong to a single lock.
-type sharedLease struct {
-	done chan struct{} // closed when id or err is set
-	id   uint64
-	err  error
-}
-
-// keyLeaseSlot is the index of the lease for keys in Session.sharedLeases. These keys may be in any slot.
-const keyLeaseSlot = slot.Count
-
 // NewSession returns a session, which the caller must close. It sends no requests until it needs a lease. Errors:
 // client.ErrInvalid for an invalid TTL.
 func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
@@ -166,51 +155,12 @@ func (s *Session) Err() error { return context.Cause(s.ctx) }
 // Lease returns a lease for keys that should be deleted when the session ends (see client.WithLease). Errors:
 // ErrSessionLost, ErrSessionClosed, and any error from client.Grant.
 func (s *Session) Lease(ctx context.Context) (uint64, error) {
-	return s.ensureSharedLease(ctx, keyLeaseSlot, nil)
-}
-
-// ensureSharedLease returns the session's lease in a slot, and grants one if there is none yet.
-func (s *Session) ensureSharedLease(ctx context.Context, slotID uint16, opts []client.GrantOption) (uint64, error) {
-	if err := s.beginCall(); err != nil {
+	// The session cannot tell when the caller is done with this lease, so it never drops it.
+	lease, err := s.useSharedLease(ctx, keyLeaseSlot, nil)
+	if err != nil {
 		return 0, err
 	}
-	defer s.calls.leave()
-
-	s.mu.Lock()
-	lease, ok := s.sharedLeases[slotID]
-	if !ok {
-		lease = &sharedLease{done: make(chan struct{})}
-		s.sharedLeases[slotID] = lease
-		// Grant in the background, because the context of one caller must not cancel the request for the others.
-		s.calls.spawn(func() { s.grantSharedLease(slotID, lease, opts) })
-	}
-	s.mu.Unlock()
-
-	select {
-	case <-lease.done:
-	case <-ctx.Done():
-		return 0, context.Cause(ctx)
-	case <-s.ctx.Done():
-	}
-	if err := s.Err(); err != nil {
-		return 0, err
-	}
-	return lease.id, lease.err
-}
-
-// grantSharedLease grants a shared lease for all callers that wait for it.
-func (s *Session) grantSharedLease(slotID uint16, lease *sharedLease, opts []client.GrantOption) {
-	requestedAt := s.now()
-	lease.id, lease.err = s.client.Grant(s.ctx, s.ttl, opts...)
-	if lease.err == nil {
-		lease.err = s.keepRenewed(s.ctx, lease.id, requestedAt, nil /* lock */)
-	}
-	if lease.err != nil {
-		s.mu.Lock()
-		delete(s.sharedLeases, slotID)
-		s.mu.Unlock()
-	}
-	close(lease.done)
+	return lease.id, nil
 }
 
 // keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases.

@@ -2,6 +2,10 @@ package main
 
 // lockBugs are bugs in locks, in the commands that hold a lock, in HTTP locks, and in idempotency keys.
 var lockBugs = []bug{
+	{"reentrant-lease-kept", "A session keeps renewing the lease of a reentrant lock that it has released.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestReentrantLeasesEnd$", wantMessage: "leases, want"}, []edit{{"client/concurrency", `
+			- h.session.dropSharedLease(h.shared)
+			+ if !BUG { h.session.dropSharedLease(h.shared) }`}}},
 	{"job-outlives-lock", "After a signal, kvctl releases its lock while the children of its command still run.",
 		jobSignalTest, []edit{{"cmd/kvctl/internal/cli", `
 			- if j.wasSignaled(err) {
