@@ -26,6 +26,10 @@ import (
 //	"/app/jobs/"  if that entry exists, or the table is less than half full
 //	"/app/"       otherwise, if that entry exists or the table has space
 //	others        otherwise
+//
+// Prometheus keeps a series long after its entry is evicted, so prefixes that contain unique IDs would add series forever. Only
+// the first maxAllShardPrefixes entries therefore get a series immediately. Later ones count as others in the metrics until
+// they have been in use for longer than allShardPrefixTTL.
 
 const (
 	// countingSlot selects the one shard that counts an all-shard request, so that the cluster counts it only once.
@@ -44,13 +48,16 @@ type allShardLoad struct {
 	mu       sync.Mutex // guards the fields below, and the counts
 	byPrefix map[string]*prefixCounts
 	others   prefixCounts // totals for prefixes without an entry
+	added    int          // number of entries so far, including evicted ones
 }
 
 // prefixCounts holds the request counters of one prefix.
 type prefixCounts struct {
 	totalByOp map[string]uint64
 	recent    [allShardWindowSeconds]requestsOfSecond // ring buffer, indexed by second
+	firstUsed time.Time
 	lastUsed  time.Time
+	hasSeries bool
 }
 
 type requestsOfSecond struct {
@@ -70,10 +77,14 @@ func (l *allShardLoad) add(op string, start, end []byte, now time.Time) {
 	defer l.mu.Unlock()
 
 	c := l.countsOf(start, end, now)
-	if c.totalByOp == nil {
-		c.totalByOp = make(map[string]uint64)
+	series := c
+	if !c.hasSeries {
+		series = &l.others
 	}
-	c.totalByOp[op]++
+	if series.totalByOp == nil {
+		series.totalByOp = make(map[string]uint64)
+	}
+	series.totalByOp[op]++
 
 	bucket := &c.recent[uint64(now.Unix())%uint64(allShardWindowSeconds)]
 	if bucket.second != now.Unix() {
@@ -99,10 +110,12 @@ func (l *allShardLoad) countsOf(start, end []byte, now time.Time) *prefixCounts 
 			})
 		}
 		if l.byPrefix[prefix] == nil && len(l.byPrefix) < limit {
-			l.byPrefix[prefix] = new(prefixCounts)
+			l.byPrefix[prefix] = &prefixCounts{firstUsed: now, hasSeries: l.added < maxAllShardPrefixes}
+			l.added++
 		}
 		if c := l.byPrefix[prefix]; c != nil {
 			c.lastUsed = now
+			c.hasSeries = c.hasSeries || now.Sub(c.firstUsed) > allShardPrefixTTL
 			return c
 		}
 	}
@@ -151,6 +164,7 @@ type prefixLoad struct {
 	totalByOp      map[string]uint64
 	recentRequests uint64
 	watches        uint64
+	hasSeries      bool
 }
 
 // report returns the load by prefix, including the watches of the given ranges.
@@ -169,6 +183,7 @@ func (l *allShardLoad) report(watched [][2][]byte, mayRead func(prefix []byte) b
 			loads[name] = &prefixLoad{totalByOp: make(map[string]uint64)}
 		}
 		load := loads[name]
+		load.hasSeries = load.hasSeries || c.hasSeries
 		load.watches += watches[c]
 		for op, n := range c.totalByOp {
 			load.totalByOp[op] += n
@@ -228,7 +243,7 @@ func (s *service) allShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 
 	for name, load := range s.allShardLoadFor(c) {
 		label := "(others)"
-		if name.shown {
+		if name.shown && load.hasSeries {
 			label = escapeUnprintable(name.prefix) + "*"
 		}
 		for op, n := range load.totalByOp {

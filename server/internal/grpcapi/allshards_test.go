@@ -46,3 +46,29 @@ func TestEscapeUnprintable(t *testing.T) {
 		}
 	}
 }
+
+// TestAllShardSeriesDoNotChurn: unique prefixes add a bounded number of series, and a prefix that stays in use still gets one.
+func TestAllShardSeriesDoNotChurn(t *testing.T) {
+	var l allShardLoad
+	now, series := time.Now(), map[string]bool{}
+	add := func(prefix string) { l.add("range", []byte(prefix), slot.EndOfPrefix([]byte(prefix)), now) }
+	for i := range 1000 {
+		now = now.Add(5 * time.Second)
+		if i > 500 {
+			add("lasting/")
+		}
+		add(fmt.Sprintf("reply-%d/", i))
+		for name, load := range l.report(nil, func([]byte) bool { return true }, now) {
+			if load.hasSeries {
+				series[name.prefix] = true
+			}
+		}
+	}
+
+	if want := maxAllShardPrefixes + 1; len(series) != want {
+		t.Errorf("%d prefixes have had a series, want %d", len(series), want)
+	}
+	if !series["lasting/"] {
+		t.Error("the prefix that stays in use has no series")
+	}
+}
