@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -51,7 +52,7 @@ func (n *Node) warnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
 
 	warn(noAlert, n.otherClusterWarning())
 	if n.certificates != nil {
-		warn(kvdpb.AlertCertificateEnds, n.certificates.Warning())
+		warn(certificateAlert(n.certificates.Expires().Sub(n.cfg.WallClock())), n.certificates.Warning())
 		warn(noAlert, n.clusterKeyWarning())
 	}
 	warn(noAlert, n.openAccessWarning())
@@ -151,4 +152,12 @@ func (h refreshingHealthServer) Check(
 ) (*grpc_health_v1.HealthCheckResponse, error) {
 	h.refresh()
 	return h.Server.Check(ctx, req)
+}
+
+// certificateAlert returns the alert for a warning about a certificate that is valid for the remaining time.
+func certificateAlert(remaining time.Duration) string {
+	if remaining < 7*24*time.Hour {
+		return kvdpb.AlertCertificateLastWeek
+	}
+	return kvdpb.AlertCertificateEnds
 }

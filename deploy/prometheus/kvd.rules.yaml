@@ -87,6 +87,16 @@ groups:
           description: "{{ $labels.instance }} cannot repair a replica, or has found replicas that differ. `kvctl check health` shows why."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicacorrupt
 
+      # A short-lived certificate that is renewed in time raises no warning.
+      - alert: KvdCertificateLastWeek
+        expr: kvd_certificate_expires_seconds < 7 * 86400 and kvd_certificate_warning == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Node certificate expires within a week
+          description: "The certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Run `kvctl check health` for details."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcertificatelastweek
+
       - alert: KvdReplicaRepaired
         expr: kvd_replicas_repaired > 0
         labels: {severity: warning}

@@ -9,3 +9,6 @@ const (
 	AlertReplicaRepaired = "KvdReplicaRepaired"
 	AlertTokenExpires    = "KvdTokenExpires"
 )
+
+// AlertCertificateLastWeek replaces AlertCertificateEnds in the last seven days of a certificate.
+const AlertCertificateLastWeek = "KvdCertificateLastWeek"

@@ -192,6 +192,7 @@ var thresholds = []struct {
 	{"KvdLogGrows", map[string]string{"kvd_nodelog_segments": "9+0x", "kvd_nodelog_bytes": "1e9+0x"}},
 	{"KvdReadsFail", map[string]string{"kvd_shard_read_round_failures_total": "0+1x"}},
 	{"KvdCertificateEnds", map[string]string{"kvd_certificate_warning": "1+0x"}},
+	{"KvdCertificateEnds KvdCertificateLastWeek", map[string]string{"kvd_certificate_warning": "1+0x", "kvd_certificate_expires_seconds": "6e5+0x"}},
 	{"KvdTokenExpires", map[string]string{"kvd_tokens_expiring": "1+0x"}},
 	{"KvdBackupOld", map[string]string{"kvd_backup_age_seconds": "1e5+0x"}},
 	{"KvdMirrorBehind", map[string]string{"kvd_mirror_behind_seconds": "120+0x"}},
@@ -241,7 +242,7 @@ func runScenario(t *testing.T, s scenario) (g testGroup) {
 	return g
 }
 
-// TestThresholds: a metric beyond its threshold makes exactly one alert fire.
+// TestThresholds: a metric beyond its threshold makes exactly the listed alerts fire.
 func TestThresholds(t *testing.T) {
 	t.Parallel()
 	findPromtool(t)
@@ -262,7 +263,7 @@ func TestThresholds(t *testing.T) {
 
 	var groups []testGroup
 	for _, threshold := range thresholds {
-		g := testGroup{Name: threshold.alert, Interval: scrapeInterval.String(), Exprs: []exprTest{newAlertTest(length, threshold.alert)}}
+		g := testGroup{Name: threshold.alert, Interval: scrapeInterval.String(), Exprs: []exprTest{newAlertTest(length, strings.Fields(threshold.alert)...)}}
 		for _, s := range healthy.Series {
 			name, labels, _ := strings.Cut(s.Series, "{")
 			values := strings.Fields(s.Values)
@@ -316,7 +317,9 @@ func TestAllAlertsFire(t *testing.T) {
 		}
 	}
 	for _, threshold := range thresholds {
-		fires[threshold.alert] = true
+		for alert := range strings.FieldsSeq(threshold.alert) {
+			fires[alert] = true
+		}
 	}
 	for _, alert := range alertNames(t) {
 		if !fires[alert] {

@@ -211,6 +211,8 @@ func TestFindings(t *testing.T) {
 		"KvdLogLinesLost":       {withFigure("kvd_stderr_dropped_lines_total", 1), "n2: 60 log lines"},
 		"KvdAuditLogFails":      {withWarning("KvdAuditLogFails"), "n2"},
 		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 audit records"},
+
+		"KvdCertificateLastWeek": {withWarning("KvdCertificateLastWeek"), "n2"},
 	}
 
 	for _, a := range docs.Alerts() {

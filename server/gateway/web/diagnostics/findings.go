@@ -80,6 +80,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 		}
 		return found
 	},
+	kvdpb.AlertCertificateLastWeek: warningRule(kvdpb.AlertCertificateLastWeek),
 	"KvdBackupOld": func(c *Cluster) (found []string) {
 		for _, a := range OldBackups(c.Archives, 30*time.Minute, 26*time.Hour) {
 			found = append(found, fmt.Sprintf("%s: the latest backup is %s old", a.Archive, formatDuration(a.Age())))
