@@ -18,12 +18,13 @@ func (s *swarm) expireKeysDuringFaults(m *runningMirror) {
 		maxTTL = 40 * time.Second
 	)
 	cl, rng := s.connect("expiring"), s.random(prefix)
-	var deadlines sync.Map // by key
+	var deadlines, ttls sync.Map // by key
 
 	s.duringFaults(func(ctx context.Context) {
 		for i := 0; sleepFor(ctx, durationBelow(rng, 3*time.Second)); i++ {
 			callCtx, cancel := context.WithTimeout(ctx, s.callTimeout())
 			key, ttl := fmt.Sprint(prefix, i), (client.MinLeaseTTL + durationBelow(rng, maxTTL)).Truncate(time.Millisecond)
+			ttls.Store(key, ttl)
 			deadlines.Store(key, time.Now().Add(ttl))
 			_, _ = cl.Put(callCtx, key, nil, client.WithTTL(ttl))
 			if kv, err := cl.Get(callCtx, fmt.Sprint(prefix, i-rng.IntN(20))); err == nil && rng.IntN(3) == 0 {
@@ -44,6 +45,10 @@ func (s *swarm) expireKeysDuringFaults(m *runningMirror) {
 				deadline, _ := deadlines.Load(e.KV.Key)
 				if early := time.Until(deadline.(time.Time)); e.Deleted && early > 0 {
 					s.report(fmt.Errorf("%q has left the standby %v before its TTL elapsed", e.KV.Key, early))
+				}
+				ttl, _ := ttls.Load(e.KV.Key)
+				if got := e.KV.Expiry; got != nil && !got.Leased && got.TTL < ttl.(time.Duration) {
+					s.report(fmt.Errorf("%q has a TTL of %v in the standby, want at least %v", e.KV.Key, got.TTL, ttl))
 				}
 			}
 		}
