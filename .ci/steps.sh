@@ -42,6 +42,7 @@ long zookeeper zookeeper 'go -C test/compat/zookeeper vet ./...; make zookeeper-
 long zookeeper-apps zookeeper-apps 'make zookeeper-apps'
 long chart 'helm kubectl kubernetes' 'make test-chart'
 long etcd-differential '' 'make etcd-suite'
+long ageing '' 'make ageing'
 long memory '' 'make test-memory SHORT='
 long kubernetes-suite '' 'go -C test/compat/kubernetes vet .; make kubernetes-suite'
 long kubernetes '' 'make kubernetes'
