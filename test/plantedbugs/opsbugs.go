@@ -4,12 +4,16 @@ package main
 var opsBugs = []bug{
 	{"s3-missing-profile", "A misspelled AWS profile is replaced by the host's role.",
 		testRun{pkg: "client/archive/s3", pattern: "^TestBadSettings$", wantMessage: "HOST"}, []edit{{"client/archive/s3", `
-			- if !inConfig && !inCredentials && p.name != defaultProfile {
-			+ if !inConfig && !inCredentials && p.name != defaultProfile && !BUG {`}}},
+			- if env.SharedConfigProfile != "" && s.profile.Profile == "" {
+			+ if env.SharedConfigProfile != "" && s.profile.Profile == "" && (!BUG || isMissing) {`}}},
 	{"s3-unsigned-request", "A source without credentials leads to unsigned requests.",
-		testRun{pkg: "client/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "unsigned"}, []edit{{"client/archive/s3", `
-			- if err == nil && (value.AccessKeyID == "" || value.SecretAccessKey == "") {
-			+ if err == nil && (value.AccessKeyID == "" || value.SecretAccessKey == "") && !BUG {`}}},
+		testRun{pkg: "client/archive/s3", pattern: "^TestCredentialsEndpointFails$/is_missing", wantMessage: "unsigned"}, []edit{{"client/archive/s3", `
+			- if !retrieved.HasKeys() {
+			+ if !retrieved.HasKeys() && !BUG {`}}},
+	{"s3-emptied-profile", "A profile that is emptied during a backup is replaced by the host's role.",
+		testRun{pkg: "client/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "HOST"}, []edit{{"client/archive/s3", `
+			- if edited.source() != r.source {
+			+ if edited.source() != r.source && !BUG {`}}},
 	{"stalled-backup-evicted", "Nightly backups displace a stalled continuous backup from monitoring.",
 		testRun{pkg: "shard/meta", pattern: "^TestSupersededArchive$"}, []edit{{"shard/meta", `
 			- oneOff := !n.Follows && kvdpb.IsBackupNote(n.Archive)

@@ -47,6 +47,9 @@ func startAWS(t *testing.T, env, config, credentials string) *fakeAWS {
 	aws.writeFile(t, "credentials", credentials)
 	aws.writeFile(t, "token", "jwt")
 	aws.writeFile(t, "process", `{"Version":1,"AccessKeyId":"PROCESS","SecretAccessKey":"s"}`)
+	aws.writeFile(t, "count args", `#!/bin/sh
+echo run >>"$0.log"
+echo '{"Version":1,"AccessKeyId":"ARGS'$#'","SecretAccessKey":"s"}'`)
 	const defaults = "AWS_ENDPOINT_URL=$URL AWS_REGION=env AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/ " +
 		"AWS_CONFIG_FILE=$DIR/config AWS_SHARED_CREDENTIALS_FILE=$DIR/credentials HOME=$DIR "
 	for variable := range strings.FieldsSeq(defaults + env) {
@@ -62,7 +65,7 @@ func (f *fakeAWS) expand(text string) string {
 
 func (f *fakeAWS) writeFile(t *testing.T, name, text string) {
 	t.Helper()
-	if err := os.WriteFile(filepath.Join(f.dir, name), []byte(f.expand(text)), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(f.dir, name), []byte(f.expand(text)), 0o700); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -91,13 +94,17 @@ func (f *fakeAWS) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		f.failures--
 		w.WriteHeader(f.failStatus)
 		io.WriteString(w, f.failBody)
-	case path == "/sts":
+	case strings.HasPrefix(path, "/sts") && r.FormValue("Action") == "AssumeRole":
+		io.WriteString(w, `<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>ASSUMED</AccessKeyId><SecretAccessKey>s</SecretAccessKey>`+
+			`<SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>`)
+	case strings.HasPrefix(path, "/sts"):
 		io.WriteString(w, `<AssumeRoleWithWebIdentityResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><AssumeRoleWithWebIdentityResult>`+
 			`<Credentials><AccessKeyId>WEB</AccessKeyId><SecretAccessKey>s</SecretAccessKey><Expiration>2999-01-01T00:00:00Z</Expiration>`+
 			`</Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>`)
 	case path == "/container":
 		fmt.Fprintf(w, role, "CONTAINER")
 	case path == "/latest/api/token", path == "/latest/meta-data/iam/security-credentials/":
+		w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
 		io.WriteString(w, "role")
 	case path == "/latest/meta-data/iam/security-credentials/role":
 		fmt.Fprintf(w, role, "HOST")
@@ -143,13 +150,23 @@ const (
 func TestSettings(t *testing.T) {
 	for _, c := range []struct{ name, env, config, credentials, want string }{
 		{"environment", envKeys + envWeb + envContainer, "[default]\nrole_arn = r", "[default]" + profileKeys, "ENV/env"},
-		{"default profile", envWeb + envContainer, "", "[default]" + profileKeys, "PROFILE/env"},
+		{"default profile", envContainer, "", "[default]" + profileKeys, "PROFILE/env"},
 		{"named profile", "AWS_PROFILE=p", "", "[p]" + profileKeys, "PROFILE/env"},
 		{"AWS_DEFAULT_PROFILE", "AWS_DEFAULT_PROFILE=p", "[profile p]" + profileKeys, "", "PROFILE/env"},
 		{"process", "", "[default]\ncredential_process = cat $DIR/process", "", "PROCESS/env"},
-		{"web identity", envWeb + envContainer, "", "[other]" + profileKeys, "WEB/env"},
+		{"process without arguments", "", "[default]\ncredential_process = $DIR/'count args'", "", "ARGS0/env"},
+		{"quoted argument", "", "[default]\ncredential_process = $DIR/'count args' --item \"backup key\"", "", "ARGS2/env"},
+		{"shell", "", "[default]\ncredential_process = sh -c 'cat $DIR/process'", "", "PROCESS/env"},
+		{"profile with a dot", "AWS_PROFILE=p.backup", "[profile p.backup]\ncredential_process = cat $DIR/process", "[p]" + profileKeys, "PROCESS/env"},
+		{"hash in a value", "", "", "[default]\naws_access_key_id = A#B\naws_secret_access_key = s", "A#B/env"},
+		{"names in capitals", "", "", "[default]" + strings.ToUpper(profileKeys), "PROFILE/env"},
+		{"assumed role", "AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = base", "[base]" + profileKeys, "ASSUMED/env"},
+		{"web identity without a region", envWeb + "AWS_REGION=", "", "", "WEB/us-east-1"},
+		{"endpoint in services", envKeys + "AWS_ENDPOINT_URL=",
+			"[default]\nendpoint_url = invalid\nservices = s\n[services s]\ns3 =\n  endpoint_url = $URL", "", "ENV/env"},
+		{"web identity", envWeb + envContainer, "", "[default]" + profileKeys, "WEB/env"},
 		{"container", envContainer, "", "", "CONTAINER/env"},
-		{"instance", "AWS_SHARED_CREDENTIALS_FILE=$DIR/absent", "", "", "HOST/env"},
+		{"instance", "AWS_SHARED_CREDENTIALS_FILE=", "", "", "HOST/env"},
 		{"profile with only a region", "AWS_PROFILE=p AWS_REGION=", "[profile p]\nregion = file", "", "HOST/file"},
 		{"endpoint in the profile", envKeys + "AWS_ENDPOINT_URL=", "[default]\nendpoint_url = $URL\nregion = file", "", "ENV/env"},
 		{"endpoint in both", envKeys, "[default]\nendpoint_url = invalid\nservices = s", "", "ENV/env"},
@@ -174,24 +191,26 @@ func TestBadSettings(t *testing.T) {
 		{"AWS_PROFILE=bsae", "", "[base]" + profileKeys, `AWS_PROFILE names the profile "bsae", which does not exist`},
 		{"AWS_PROFILE=bsae" + envKeys, "", "", "does not exist"},
 		{"AWS_DEFAULT_PROFILE=p", "[p]" + profileKeys, "", "or [profile p] to"},
-		{"AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = base", "[base]" + profileKeys, `role_arn in the AWS profile "p" is not supported`},
-		{"", "[default]\nrole_arn = r", "[default]" + profileKeys, "role_arn in the AWS profile"},
-		{"", "[default]\nlogin_session = s", "", "login_session in the AWS profile"},
-		{"", "", "[default]\naws_access_key_id = PROFILE", "must both be set"},
-		{"", "", "[default]\naws_access_key = PROFILE\naws_secret_key = hushhush", "the secret access key is missing"},
-		{"", "", "[default]\naws_access_key_id = PROFILE\nhushhush\n", "not a valid AWS configuration file"},
-		{"", "[default]\ncredential_process = cat $DIR/absent", "", "credential_process: exit status 1: cat:"},
-		{"", "[default]\nsso_start_url = u\nsso_account_id = 1\nsso_role_name = r", "", "aws sso login"},
+		{"AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = bsae", "[base]" + profileKeys, "of profile bsae"},
+		{"AWS_EC2_METADATA_DISABLED=true", "[default]\nrole_arn = r", "", `cannot get credentials from the AWS profile "default"`},
+		{"", "[default]\nlogin_session = s", "", "login"},
+		{"", "", "[default]\naws_access_key_id = PROFILE", "partial credentials"},
+		{"", "", "[default]\naws_access_key_id = PROFILE\nhushhush\n", "partial credentials"},
+		{"AWS_SHARED_CREDENTIALS_FILE=~/credentials" + envContainer, "", "[default]" + profileKeys, "change AWS_SHARED_CREDENTIALS_FILE"},
+		{"AWS_CONFIG_FILE=$DIR/absent", "", "", "change AWS_CONFIG_FILE"},
+		{"", "[default]\ncredential_process = echo hushhush", "", "credential_process: invalid character"},
+		{"", "[default]\ncredential_process = cat $DIR/absent", "", "credential_process: exit status 1"},
+		{"", "[default]\nsso_start_url = u\nsso_region = r\nsso_account_id = 1\nsso_role_name = r", "", "aws sso login"},
 		{"AWS_CONFIG_FILE=$DIR", "", "", "is a directory"},
 		{"AWS_ACCESS_KEY_ID=ENV", "", "", "AWS_SECRET_ACCESS_KEY is not"},
 		{"AWS_SECRET_ACCESS_KEY=hushhush", "", "", "AWS_ACCESS_KEY_ID is not"},
 		{"AWS_ROLE_ARN=r", "", "", "without AWS_WEB_IDENTITY_TOKEN_FILE"},
-		{"AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/absent", "", "", "absent: no such file"},
+		{"AWS_ROLE_ARN=r AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/absent", "", "", "absent: no such file"},
 		{noEndpoint, "[default]\nendpoint_url = host:9000", "", `endpoint_url in the AWS profile "default" is not a URL`},
 		{noEndpoint, "[default]\nservices = s", "", "services in the AWS profile"},
 		{noEndpoint + "AWS_USE_FIPS_ENDPOINT=true", "", "", "AWS_USE_FIPS_ENDPOINT is not supported"},
 		{"", "[default]\nignore_configured_endpoint_urls = true", "", "ignore_configured_endpoint_urls in the AWS profile"},
-		{"AWS_ENDPOINT_URL=https://localhost:0", "[default]\nca_bundle = $DIR/token", "", "ca_bundle in the AWS profile"},
+		{"AWS_ENDPOINT_URL=https://localhost:0", "[default]\nca_bundle = $DIR/token", "", "CA bundle"},
 	} {
 		t.Run(c.want, func(t *testing.T) {
 			aws := startAWS(t, c.env, c.config, c.credentials)
@@ -204,6 +223,24 @@ func TestBadSettings(t *testing.T) {
 			}
 			aws.checkSigners(t)
 		})
+	}
+}
+
+// TestProcessRunsOnce: credentials without an expiry are not requested again.
+func TestProcessRunsOnce(t *testing.T) {
+	aws := startAWS(t, "", "[default]\ncredential_process = $DIR/'count args'", "")
+	store, err := s3.Open("s3://backups")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for range 3 {
+		if err := store.Put(t.Context(), "object", []byte("data")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if runs, err := os.ReadFile(filepath.Join(aws.dir, "count args.log")); string(runs) != "run\n" {
+		t.Errorf("the process has logged %q (%v), want one run", runs, err)
 	}
 }
 
@@ -245,9 +282,9 @@ func TestCredentialsEndpointFails(t *testing.T) {
 		wantErr      error
 		want, signer string
 	}{
-		{envContainer, http.StatusServiceUnavailable, "", archive.ErrStoreUnavailable, "FULL_URI: 503", "CONTAINER/env"},
+		{envContainer, http.StatusServiceUnavailable, "", archive.ErrStoreUnavailable, "container role: 503", "CONTAINER/env"},
 		{envContainer, http.StatusOK, `{"Expiration":"2999-01-01T00:00:00Z"}`, archive.ErrStoreDenied, "is missing", "CONTAINER/env"},
-		{envWeb, http.StatusForbidden, stsError("AccessDenied"), archive.ErrStoreDenied, "AWS_ROLE_ARN: AccessDenied: why", "WEB/env"},
+		{envWeb, http.StatusForbidden, stsError("AccessDenied"), archive.ErrStoreDenied, "AccessDenied: why", "WEB/env"},
 		{"AWS_ENDPOINT_URL=$URL/s3", http.StatusForbidden, "", archive.ErrStoreDenied, "instance role: 403", "HOST/env"},
 	} {
 		t.Run(c.want, func(t *testing.T) {
@@ -279,7 +316,7 @@ func TestProfileBreaks(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, text := range []string{"", "[default]\n", "[default]\nhushhush\n", "[default]\nrole_arn = r" + profileKeys} {
+	for _, text := range []string{"", "[default]\n", "[default]\nhushhush\n", "[default]\nrole_arn = r\nsource_profile = absent"} {
 		aws.writeFile(t, "credentials", text)
 		if _, err := store.List(t.Context(), ""); !errors.Is(err, archive.ErrStoreDenied) || strings.Contains(err.Error(), "hushhush") {
 			t.Errorf("%q: got %v, want ErrStoreDenied without the secret", text, err)
@@ -293,10 +330,12 @@ func TestProfileBreaks(t *testing.T) {
 func TestNoCredentials(t *testing.T) {
 	hangUp := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
 	defer hangUp.Close()
+	noRole := httptest.NewServer(http.NotFoundHandler())
+	defer noRole.Close()
 
 	for name, env := range map[string]string{
 		"no metadata service":  "AWS_EC2_METADATA_SERVICE_ENDPOINT=" + hangUp.URL,
-		"no role":              "AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/absent",
+		"no role":              "AWS_EC2_METADATA_SERVICE_ENDPOINT=" + noRole.URL,
 		"disabled":             "AWS_EC2_METADATA_DISABLED=true",
 		"endpoint with a path": "AWS_EC2_METADATA_DISABLED=true AWS_ENDPOINT_URL=$URL/s3",
 	} {

@@ -2,6 +2,7 @@ package s3
 
 import (
 	"cmp"
+	"context"
 	"crypto/x509"
 	"fmt"
 	"net/http"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"sync/atomic"
 
+	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/signer"
@@ -21,8 +23,6 @@ const (
 	// maxTries limits the minio client's retries to a few seconds. Package archive retries through longer outages.
 	maxTries = 5
 )
-
-var regionVariables = []string{"AWS_REGION", "AWS_DEFAULT_REGION"}
 
 // connection reaches the store that the environment and the AWS profile configure.
 type connection struct {
@@ -45,33 +45,29 @@ func (c *connection) request(send func(*minio.Client) error) error {
 }
 
 func newConnection() (*connection, error) {
-	p, err := loadProfile()
+	s, err := loadSettings(context.Background())
 	if err != nil {
 		return nil, err
 	}
-	endpoint, err := selectEndpoint(p)
+	endpoint, err := selectEndpoint(s)
 	if err != nil {
 		return nil, err
 	}
-	region, _ := p.lookup("region", regionVariables...)
-	source, err := selectCredentials(p, region)
-	if err != nil {
-		return nil, err
-	}
+	region := cmp.Or(s.env.Region, s.profile.Region)
 
 	secure := endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
 		return nil, err
 	}
-	if file, origin := p.lookup("ca_bundle", "AWS_CA_BUNDLE"); file != "" && secure {
+	if file := cmp.Or(s.env.CustomCABundle, s.profile.CustomCABundle); file != "" && secure {
 		transport.TLSClientConfig.RootCAs, err = readCAs(file)
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", origin, err)
+			return nil, fmt.Errorf("%s: %w", s.origin("ca_bundle", "AWS_CA_BUNDLE"), err)
 		}
 	}
 
-	c := &connection{credentials: &retriever{source: source, transport: transport}}
+	c := &connection{credentials: &retriever{settings: s, source: s.source()}}
 	creds := credentials.New(c.credentials)
 	client, err := newClient(endpoint, transport, creds, region)
 	if err != nil {
@@ -79,7 +75,7 @@ func newConnection() (*connection, error) {
 	}
 	c.client.Store(client)
 
-	if explicit, _ := firstVariable(regionVariables...); explicit != region {
+	if s.env.Region != region {
 		c.regionless, err = newClient(endpoint, transport, creds, "" /* region */)
 	}
 	return c, err
@@ -109,17 +105,21 @@ func newClient(endpoint *url.URL, transport http.RoundTripper, creds *credential
 }
 
 // selectEndpoint returns the URL of the store. It rejects the settings with which AWS's tools would choose another one.
-func selectEndpoint(p profile) (*url.URL, error) {
-	variable, _ := firstVariable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
-	if services, origin := p.lookup("services"); services != "" && variable == "" {
-		return nil, fmt.Errorf("%s is not supported: set AWS_ENDPOINT_URL_S3 to the object store's URL", origin)
+func selectEndpoint(s *settings) (*url.URL, error) {
+	variable := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), s.env.BaseEndpoint)
+	services := s.profile.Services.ServiceValues
+	if name := s.profile.ServicesSectionName; name != "" && len(services) == 0 && variable == "" {
+		return nil, fmt.Errorf("%s names a section that is missing or empty: add [services %s]", s.origin("services"), name)
 	}
 
-	rawURL, urlOrigin := p.lookup("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
-	if ignore, origin := p.isEnabled("ignore_configured_endpoint_urls", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"); ignore && rawURL != "" {
+	rawURL := cmp.Or(variable, services["s3"]["endpoint_url"], s.profile.BaseEndpoint)
+	urlOrigin := s.origin("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+	if aws.ToBool(cmp.Or(s.env.IgnoreConfiguredEndpoints, s.profile.IgnoreConfiguredEndpoints)) && rawURL != "" {
+		origin := s.origin("ignore_configured_endpoint_urls", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
 		return nil, fmt.Errorf("%s is not supported: remove either it or %s", origin, urlOrigin)
 	}
-	if fips, origin := p.isEnabled("use_fips_endpoint", "AWS_USE_FIPS_ENDPOINT"); fips && rawURL == "" {
+	if cmp.Or(s.env.UseFIPSEndpoint, s.profile.UseFIPSEndpoint) == aws.FIPSEndpointStateEnabled && rawURL == "" {
+		origin := s.origin("use_fips_endpoint", "AWS_USE_FIPS_ENDPOINT")
 		return nil, fmt.Errorf("%s is not supported: set AWS_ENDPOINT_URL_S3 to the FIPS endpoint of your region", origin)
 	}
 

@@ -40,7 +40,7 @@ func (b *bucket) wrapError(err error) error {
 			return fmt.Errorf("bucket %s denies anonymous access (%s): %w", b.name, code, why)
 		}
 		return fmt.Errorf("bucket %s %w (%s): check %s, and the permissions on the bucket",
-			b.name, archive.ErrStoreDenied, code, b.credentials.source.name)
+			b.name, archive.ErrStoreDenied, code, b.credentials.source)
 	}
 	if isWrongRegion(err) {
 		return fmt.Errorf("bucket %s: %w: set AWS_REGION to %s", b.name, err, cmp.Or(response.Region, "the bucket's region"))

@@ -30,6 +30,10 @@ func TestMain(m *testing.M) {
 		"HTTP_PROXY":                        proxy.URL,
 		"HTTPS_PROXY":                       proxy.URL,
 		"AWS_EC2_METADATA_SERVICE_ENDPOINT": proxy.URL,
+		"AWS_ENDPOINT_URL_STS":              proxy.URL,
+		"AWS_ENDPOINT_URL_SSO":              proxy.URL,
+		"AWS_ENDPOINT_URL_SSO_OIDC":         proxy.URL,
+		"AWS_ENDPOINT_URL_SIGNIN":           proxy.URL,
 		"AWS_CONFIG_FILE":                   os.DevNull,
 		"AWS_SHARED_CREDENTIALS_FILE":       os.DevNull,
 	} {

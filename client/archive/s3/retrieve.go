@@ -7,12 +7,12 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os/exec"
-	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"github.com/kvd-io/kvd/client/archive"
@@ -21,8 +21,6 @@ import (
 )
 
 const (
-	// retrieveTimeout bounds one attempt to get credentials over the network.
-	retrieveTimeout = 10 * time.Second
 	// retrieveRetryTime is how long transient failures are retried. Package archive retries through longer outages.
 	retrieveRetryTime = 5 * time.Second
 	// roleCheckInterval is how long a host without an instance role is assumed to stay without one.
@@ -31,8 +29,10 @@ const (
 
 var retrieveBackoff = backoff.Policy{Min: 100 * time.Millisecond, Max: time.Second}
 
-// transientSTSCodes are the errors that STS reports with status 400, although a retry may help.
-var transientSTSCodes = []string{"Throttling", "ThrottlingException", "RequestLimitExceeded", "IDPCommunicationError"}
+// retryables recognize transient errors. STS reports an unreachable identity provider with status 400.
+var retryables = append(retry.IsErrorRetryables{
+	retry.RetryableErrorCode{Codes: map[string]struct{}{"IDPCommunicationError": {}}},
+}, retry.DefaultRetryables...)
 
 // credentialsError is a failure to get credentials. It matches archive.ErrStoreUnavailable if it may be transient, and
 // otherwise archive.ErrStoreDenied. It hides its cause from errors.Is, so that a missing file is not taken for a missing object.
@@ -50,28 +50,28 @@ func (e *credentialsError) Unwrap() error {
 	return archive.ErrStoreDenied
 }
 
-// retriever is a credentials.Provider that returns either complete credentials from its source or a *credentialsError.
+// retriever adapts the SDK's provider to minio's client. It returns either complete credentials or a *credentialsError.
 // Only a host that has no source gets anonymous access. credentials.Credentials serializes the calls.
 type retriever struct {
-	source    credentialSource
-	transport http.RoundTripper
-	// reached is set once the source's endpoint has responded.
-	reached bool
-	// failed is set if the last attempt failed. A provider considers even incomplete credentials valid until they expire.
-	failed bool
-	// succeeded is set once the source has provided credentials.
-	succeeded bool
+	settings *settings
+	// source is the result of settings.source, and never changes.
+	source string
+	// current is empty if the last attempt failed.
+	current aws.Credentials
+	// reached is set once the source's endpoint has responded with an error, and succeeded once it has provided credentials.
+	reached, succeeded bool
 	// whyAnonymous is set while requests are unsigned, and explains the bucket's denials.
 	whyAnonymous  atomic.Pointer[credentialsError]
 	nextRoleCheck time.Time
 }
 
-// IsExpired implements credentials.Provider.
+// IsExpired implements credentials.Provider. The keys in a profile are reread for each request, so that they can be rotated.
 func (r *retriever) IsExpired() bool {
 	if r.whyAnonymous.Load() != nil {
 		return time.Now().After(r.nextRoleCheck)
 	}
-	return r.failed || r.source.provider == nil || r.source.provider.IsExpired()
+	keysInFile := r.settings.profile.Credentials.HasKeys() && !r.current.CanExpire
+	return keysInFile || !r.current.HasKeys() || r.current.Expired()
 }
 
 // Retrieve implements credentials.Provider.
@@ -87,9 +87,24 @@ func (r *retriever) RetrieveWithCredContext(cc *credentials.CredContext) (creden
 	deadline := time.Now().Add(retrieveRetryTime)
 	var delay time.Duration
 	for {
-		value, err := r.retrieveOnce(ctx)
-		if !errors.Is(err, archive.ErrStoreUnavailable) || time.Now().After(deadline) {
-			return value, err
+		err := r.refresh(ctx)
+		isLastAttempt := time.Now().After(deadline)
+		switch {
+		case err == nil:
+			return credentials.Value{
+				AccessKeyID:     r.current.AccessKeyID,
+				SecretAccessKey: r.current.SecretAccessKey,
+				SessionToken:    r.current.SessionToken,
+				SignerType:      credentials.SignatureV4,
+			}, nil
+		case ctx.Err() != nil:
+			return credentials.Value{}, ctx.Err()
+		case isTimeout(err) && !isLastAttempt:
+			// The SDK gives the metadata service less than a second, so one timeout does not show that there is none.
+		case r.hasNoRole(err):
+			return r.useAnonymousAccess(err), nil
+		case !isTransient(err) || isLastAttempt:
+			return credentials.Value{}, r.describe(err)
 		}
 
 		delay = retrieveBackoff.Next(delay)
@@ -99,86 +114,86 @@ func (r *retriever) RetrieveWithCredContext(cc *credentials.CredContext) (creden
 	}
 }
 
-func (r *retriever) retrieveOnce(ctx context.Context) (credentials.Value, error) {
-	if r.source.provider == nil {
-		return r.useAnonymousAccess("AWS_EC2_METADATA_DISABLED is set"), nil
+// refresh makes one attempt to set r.current.
+func (r *retriever) refresh(ctx context.Context) error {
+	r.current = aws.Credentials{}
+	// The SDK reads the files only once.
+	if r.source == r.settings.profileSource() {
+		edited, err := loadSettings(ctx)
+		if err != nil {
+			return err
+		}
+		if edited.source() != r.source {
+			return errors.New("the profile no longer has credentials")
+		}
+		r.settings = edited
 	}
 
-	attemptCtx, cancel := context.WithTimeout(ctx, retrieveTimeout)
-	defer cancel()
-
-	observer := &observingTransport{RoundTripper: r.transport}
-	value, err := r.source.provider.RetrieveWithCredContext(&credentials.CredContext{
-		Client:  &http.Client{Transport: observer},
-		Context: attemptCtx,
-	})
-	r.reached = r.reached || observer.status != 0
-	if err == nil && (value.AccessKeyID == "" || value.SecretAccessKey == "") {
-		err = errors.New("the access key ID or the secret access key is missing")
+	retrieved, err := r.settings.provider.Retrieve(ctx)
+	if err != nil {
+		r.reached = r.reached || httpStatus(err) != 0
+		return err
 	}
-	r.failed = err != nil
-
-	switch {
-	case err == nil:
-		r.succeeded = true
-		r.whyAnonymous.Store(nil)
-		return value, nil
-	case ctx.Err() != nil:
-		return credentials.Value{}, ctx.Err()
-	case r.source.isLastResort && !r.succeeded && (!r.reached || observer.status == http.StatusNotFound):
-		return r.useAnonymousAccess(fmt.Sprintf("this host has no EC2 instance role (%v)", err)), nil
+	if !retrieved.HasKeys() {
+		return errors.New("the access key ID or the secret access key is missing")
 	}
-	return credentials.Value{}, r.describe(err, observer)
+
+	r.current = retrieved
+	r.succeeded = true
+	r.whyAnonymous.Store(nil)
+	return nil
+}
+
+// hasNoRole reports whether err shows that the SDK's last resort, the instance role, does not exist on this host.
+func (r *retriever) hasNoRole(err error) bool {
+	return r.source == instanceSource && !r.succeeded && (!r.reached || httpStatus(err) == http.StatusNotFound)
 }
 
 // useAnonymousAccess returns the credentials for unsigned requests, which suffice for a public bucket.
-func (r *retriever) useAnonymousAccess(reason string) credentials.Value {
-	r.whyAnonymous.Store(&credentialsError{message: "no S3 credentials are configured, and " + reason + ": " + credentialsAdvice})
+func (r *retriever) useAnonymousAccess(cause error) credentials.Value {
+	r.whyAnonymous.Store(&credentialsError{message: fmt.Sprintf("no S3 credentials are configured, and this host has no EC2 instance role (%v): "+
+		"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE", cause)})
 	r.nextRoleCheck = time.Now().Add(roleCheckInterval)
 	return credentials.Value{SignerType: credentials.SignatureAnonymous}
 }
 
-// describe adds the details that minio's providers leave out of their errors.
-func (r *retriever) describe(err error, observer *observingTransport) *credentialsError {
+// describe names the source of an error from the SDK, and classifies it.
+func (r *retriever) describe(err error) *credentialsError {
 	cause := err.Error()
-	transient := observer.isTransient(err)
-	if sts, ok := errors.AsType[credentials.ErrorResponse](err); ok {
-		cause = sts.STSError.Code + ": " + sts.STSError.Message
-		transient = transient || slices.Contains(transientSTSCodes, sts.STSError.Code)
+	if status := httpStatus(err); status >= http.StatusBadRequest {
+		cause = fmt.Sprintf("%d %s: %s", status, http.StatusText(status), cause)
 	}
-	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		cause = fmt.Sprintf("credential_process: %v: %.500s", exit, strings.TrimSpace(string(exit.Stderr)))
+	if r.settings.profile.SSOAccountID != "" {
+		cause += ": if the session has expired, run 'aws sso login'"
 	}
-	if observer.status >= http.StatusBadRequest && !strings.Contains(cause, http.StatusText(observer.status)) {
-		cause = fmt.Sprintf("%s (HTTP status %d)", cause, observer.status)
+
+	// The SDK quotes output that it cannot parse, including any secret in it.
+	if process, ok := errors.AsType[*processcreds.ProviderError](err); ok {
+		if inner := errors.Unwrap(process.Err); inner != nil {
+			cause = "credential_process: " + inner.Error()
+		}
 	}
-	return &credentialsError{message: "cannot get credentials from " + r.source.name + ": " + cause, transient: transient}
+	return &credentialsError{message: "cannot get credentials from " + r.source + ": " + cause, transient: isTransient(err)}
 }
 
-// observingTransport records the outcome of a provider's last request, because its errors are only text.
-type observingTransport struct {
-	http.RoundTripper
-	status int
-	err    error
+// httpStatus returns the status of the response that caused err, or 0.
+func httpStatus(err error) int {
+	var response interface{ HTTPStatusCode() int }
+	if errors.As(err, &response) {
+		return response.HTTPStatusCode()
+	}
+	return 0
 }
 
-// RoundTrip implements http.RoundTripper.
-func (t *observingTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	resp, err := t.RoundTripper.RoundTrip(req)
-	t.status = 0
-	t.err = err
-	if err == nil {
-		t.status = resp.StatusCode
-	}
-	return resp, err
+func isTimeout(err error) bool {
+	netErr, ok := errors.AsType[net.Error](err)
+	return ok && netErr.Timeout()
 }
 
-// isTransient reports whether a retry may help after the provider has returned err.
-func (t *observingTransport) isTransient(err error) bool {
-	if t.err != nil {
-		return !isWrongEndpoint(t.err)
+// isTransient reports whether a retry may help after the SDK has returned err.
+func isTransient(err error) bool {
+	if isTemporary(httpStatus(err)) || errors.Is(err, io.ErrUnexpectedEOF) {
+		return true
 	}
-	_, networkFailure := errors.AsType[*net.OpError](err)
-	bodyIncomplete := networkFailure || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, context.DeadlineExceeded)
-	return isTemporary(t.status) || (t.status != 0 && bodyIncomplete)
+	return !isWrongEndpoint(err) && retryables.IsErrorRetryable(err).Bool()
 }

@@ -143,6 +143,7 @@ func (p *pod) syncVolumes() error {
 		temp := filepath.Join(dir, ".new")
 		for name, text := range files {
 			err := errors.Join(
+				os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o755),
 				os.WriteFile(temp, []byte(text), mode),
 				os.Chown(temp, 0, p.Spec.SecurityContext.FSGroup),
 				os.Rename(temp, filepath.Join(dir, name)))

@@ -89,7 +89,7 @@ env:
   - {name: KEEP, value: {{ $backup.keep | default "168h" }}}
   {{- end }}
   {{- if $hasURL }}
-  - {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/kvd/aws-credentials}
+  - {name: HOME, value: /etc/kvd} # for .aws/credentials, which may be absent, unlike a file that a variable names
   {{- end }}
   {{- if $backup.encrypted }}
   - {name: KVCTL_KEY_FILE, value: /etc/kvd/backup.key}
@@ -112,6 +112,9 @@ volumeMounts:
   projected:
     sources:
       {{- include "kvd.clientSources" (dict "root" .root "user" .user "keys" (list "aws-credentials" "backup.key")) | nindent 6 }}
+      {{- if or .root.Values.backup.url (.root.Values.restore).from }}
+      - secret: {name: {{ include "kvd.secret" .root }}, optional: true, items: [{key: aws-credentials, path: .aws/credentials}]}
+      {{- end }}
       - secret: {name: {{ .root.Values.backup.keySecretName | default (print (include "kvd.name" .root) "-backup-key") | quote }}, optional: true}
 - {name: tmp, emptyDir: {}} # the root is read-only
 {{- range .root.Values.backup.extraVolumes }}

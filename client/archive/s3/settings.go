@@ -1,0 +1,141 @@
+package s3
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/endpointcreds"
+	"github.com/aws/smithy-go/logging"
+)
+
+const (
+	// retrieveTimeout bounds one request for credentials. The SDK's cache ignores the deadline of the caller.
+	retrieveTimeout = 10 * time.Second
+	// expiryWindow is how long before their expiry credentials are replaced.
+	expiryWindow = 5 * time.Minute
+)
+
+// settings is what AWS's SDK has resolved from the environment and the shared files.
+type settings struct {
+	env      config.EnvConfig
+	profile  config.SharedConfig
+	provider aws.CredentialsProvider
+}
+
+// loadSettings requests no credentials yet. It fails where the SDK would skip a file, profile or identity that the environment
+// names, because a backup would then silently run under the host's role.
+func loadSettings(ctx context.Context) (*settings, error) {
+	env, err := config.NewEnvConfig()
+	if err != nil {
+		return nil, err
+	}
+	configFile := cmp.Or(env.SharedConfigFile, config.DefaultSharedConfigFilename())
+	credentialsFile := cmp.Or(env.SharedCredentialsFile, config.DefaultSharedCredentialsFilename())
+	err = cmp.Or(checkReadable(configFile, "AWS_CONFIG_FILE"), checkReadable(credentialsFile, "AWS_SHARED_CREDENTIALS_FILE"))
+	if err != nil {
+		return nil, err
+	}
+
+	httpClient := awshttp.NewBuildableClient().WithTimeout(retrieveTimeout)
+	cfg, err := config.LoadDefaultConfig(ctx,
+		config.WithSharedConfigFiles([]string{configFile}),
+		config.WithSharedCredentialsFiles([]string{credentialsFile}),
+		config.WithDefaultRegion(defaultRegion),
+		config.WithLogger(logging.Nop{}),
+		config.WithHTTPClient(httpClient),
+		config.WithEndpointCredentialOptions(func(o *endpointcreds.Options) { o.HTTPClient = httpClient }),
+		config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = expiryWindow }),
+		config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }), // the retriever retries
+	)
+	missing, isMissing := errors.AsType[config.SharedConfigProfileNotExistError](err)
+	if err != nil && (!isMissing || missing.Profile != env.SharedConfigProfile) {
+		return nil, fmt.Errorf("load the AWS configuration: %w", err)
+	}
+
+	s := &settings{env: env, provider: cfg.Credentials}
+	for _, source := range cfg.ConfigSources {
+		if profile, ok := source.(config.SharedConfig); ok {
+			s.profile = profile
+		}
+	}
+	if env.SharedConfigProfile != "" && s.profile.Profile == "" {
+		return nil, fmt.Errorf("%s names the profile %q, which does not exist: add [%[2]s] to %s, or [profile %[2]s] to %[4]s",
+			firstSetVariable("AWS_PROFILE", "AWS_DEFAULT_PROFILE"), env.SharedConfigProfile, credentialsFile, configFile)
+	}
+	return s, s.checkVariablePairs()
+}
+
+// checkReadable checks a shared file. Unless the variable names it, it may be absent, or in a home directory that is
+// inaccessible, as with systemd's ProtectHome.
+func checkReadable(path, variable string) error {
+	_, err := os.Stat(path)
+	if found := err == nil; !found && os.Getenv(variable) == "" {
+		return nil
+	}
+	if _, err := os.ReadFile(path); err != nil {
+		return &credentialsError{message: fmt.Sprintf("%v: make the file readable, or change %s", err, variable)}
+	}
+	return nil
+}
+
+// checkVariablePairs rejects an identity of which the environment has only one half.
+func (s *settings) checkVariablePairs() error {
+	id := firstSetVariable("AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY")
+	secret := firstSetVariable("AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY")
+	switch {
+	case id != "" && secret == "":
+		return fmt.Errorf("%s is set, but AWS_SECRET_ACCESS_KEY is not: set both or neither", id)
+	case id == "" && secret != "":
+		return fmt.Errorf("%s is set, but AWS_ACCESS_KEY_ID is not: set both or neither", secret)
+	case s.env.RoleARN != "" && (s.source() == containerSource || s.source() == instanceSource):
+		return errors.New("AWS_ROLE_ARN is not supported without AWS_WEB_IDENTITY_TOKEN_FILE: set both or neither")
+	}
+	return nil
+}
+
+const (
+	containerSource = "the container role"
+	instanceSource  = "the EC2 instance role"
+)
+
+// source names the source of credentials that the SDK has selected.
+func (s *settings) source() string {
+	switch {
+	case s.env.Credentials.HasKeys():
+		return "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+	case s.env.WebIdentityTokenFilePath != "":
+		return "the web identity in AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN"
+	case aws.IsCredentialsProvider(s.provider, (*endpointcreds.Provider)(nil)):
+		return containerSource
+	case aws.IsCredentialsProvider(s.provider, (*ec2rolecreds.Provider)(nil)):
+		return instanceSource
+	}
+	return s.profileSource()
+}
+
+func (s *settings) profileSource() string {
+	return fmt.Sprintf("the AWS profile %q", s.profile.Profile)
+}
+
+// origin names the variable, or else the key of the profile, from which a setting comes.
+func (s *settings) origin(key string, variables ...string) string {
+	return cmp.Or(firstSetVariable(variables...), key+" in "+s.profileSource())
+}
+
+// firstSetVariable returns the name of the first environment variable that is not empty, or "".
+func firstSetVariable(names ...string) string {
+	for _, name := range names {
+		if os.Getenv(name) != "" {
+			return name
+		}
+	}
+	return ""
+}
