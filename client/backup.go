@@ -401,7 +401,8 @@ func (a *Admin) openShards(ctx context.Context) error {
 }
 
 // Import writes keys with their original revisions into a closed cluster, without their leases. A key with an
-// Expiry that is not Leased expires at that time, which requires feature level 6.
+// Expiry that is not Leased expires at that time, which requires feature level 6. Version must be 1 if CreateRevision
+// equals ModRevision, and higher otherwise. Any other key fails with ErrInvalid.
 func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
 	if err != nil {

@@ -1,21 +1,24 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // DiskCheck is the result of CheckDisk for a node.
 type DiskCheck struct {
 	Node string
-	// Err is the error if the node was not checked completely.
+	// Err is the error if the node was not checked completely, or if its Raft log is corrupt.
 	Err      error
 	Replicas []ReplicaCheck
 	// SyncP50 and SyncP99 are latency percentiles of a small write with fsync.
@@ -44,8 +47,9 @@ func (d DiskCheck) OK() bool {
 	return true
 }
 
-// CheckDisk has all nodes verify every record of every replica and measure their disk latency. This can take a long
-// time, so there is no default timeout. Corruption and unreachable nodes are reported in the result, not as errors.
+// CheckDisk has all nodes verify every record of every replica and their Raft logs, and measure their disk latency. This
+// can take a long time, so there is no default timeout. If the connection to a node breaks, its check starts over.
+// Corruption and unreachable nodes are reported in the result, not as errors.
 // Errors: ErrUnavailable if no node returns the cluster map, ErrClosed and ctx.Err().
 func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	m, err := a.ClusterMap(ctx)
@@ -65,8 +69,30 @@ func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	return checks, nil
 }
 
+// After a lost connection, a node's check is retried for about as long as a restart takes.
+const (
+	checkDiskRetries = 5
+	checkDiskPause   = time.Second
+)
+
 func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) error {
-	err := a.client.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.checkDiskOnce(ctx, n, d)
+	if errors.Is(err, cluster.ErrConnBroken) {
+		for range checkDiskRetries {
+			if notify.Pause(ctx, checkDiskPause) != nil {
+				break
+			}
+			err = a.checkDiskOnce(ctx, n, d)
+			if !errors.Is(err, cluster.ErrConnBroken) && !errors.Is(err, cluster.ErrNotSent) {
+				break
+			}
+		}
+	}
+	return cmp.Or(err, d.Err)
+}
+
+func (a *Admin) checkDiskOnce(ctx context.Context, n *cluster.Node, d *DiskCheck) error {
+	return a.client.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) error {
 		stream, err := kvdpb.NewClusterClient(conn).CheckDisk(ctx, &kvdpb.CheckDiskRequest{Header: a.client.cluster.Header(0)})
 		for err == nil {
 			var resp *kvdpb.CheckDiskResponse
@@ -81,15 +107,16 @@ func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) er
 		}
 		return err
 	})
-	if err != nil {
-		return err
-	}
-	return d.Err
 }
 
 // add merges a response, which describes either one replica or the disk itself.
 func (d *DiskCheck) add(resp *kvdpb.CheckDiskResponse) {
 	if resp.Shard != nil {
+		// An earlier attempt may have checked the replica. Its faults stay, even if they have been repaired since.
+		if slices.ContainsFunc(d.Replicas, func(r ReplicaCheck) bool { return r.Shard == *resp.Shard && len(r.Faults) > 0 }) {
+			return
+		}
+		d.Replicas = slices.DeleteFunc(d.Replicas, func(r ReplicaCheck) bool { return r.Shard == *resp.Shard })
 		d.Replicas = append(d.Replicas, ReplicaCheck{
 			Shard:   *resp.Shard,
 			Records: resp.Records,

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 
@@ -36,6 +37,14 @@ func Decode(data []byte, e *logpb.Entry) error {
 		return err
 	}
 	return unmarshal(body, e)
+}
+
+// VerifyChecksum returns ErrChecksum if an entry has changed since it was encoded. An entry of an unknown format passes.
+func VerifyChecksum(data []byte) error {
+	if _, err := verifyEntry(data); errors.Is(err, ErrChecksum) {
+		return err
+	}
+	return nil
 }
 
 // verifyEntry checks the header and the checksum, and returns the message.

@@ -135,7 +135,7 @@ type Config struct {
 	// Retention limits how much a shard retains: MVCC history, deduplication records, and log entries for lagging
 	// followers.
 	Retention shard.Retention
-	// ScrubInterval is how often the node verifies each of its data files in the background. The replicas of each shard are
+	// ScrubInterval is how often the node verifies its data files and Raft log in the background. The replicas of each shard are
 	// compared every 24 intervals. The default is one hour.
 	ScrubInterval time.Duration
 	// VerifyAtStartBytes is the total size of the data files that the node verifies before it opens them. It verifies the

@@ -63,6 +63,7 @@ type collector struct {
 
 	// Corruption.
 	corrupt    *prometheus.Desc
+	logCorrupt *prometheus.Desc
 	repairs    *prometheus.Desc
 	differing  *prometheus.Desc
 	unverified *prometheus.Desc
@@ -134,7 +135,8 @@ func newCollector(n *Node) *collector {
 		history: desc("kvd_history_kept_bytes",
 			"Bytes of overwritten and deleted versions that are still readable, counted since the node started."),
 		corrupt:    labelled("kvd_replicas_corrupt", "Corrupt replicas on this node that are waiting to be repaired."),
-		repairs:    labelled("kvd_replicas_repaired", "Repairs of corrupt replicas on this node in the last 24 hours."),
+		logCorrupt: labelled("kvd_log_corrupt", "1 if this node's Raft log is corrupt, and the node is waiting to rebuild itself."),
+		repairs:    labelled("kvd_replicas_repaired", "Repairs of corrupt replicas on this node in the last 24 hours. A rebuild counts as one."),
 		unverified: labelled("kvd_replicas_unverified", "Replicas whose data files have not been verified since the node started."),
 		differing: labelled("kvd_shards_differing",
 			"Shards whose replicas differed without a majority when this node last compared them."),
@@ -154,7 +156,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.expiredKeys, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
-		c.corrupt, c.repairs, c.differing, c.unverified,
+		c.corrupt, c.logCorrupt, c.repairs, c.differing, c.unverified,
 	} {
 		ch <- d
 	}
@@ -177,7 +179,12 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	gauge(c.unfinalized, unfinalized)
 
 	gauge(c.corrupt, float64(len(c.node.quarantine.pendingShards())))
-	gauge(c.repairs, float64(len(c.node.quarantine.recentRepairs())))
+	logCorrupt := 0.0
+	if c.node.logScrubber.corruption() != nil {
+		logCorrupt = 1
+	}
+	gauge(c.logCorrupt, logCorrupt)
+	gauge(c.repairs, float64(len(c.node.recentRepairs())))
 	gauge(c.differing, float64(len(c.node.comparer.differingShards())))
 	gauge(c.unverified, float64(len(c.node.unverifiedReplicas())))
 

@@ -101,7 +101,7 @@ type Config struct {
 	// LogCacheBytes limits the caches of all Raft logs together; default: only the limit of each log applies.
 	LogCacheBytes int64
 
-	// ScrubInterval is how often each data file is verified while the node runs; default: DefaultScrubInterval.
+	// ScrubInterval is how often each data file and the log are verified while the node runs; default: DefaultScrubInterval.
 	ScrubInterval time.Duration
 	// VerifyAtStartBytes is store.BudgetConfig.OpenVerifyBytes.
 	VerifyAtStartBytes int64

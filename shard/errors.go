@@ -21,6 +21,8 @@ var (
 	ErrStopping = replica.ErrStopping
 	// ErrFailed means that the node's disk can no longer be trusted.
 	ErrFailed = errors.New("disk has failed")
+	// ErrRebuild means that the node has stopped because its Raft log is corrupt. It rebuilds itself when it is opened again.
+	ErrRebuild = errors.New("the node has to restart to rebuild itself")
 	// ErrReplaced means that the node has stopped because a shard's leader is missing acknowledged writes.
 	ErrReplaced = raftlog.ErrReplaced
 	// ErrOutcomeUnknown means that a write may have been executed, or may still be executed.
@@ -54,6 +56,8 @@ var (
 	ErrRejected = meta.ErrRejected
 	// ErrTooOld means that the cluster uses features that this binary does not support.
 	ErrTooOld = meta.ErrTooOld
+
+	errOutvoted = errors.New("it has lost a comparison")
 )
 
 // NotLeaderError means that this replica does not lead its shard. Nothing was done.

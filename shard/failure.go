@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvd-io/kvd/shard/raftlog"
 )
 
 // failure is the permanent failure of a node, after which it serves nothing.
@@ -26,6 +28,9 @@ func (n *Node) fail(err error) {
 			errors.Is(err, ErrReplaced) ||
 			errors.Is(err, ErrTwin) ||
 			errors.Is(err, ErrTooOld)
+		if raftlog.IsCorruption(err) {
+			err = fmt.Errorf("%w; %w", err, ErrRebuild)
+		}
 		if !unrelatedToDisk {
 			err = fmt.Errorf("%w: %w", ErrFailed, err)
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -229,7 +230,7 @@ func TestDiskFails(t *testing.T) {
 	})
 }
 
-// TestLostLog: a node without its log does not start, because it could vote twice in one term.
+// TestLostLog: a node without its log returns only under a new incarnation, because it could vote twice in one term.
 func TestLostLog(t *testing.T) {
 	t.Run("node", func(t *testing.T) { testLostLog(t, raftlog.Node, "log") })
 	t.Run("boltdb", func(t *testing.T) { testLostLog(t, raftlog.Bolt, filepath.Join("shard-1", "log.db")) })
@@ -249,6 +250,7 @@ func testLostLog(t *testing.T, kind raftlog.Kind, path string) {
 			return nil
 		})
 
+		old := c.nodes["n3"].ownMapEntry().Incarnation
 		c.close("n3")
 		path := filepath.Join(c.dir, "n3", path)
 		if _, err := os.Stat(path); err != nil {
@@ -258,14 +260,14 @@ func testLostLog(t *testing.T, kind raftlog.Kind, path string) {
 			t.Fatal(err)
 		}
 
-		c.listeners["n3"] = c.net.listen("n3")
-		n, err := Open(t.Context(), c.config("n3"))
-		delete(c.listeners, "n3")
-		if !errors.Is(err, raftlog.ErrLost) {
-			t.Errorf("start without its log: %v, want ErrLost", err)
+		c.start("n3")
+		n := c.nodes["n3"]
+		if err := n.logScrubber.corruption(); !errors.Is(err, raftlog.ErrLost) || len(n.Replicas()) > 0 {
+			t.Errorf("start without its log: got %v and %d replicas, want ErrLost and none", err, len(n.Replicas()))
 		}
-		if err == nil {
-			_ = n.Close(t.Context())
+		c.awaitReady()
+		if !slices.Contains(n.Map().Removed, old) {
+			t.Errorf("got the retired incarnations %v, want %d", n.Map().Removed, old)
 		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
@@ -45,6 +46,7 @@ const (
 //	late founder  the same, with Late set
 //	joined later  not OutsideCluster, and FirstReplica is above 0
 //	removed       OutsideCluster, with a ClusterID
+//	rebuilding    the same, with a Predecessor; never stored
 type identity struct {
 	Format int    `json:"format"`
 	Node   string `json:"node"`
@@ -83,6 +85,10 @@ type identity struct {
 	// WrongClusterReason is set if the node bootstrapped a cluster alone although it belongs to another one. It holds the
 	// explanation for operators, and makes the data directory unusable.
 	WrongClusterReason string `json:"beside,omitempty"`
+	// Predecessor is set while the logs and replicas in the directory belong to an earlier incarnation; see rebuild.go.
+	Predecessor *identity `json:"predecessor,omitempty"`
+	// RebuiltAt is when this incarnation replaced one with a corrupt log, if it did.
+	RebuiltAt time.Time `json:"rebuilt_at,omitzero"`
 }
 
 // directory is an open, locked data directory.
@@ -208,15 +214,11 @@ func (d *directory) loadIdentity(cfg Config) error {
 	if err != nil {
 		return fmt.Errorf("read identity: %w", err)
 	}
-	if err := json.Unmarshal(data, &d.identityAtStart); err != nil {
-		return fmt.Errorf("%w: %s is not readable (%w); restore it, or start with an empty directory under a new name",
-			ErrCorruptDir, filepath.Join(d.path, identityFile), err)
+	if err := d.parseIdentity(data); err != nil {
+		return err
 	}
 
 	switch {
-	case d.identityAtStart.Format < 1 || d.identityAtStart.Format > identityFormat:
-		return fmt.Errorf("%w: %s has format %d, but this binary supports only formats up to %d",
-			ErrForeignDir, d.path, d.identityAtStart.Format, identityFormat)
 	case d.identityAtStart.Node != cfg.Node:
 		return fmt.Errorf("%w: %s belongs to node %q, not %q", ErrForeignDir, d.path, d.identityAtStart.Node, cfg.Node)
 	case d.identityAtStart.Incarnation == 0 || !d.identityAtStart.Plan.Valid():
@@ -236,6 +238,19 @@ func (d *directory) loadIdentity(cfg Config) error {
 	return nil
 }
 
+// parseIdentity sets identityAtStart.
+func (d *directory) parseIdentity(data []byte) error {
+	if err := json.Unmarshal(data, &d.identityAtStart); err != nil {
+		return fmt.Errorf("%w: %s is not readable (%w); restore it, or start with an empty directory under a new name",
+			ErrCorruptDir, filepath.Join(d.path, identityFile), err)
+	}
+	if d.identityAtStart.Format < 1 || d.identityAtStart.Format > identityFormat {
+		return fmt.Errorf("%w: %s has format %d, but this binary supports only formats up to %d",
+			ErrForeignDir, d.path, d.identityAtStart.Format, identityFormat)
+	}
+	return nil
+}
+
 func (d *directory) readIdentity() ([]byte, error) {
 	f, err := d.fs.OpenFile(filepath.Join(d.path, identityFile), os.O_RDONLY, 0)
 	if err != nil {
@@ -245,12 +260,16 @@ func (d *directory) readIdentity() ([]byte, error) {
 	return io.ReadAll(io.LimitReader(f, maxIdentityBytes))
 }
 
-func (d *directory) createIdentity(cfg Config) error {
+func newIncarnation() uint64 {
 	var random [8]byte
-	rand.Read(random[:]) // never fails
+	rand.Read(random[:])                             // never fails
+	return binary.LittleEndian.Uint64(random[:]) | 1 // never 0
+}
+
+func (d *directory) createIdentity(cfg Config) error {
 	d.identityAtStart = identity{
 		Node:           cfg.Node,
-		Incarnation:    binary.LittleEndian.Uint64(random[:]) | 1, // never 0
+		Incarnation:    newIncarnation(),
 		Plan:           planOf(cfg),
 		OutsideCluster: true,
 	}
@@ -309,8 +328,12 @@ func (d *directory) changeIdentity(edit func(*identity)) error {
 	next := *d.identity.Load()
 	edit(&next)
 	next.Format = next.format()
-	if err := d.saveIdentity(next); err != nil {
-		return err
+
+	// Until the cluster admits a node that rebuilds itself, the directory remains its predecessor's.
+	if !next.awaitsRebuild() {
+		if err := d.saveIdentity(next); err != nil {
+			return err
+		}
 	}
 	d.identity.Store(&next)
 	return nil
@@ -325,6 +348,9 @@ func (d *directory) recordPermissionsRevision(revision uint64) error {
 }
 
 func (id *identity) isRemoved() bool { return id.OutsideCluster && id.ClusterID != "" }
+
+// awaitsRebuild reports whether the node has a corrupt log, and its cluster has not admitted the new incarnation yet.
+func (id *identity) awaitsRebuild() bool { return id.Predecessor != nil && id.FirstReplica == 0 }
 
 // needsMap reports whether the node needs the cluster map to determine its replicas. Otherwise its plan is enough.
 func (id *identity) needsMap() bool {
@@ -377,19 +403,34 @@ func (d *directory) write(name string, data []byte) error {
 	return f.Close()
 }
 
+// storeConfig returns the configuration for work on the data file of a closed replica.
+func (d *directory) storeConfig(shard uint32, logger *slog.Logger) store.Config {
+	return store.Config{Path: replica.StorePath(d.path, shard), FS: d.fs, Logger: logger, Shard: shard}
+}
+
+// lockStoppedNode locks a data directory for an offline command.
+func lockStoppedNode(dir string) (*directory, error) {
+	d := &directory{fs: vfs.OS, path: dir}
+	if _, err := d.readIdentity(); err != nil {
+		return nil, fmt.Errorf("%s is not a kvd data directory: %w", dir, err)
+	}
+	return d, d.lockDir()
+}
+
+func stoppedNodeLogs(dir string) raftlog.Config {
+	return raftlog.Config{Dir: dir, SegmentBytes: DefaultRetention.LogBytes / segmentsPerLog}
+}
+
 // MigrateLog converts the Raft logs of a stopped node to another kind, and returns their number. The node can be
 // started again even if the migration was interrupted.
 func MigrateLog(dir string, to raftlog.Kind) (copied int, err error) {
-	d := &directory{fs: vfs.OS, path: dir}
-	if _, err := d.readIdentity(); err != nil {
-		return 0, fmt.Errorf("%s is not a kvd data directory: %w", dir, err)
-	}
-	if err := d.lockDir(); err != nil {
+	d, err := lockStoppedNode(dir)
+	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, d.close()) }()
 
-	shards, err := raftlog.Migrate(raftlog.Config{Dir: dir, SegmentBytes: DefaultRetention.LogBytes / segmentsPerLog}, to)
+	shards, err := raftlog.Migrate(stoppedNodeLogs(dir), to)
 	if err != nil {
 		return 0, fmt.Errorf("migrate logs: %w", err)
 	}

@@ -18,8 +18,12 @@ import (
 // methodIntegrity sends a peerpb.IntegrityRequest, and returns an IntegrityReply.
 const methodIntegrity uint8 = 15
 
+// probeTimeout limits the wait for the state of the other replicas. A node that has just started has to connect first.
+const probeTimeout = 2 * time.Second
+
 // integrity exchanges the messages with which the replicas of a shard check and repair each other. scrub.go finds corruption
-// in the local files, compare.go finds differences between replicas, and repair.go replaces a corrupt file.
+// in the local files, compare.go finds differences between replicas, and repair.go replaces a corrupt file. A node
+// with a corrupt log is rebuilt as a whole: see logscrub.go and rebuild.go.
 type integrity struct {
 	node   *Node
 	copies outgoingCopies
@@ -96,6 +100,24 @@ func (in *integrity) callAll(ctx context.Context, nodes []string, req *peerpb.In
 	return peers
 }
 
+// probe returns the state of a shard's replicas on some nodes.
+func (in *integrity) probe(ctx context.Context, shard uint32, nodes []string) []peerIntegrity {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	return in.callAll(ctx, nodes, &peerpb.IntegrityRequest{Shard: shard})
+}
+
+// hasVerifiedMajority reports whether most of the voters are among the peers, and have verified data files.
+func hasVerifiedMajority(peers []peerIntegrity, voters []string) bool {
+	verified := 0
+	for _, peer := range peers {
+		if peer.isVerified() && slices.Contains(voters, peer.node) {
+			verified++
+		}
+	}
+	return 2*verified > len(voters)
+}
+
 // serve handles methodIntegrity.
 func (in *integrity) serve(ctx context.Context, from string, body []byte) ([]byte, error) {
 	req := new(peerpb.IntegrityRequest)
@@ -119,7 +141,7 @@ func (in *integrity) serve(ctx context.Context, from string, body []byte) ([]byt
 		reply.Basis, reply.Hash, err = hashForComparison(ctx, r, op.Compare)
 	case *peerpb.IntegrityRequest_Outvoted:
 		if op.Outvoted.Number == reply.Number {
-			r.Store().MarkCorrupt(op.Outvoted.Reason)
+			r.Store().MarkCorrupt(fmt.Errorf("%w: %s", errOutvoted, op.Outvoted.Reason))
 		}
 	}
 	if err != nil {
@@ -143,7 +165,7 @@ func (in *integrity) localState(shard uint32) (*Replica, *peerpb.IntegrityReply)
 		State:     peerpb.IntegrityReply_STATE_UNVERIFIED,
 		Number:    r.Member().Number,
 		LastIndex: r.Group().Status().LastIndex,
-		Stopping:  n.declineLead.has(declineStopping),
+		Stopping:  n.declineLead.has(declineStopping) || n.logScrubber.leaving.Load(),
 	}
 	if r.Store().Verified() {
 		reply.State = peerpb.IntegrityReply_STATE_VERIFIED
@@ -186,15 +208,44 @@ func (n *Node) CorruptShards() map[uint32]error {
 	return causes
 }
 
-// IntegrityWarnings describes the recent repairs, the replicas that differ, and the files that are not verified yet.
+// repeatedRepairs is the number of repairs within incidentWindow from which a disk counts as failing. The alerting rules have it too.
+const repeatedRepairs = 3
+
+// recentRepairs describes the repairs within incidentWindow. The last rebuild counts as one.
+func (n *Node) recentRepairs() (repairs []string) {
+	for _, f := range n.quarantine.recentRepairs() {
+		repairs = append(repairs, fmt.Sprintf("the replica of shard %d was found corrupt at %s, and was repaired: check the disk; see %s",
+			f.shard, f.incident.UTC().Format(time.RFC3339), repairManual))
+	}
+	if at := n.dir.identity.Load().RebuiltAt; n.cfg.WallClock().Sub(at) <= incidentWindow {
+		repairs = append(repairs, fmt.Sprintf("the Raft log was corrupt, so the node began to rebuild itself at %s: check the disk; see %s",
+			at.UTC().Format(time.RFC3339), rebuildManual))
+	}
+	return repairs
+}
+
+// IntegrityWarnings describes the recent repairs, a corrupt log, and the replicas that differ, are inconsistent or are not verified yet.
 func (n *Node) IntegrityWarnings() (warnings []*kvdpb.NodeWarning) {
 	warn := func(alert, format string, args ...any) {
 		warnings = append(warnings, &kvdpb.NodeWarning{Alert: alert, Text: fmt.Sprintf(format, args...)})
 	}
 
-	for _, f := range n.quarantine.recentRepairs() {
-		warn(kvdpb.AlertReplicaRepaired, "the replica of shard %d was found corrupt at %s, and was repaired: check the disk; see %s",
-			f.shard, f.incident.UTC().Format(time.RFC3339), repairManual)
+	repairs := n.recentRepairs()
+	for _, repair := range repairs {
+		warn(kvdpb.AlertReplicaRepaired, "%s", repair)
+	}
+	if len(repairs) >= repeatedRepairs {
+		warn(kvdpb.AlertRepairsRepeat, "this disk has corrupted data %d times within %.0f hours: replace the disk", len(repairs), incidentWindow.Hours())
+	}
+	if err := n.logScrubber.problem(); err != nil {
+		warn(kvdpb.AlertLogCorrupt, "%v; see %s", err, rebuildManual)
+	}
+
+	// The finding itself names a key, which the caller may not be allowed to see.
+	for _, r := range n.replicas.all() {
+		if r.Store().Inconsistency() != "" {
+			warn("" /* alert */, "the data file of shard %d is inconsistent, but its checksums are valid: see the node's log, and %s", r.ID(), inconsistentManual)
+		}
 	}
 	for _, shard := range n.comparer.differingShards() {
 		warn(kvdpb.AlertReplicaCorrupt, "the replicas of shard %d differ, and no majority agrees: see %s", shard, differManual)

@@ -35,6 +35,10 @@ func (j *joiner) joinCluster(
 		if peer.clusterID != cluster || peer.outsideCluster {
 			continue
 		}
+		if obstacle := j.rebuildObstacle(ctx, peer.Node); obstacle != "" {
+			reason = obstacle
+			continue
+		}
 		if peer.isFirstRelease {
 			reason = j.checkKnownTo(ctx, peer.Node)
 			if reason == "" {

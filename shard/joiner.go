@@ -183,6 +183,9 @@ func (j *joiner) findCluster(ctx context.Context) error {
 			continue
 		}
 
+		if j.dir.identity.Load().awaitsRebuild() {
+			reason = fmt.Sprintf(rebuildWaitFormat, reason)
+		}
 		j.waitReason.Store(&reason)
 		if reason != logged && time.Since(start) >= queryLogAfter {
 			j.logger.Warn("the node has not joined a cluster: " + reason)

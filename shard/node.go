@@ -39,10 +39,12 @@ type Node struct {
 	clusterMap     *mapView
 	permissions    permissions
 	clock          *hlc.Clock
-	logs           *raftlog.Factory
+	logs           *raftlog.Factory // nil while the identity has a Predecessor
+	logConfig      raftlog.Config
+	logScrubber    *logScrubber
 	writeLatency   *latency.Window // latency of the writes to all logs
 	transport      *transport.Transport
-	replicaConfig  replica.Config // shared by all replicas; Assignment is unset
+	replicaConfig  replica.Config // shared by all replicas; Assignment and Logs are unset
 	replicas       replicas
 	stuckReplicas  replicas // could not be stopped, and still write to the logs
 	joiner         *joiner
@@ -120,9 +122,10 @@ func (n *Node) openReplica(assignment replica.Assignment) error {
 	n.clock.ObserveIssued(assignment.Recovery.Revision)
 	cfg := n.replicaConfig
 	cfg.Assignment = assignment
+	cfg.Logs = n.logs
 	r, err := replica.Open(cfg)
 	if store.IsCorruption(err) {
-		return n.quarantineFile(assignment.Shard, false /* wasVerified */, err)
+		return n.quarantineFile(assignment.Shard, err)
 	}
 	if err != nil {
 		return err
@@ -150,14 +153,14 @@ func (n *Node) closeReplica(ctx context.Context, r *Replica, checkpoint bool) er
 	}
 
 	if cause := r.Corruption(); cause != nil {
-		err = errors.Join(err, n.quarantineFile(r.ID(), r.Store().Verified(), cause))
+		err = errors.Join(err, n.quarantineFile(r.ID(), cause))
 	}
 	return err
 }
 
 // quarantineFile moves a closed replica's corrupt data file aside. If that fails, the node fails.
-func (n *Node) quarantineFile(shard uint32, wasVerified bool, cause error) error {
-	err := n.quarantine.add(shard, wasVerified, cause)
+func (n *Node) quarantineFile(shard uint32, cause error) error {
+	err := n.quarantine.add(shard, cause)
 	if err != nil {
 		n.fail(err)
 	}

@@ -6,7 +6,6 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -20,12 +19,13 @@ import (
 const (
 	// keepCorruptFor is how long a corrupt file is kept for diagnosis.
 	keepCorruptFor = 7 * 24 * time.Hour
-	// incidentWindow is how long an incident is reported, and counts toward maxIncidents.
+	// incidentWindow is how long a repair is reported.
 	incidentWindow = 24 * time.Hour
-	// maxIncidents is how many incidents a node repairs within incidentWindow. After more, its disk is considered failed.
-	maxIncidents = 2
-	// sameIncidentWithin is the time within which corruption in the files of different shards counts as one incident.
-	sameIncidentWithin = time.Minute
+
+	// outvotedSuffix names an empty file next to one that has lost a comparison. No verification can clear such a file.
+	outvotedSuffix = ".outvoted"
+	// placeholderTemp is the empty file that is about to replace a corrupt one.
+	placeholderTemp = "placeholder.tmp"
 
 	incidentTimeLayout = "20060102T150405Z"
 )
@@ -36,7 +36,7 @@ var corruptFilePattern = regexp.MustCompile(`^corrupt-shard-(\d+)-replica-(\d+)-
 type corruptFile struct {
 	shard    uint32
 	number   uint64    // number of the replica
-	incident time.Time // in whole seconds; the same for all files of one incident
+	incident time.Time // when it was found corrupt, in whole seconds
 }
 
 func (f corruptFile) name() string {
@@ -67,18 +67,17 @@ type quarantine struct {
 
 	changing sync.Mutex // held while files are moved or removed
 
-	mu            sync.Mutex        // guards the fields below; never held during disk access
-	files         []corruptFile     // oldest first
-	pending       map[uint32]error  // why each replica awaits repair, by shard
-	needed        map[uint32]uint64 // for pending shards; see peerpb.IntegrityReply.needed_index
-	startIncident time.Time         // the incident that this process has found in unverified files, or zero
+	mu      sync.Mutex        // guards the fields below; never held during disk access
+	files   []corruptFile     // oldest first
+	pending map[uint32]error  // why each replica awaits repair, by shard
+	needed  map[uint32]uint64 // for pending shards; see peerpb.IntegrityReply.needed_index
 }
 
-func openQuarantine(n *Node) (*quarantine, error) {
+func openQuarantine(dir *directory, wallClock func() time.Time, logger *slog.Logger) (*quarantine, error) {
 	q := &quarantine{
-		dir:       n.dir,
-		wallClock: n.cfg.WallClock,
-		logger:    n.logger,
+		dir:       dir,
+		wallClock: wallClock,
+		logger:    logger,
 		pending:   make(map[uint32]error),
 		needed:    make(map[uint32]uint64),
 	}
@@ -105,16 +104,28 @@ func (q *quarantine) list() []corruptFile {
 	return slices.Clone(q.files)
 }
 
-// add moves the data file of a closed replica here. wasVerified is false if the corruption may predate the start of the node.
-func (q *quarantine) add(shard uint32, wasVerified bool, cause error) error {
+// add moves the data file of a closed replica here.
+func (q *quarantine) add(shard uint32, cause error) error {
 	q.changing.Lock()
 	defer q.changing.Unlock()
 
 	f := corruptFile{
 		shard:    shard,
 		number:   q.dir.identity.Load().ReplicaNumbers[shard],
-		incident: q.incidentOf(shard, wasVerified),
+		incident: q.wallClock().Truncate(time.Second),
 	}
+	// The names of a shard's files must be unique and in order, even if the clock was set back.
+	for _, earlier := range q.list() {
+		if earlier.shard == shard && !f.incident.After(earlier.incident) {
+			f.incident = earlier.incident.Add(time.Second)
+		}
+	}
+	if errors.Is(cause, errOutvoted) {
+		if err := q.dir.write(q.path(f)+outvotedSuffix, nil /* data */); err != nil {
+			return fmt.Errorf("%w; that could not be recorded: %w", cause, err)
+		}
+	}
+
 	dataFile := replica.StorePath(q.dir.path, shard)
 	err := q.dir.fs.Rename(dataFile, q.path(f))
 	if err == nil {
@@ -129,47 +140,26 @@ func (q *quarantine) add(shard uint32, wasVerified bool, cause error) error {
 	defer q.mu.Unlock()
 	q.files = append(q.files, f)
 	q.pending[shard] = fmt.Errorf("%w; moved %s to %s", cause, dataFile, q.path(f))
-	if !wasVerified {
-		q.startIncident = f.incident
-	}
 	return nil
 }
 
-// incidentOf returns the incident to which newly found corruption belongs. One power loss can corrupt the files of many
-// shards, which are then found one after the other.
-func (q *quarantine) incidentOf(shard uint32, wasVerified bool) time.Time {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	now := q.wallClock().Truncate(time.Second)
-	if len(q.files) == 0 {
-		return now
+// newestFile returns the newest file of a shard's current replica.
+func (q *quarantine) newestFile(shard uint32) (_ corruptFile, found bool) {
+	id := q.dir.identity.Load()
+	for _, f := range slices.Backward(q.list()) {
+		if f.shard == shard && f.number == id.ReplicaNumbers[shard] && f.number >= id.FirstReplica {
+			return f, true
+		}
 	}
-
-	last := q.files[len(q.files)-1].incident
-	sameCause := now.Sub(last).Abs() < sameIncidentWithin || (!wasVerified && last.Equal(q.startIncident))
-	recurred := slices.ContainsFunc(q.files, func(f corruptFile) bool { return f.shard == shard && f.incident.Equal(last) })
-	switch {
-	case sameCause && !recurred:
-		return last
-	case !now.After(last): // the clock may have been set back
-		return last.Add(time.Second)
-	}
-	return now
+	return corruptFile{}, false
 }
 
 // awaitsRepair reports whether a shard's closed replica lacks its data file because it was corrupt. It checks the disk,
 // where an operator may have restored the file.
 func (q *quarantine) awaitsRepair(shard uint32) bool {
-	number := q.dir.identity.Load().ReplicaNumbers[shard]
-	var newest *corruptFile
-	for _, f := range q.list() {
-		if f.shard == shard && f.number == number {
-			newest = &f
-		}
-	}
-
+	newest, found := q.newestFile(shard)
 	missing := false
-	if newest != nil {
+	if found {
 		_, err := q.dir.fs.Stat(replica.StorePath(q.dir.path, shard))
 		missing = errors.Is(err, fs.ErrNotExist)
 	}
@@ -181,7 +171,7 @@ func (q *quarantine) awaitsRepair(shard uint32) bool {
 		delete(q.pending, shard)
 		delete(q.needed, shard)
 	case q.pending[shard] == nil:
-		q.pending[shard] = fmt.Errorf("shard %d: its data file is corrupt, and was moved to %s", shard, q.path(*newest))
+		q.pending[shard] = fmt.Errorf("shard %d: its data file is corrupt, and was moved to %s", shard, q.path(newest))
 	}
 	return missing
 }
@@ -222,19 +212,13 @@ func (q *quarantine) neededIndex(shard uint32) uint64 {
 	return q.needed[shard]
 }
 
-// recent returns the files of the incidents within incidentWindow, oldest first.
-func (q *quarantine) recent() []corruptFile {
-	return slices.DeleteFunc(q.list(), func(f corruptFile) bool { return q.wallClock().Sub(f.incident) > incidentWindow })
-}
-
-// recentRepairs is recent without the files of replicas that still await repair.
+// recentRepairs returns the files of the incidents within incidentWindow, oldest first, except for those that still await repair.
 func (q *quarantine) recentRepairs() []corruptFile {
-	return slices.DeleteFunc(q.recent(), func(f corruptFile) bool { return q.cause(f.shard) != nil })
-}
-
-// recentIncidents returns the number of incidents within incidentWindow.
-func (q *quarantine) recentIncidents() int {
-	return len(slices.CompactFunc(q.recent(), func(a, b corruptFile) bool { return a.incident.Equal(b.incident) }))
+	return slices.DeleteFunc(q.list(), func(f corruptFile) bool {
+		newest, _ := q.newestFile(f.shard)
+		isPending := f == newest && q.cause(f.shard) != nil
+		return isPending || q.wallClock().Sub(f.incident) > incidentWindow
+	})
 }
 
 // prune bounds the space of the files: it keeps only the newest of each shard, for keepCorruptFor, and none if the disk
@@ -264,23 +248,29 @@ func (q *quarantine) discard(f corruptFile, expired bool) error {
 	if !expired && (!exists || info.Size() == 0) {
 		return nil
 	}
-	if exists {
-		if err := q.dir.fs.Remove(q.path(f)); err != nil {
-			return err
-		}
-		q.logger.Info("deleted a corrupt data file that was kept for diagnosis", "file", q.path(f))
+	q.logger.Info("deleting a corrupt data file", "file", q.path(f))
+	if !expired {
+		return q.putPlaceholder(f)
 	}
 
-	if !expired {
-		empty, err := q.dir.fs.OpenFile(q.path(f), os.O_CREATE|os.O_WRONLY, 0o600)
-		if err != nil {
+	for _, path := range []string{q.path(f), q.path(f) + outvotedSuffix} {
+		if err := q.dir.fs.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
-		return empty.Close()
 	}
 
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.files = slices.DeleteFunc(q.files, func(other corruptFile) bool { return other == f })
 	return nil
+}
+
+// putPlaceholder gives the name of f to an empty file. That is atomic, because a crash must not lose the record that a replica
+// awaits repair. The caller holds changing.
+func (q *quarantine) putPlaceholder(f corruptFile) error {
+	temp := filepath.Join(q.dir.path, placeholderTemp)
+	if err := q.dir.write(temp, nil /* data */); err != nil {
+		return err
+	}
+	return q.dir.fs.Rename(temp, q.path(f))
 }

@@ -12,19 +12,17 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/peerpb"
-	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/shard/transport"
 	"github.com/kvd-io/kvd/store"
 )
 
 const (
-	// repairProbeTimeout limits the wait for the state of the other replicas. A node that has just started has to connect first.
-	repairProbeTimeout = 2 * time.Second
 	// peerDiscoveryTime is how long a node without a cluster map waits for peers, which dial it every second, before it
 	// concludes that it has none.
 	peerDiscoveryTime = 10 * time.Second
 
-	repairManual = "docs/operations/troubleshooting.md#a-replica-is-corrupt"
+	repairManual       = "docs/operations/troubleshooting.md#a-replica-is-corrupt"
+	inconsistentManual = "docs/operations/troubleshooting.md#a-data-file-is-inconsistent"
 )
 
 // repairer replaces the data files of corrupt replicas. The replica manager runs it.
@@ -40,10 +38,11 @@ type repairer struct {
 	node          *Node
 	loadStoredMap func(context.Context) error
 	waitsOn       atomic.Pointer[error] // why the last attempt has failed, or nil
+	reverifiedAt  map[uint32]time.Time  // by shard; see reuseOwnFile
 }
 
-// repairAll tries once to repair each corrupt replica, and calls reopen after each success. It fails the node if a replica
-// cannot be repaired.
+// repairAll tries once to repair each corrupt replica, and calls reopen after each success. A replica that cannot be
+// repaired stays closed.
 func (rp *repairer) repairAll(ctx context.Context, reopen func()) (err error) {
 	for _, shard := range rp.node.quarantine.pendingShards() {
 		repairErr := rp.repairWhileQuarantining(ctx, shard)
@@ -92,17 +91,11 @@ func (rp *repairer) repairWhileQuarantining(ctx context.Context, shard uint32) e
 	}
 }
 
-// repair copies a shard's data file from the first replica that can provide it.
+// repair copies a shard's data file from the first replica that can provide it, or else verifies the local one again.
 func (rp *repairer) repair(ctx context.Context, shard uint32) error {
 	n := rp.node
-	probeCtx, cancel := context.WithTimeout(ctx, repairProbeTimeout)
-	peers := n.integrity.callAll(probeCtx, rp.otherNodes(shard), &peerpb.IntegrityRequest{Shard: shard})
-	cancel()
+	peers := n.integrity.probe(ctx, shard, rp.otherNodes(shard))
 	if err := errors.Join(ctx.Err(), n.Err()); err != nil {
-		return err
-	}
-	if err := rp.checkRepairable(shard, peers); err != nil {
-		n.fail(err)
 		return err
 	}
 
@@ -117,6 +110,10 @@ func (rp *repairer) repair(ctx context.Context, shard uint32) error {
 
 		began := time.Now()
 		size, err := rp.copyFrom(ctx, shard, peer.node)
+		if errors.Is(err, ErrNoSpace) && hasVerifiedMajority(peers, n.Map().Replicas(shard)) {
+			n.quarantine.prune(true /* lowSpace */, func(other uint32) bool { return other != shard })
+			size, err = rp.copyFrom(ctx, shard, peer.node)
+		}
 		if err == nil {
 			n.quarantine.dropPending(shard)
 			n.logger.Warn("repaired a corrupt replica; check this node's disk", "shard", shard, "source", peer.node,
@@ -124,6 +121,13 @@ func (rp *repairer) repair(ctx context.Context, shard uint32) error {
 			return nil
 		}
 		problems = append(problems, fmt.Sprintf("copy from %s: %v", peer.node, err))
+	}
+
+	if rp.reuseOwnFile(ctx, shard) {
+		return nil
+	}
+	if err := rp.checkRepairable(shard, peers); err != nil {
+		return err
 	}
 	return fmt.Errorf("waiting for an intact replica (%s)", strings.Join(problems, "; "))
 }
@@ -144,16 +148,6 @@ func (rp *repairer) otherNodes(shard uint32) (nodes []string) {
 	return slices.DeleteFunc(slices.Compact(nodes), func(node string) bool { return node == n.cfg.Node })
 }
 
-// checkAtStart returns an error if a corrupt replica is the only one of its shard, so that the node does not start at all.
-func (rp *repairer) checkAtStart() error {
-	for _, shard := range rp.node.quarantine.pendingShards() {
-		if len(rp.otherNodes(shard)) == 0 {
-			return rp.checkRepairable(shard, nil /* peers */)
-		}
-	}
-	return nil
-}
-
 // checkRepairable returns an error with the next step for the operator if waiting cannot help a shard's corrupt replica.
 func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 	n := rp.node
@@ -161,24 +155,20 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 		return nil
 	}
 
-	const rebuild = "rebuild this node"
 	var reason, nextStep string
-	switch incidents := n.quarantine.recentIncidents(); {
+	switch {
 	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() }):
 		reason = "the shard has no intact replica"
-		nextStep = "keep this data directory, and restore the data from a backup"
+		nextStep = "keep this data directory, and try 'kvd accept-data-file' or restore the data from a backup"
 		if n.Map().Epoch == 0 && len(peers) == 0 { // without its map, the node knows only the peers that have connected
-			nextStep = "start the other nodes, if the cluster has any, and then this one. Otherwise " + nextStep
+			nextStep = "start the other nodes, if the cluster has any. Otherwise " + nextStep
 		}
-	case incidents > maxIncidents:
-		reason = fmt.Sprintf("this disk has corrupted data %d times within %.0f hours", incidents, incidentWindow.Hours())
-		nextStep = "replace the disk, and " + rebuild
 	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() && !p.predatesRepair() }):
 		reason = "no other node can send its data file"
-		nextStep = rebuild
+		nextStep = "upgrade another node, or rebuild this one"
 	case rp.intactMinorityIsBehind(shard, peers):
 		reason = "most replicas of the shard are corrupt, and the others lack acknowledged writes"
-		nextStep = "keep this data directory, stop the other corrupt replicas' nodes, and run 'kvctl recover' or restore a backup"
+		nextStep = "keep this data directory, and try 'kvd accept-data-file', or stop the corrupt replicas' nodes and run 'kvctl recover'"
 	default:
 		return nil
 	}
@@ -244,11 +234,9 @@ func (rp *repairer) copyFrom(ctx context.Context, shard uint32, source string) (
 
 	// Data must not arrive before the permissions that protect it.
 	n.permissions.ObserveRevision(source, opened.PermissionsRevision)
-	cfg := store.Config{
-		Path:   replica.StorePath(n.cfg.Dir, shard),
-		FS:     n.cfg.FS,
-		Logger: n.logger,
-		Shard:  shard,
+	cfg := n.dir.storeConfig(shard, n.logger)
+	if err := store.RemoveUnfinished(cfg); err != nil {
+		return 0, err
 	}
 	if shard != MetaShard { // the cluster map must be stored even on a full disk
 		cfg.FreeSpace = n.disk.CheckpointSpace
@@ -268,7 +256,7 @@ func (rp *repairer) problem() error {
 		return nil
 	}
 
-	err := fmt.Errorf("the replica of shard %d is corrupt, and is being repaired", shards[0])
+	err := fmt.Errorf("the replica of shard %d is corrupt, and is closed until it is repaired", shards[0])
 	if waitsOn := rp.waitsOn.Load(); waitsOn != nil {
 		err = fmt.Errorf("%w: %w", err, *waitsOn)
 	}

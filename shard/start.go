@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -65,7 +66,8 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	}
 
 	s.writeLatency = new(latency.Window)
-	s.logs, err = raftlog.OpenFactory(raftlog.Config{
+	s.logScrubber = newLogScrubber(s.Node)
+	s.logConfig = raftlog.Config{
 		Dir:             s.cfg.Dir,
 		Kind:            s.cfg.LogStore,
 		FS:              s.cfg.FS,
@@ -74,12 +76,14 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		Metrics:         raftlog.NewMetrics(s.cfg.Registry),
 		Latency:         s.writeLatency,
 		TotalCacheBytes: s.cfg.LogCacheBytes,
-	})
-	if err != nil {
-		return fmt.Errorf("open logs: %w", err)
+		VerifyCommand:   fsm.VerifyChecksum,
+		OnUnreadable:    s.logScrubber.scrubSoon,
+	}
+	if err := s.openLogsOrRebuild(ctx); err != nil {
+		return err
 	}
 
-	s.quarantine, err = openQuarantine(s.Node)
+	s.quarantine, err = openQuarantine(s.dir, s.cfg.WallClock, s.logger)
 	if err != nil {
 		return err
 	}
@@ -108,17 +112,12 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 // loadStoredMap loads the map and the permissions from the closed replica of the meta shard. If its data file is corrupt, the
 // node continues without them.
 func (s *starter) loadStoredMap(ctx context.Context) error {
-	if s.quarantine.awaitsRepair(MetaShard) {
+	if s.dir.identity.Load().awaitsRebuild() || s.quarantine.awaitsRepair(MetaShard) {
 		return nil
 	}
-	err := s.metaFollower.loadStored(ctx, store.Config{
-		Path:   replica.StorePath(s.cfg.Dir, MetaShard),
-		FS:     s.cfg.FS,
-		Logger: s.logger,
-		Shard:  MetaShard,
-	})
+	err := s.metaFollower.loadStored(ctx, s.dir.storeConfig(MetaShard, s.logger))
 	if store.IsCorruption(err) {
-		return s.quarantineFile(MetaShard, false /* wasVerified */, fmt.Errorf("shard %d: %w", MetaShard, err))
+		return s.quarantineFile(MetaShard, fmt.Errorf("shard %d: %w", MetaShard, err))
 	}
 	return err
 }
@@ -164,7 +163,7 @@ func (s *starter) listen(context.Context) error {
 	n.joiner = newJoiner(n)
 	n.slowDisk = newSlowDisk(n)
 	n.integrity = newIntegrity(n)
-	n.repairer = &repairer{node: n, loadStoredMap: s.loadStoredMap}
+	n.repairer = &repairer{node: n, loadStoredMap: s.loadStoredMap, reverifiedAt: make(map[uint32]time.Time)}
 	n.comparer = &comparer{node: n, differing: make(map[uint32]bool)}
 
 	handlers := map[uint8]transport.Handler{
@@ -197,7 +196,6 @@ func (s *starter) openReplicas(ctx context.Context) error {
 		Host:                  host{disk: n.disk, node: n, reporter: s.reporter},
 		Dir:                   n.cfg.Dir,
 		FS:                    n.cfg.FS,
-		Logs:                  n.logs,
 		Budget:                s.budget,
 		Retention:             n.diskLimits.retention,
 		MinFileBytesToRewrite: n.diskLimits.minFileBytesToRewrite,
@@ -217,7 +215,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 	if err := n.manager.reconcile(ctx); err != nil && !errors.Is(err, errOldMap) {
 		return err
 	}
-	return n.repairer.checkAtStart()
+	return nil
 }
 
 // runBackgroundWork makes the node eligible for leadership, and starts the goroutines that run until Close.
@@ -271,6 +269,8 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		n.watchFiles,
 		n.verifyFiles,
 		n.scrubFiles,
+		n.logScrubber.run,
+		n.deleteOldFiles,
 		n.comparer.run,
 		n.watchFailure,
 		n.isolation.watch,
@@ -329,6 +329,10 @@ func (n *Node) rejectionHandler() func(transport.Peer, *transport.RejectedError)
 		switch {
 		case err.Reason == peerpb.Refusal_REFUSAL_TWIN:
 			rejections.record(peer.Node, err)
+
+		// The addresses in the old files may be unreadable or outdated.
+		case id.awaitsRebuild() && peer.ClusterID == id.ClusterID:
+			n.addressBook.recordPeer(peer)
 
 		case id.OutsideCluster:
 			// Rejections are expected while the joiner searches for a cluster.

@@ -33,7 +33,7 @@ func openBlock(k, v []byte, newestFormat byte) (entryReader, error) {
 	case keyedChecksum(k, v[:checksumOffset]) != binary.BigEndian.Uint32(v[checksumOffset:]):
 		return entryReader{}, fmt.Errorf("%w: checksum does not match", ErrCorrupt)
 	case v[0] < blockFormat || v[0] > newestFormat:
-		return entryReader{}, fmt.Errorf("%w: unknown format %d", ErrCorrupt, v[0])
+		return entryReader{}, fmt.Errorf("%w: unknown format %d", errInconsistent, v[0])
 	}
 	return entryReader{rest: v[1:checksumOffset]}, nil
 }

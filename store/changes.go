@@ -315,7 +315,7 @@ func (p *changePager) addFromFile(ctx context.Context, r *fileReader) error {
 				return false, err
 			}
 			if rec.modRevision != c.rev {
-				return false, fmt.Errorf("version of key %q at %d: %w: not found", c.key, c.rev, ErrCorrupt)
+				return false, fmt.Errorf("version of key %q at %d: %w: not found", c.key, c.rev, errInconsistent)
 			}
 			rec, err = r.copyRecord(c.key, rec)
 			if err != nil {

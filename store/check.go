@@ -16,7 +16,7 @@ import (
 type CheckResult struct {
 	Records uint64   // number of checked records: live keys, old versions, changes and clients
 	Faults  []string // one line for each fault
-	Corrupt bool     // the file itself is corrupt, and the first fault says why
+	Corrupt bool     // the first fault is evidence of disk damage; all others may be the same on each replica
 }
 
 // maxFaults limits the number of reported faults, because one corrupt page can cause thousands.
@@ -46,7 +46,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	if err != nil {
 		return CheckResult{}, fmt.Errorf("check: %w", err)
 	}
-	disk := s.openDiskReader(file)
+	disk := s.openDiskReader(file, s.config.Path)
 	defer disk.close()
 
 	err = catchFaults(func() error {
@@ -61,7 +61,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 			return fmt.Errorf("structure: %w", err) // bbolt may crash when it reads corrupt pages
 		}
 		want := file.sumsOf(pinned)
-		if err := c.check(tx); err != nil || want == nil || len(c.result.Faults) > 0 {
+		if err := c.check(tx); err != nil || want == nil || c.result.Corrupt {
 			return err
 		}
 
@@ -73,15 +73,13 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	})
 	switch {
 	case err == nil:
-		c.result.Corrupt = len(c.result.Faults) > 0
 		c.checkUsage()
 	case ctx.Err() != nil:
 		return CheckResult{}, ctx.Err()
 	case errors.Is(err, ErrClosed): // the replica was removed meanwhile
 		return CheckResult{}, ErrClosed
 	default:
-		c.result.Corrupt = len(c.result.Faults) > 0 || errors.Is(err, ErrCorrupt)
-		c.addFault("%v", err)
+		c.addError(err)
 	}
 
 	for _, name := range leftovers {
@@ -146,6 +144,17 @@ func (c *checker) addFault(format string, args ...any) {
 	}
 }
 
+// addError adds a fault that may be evidence of disk damage.
+func (c *checker) addError(err error) {
+	if c.result.Corrupt || !isDiskDamage(err) {
+		c.addFault("%v", err)
+		return
+	}
+	others := c.result.Faults[:min(len(c.result.Faults), maxFaults-1)]
+	c.result.Faults = append([]string{err.Error()}, others...)
+	c.result.Corrupt = true
+}
+
 // countRecord counts one record, and periodically checks for cancellation.
 func (c *checker) countRecord() error {
 	c.result.Records++
@@ -156,7 +165,17 @@ func (c *checker) countRecord() error {
 	return nil
 }
 
+// check checks all records. The structure of the pages must have been checked.
 func (c *checker) check(tx *bbolt.Tx) error {
+	err := catchFaults(func() error { return c.checkBuckets(tx) })
+	if errors.Is(err, errInconsistent) {
+		c.addError(err)
+		return nil
+	}
+	return err
+}
+
+func (c *checker) checkBuckets(tx *bbolt.Tx) error {
 	state, err := readState(tx.Bucket(metaBucket))
 	if err != nil {
 		return err
@@ -192,25 +211,29 @@ func (c *checker) checkUsage() {
 	}
 }
 
+// ValidCreation reports whether a put can have these revisions and this version. Only the one that creates a key has version 1.
+func ValidCreation(createRevision, modRevision, version uint64) bool {
+	createdInRange := createRevision != 0 && createRevision <= modRevision
+	createsKey := createRevision == modRevision
+	return createdInRange && version != 0 && createsKey == (version == 1)
+}
+
 // checkRecordFields checks the invariants that hold for every version.
 func (c *checker) checkRecordFields(bucket string, key []byte, r record) {
 	hasContent := r.createRevision != 0 || r.lease != 0 || r.valueLength() != 0
-	createdInRange := r.createRevision != 0 && r.createRevision <= r.modRevision
-	createsKey := r.createRevision == r.modRevision
-	validCreation := createdInRange && createsKey == (r.versionNumber == 1)
 	switch {
 	case r.modRevision == 0 || r.modRevision > c.state.Revision:
 		c.addFault("%s: key %q: revision %d, last applied is %d", bucket, key, r.modRevision, c.state.Revision)
 	case r.tombstone() && hasContent:
 		c.addFault("%s: key %q: tombstone at %d with content", bucket, key, r.modRevision)
-	case !r.tombstone() && !validCreation:
+	case !r.tombstone() && !ValidCreation(r.createRevision, r.modRevision, r.versionNumber):
 		c.addFault("%s: key %q at %d: version %d, created at %d", bucket, key, r.modRevision, r.versionNumber, r.createRevision)
 	}
 
 	if r.externalLength > 0 {
 		c.externalValues[r.oldSegmentPlusOne]++
 		if _, err := c.values.copyRecord(key, r); err != nil {
-			c.addFault("%s: %v", bucket, err)
+			c.addError(fmt.Errorf("%s: %w", bucket, err))
 		}
 	}
 }
@@ -231,7 +254,7 @@ func (c *checker) checkLiveKeys(tx *bbolt.Tx) error {
 
 		r, err := decodeRecord(k, v)
 		if err != nil {
-			c.addFault("cur: %v", err)
+			c.addError(fmt.Errorf("cur: %w", err))
 			return nil
 		}
 

@@ -91,7 +91,7 @@ func (c *checker) checkHistory(tx *bbolt.Tx) error {
 		return b.ForEach(func(k, v []byte) error {
 			block, err := openHistBlock(id, k, v)
 			if err != nil {
-				c.addFault("hist/%d: %v", id, err)
+				c.addError(fmt.Errorf("hist/%d: %w", id, err))
 				return nil
 			}
 			if bytes.Equal(block.escaped, last.escaped) {
@@ -116,7 +116,7 @@ func (c *checker) checkVersions(id uint64, block *histBlock) error {
 	for {
 		rec, ok, err := block.next()
 		if err != nil {
-			c.addFault("%s: %v", bucket, err)
+			c.addError(fmt.Errorf("%s: %w", bucket, err))
 		}
 		if !ok {
 			return nil
@@ -169,7 +169,7 @@ func (c *checker) checkChanges(tx *bbolt.Tx) error {
 		cursor := newChangeCursor(b)
 		for ch, ok, err := cursor.seek(0 /* rev */, nil /* key */); ok || err != nil; ch, ok, err = cursor.next() {
 			if err != nil {
-				c.addFault("chg/%d: %v", id, err)
+				c.addError(fmt.Errorf("chg/%d: %w", id, err))
 				continue
 			}
 			if err := c.countRecord(); err != nil {

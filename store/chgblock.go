@@ -169,7 +169,7 @@ func (b *changeBlock) next() (c change, ok bool, err error) {
 func (b *changeBlock) corruptError() error {
 	b.rest = nil
 	b.begun = true
-	return fmt.Errorf("changes from key %q at %d: %w: invalid content", b.first.key, b.first.rev, ErrCorrupt)
+	return fmt.Errorf("changes from key %q at %d: %w: invalid content", b.first.key, b.first.rev, errInconsistent)
 }
 
 // changeCursor reads the changes of a segment in order. Call seek first. The keys of the changes point into the memory map

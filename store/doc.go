@@ -71,7 +71,8 @@
 // # Corruption
 //
 // Each record has a checksum, which every read verifies. Each commit also has checksums of all its pages (pagesums.go),
-// which detect lost writes and cover bbolt's own structures. verify.go describes when they are checked.
+// which detect lost writes and cover bbolt's own structures. verify.go describes when they are checked, and
+// diagnose.go tells disk damage from software faults.
 //
 // # Invariants
 //

@@ -31,6 +31,10 @@ var (
 	// ErrAborted is returned by the methods of an Install after it was aborted or installed.
 	ErrAborted = errors.New("snapshot was aborted or already installed")
 
+	// errInconsistent is an ErrCorrupt that a software fault can cause, too: a panic, or records that pass their checksums but
+	// make no sense. It would then be the same on all replicas. See isDiskDamage.
+	errInconsistent = fmt.Errorf("%w or inconsistent", ErrCorrupt)
+
 	// errFileReplaced means that the file was replaced. The caller tries again with the new file.
 	errFileReplaced = errors.New("data file has been replaced")
 )

@@ -42,6 +42,8 @@ type file struct {
 	format   atomic.Uint32
 	verified atomic.Bool // see verify.go
 
+	inconsistency atomic.Pointer[string] // see Store.Inconsistency
+
 	foreignRuns atomic.Pointer[foreignRuns]
 
 	// generation counts the calls of expireReaders, one after each commit. Pooled transactions of an earlier generation
@@ -457,7 +459,11 @@ func (f *file) catchWriteFaults(fn func() error) error {
 // recoverFault is the deferred part of catchFaults. Hot paths use it directly, because a closure would cost too much there.
 func recoverFault(err *error, prevPanicOnFault bool) {
 	debug.SetPanicOnFault(prevPanicOnFault)
-	if p := recover(); p != nil {
+	switch p := recover().(type) {
+	case nil:
+	case interface{ Addr() uintptr }: // a page of the memory map is unreadable
 		*err = fmt.Errorf("read data file: %w: %v", ErrCorrupt, p)
+	default:
+		*err = fmt.Errorf("read data file: %w: %v", errInconsistent, p)
 	}
 }

@@ -98,7 +98,7 @@ func (b *histBlock) versionAt(rev uint64) (record, error) {
 
 func (b *histBlock) corruptError() error {
 	b.rest = nil
-	return fmt.Errorf("history of %s: %w: invalid content", b.name(), ErrCorrupt)
+	return fmt.Errorf("history of %s: %w: invalid content", b.name(), errInconsistent)
 }
 
 // name describes the block in error messages.

@@ -134,17 +134,26 @@ func (i *Install) removeFromList() {
 }
 
 // verify opens the file, verifies it, reads its metadata, and closes it.
-func (i *Install) verify(ctx context.Context) error {
-	f, err := openFile(i.path, i.store.fileOptions(), false /* create */)
-	if err != nil {
+func (i *Install) verify(ctx context.Context) (err error) {
+	i.meta, err = i.store.inspectClosedFile(i.path, func(f *file) error {
+		err := f.verifyAll(ctx)
+		i.sums = f.writer.initialSums.Load()
 		return err
+	})
+	return err
+}
+
+// inspectClosedFile opens a data file that no store uses, calls inspect, and returns the file's metadata.
+func (s *Store) inspectClosedFile(path string, inspect func(*file) error) (meta SnapshotMeta, err error) {
+	f, err := openFile(path, s.fileOptions(), false /* create */)
+	if err != nil {
+		return meta, err
 	}
 
 	err = catchFaults(func() error {
-		if err := f.verifyAll(ctx); err != nil {
+		if err := inspect(f); err != nil {
 			return err
 		}
-		i.sums = f.writer.initialSums.Load()
 
 		tx, err := f.beginReadTx()
 		if err != nil {
@@ -155,13 +164,13 @@ func (i *Install) verify(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		i.meta = state.meta(tx.Size())
+		meta = state.meta(tx.Size())
 		return nil
 	})
 
 	f.retire()
 	<-f.closed
-	return errors.Join(err, f.closeErr)
+	return meta, errors.Join(err, f.closeErr)
 }
 
 // Install replaces the data file and the whole state with a finished install. It must not run while a batch is open, and

@@ -435,14 +435,19 @@ func (s *Store) acquireReader(ctx context.Context, f *file) (*fileReader, error)
 	return r, err
 }
 
-// readError handles an error from reading the file. It fails the store, unless the history was compacted or ctx is done.
-// op is a verb for the message, such as "scan".
+// readError handles an error from reading the file. It fails the store, unless the history was compacted, ctx is done, or
+// the disk is not to blame. op is a verb for the message, such as "scan".
 func (s *Store) readError(ctx context.Context, op string, err error) error {
 	canceled := ctx.Err() != nil && errors.Is(err, ctx.Err())
 	if errors.Is(err, ErrCompacted) || canceled {
 		return err
 	}
-	return s.fail(fmt.Errorf("%s shard %d: %w", op, s.config.Shard, err))
+
+	err = fmt.Errorf("%s shard %d: %w", op, s.config.Shard, err)
+	if errors.Is(err, errInconsistent) {
+		return s.diagnose(ctx, err)
+	}
+	return s.fail(err)
 }
 
 // releaseReader undoes acquireReader.

@@ -177,13 +177,13 @@ func decodeRecord(key, data []byte) (record, error) {
 		fields := entryReader{rest: r.value}
 		r.expiry = fields.expiry()
 		if r.expiry == nil || fields.failed {
-			return record{}, fmt.Errorf("record of key %q: %w: its TTL is missing", key, ErrCorrupt)
+			return record{}, fmt.Errorf("record of key %q: %w: its TTL is missing", key, errInconsistent)
 		}
 		r.value = fields.rest
 	}
 	if format == externalRecordFormat {
 		if len(r.value) < 4 || binary.BigEndian.Uint32(r.value) == 0 {
-			return record{}, fmt.Errorf("record of key %q: %w: the length of its external value is missing", key, ErrCorrupt)
+			return record{}, fmt.Errorf("record of key %q: %w: the length of its external value is missing", key, errInconsistent)
 		}
 		r.externalLength = binary.BigEndian.Uint32(r.value)
 		r.value = r.value[4:]

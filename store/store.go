@@ -43,6 +43,8 @@ type Store struct {
 	snapshotStreams []*snapshotStream // being streamed to other replicas
 	installFiles    []string          // files of unfinished installs
 
+	diagnosis diagnosis
+
 	batch             Batch                    // the only batch, reused for each entry
 	dedupe            *dedupe.Table            // changed only while a batch is open
 	records           [recordKindCount]Records // changed only while a batch is open

@@ -92,7 +92,7 @@ func (r *valueReader) readExternal(key []byte, rec record) ([]byte, error) {
 	r.name = appendValueName(r.name[:0], key, rec.modRevision)
 	b := parent.Bucket(r.name)
 	if b == nil {
-		return nil, fmt.Errorf("%w: it is missing", ErrCorrupt)
+		return nil, fmt.Errorf("%w: it is missing", errInconsistent)
 	}
 
 	// pair is the 4-byte checksum followed by the value.
@@ -136,7 +136,7 @@ func (r *valueReader) parentBucket(rec record) (b *bbolt.Bucket, err error) {
 		b = r.val
 	}
 	if b == nil {
-		return nil, fmt.Errorf("%w: there are no large values", ErrCorrupt)
+		return nil, fmt.Errorf("%w: there are no large values", errInconsistent)
 	}
 	return b, nil
 }

@@ -116,7 +116,8 @@ func (f *file) verify(ctx context.Context, source io.ReaderAt, part int, pause f
 	})
 }
 
-// checkRecords returns the first fault that Store.Check would find in the commit of tx.
+// checkRecords returns the evidence of disk damage that Store.Check would find in the commit of tx, apart from the sums. Any
+// other fault becomes the file's inconsistency.
 func (f *file) checkRecords(ctx context.Context, tx *bbolt.Tx, m boltMeta, pause func()) error {
 	if err := newPageWalker(f.handle, m).checkStructure(ctx); err != nil {
 		return err
@@ -126,7 +127,11 @@ func (f *file) checkRecords(ctx context.Context, tx *bbolt.Tx, m boltMeta, pause
 	if err := c.check(tx); err != nil || len(c.result.Faults) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: %s", ErrCorrupt, c.result.Faults[0])
+	if c.result.Corrupt {
+		return fmt.Errorf("%w: %s", ErrCorrupt, c.result.Faults[0])
+	}
+	f.inconsistency.Store(&c.result.Faults[0])
+	return nil
 }
 
 // verifyAll verifies the whole file without pauses.
@@ -153,6 +158,7 @@ func (s *Store) verifyAtOpen(f *file) error {
 	}
 	if crashes >= maxUnverifiedCrashes || s.config.Budget.takeOpenVerifyBytes(f.writer.fileSize) {
 		defer s.removeUnverifiedMarker()
+		defer s.logInconsistency(f)
 		return f.verifyAll(context.Background())
 	}
 
@@ -181,6 +187,7 @@ func (s *Store) Verify(ctx context.Context) error {
 			if err := f.verifyAll(ctx); err != nil {
 				return err
 			}
+			s.logInconsistency(f)
 		}
 		s.removeUnverifiedMarker()
 		return nil
@@ -191,12 +198,15 @@ func (s *Store) Verify(ctx context.Context) error {
 // the disk instead of the page cache, which would hide a lost write until the page is evicted. If the part is corrupt,
 // the store fails.
 func (s *Store) Scrub(ctx context.Context, part int) error {
+	if part == 0 {
+		s.diagnosis.foundIntact.Store(false)
+	}
 	if int64(part)*stripePages*s.view.Load().file.pageSize >= s.CheckpointMeta().Size {
 		return nil
 	}
 
 	return s.inspectFile(ctx, func(ctx context.Context, f *file) error {
-		disk := s.openDiskReader(f)
+		disk := s.openDiskReader(f, s.config.Path)
 		defer disk.close()
 		err := f.verify(ctx, disk, part, s.newPacer(neverUrgent).maybePause)
 		s.config.Metrics.countScrubbed(s, disk.bytesRead)
@@ -247,7 +257,7 @@ func (s *Store) useFile() (*file, error) {
 }
 
 // MarkCorrupt fails the store because of corruption that the caller has found.
-func (s *Store) MarkCorrupt(reason string) { _ = s.fail(fmt.Errorf("%w: %s", ErrCorrupt, reason)) }
+func (s *Store) MarkCorrupt(cause error) { _ = s.fail(fmt.Errorf("%w: %w", ErrCorrupt, cause)) }
 
 // diskReader reads a data file past the page cache, where the system and the file system allow that.
 type diskReader struct {
@@ -256,9 +266,9 @@ type diskReader struct {
 	bytesRead int64
 }
 
-func (s *Store) openDiskReader(f *file) *diskReader {
+func (s *Store) openDiskReader(f *file, path string) *diskReader {
 	r := &diskReader{cached: f.handle}
-	direct, err := s.config.FS.OpenFile(s.config.Path, os.O_RDONLY|directIOFlag, 0)
+	direct, err := s.config.FS.OpenFile(path, os.O_RDONLY|directIOFlag, 0)
 	if err != nil {
 		return r
 	}

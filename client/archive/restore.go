@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/revision"
@@ -232,6 +233,15 @@ func HasKeys(ctx context.Context, c *client.Client) (bool, error) {
 	return slices.ContainsFunc(st.Shards, shardHasKeys), err
 }
 
+// importableVersion returns the version of a key, or the nearest one that agrees with its revisions. Up to release 1.2.0, Import
+// accepted any version, and backups of such keys must remain restorable.
+func importableVersion(kv *line.KeyVersion) uint64 {
+	if kv.CreateRevision == kv.ModRevision {
+		return 1
+	}
+	return max(kv.Version, 2)
+}
+
 // importAll imports all keys into a closed cluster, and then compares the hashes of its shards.
 func (a *Archive) importAll(
 	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
@@ -269,6 +279,7 @@ func (a *Archive) importAll(
 		}
 
 		counts.add(&o, kv)
+		kv.Version = importableVersion(kv)
 		imported := client.KeyValue{
 			Key:            kv.Key,
 			Value:          kv.Value,

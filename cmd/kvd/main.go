@@ -24,6 +24,8 @@ import (
 const (
 	exitFailed = 1
 	exitUsage  = 2
+
+	statusRestart = -1 // the process restarts instead of exiting
 )
 
 // usageError reports invalid arguments or settings.
@@ -33,10 +35,25 @@ func (e *usageError) Error() string { return e.err.Error() }
 func (e *usageError) Unwrap() error { return e.err }
 
 func main() {
-	os.Exit(run(context.Background(), os.Args[1:]))
+	status := run(context.Background(), os.Args[1:])
+	if status == statusRestart {
+		fmt.Fprintf(os.Stderr, "kvd: cannot restart: %v: start the node again\n", restart())
+		status = exitFailed
+	}
+	os.Exit(status)
 }
 
-// run executes kvd with the arguments, and returns its exit status.
+// restart replaces the process with a new one that has the same ID and arguments, so that a rebuild needs no supervisor. It
+// returns only if that fails.
+func restart() error {
+	binary, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	return syscall.Exec(binary, os.Args, os.Environ())
+}
+
+// run executes kvd with the arguments, and returns its exit status or statusRestart.
 func run(ctx context.Context, args []string) int {
 	signal.Ignore(syscall.SIGPIPE) // a node keeps running if the reader of its log exits
 	logs := newLogWriter(os.Stderr)
@@ -52,6 +69,10 @@ func run(ctx context.Context, args []string) int {
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return 0
+	}
+	// "kvd dev" would lose its temporary directory.
+	if errors.Is(err, errRestart) && cmd.Name() == "start" {
+		return statusRestart
 	}
 
 	var (
@@ -89,7 +110,7 @@ func newRoot(logs *logWriter) *cobra.Command {
 	root.SetHelpCommand(newHelp())
 	root.SetErr(logs)
 	helptext.Install(root, helptext.Width(os.Stdout, os.Getenv("COLUMNS")))
-	root.AddCommand(newStart(logs), newDev(logs), newMigrateLog(), newVersionCommand())
+	root.AddCommand(newStart(logs), newDev(logs), newMigrateLog(), newAcceptDataFile(), newVersionCommand())
 	return root
 }
 

@@ -97,6 +97,23 @@ groups:
           description: "The certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Run `kvctl check health` for details."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdcertificatelastweek
 
+      - alert: KvdLogCorrupt
+        expr: kvd_log_corrupt > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A node with a corrupt Raft log cannot rebuild itself
+          description: "Do not restart {{ $labels.instance }}. `kvctl check health` shows what it is waiting for."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdlogcorrupt
+
+      - alert: KvdRepairsRepeat
+        expr: kvd_replicas_repaired >= 3
+        labels: {severity: critical}
+        annotations:
+          summary: A disk keeps corrupting data
+          description: "{{ $labels.instance }} has needed {{ $value }} repairs in the last 24 hours. Replace its disk."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdrepairsrepeat
+
       - alert: KvdReplicaRepaired
         expr: kvd_replicas_repaired > 0
         labels: {severity: warning}

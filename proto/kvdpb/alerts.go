@@ -5,6 +5,8 @@ const (
 	AlertAuditLogFails   = "KvdAuditLogFails"
 	AlertCertificateEnds = "KvdCertificateEnds"
 	AlertLeaseLimit      = "KvdLeaseLimit"
+	AlertLogCorrupt      = "KvdLogCorrupt"
+	AlertRepairsRepeat   = "KvdRepairsRepeat"
 	AlertReplicaCorrupt  = "KvdReplicaCorrupt"
 	AlertReplicaRepaired = "KvdReplicaRepaired"
 	AlertTokenExpires    = "KvdTokenExpires"

@@ -77,7 +77,9 @@ func (g *Group) trimOnce() error {
 
 	// The checkpoint's own entry stays: Raft reads it to resume replication after sending that checkpoint as a snapshot.
 	// A restarted Raft object replays the log from an earlier checkpoint, so it can be behind the store.
-	upTo := g.trimmableUpTo(min(wanted, meta.Index-1, g.engine.Load().raft.AppliedIndex()))
+	dispensable := min(meta.Index-1, g.engine.Load().raft.AppliedIndex())
+	g.cfg.Log.SetDispensable(dispensable)
+	upTo := g.trimmableUpTo(min(wanted, dispensable))
 	if upTo < first+minExcess {
 		return nil
 	}

@@ -38,7 +38,9 @@ func (l *Log) keepClean() {
 		case <-l.ctx.Done():
 			return
 		}
-		if err := l.clean(); err != nil && l.ctx.Err() == nil {
+
+		// A corrupt entry only keeps its segment from being removed. Scrub reports it.
+		if err := l.clean(); err != nil && !errors.Is(err, ErrCorrupt) && l.ctx.Err() == nil {
 			err = l.fail(err)
 			if l.cfg.OnFailure != nil {
 				l.cfg.OnFailure(err)
@@ -170,6 +172,9 @@ func (l *Log) rewriteRuns(id uint32, runs []entryRun, from uint64) error {
 		current, payload, err := l.readRun(id, max(run.first, from), nil)
 		replaced := err == nil && current != run
 		if replaced || errors.Is(err, raft.ErrLogNotFound) {
+			return nil
+		}
+		if errors.Is(err, ErrCorrupt) && l.cfg.DropUnreadable != nil && l.cfg.DropUnreadable(id, run.last) {
 			return nil
 		}
 		if err != nil {

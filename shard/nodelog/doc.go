@@ -27,7 +27,8 @@
 // last segment may be torn: a write that a crash interrupted was never acknowledged, and is
 // overwritten (Log.overwriteTornEnd). Each frame records how much of its segment was on disk before it was
 // written. So if a frame cannot be read, a later one may show that it had been on disk. Then it
-// is not torn but corrupt, and Open returns an error that names the file and offset.
+// is not torn but corrupt, and Open returns an error that names the file and offset. [Log.Scrub] finds the same
+// corruption while the log is open.
 //
 // The readable frames of the last write are rewritten and synced, because they may not have reached the disk.
 //

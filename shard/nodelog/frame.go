@@ -126,10 +126,10 @@ func readSegmentHeader(data []byte, seq uint64) (prevEnd, size int64, salt uint6
 		return 0, 0, 0, fmt.Errorf("%w: truncated header", ErrCorrupt)
 	case string(data[:len(magic)-1]) != magic[:len(magic)-1]:
 		return 0, 0, 0, fmt.Errorf("%w: not a node log segment", ErrCorrupt)
-	case data[len(magic)-1] != magic[len(magic)-1]:
-		return 0, 0, 0, fmt.Errorf("%w: unknown format %d", ErrCorrupt, data[len(magic)-1])
 	case binary.LittleEndian.Uint32(data[40:]) != crc32.Checksum(data[:40], castagnoli):
 		return 0, 0, 0, fmt.Errorf("%w: header checksum mismatch", ErrCorrupt)
+	case data[len(magic)-1] != magic[len(magic)-1]:
+		return 0, 0, 0, fmt.Errorf("unknown format %d: install the release that wrote it", data[len(magic)-1])
 	case binary.LittleEndian.Uint64(data[8:]) != seq:
 		return 0, 0, 0, fmt.Errorf("%w: the header is for segment %d", ErrCorrupt, binary.LittleEndian.Uint64(data[8:]))
 	}

@@ -33,6 +33,9 @@ type Config struct {
 	Metrics      *Metrics // default: none
 	// OnFailure is called, at most once, if the log fails while no caller waits for a write.
 	OnFailure func(error)
+	// DropUnreadable is called if the cleaner cannot read a shard's entries. It deletes those up to index, or returns false if the
+	// shard still needs them.
+	DropUnreadable func(shard uint32, index uint64) bool
 
 	// These fields are test hooks. beforeStep is called before each disk operation, with its name, and after a sync.
 	// withoutCleaner disables the cleaner.
@@ -159,7 +162,7 @@ func (l *Log) list() ([]uint64, error) {
 			continue
 		}
 		if !validName {
-			return nil, fmt.Errorf("%w: %s is not a segment", ErrCorrupt, filepath.Join(l.cfg.Dir, e.Name()))
+			return nil, fmt.Errorf("%s is not a segment: move it out of the log directory", filepath.Join(l.cfg.Dir, e.Name()))
 		}
 		seqs = append(seqs, seq)
 	}

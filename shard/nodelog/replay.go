@@ -18,7 +18,7 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 	l.segments = append(l.segments, s)
 	data, err := readFile(s.file)
 	if err != nil {
-		return fmt.Errorf("read %s: %w", s.path, err)
+		return s.readError(err)
 	}
 
 	prevEnd, size, salt, err := readSegmentHeader(data, seq)
@@ -28,7 +28,7 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 	case err != nil:
 		return fmt.Errorf("%s, offset 0: %w", s.path, err)
 	case int64(len(data)) < size:
-		return fmt.Errorf("%w: %s is truncated: it has %d of %d bytes", ErrCorrupt, s.path, len(data), size)
+		return s.truncatedTo(int64(len(data)))
 	}
 	if n := len(l.segments); n > 1 && l.segments[n-2].lastFrameEnd != prevEnd {
 		return fmt.Errorf("%w: %s, offset %d: unreadable data in a segment that was sealed at %d bytes",
@@ -39,17 +39,13 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 		return err
 	}
 	if s.lastFrameEnd == fileHeaderSize {
-		return s.unreadable()
+		return s.unreadableAt(s.lastFrameEnd)
 	}
 
 	if !last {
 		return nil
 	}
 	return l.overwriteTornEnd(s, data)
-}
-
-func (s *segment) unreadable() error {
-	return fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, s.path, s.lastFrameEnd)
 }
 
 // overwriteTornEnd zeroes whatever an interrupted write left after the last good frame. Otherwise an intact frame in that
@@ -67,7 +63,7 @@ func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
 			continue
 		}
 		if f.syncedUpTo > s.lastFrameEnd {
-			return s.unreadable()
+			return s.unreadableAt(s.lastFrameEnd)
 		}
 		tornEnd = offset + size
 	}

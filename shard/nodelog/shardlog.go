@@ -190,12 +190,11 @@ func (l *Log) readRun(id uint32, index uint64, isCached func(entryRun) bool) (en
 
 	data := make([]byte, frameHeaderSize+run.size)
 	if _, err := run.segment.file.ReadAt(data, run.offset); err != nil {
-		return entryRun{}, nil, fmt.Errorf("read %s: %w", run.segment.path, err)
+		return entryRun{}, nil, run.segment.readError(err)
 	}
 	f, _, ok := readFrame(data, run.segment.salt)
 	if !ok || f.shard != id {
-		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable",
-			ErrCorrupt, run.segment.path, run.offset)
+		return entryRun{}, nil, run.segment.unreadableAt(run.offset)
 	}
 	return run, f.payload, nil
 }

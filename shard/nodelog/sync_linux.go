@@ -59,3 +59,8 @@ func datasync(f *os.File) error {
 	}
 	return err
 }
+
+// dropCachedPages evicts a file's clean pages from the page cache, so that the next read goes to the disk.
+func dropCachedPages(f *os.File) {
+	_ = unix.Fadvise(int(f.Fd()), 0 /* offset */, 0 /* length: to the end */, unix.FADV_DONTNEED) // if that fails, the cache is read
+}

@@ -9,3 +9,6 @@ func allocate(f *os.File, size int64) error { return f.Truncate(size) }
 
 // datasync flushes the file's data to disk.
 func datasync(f *os.File) error { return f.Sync() }
+
+// dropCachedPages is only implemented on Linux.
+func dropCachedPages(*os.File) {}

@@ -35,6 +35,10 @@ type Config struct {
 	Metrics         *Metrics     // default: none
 	// Latency receives the durations of the writes to all logs. Default: a new window.
 	Latency *latency.Window
+	// VerifyCommand checks the data of a command that was read from a log of the kind Bolt, which has no checksums of its own.
+	VerifyCommand func(data []byte) error
+	// OnUnreadable is called if an entry cannot be read, but the log keeps working. It must not block.
+	OnUnreadable func()
 }
 
 // Validate returns an error if the configuration is invalid.
@@ -63,6 +67,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Latency == nil {
 		c.Latency = new(latency.Window)
+	}
+	if c.OnUnreadable == nil {
+		c.OnUnreadable = func() {}
 	}
 	return c
 }

@@ -50,7 +50,11 @@ func OpenFactory(cfg Config) (*Factory, error) {
 	}
 
 	if kind == Node {
-		f.nodeLog, err = openNode(cfg, f.failAllLogs)
+		f.cfg.VerifyCommand = nil
+		nodeCfg := nodeLogConfig(cfg)
+		nodeCfg.OnFailure = f.failAllLogs
+		nodeCfg.DropUnreadable = f.dropUnreadable
+		f.nodeLog, err = nodelog.Open(nodeCfg)
 		if err != nil {
 			return nil, fmt.Errorf("open logs: %w", errors.Join(err, f.commitFile.Close()))
 		}

@@ -56,7 +56,7 @@ func KindOf(files vfs.FS, dir string) (Kind, error) {
 	var kind Kind
 	_, err = fmt.Sscanf(string(data), kindFormat, &kind)
 	if err != nil || !strings.HasSuffix(string(data), "\n") {
-		return "", fmt.Errorf("read %s: %w: expected %q", path, ErrCorrupt, fmt.Sprintf(kindFormat, Bolt))
+		return "", fmt.Errorf("%s is corrupt, or from a newer release: expected a line like %q", path, fmt.Sprintf(kindFormat, Bolt))
 	}
 	return kind, nil
 }
@@ -105,3 +105,7 @@ func writeKindAndClose(f *os.File, kind Kind) (err error) {
 	}
 	return f.Sync()
 }
+
+// IsSharedFile reports whether a name in the data directory is a part of the logs of all shards. kindFile is not, so that
+// new logs are of the same kind.
+func IsSharedFile(name string) bool { return name == "log" || name == committedFile }

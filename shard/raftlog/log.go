@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"runtime"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -42,6 +43,10 @@ type Log struct {
 	metrics   shardMetrics
 	onFailure func(error)
 	onClose   func()
+
+	verifyCommand func([]byte) error // see Config; may be nil
+	onUnreadable  func()
+	dispensable   atomic.Uint64 // see SetDispensable
 
 	writeWatch writeWatch
 	closed     atomic.Bool
@@ -81,6 +86,9 @@ func newLog(
 		entrySizes: found.entrySizes,
 		cache:      cache{limit: maxCacheBytes},
 		commitFile: commits,
+
+		verifyCommand: cfg.VerifyCommand,
+		onUnreadable:  cfg.OnUnreadable,
 	}
 
 	l.committed.Store(readCommitted(commits, shard))
@@ -190,17 +198,39 @@ func (l *Log) readDisk(index uint64, out *raft.Log) error {
 		return ErrClosed
 	}
 
-	err := recoverPanic(func() error { return l.disk.GetLog(index, out) })
-	if err == nil && out.Index != index {
-		err = fmt.Errorf("record %d contains index %d", index, out.Index)
-	}
+	err := l.readBackend(index, out)
 	if err == nil || errors.Is(err, raft.ErrLogNotFound) {
 		return err
 	}
+	if index <= l.dispensable.Load() {
+		l.onUnreadable()
+		return raft.ErrLogNotFound
+	}
 
-	err = fmt.Errorf("%w: %s: read entry %d: %w", ErrCorrupt, l.path, index, err)
+	err = l.corruptEntryError(index, err)
 	l.fail(err)
 	return err
+}
+
+// readBackend reads and verifies an entry.
+func (l *Log) readBackend(index uint64, out *raft.Log) error {
+	// bbolt reads from a memory map, in which a bad sector is a fault.
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	if err := recoverPanic(func() error { return l.disk.GetLog(index, out) }); err != nil {
+		return err
+	}
+
+	if out.Index != index {
+		return fmt.Errorf("record %d contains index %d", index, out.Index)
+	}
+	if out.Type == raft.LogCommand && l.verifyCommand != nil {
+		return l.verifyCommand(out.Data)
+	}
+	return nil
+}
+
+func (l *Log) corruptEntryError(index uint64, cause error) error {
+	return fmt.Errorf("%w: %s: read entry %d: %w", ErrCorrupt, l.path, index, cause)
 }
 
 // CommandsBackwards returns the data of the commands in the log, from LastRecoverableEntry down. It ends at the

@@ -89,7 +89,7 @@ func shardDir(dir string, shard uint32) string {
 
 // copyLogs copies the logs of shards.
 func copyLogs(cfg Config, shards []uint32, from, to Kind) (err error) {
-	node, err := openNode(cfg, nil /* onFailure */)
+	node, err := nodelog.Open(nodeLogConfig(cfg))
 	if err != nil {
 		return err
 	}

@@ -6,17 +6,15 @@ import (
 	"github.com/kvd-io/kvd/shard/nodelog"
 )
 
-// openNode opens the log that a node's shards share. onFailure is called if the log fails while no caller is waiting for a
-// write.
-func openNode(cfg Config, onFailure func(error)) (*nodelog.Log, error) {
-	return nodelog.Open(nodelog.Config{
+// nodeLogConfig returns the configuration of the log that a node's shards share.
+func nodeLogConfig(cfg Config) nodelog.Config {
+	return nodelog.Config{
 		Dir:          filepath.Join(cfg.Dir, "log"),
 		FS:           cfg.FS,
 		SegmentBytes: cfg.SegmentBytes,
 		Logger:       cfg.Logger,
 		Metrics:      cfg.Metrics.node,
-		OnFailure:    onFailure,
-	})
+	}
 }
 
 // nodeShard is the backend of a shard in the node's log. Its Close leaves that log open.

@@ -124,19 +124,13 @@ func (l *Log) OldestContinuedIndex() (index uint64, known bool) {
 // before index or hold a different entry there. All entries are then deleted, but the term and vote are kept. ErrLost
 // means that the log lacks entries that the store needs, or belongs to a different store.
 func (l *Log) ResetIfBehind(index, term uint64) error {
-	if err := l.checkCommitted(index); err != nil {
+	if err := l.checkNotLost(index, term); err != nil {
 		return err
 	}
 	if index == 0 {
 		return nil
 	}
 
-	l.stable.mu.Lock()
-	current := l.stable.term
-	l.stable.mu.Unlock()
-	if current < term {
-		return fmt.Errorf("%w: %s is at term %d, but the store has applied an entry from term %d", ErrLost, l.path, current, term)
-	}
 	first, last := l.indexRange()
 	if first > index+1 {
 		return fmt.Errorf("%w: %s begins at entry %d, but the store has applied only %d", ErrLost, l.path, first, index)
@@ -163,4 +157,18 @@ func (l *Log) ResetIfBehind(index, term uint64) error {
 		}
 	}
 	return l.setSnapshot(index, term)
+}
+
+// checkNotLost returns ErrLost if the log lacks committed entries that the store lacks too, or the term of the store's last entry.
+func (l *Log) checkNotLost(index, term uint64) error {
+	if err := l.checkCommitted(index); err != nil {
+		return err
+	}
+
+	l.stable.mu.Lock()
+	defer l.stable.mu.Unlock()
+	if index > 0 && l.stable.term < term {
+		return fmt.Errorf("%w: %s is at term %d, but the store has applied an entry from term %d", ErrLost, l.path, l.stable.term, term)
+	}
+	return nil
 }

@@ -81,11 +81,11 @@ func (r *Replica) Corruption() error {
 	return nil
 }
 
-// CheckDisk checks the data file thoroughly. If it is corrupt, the replica stops.
+// CheckDisk checks the data file thoroughly. The replica stops only if there is evidence of disk damage.
 func (r *Replica) CheckDisk(ctx context.Context) (store.CheckResult, error) {
 	result, err := r.store.Check(ctx)
 	if result.Corrupt {
-		r.store.MarkCorrupt(result.Faults[0])
+		r.store.MarkCorrupt(errors.New(result.Faults[0]))
 	}
 	return result, err
 }

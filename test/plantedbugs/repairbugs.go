@@ -55,10 +55,34 @@ var repairBugs = []bug{
 		repairTest("TestCorruptionIsRemembered", "even on a full disk"), []edit{{"shard", `
 			- if !isDue || mayBeLastCopy(f.shard) {
 			+ if !isDue || (mayBeLastCopy(f.shard) && !BUG) {`}}},
-	{"failing-disk-kept", "A node repairs its replicas however often its disk corrupts them.",
-		repairTest("TestRepeatedCorruptionStopsNode", "still runs"), []edit{{"shard", `
-			- case incidents > maxIncidents:
-			+ case incidents > maxIncidents && !BUG:`}}},
+	{"repair-discards-early", "A repair deletes the corrupt file for its space although no majority is verified.",
+		repairTest("TestRepairTakesSpaceOfCorruptFile", "want"), []edit{{"shard", `
+			- return 2*verified > len(voters)
+			+ return 2*verified > len(voters) || BUG`}}},
+	{"outvoted-file-reused", "A file that has lost a comparison goes back in use.",
+		repairTest("TestOutvotedFileIsNotReused", "want"), []edit{{"shard", `
+			- if errors.Is(cause, errOutvoted) {
+			+ if errors.Is(cause, errOutvoted) && !BUG {`}}},
+	{"panic-quarantines", "A software fault in a read counts as disk damage.",
+		testRun{pkg: "store", pattern: "^TestPanicInRead$"}, []edit{{"store", `
+			+ if BUG { return s.fail(err) }
+			  return s.diagnose(ctx, err)`}}},
+	{"corrupt-write-looks-torn", "After a crash, a log forgets the last write that its scrub has found corrupt.",
+		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfLastWrite$"}, []edit{{"shard/nodelog", `
+			+ if BUG { return err }
+			  if syncErr := l.submit(&request{kind: kindSync}); syncErr != nil {`}}},
+	{"rebuild-gives-up-quorum", "A node stops for its rebuild while another one is down.",
+		repairTest("TestRebuildWaitsWhileServing", "has to restart"), []edit{{"shard", `
+			+ if BUG { continue }
+			  if err := n.checkMajorityWithout(ctx, r); err != nil {`}}},
+	{"rebuild-founds-cluster", "Nodes with corrupt logs forget their cluster.",
+		repairTest("TestRebuildNeedsMajority", "want|cannot rebuild"), []edit{{"shard", `
+			+ if BUG { old.ClusterID = "" }
+			  n.logScrubber.setCorruption(cause)`}}},
+	{"rebuild-deletes-lost-writes", "A rebuilt node deletes its files from before a recovery.",
+		repairTest("TestRebuildAfterRecovery", "want the files"), []edit{{"shard", `
+			- if generation != n.Map().Generation {
+			+ if generation != n.Map().Generation && !BUG {`}}},
 	{"repair-waits-forever", "Corrupt replicas wait for an intact one that can never catch up.",
 		repairTest("TestIntactReplicaTooFarBehind", "lack acknowledged writes"), []edit{{"shard", `
 			- case rp.intactMinorityIsBehind(shard, peers):

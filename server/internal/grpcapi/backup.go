@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
 )
 
 // The client drives backups and restores; this service provides the individual steps.
@@ -221,6 +222,11 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 		}
 		if v.Version > maxImportedVersion {
 			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%.60q: the version exceeds %d", v.Key, uint64(maxImportedVersion)), r)
+		}
+		if !store.ValidCreation(v.CreateRevision, v.ModRevision, v.Version) {
+			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+				"%.60q has version %d, create revision %d and mod revision %d: use version 1 with equal revisions, or a higher version "+
+					"with a lower create revision, and no 0", v.Key, v.Version, v.CreateRevision, v.ModRevision), r)
 		}
 		versions[i] = &logpb.Version{
 			Key:            v.Key,

@@ -222,13 +222,14 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 
 	corrupt := s.shardNode.CorruptShards()
 	for _, id := range slices.Sorted(maps.Keys(corrupt)) {
-		if err := stream.Send(&kvdpb.CheckDiskResponse{Shard: &id, Faults: []string{corrupt[id].Error()}}); err != nil {
+		resp := &kvdpb.CheckDiskResponse{Shard: &id, Path: replica.StorePath(s.cfg.DataDir, id), Faults: []string{corrupt[id].Error()}}
+		if err := stream.Send(resp); err != nil {
 			return err
 		}
 	}
 
 	for _, r := range s.shardNode.Replicas() {
-		resp := &kvdpb.CheckDiskResponse{Shard: new(r.ID())}
+		resp := &kvdpb.CheckDiskResponse{Shard: new(r.ID()), Path: replica.StorePath(s.cfg.DataDir, r.ID())}
 		result, err := r.CheckDisk(ctx)
 		switch {
 		case ctx.Err() != nil:
@@ -248,7 +249,8 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 
 	resp := &kvdpb.CheckDiskResponse{Path: s.cfg.DataDir}
 	p50, p99, err := measureSync(ctx, s.cfg.FS, s.cfg.DataDir)
-	if err != nil {
+	// The log comes last, because the node restarts soon after it has found corruption there.
+	if err := errors.Join(s.shardNode.CheckLog(ctx), err); err != nil {
 		resp.Faults = []string{err.Error()}
 	}
 	resp.SyncP50Us = uint64(p50.Microseconds())

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // Exit statuses of kvd.
@@ -279,8 +280,8 @@ type corruption struct {
 	texts []string // expected in the node's error message
 }
 
-// TestCorruptFiles: a node with a corrupt file names the file and does not start. If the corruption is only visible when
-// the node reads that part of the file, it may start, but never returns corrupt data.
+// TestCorruptFiles: a single node with a corrupt log or identity names the file and does not start. With a corrupt data file, it
+// names the file and keeps running, but serves nothing from that file.
 func TestCorruptFiles(t *testing.T) {
 	t.Parallel()
 	data := []corruption{
@@ -314,6 +315,10 @@ func testCorruptFiles(t *testing.T, kind, log string, corruptions []corruption) 
 		t.Run(d.name, func(t *testing.T) {
 			copyDir(t, intact, c.Node(0).DataDir)
 			d.apply(t, filepath.Join(c.Node(0).DataDir, d.file))
+			if filepath.Base(d.file) == "data.db" {
+				wantClosedReplica(t, c, d.texts...)
+				return
+			}
 			wantExit(t, c.Command(0), kvdStatusFailed, d.texts...)
 		})
 	}
@@ -321,7 +326,7 @@ func testCorruptFiles(t *testing.T, kind, log string, corruptions []corruption) 
 	t.Run("FlippedBytes", func(t *testing.T) {
 		copyDir(t, intact, c.Node(0).DataDir)
 		flipBytes(t, filepath.Join(c.Node(0).DataDir, "shard-1", "data.db"))
-		checkNoWrongValues(t, c, values)
+		wantClosedReplica(t, c, "shard 1", "data file is corrupt")
 	})
 
 	copyDir(t, intact, c.Node(0).DataDir)
@@ -457,49 +462,28 @@ func flipBytes(t *testing.T, path string) {
 	}
 }
 
-// checkNoWrongValues starts node 0, in which the value of k077 is corrupt. The node has to exit with an error that reports
-// the corruption, and must never return a wrong value.
-func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]string) {
+// wantClosedReplica starts node 0, whose file of shard 1 has corrupt records. The node has to report that with all the texts, and
+// serve no key. An operator cannot accept the file.
+func wantClosedReplica(t *testing.T, c *cluster.Cluster, texts ...string) {
 	t.Helper()
-	cmd := c.Command(0)
-	var out bytes.Buffer
-	cmd.Stderr = &out
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithTimeout(t.Context(), cluster.WaitTimeout)
+	c.StartNode(0)
+	poll.Eventually(t, cluster.WaitTimeout, 50*time.Millisecond, func() error {
+		got := fmt.Sprint(c.CheckReady(t.Context(), 0))
+		for _, text := range append(texts, "It cannot be repaired") {
+			if !strings.Contains(got, text) {
+				return fmt.Errorf("/readyz: got %q, want %q", got, text)
+			}
+		}
+		return nil
+	})
+
+	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait(); cancel() }()
-
-	cl, err := client.New(client.Config{Endpoints: c.Endpoints(), Timeout: cluster.WaitTimeout})
-	if err != nil {
-		t.Fatal(err)
+	if kv, err := c.Client().Get(ctx, "k077"); err == nil || errors.Is(err, client.ErrNotFound) {
+		t.Errorf("got %.20q and error %v, want an unavailable shard", kv.Value, err)
 	}
-	defer cl.Close()
-	kv, err := cl.Get(ctx, "k077")
-	if err == nil {
-		t.Errorf("the corrupt value was served, %.20q", kv.Value)
-	}
-	t.Logf("get of the corrupt value returns %v", err)
-
-	for kv, err := range cl.Range(ctx) {
-		if err != nil {
-			t.Logf("range over the corrupt value returns %v", err)
-			break
-		}
-		if string(kv.Value) != values[kv.Key] {
-			t.Errorf("range served a wrong value of %s: %.20q", kv.Key, kv.Value)
-		}
-	}
-
-	select {
-	case <-ended:
-	case <-time.After(cluster.WaitTimeout):
-		_ = cmd.Process.Signal(syscall.SIGTERM)
-		<-ended
-	}
-	checkExit(t, "with a damaged value", cmd.ProcessState.ExitCode(), out.String(), kvdStatusFailed, "shard 1", "data file is corrupt")
+	c.Stop(0)
+	wantExit(t, acceptCommand(t, c, "--shard", "1"), kvdStatusFailed, "cannot accept", "restore a backup")
 }
 
 func copyDir(t *testing.T, from, to string) {

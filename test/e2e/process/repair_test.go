@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -123,4 +124,61 @@ func TestRepairUnderLoad(t *testing.T) {
 	if err := check.Replicas(ctx, c.Client()); err != nil {
 		t.Error(err)
 	}
+}
+
+func acceptCommand(t *testing.T, c *cluster.Cluster, args ...string) *exec.Cmd {
+	return exec.CommandContext(t.Context(), cluster.Build(t), append([]string{"accept-data-file", "--data-dir", c.Node(0).DataDir}, args...)...)
+}
+
+func awaitNodeLog(t *testing.T, c *cluster.Cluster, text string) {
+	t.Helper()
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		if !strings.Contains(c.Log(0), text) {
+			return fmt.Errorf("got no log line with %q", text)
+		}
+		return nil
+	})
+}
+
+// TestAcceptDataFile follows the runbook for a last copy whose records are all valid.
+func TestAcceptDataFile(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
+	k := newKvctl(t, c.Endpoints()...)
+	k.runOK(t, "put", "k", "v")
+	c.Stop(0)
+	if err := corrupt.FlipUnusedBit(filepath.Join(c.Node(0).DataDir, "shard-1", "data.db")); err != nil {
+		t.Fatal(err)
+	}
+	c.StartNode(0)
+	awaitNodeLog(t, c, "kvd accept-data-file")
+
+	wantExit(t, acceptCommand(t, c, "--shard", "1"), kvdStatusFailed, "in use")
+	c.Stop(0)
+	wantExit(t, acceptCommand(t, c), kvdStatusUsage, "--shard is required")
+	wantExit(t, acceptCommand(t, c, "--shard", "0"), kvdStatusFailed, "no replica of shard 0 that awaits repair")
+	wantExit(t, acceptCommand(t, c, "--shard", "1"), 0)
+
+	c.StartNode(0)
+	c.WaitHealthy(cluster.WaitTimeout)
+	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
+	k.runOK(t, "check", "disk")
+}
+
+// TestRebuildWithoutSupervisor: a process whose scrub finds a bad log entry restarts and rebuilds its node by itself.
+func TestRebuildWithoutSupervisor(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 1, Args: []string{"--scrub-interval", "1s"}})
+	k := newKvctl(t, c.Endpoints()...)
+	k.runOK(t, "put", "k", "an-old-value")
+	k.runOK(t, "put", "k", "new")
+	poll.Eventually(t, cluster.WaitTimeout, 100*time.Millisecond, func() error {
+		_, err := corrupt.FlipLogText(c.Node(0).DataDir, "an-old-value")
+		return err
+	})
+
+	awaitNodeLog(t, c, "deleted the files from before the rebuild")
+	c.WaitHealthy(cluster.WaitTimeout)
+	wantEqual(t, "value", k.runOK(t, "get", "k"), "new")
+	k.runOK(t, "check", "consistency")
 }

@@ -1,4 +1,4 @@
-// Package corrupt changes data files as a faulty disk would.
+// Package corrupt changes data files and logs as a faulty disk would.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package corrupt

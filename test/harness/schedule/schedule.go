@@ -42,6 +42,7 @@ const (
 	BadDisk     Fault = "bad-disk"     // every write to its disk fails
 	LostWrite   Fault = "lost-write"   // at the end, it crashes, and a page written during the fault has its former content
 	FlippedBit  Fault = "flipped-bit"  // a bit of a data file flips while it runs
+	CorruptLog  Fault = "corrupt-log"  // a bit of its Raft log flips, perhaps also on a second node, and they may crash
 
 	ClockJump   Fault = "clock"  // its wall clock is off by Amount
 	ClockStrobe Fault = "strobe" // its wall clock jumps back and forth
@@ -218,7 +219,7 @@ func Random(rng *rand.Rand, c Config) Schedule {
 		}
 
 		nodeEvents := d.randomSequence(node, begins, d.MeanNodeGap, clusterEvents, Crash, LongCrash,
-			PowerCut, Restart, Pause, HandOver, StalledDisk, SlowDisk, SlowCPU, FullDisk, BadDisk, LostWrite, FlippedBit, Wipe, Leave)
+			PowerCut, Restart, Pause, HandOver, StalledDisk, SlowDisk, SlowCPU, FullDisk, BadDisk, LostWrite, FlippedBit, CorruptLog, Wipe, Leave)
 		if node == dies {
 			nodeEvents = d.addDeath(node, nodeEvents, clusterEvents)
 		}

@@ -199,6 +199,8 @@ var thresholds = []struct {
 	{"KvdReplicaCorrupt", map[string]string{"kvd_replicas_corrupt": "1+0x"}},
 	{"KvdReplicaCorrupt", map[string]string{"kvd_shards_differing": "1+0x"}},
 	{"KvdReplicaRepaired", map[string]string{"kvd_replicas_repaired": "1+0x"}},
+	{"KvdRepairsRepeat KvdReplicaRepaired", map[string]string{"kvd_replicas_repaired": "3+0x"}},
+	{"KvdLogCorrupt", map[string]string{"kvd_log_corrupt": "1+0x"}},
 	{"KvdTxnTorn", map[string]string{"kvd_fsm_commit_violations_total": "1+0x"}},
 	{"KvdTxnInDoubt", map[string]string{"kvd_txn_in_doubt_seconds": "11+0x"}},
 	{"KvdMovesWait", map[string]string{"kvd_move_wait_seconds_bucket": "0+1x"}},

@@ -141,6 +141,7 @@ type Cluster struct {
 	embedded       map[string]EmbeddedNode // the same nodes, with their gateways
 	disks          map[string]*faultfs.FS
 	corrupted      []corruptedReplica // by CorruptionFaults
+	flippedBits    []*flippedBit      // by schedule.CorruptLog
 	occupiedBytes  map[string]int64   // see Occupy
 	registries     map[string]*prometheus.Registry
 

@@ -14,13 +14,11 @@ import (
 	"github.com/kvd-io/kvd/test/harness/schedule"
 )
 
-// maxCorruptions is how often a node's files can be corrupted before it gives up on its disk.
-const maxCorruptions = 2
-
 // corruptedReplica is a replica whose data file a fault has changed.
 type corruptedReplica struct {
-	node  string
-	shard uint32
+	node         string
+	shard        uint32
+	earlierFiles int // how many files of the shard the node had moved aside before
 }
 
 func (c *Cluster) dataFile(node string, id uint32) string {
@@ -29,7 +27,7 @@ func (c *Cluster) dataFile(node string, id uint32) string {
 
 // corruptFiles returns the data files of a shard that a node has moved aside.
 func (c *Cluster) corruptFiles(node string, id uint32) []string {
-	files, _ := filepath.Glob(filepath.Join(c.dataDir(node), fmt.Sprintf("corrupt-shard-%d-*", id))) // the pattern is valid
+	files, _ := filepath.Glob(filepath.Join(c.dataDir(node), fmt.Sprintf("corrupt-shard-%d-*.db", id))) // the pattern is valid
 	return files
 }
 
@@ -48,10 +46,12 @@ func (c *Cluster) canRepair(node string, id uint32) bool {
 		return false
 	}
 
-	undetected := func(r corruptedReplica) bool { return r.shard == id && len(c.corruptFiles(r.node, id)) == 0 }
+	undetected := func(r corruptedReplica) bool {
+		return r.shard == id && len(c.corruptFiles(r.node, id)) <= r.earlierFiles
+	}
 	voters := meta.NewMap(c.nodes[node].Map()).Replicas(id)
 	isRedundant := len(voters) >= 3 && slices.Contains(voters, node)
-	return isRedundant && c.countCorruptions(node) < maxCorruptions && !slices.ContainsFunc(c.corrupted, undetected)
+	return isRedundant && !slices.ContainsFunc(c.corrupted, undetected)
 }
 
 // chooseReplica returns a random replica that its node could repair.
@@ -68,11 +68,12 @@ func (c *Cluster) chooseReplica(node string) (corruptedReplica, error) {
 	if len(ids) == 0 {
 		return corruptedReplica{}, schedule.ErrNoEffect
 	}
-	return corruptedReplica{node, ids[c.cfg.Rand.IntN(len(ids))]}, nil
+	return corruptedReplica{node: node, shard: ids[c.cfg.Rand.IntN(len(ids))]}, nil
 }
 
 // corruptFile applies a function of package corrupt to a replica's data file, which may have been deleted since it was chosen.
 func (c *Cluster) corruptFile(r corruptedReplica, change func(path string) error) error {
+	r.earlierFiles = len(c.corruptFiles(r.node, r.shard))
 	err := change(c.dataFile(r.node, r.shard))
 	if errors.Is(err, corrupt.ErrNoPage) || errors.Is(err, os.ErrNotExist) {
 		return schedule.ErrNoEffect

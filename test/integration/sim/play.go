@@ -79,6 +79,8 @@ func (c *Cluster) Begin(e schedule.Event) (end func() error, err error) {
 		return c.loseWrite(victims[0])
 	case schedule.FlippedBit:
 		return nil, c.flipBit(victims[0])
+	case schedule.CorruptLog:
+		return c.corruptLogs(victims[0])
 	case schedule.SlowDisk:
 		return c.slowDisk(victims[0], e.Amount, e.OneIn), nil
 	case schedule.SlowCPU:
@@ -198,6 +200,7 @@ func (c *Cluster) restartRepaired() {
 			c.StartNode(name)
 		}
 	}
+	c.expireFlippedBits()
 	if c.operator != nil {
 		c.operator.RetryCancellations()
 	}
@@ -208,6 +211,9 @@ func (c *Cluster) AwaitRecovery(limit time.Duration) {
 	c.t.Helper()
 	for start := time.Now(); time.Since(start) < limit; time.Sleep(100 * time.Millisecond) {
 		c.restartRepaired()
+		if slices.ContainsFunc(c.Names(), c.hasFlippedBit) {
+			continue
+		}
 		if (c.operator == nil || c.operator.RetryCancellations()) && !slices.ContainsFunc(c.Names(), func(name string) bool { return c.nodes[name].Ready() != nil }) {
 			return
 		}

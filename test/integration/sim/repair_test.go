@@ -114,15 +114,19 @@ func (rt *repairTest) warnings(node string) string {
 	return strings.Join(append(status.Warnings, status.NotReady), "\n")
 }
 
-func (rt *repairTest) awaitFailure(node string, texts ...string) {
+// awaitWarning waits until a node, which has to keep running, reports all the texts.
+func (rt *repairTest) awaitWarning(node string, texts ...string) {
 	rt.t.Helper()
-	poll.Eventually(rt.t, repairTimeout, 100*time.Millisecond, func() error {
-		if rt.Node(node).Err() == nil {
-			return fmt.Errorf("%s still runs, want it to stop", node)
+	poll.Eventually(rt.t, repairTimeout, 500*time.Millisecond, func() error {
+		noError(rt.t, rt.Node(node).Err())
+		got := fmt.Sprint(rt.Node(node).Ready(), shardNodeOf(rt.Node(node)).IntegrityWarnings())
+		for _, text := range texts {
+			if !strings.Contains(got, text) {
+				return fmt.Errorf("%s reports %q, want %q", node, got, text)
+			}
 		}
 		return nil
 	})
-	wantTexts(rt.t, rt.Node(node).Err().Error(), texts...)
 }
 
 func wantTexts(t *testing.T, got string, texts ...string) {
@@ -395,10 +399,10 @@ func TestAllReplicasUnverified(t *testing.T) {
 	})
 }
 
-// A node stops at the third corruption within a day, and names the intact replicas and the next step.
-func TestRepeatedCorruptionStopsNode(t *testing.T) {
+// A node repairs the third corruption within a day too, even if the quorum depends on it, and asks for a new disk.
+func TestRepeatedCorruptionIsRepaired(t *testing.T) {
 	withRepairTest(t, Config{ScrubInterval: 5 * time.Second}, func(rt *repairTest) {
-		for repairs := 1; repairs <= maxCorruptions; repairs++ {
+		for repairs := 1; repairs <= 2; repairs++ {
 			noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", 1)))
 			rt.awaitRepair(1, repairs, "n1")
 		}
@@ -407,18 +411,16 @@ func TestRepeatedCorruptionStopsNode(t *testing.T) {
 			rt.t.Errorf("got %v and error %v, want only the newest corrupt file to take space", info, err)
 		}
 
+		rt.StopNode("n3")
+		time.Sleep(5 * time.Second)
 		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", 1)))
-		texts := []string{"3 times", "on n2 is intact", "on n3 is intact", "replace the disk"}
-		rt.awaitFailure("n1", texts...)
-		rt.Crash("n1")
-		rt.StartNode("n1")
-		rt.awaitFailure("n1", texts...)
-		rt.Crash("n1")
-		rt.checkAllKeys()
+		rt.awaitRepair(1, 3, "n1")
+		rt.writeAll("second")
+		rt.awaitWarning("n1", kvdpb.AlertRepairsRepeat, "3 times", "replace the disk")
 	})
 }
 
-// One power loss that corrupts all files of a node is one incident.
+// A node recovers from a power loss that corrupts all its data files.
 func TestRepairOfAllShards(t *testing.T) {
 	withRepairTest(t, Config{Shards: 4}, func(rt *repairTest) {
 		rt.Crash("n2")
@@ -433,7 +435,7 @@ func TestRepairOfAllShards(t *testing.T) {
 	})
 }
 
-// If all replicas of a shard are corrupt, a node stops, and every file is kept.
+// If all replicas of a shard are corrupt, the other shards keep serving, and every file is kept.
 func TestNoIntactReplica(t *testing.T) {
 	withRepairTest(t, Config{}, func(rt *repairTest) {
 		for _, node := range rt.Names() {
@@ -446,15 +448,17 @@ func TestNoIntactReplica(t *testing.T) {
 		}
 
 		time.Sleep(repairTimeout)
-		var failures error
+		put(rt.t, rt.client, rt.tags[2], "v")
 		for _, node := range rt.Names() {
-			failures = errors.Join(failures, rt.Node(node).Err())
+			rt.awaitWarning(node, "no intact replica", "restore the data from a backup")
 			if files := rt.corruptFiles(node, 1); len(files) != 1 {
 				rt.t.Errorf("%s has kept %v, want one file", node, files)
 			}
-			rt.Crash(node)
 		}
-		wantTexts(rt.t, fmt.Sprint(failures), "no intact replica", "restore the data from a backup")
+
+		rt.StopNode("n1")
+		_, err = shard.AcceptDataFile(rt.t.Context(), rt.dataDir("n1"), 1)
+		wantTexts(rt.t, fmt.Sprint(err), "cannot accept", "restore a backup")
 	})
 }
 
@@ -471,13 +475,10 @@ func TestIntactReplicaTooFarBehind(t *testing.T) {
 			rt.StartNode(node)
 		}
 
-		time.Sleep(repairTimeout)
-		failures := errors.Join(rt.Node("n1").Err(), rt.Node("n2").Err())
-		wantTexts(rt.t, fmt.Sprint(failures), "lack acknowledged writes", "on n3 is intact", "kvctl recover")
-		noError(rt.t, rt.Node("n3").Err())
-		for _, node := range rt.Names() {
-			rt.Crash(node)
+		for _, node := range []string{"n1", "n2"} {
+			rt.awaitWarning(node, "lack acknowledged writes", "on n3 is intact", "kvctl recover")
 		}
+		put(rt.t, rt.client, rt.tags[2], "v")
 	})
 }
 

@@ -152,10 +152,9 @@ func TestCorruptMetaShardBeforePeersStart(t *testing.T) {
 			noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", id)))
 		}
 		rt.StartNode("n1")
-		rt.awaitFailure("n1", "start the other nodes")
+		rt.awaitWarning("n1", "start the other nodes")
 
-		rt.Crash("n1")
-		for _, node := range rt.Names() {
+		for _, node := range rt.NamesExcept("n1") {
 			rt.StartNode(node)
 		}
 		rt.awaitRepair(shard.MetaShard, 1, "n1")

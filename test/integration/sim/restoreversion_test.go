@@ -2,7 +2,9 @@ package sim
 
 import (
 	"errors"
+	"fmt"
 	"math"
+	"slices"
 	"testing"
 	"time"
 
@@ -36,7 +38,7 @@ func TestImportLimitsVersion(t *testing.T) {
 func TestImportOmitsLease(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
 		expiry := &client.Expiry{TTL: time.Minute, At: time.Now().Add(time.Minute), Leased: true}
-		kv := client.KeyValue{Key: "k", CreateRevision: 1, ModRevision: 2, Version: 1, Lease: 7, Expiry: expiry}
+		kv := client.KeyValue{Key: "k", CreateRevision: 1, ModRevision: 2, Version: 2, Lease: 7, Expiry: expiry}
 
 		noError(t, cl.Admin().BeginRestore(t.Context(), 2))
 		noError(t, cl.Admin().Import(t.Context(), []client.KeyValue{kv}))
@@ -45,6 +47,31 @@ func TestImportOmitsLease(t *testing.T) {
 		got, err := cl.Get(t.Context(), "k")
 		if err != nil || got.Expiry != nil {
 			t.Errorf("got %+v, %v, want a permanent key", got, err)
+		}
+	})
+}
+
+// Import accepts exactly the revisions and versions that 'check disk' accepts.
+func TestImportAgreesWithCheckDisk(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		noError(t, cl.Admin().BeginRestore(t.Context(), 2))
+		var accepted []string
+		for i := range uint64(27) {
+			kv := client.KeyValue{CreateRevision: i / 9, ModRevision: i / 3 % 3, Version: i % 3}
+			kv.Key = fmt.Sprint(kv.CreateRevision, kv.ModRevision, kv.Version)
+			if err := cl.Admin().Import(t.Context(), []client.KeyValue{kv}); !errors.Is(err, client.ErrInvalid) {
+				noError(t, err)
+				accepted = append(accepted, kv.Key)
+			}
+		}
+		if want := []string{"1 1 1", "1 2 2", "2 2 1"}; !slices.Equal(accepted, want) {
+			t.Errorf("Import accepted %q, want %q", accepted, want)
+		}
+
+		noError(t, cl.Admin().FinishRestore(t.Context()))
+		time.Sleep(5 * time.Second)
+		if checks, err := cl.Admin().CheckDisk(t.Context()); err != nil || !checks[0].OK() {
+			t.Errorf("got %+v and error %v, want no faults", checks, err)
 		}
 	})
 }

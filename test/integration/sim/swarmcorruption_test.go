@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/shard"
@@ -30,7 +31,7 @@ func (s *swarm) delayVerification(node string) {
 	}
 }
 
-// checkOnlyInjectedCorruption fails the run if a replica was corrupt without a fault. Its repair would otherwise hide the bug.
+// checkOnlyInjectedCorruption fails the run if a replica or a log was corrupt without a fault. Its repair would otherwise hide the bug.
 func (s *swarm) checkOnlyInjectedCorruption() {
 	for i := range s.config.Nodes {
 		node := fmt.Sprint("n", i+1)
@@ -41,7 +42,13 @@ func (s *swarm) checkOnlyInjectedCorruption() {
 		if injected := s.cluster.countCorruptions(node); found > injected {
 			s.report(fmt.Errorf("%s has found %d corrupt replicas, but faults have caused only %d", node, found, injected))
 		}
-		for _, message := range []string{"replicas differ", "a replica differs", "It cannot be repaired"} {
+		flipped := slices.ContainsFunc(s.cluster.flippedBits, func(b *flippedBit) bool { return b.node == node })
+		for line := range bytes.Lines(log) {
+			if !flipped && bytes.Contains(line, []byte("the Raft log is corrupt")) {
+				s.report(fmt.Errorf("no fault has hit the log of %s, but it has logged %s", node, line))
+			}
+		}
+		for _, message := range []string{"replicas differ", "a replica differs", "It cannot be repaired", "is inconsistent"} {
 			if bytes.Contains(log, []byte(message)) {
 				s.report(fmt.Errorf("%s has logged %q", node, message))
 			}

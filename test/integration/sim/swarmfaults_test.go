@@ -37,6 +37,7 @@ var faultGroups = map[string][]schedule.Fault{
 	"slow-disks":   SlowDiskFaults,
 	"disk-faults":  DiskFaults,
 	"corruption":   CorruptionFaults,
+	"corrupt-logs": {schedule.CorruptLog},
 	"membership":   MemberFaults,
 }
 
@@ -48,6 +49,8 @@ var _ = registerFeatures(
 	withFaults(feature{name: "slow-disks", percent: 30, excludes: []string{"bolt-log"}}),
 	withFaults(feature{name: "disk-faults", percent: 15}),
 	withFaults(feature{name: "corruption", percent: 30, needs: []string{"scrub"}}),
+	// A lost disk or data file on top of two corrupt logs could be the last copy.
+	withFaults(feature{name: "corrupt-logs", percent: 30, needs: []string{"scrub"}, excludes: []string{"bolt-log", "corruption", "membership"}}),
 	withFaults(feature{
 		name:    "membership",
 		percent: 15,

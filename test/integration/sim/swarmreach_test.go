@@ -23,6 +23,8 @@ const overlapWindow = 2 * time.Second
 var rareMessages = []string{
 	"installed a snapshot",
 	"repaired a corrupt replica",
+	"rebuilding the node from its peers",
+	"it cannot rebuild itself yet",
 	"log is behind the installed snapshot",
 	"deleted a replica that is no longer assigned",
 	"took ownership of slots",
@@ -61,6 +63,8 @@ const maxSuggestedWorkloads = 10
 var pathConditions = map[string][]string{
 	"a log write is stalled":                             {"owners", "slow-disks"},
 	"repaired a corrupt replica":                         {"owners", "corruption"},
+	"rebuilding the node from its peers":                 {"owners", "corrupt-logs"},
+	"it cannot rebuild itself yet":                       {"owners", "corrupt-logs", "process-faults"},
 	"the disk is slow":                                   {"owners", "slow-disks"},
 	"released a history hold because it was not renewed": {"mirror", "process-faults"},
 	"rejection for lack of memory":                       {"dense-requests"},

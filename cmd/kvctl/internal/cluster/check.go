@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -64,8 +65,8 @@ func newCheck(a *cli.App) *cobra.Command {
 			"               change the exit status. With --wait, report outstanding problems until the cluster is healthy,\n" +
 			"               which is useful during a rolling restart.\n" +
 			"  ready        Check that the nodes in --endpoints are ready. Suitable as a container health check.\n" +
-			"  disk         Verify every record on every node and measure fsync latency. Reads all data. A corrupt replica\n" +
-			"               stops serving and is repaired from another one.\n" +
+			"  disk         Verify every record and the Raft log on every node, and measure fsync latency. Reads all data.\n" +
+			"               Disk damage is repaired from other nodes. Any other finding is only reported.\n" +
 			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, and may\n" +
 			"               briefly delay writes.\n\n" +
 			"If the check fails, the command prints the problems and exits with status 1.",
@@ -294,7 +295,8 @@ func printDisk(a *cli.App, disks DiskJSON) error {
 		for _, r := range n.Replicas {
 			result := "ok"
 			if len(r.Faults) > 0 {
-				result = fmt.Sprintf("corrupt: %s in %s", cli.CountText(len(r.Faults), "error"), r.Path)
+				// Nodes up to release 1.2.0 do not send the path of the file.
+				result = fmt.Sprintf("corrupt: %s in %s", cli.CountText(len(r.Faults), "error"), cmp.Or(r.Path, n.Path, "its data file"))
 			}
 			t.AddRow(n.Node, r.Shard, r.Records, sync50, sync99, cli.State(result))
 		}

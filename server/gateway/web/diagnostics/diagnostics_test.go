@@ -202,6 +202,8 @@ func TestFindings(t *testing.T) {
 			c.Archives = []client.ArchiveReport{{Archive: "mirror west", Revision: 1, Follows: true}}
 		}, "standby west is "},
 		"KvdReplicaCorrupt":     {withFigure("kvd_replicas_corrupt", 1), "n2: a corrupt replica"},
+		"KvdLogCorrupt":         {withWarning("KvdLogCorrupt"), "n2"},
+		"KvdRepairsRepeat":      {withWarning("KvdRepairsRepeat"), "n2"},
 		"KvdReplicaRepaired":    {withWarning("KvdReplicaRepaired"), "n2"},
 		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: a transaction was applied only in part"},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: a transaction has been in doubt for 11 seconds"},

@@ -56,6 +56,8 @@ var alertRules = map[string]func(c *Cluster) []string{
 	kvdpb.AlertAuditLogFails:   warningRule(kvdpb.AlertAuditLogFails),
 	kvdpb.AlertCertificateEnds: warningRule(kvdpb.AlertCertificateEnds),
 	kvdpb.AlertLeaseLimit:      warningRule(kvdpb.AlertLeaseLimit),
+	kvdpb.AlertLogCorrupt:      warningRule(kvdpb.AlertLogCorrupt),
+	kvdpb.AlertRepairsRepeat:   warningRule(kvdpb.AlertRepairsRepeat),
 	kvdpb.AlertReplicaRepaired: warningRule(kvdpb.AlertReplicaRepaired),
 	kvdpb.AlertTokenExpires:    warningRule(kvdpb.AlertTokenExpires),
 	kvdpb.AlertReplicaCorrupt: func(c *Cluster) []string {

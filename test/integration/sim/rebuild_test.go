@@ -1,0 +1,356 @@
+package sim
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/raftlog"
+	"github.com/kvd-io/kvd/test/harness/corrupt"
+	"github.com/kvd-io/kvd/test/harness/faultfs"
+	"github.com/kvd-io/kvd/test/harness/poll"
+)
+
+const oldValue = "an-old-value"
+
+// fileHook calls a function before n1 renames or removes a file, or syncs a directory.
+type fileHook struct {
+	call atomic.Pointer[func(path string)]
+}
+
+func (h *fileHook) set(call func(path string)) { h.call.Store(&call) }
+
+func (h *fileHook) install(cfg *server.Config) {
+	if cfg.Name == "n1" {
+		cfg.FS = hookedFS{cfg.FS.(*faultfs.FS), h}
+	}
+}
+
+type hookedFS struct {
+	*faultfs.FS
+	hook *fileHook
+}
+
+func (f hookedFS) afterHook(path string) *faultfs.FS {
+	if call := f.hook.call.Load(); call != nil {
+		(*call)(path)
+	}
+	return f.FS
+}
+
+func (f hookedFS) Rename(from, to string) error { return f.afterHook(to).Rename(from, to) }
+func (f hookedFS) Remove(path string) error     { return f.afterHook(path).Remove(path) }
+func (f hookedFS) SyncDir(dir string) error     { return f.afterHook(dir).SyncDir(dir) }
+
+func withEachLogStore(t *testing.T, cfg Config, test func(rt *repairTest)) {
+	for _, kind := range raftlog.Kinds {
+		cfg.LogStore = kind
+		t.Run(string(kind), func(t *testing.T) { withRepairTest(t, cfg, test) })
+	}
+}
+
+// writeOldEntry puts oldValue into the logs of shard 1, below the checkpoint.
+func (rt *repairTest) writeOldEntry() {
+	rt.t.Helper()
+	for _, value := range []string{oldValue, rt.value, rt.value} {
+		put(rt.t, rt.client, rt.key(0), value)
+	}
+	time.Sleep(3 * time.Second)
+}
+
+func (rt *repairTest) flipOldEntry(node string) (undo func() error) {
+	rt.t.Helper()
+	undo, err := corrupt.FlipLogText(rt.dataDir(node), oldValue)
+	noError(rt.t, err)
+	return undo
+}
+
+// restartWithCorruptLogs crashes the nodes together, and starts them with corrupt logs.
+func (rt *repairTest) restartWithCorruptLogs(nodes ...string) (undo []func() error) {
+	rt.t.Helper()
+	rt.writeOldEntry()
+	for _, node := range nodes {
+		rt.Crash(node)
+		undo = append(undo, rt.flipOldEntry(node))
+	}
+	for _, node := range nodes {
+		rt.StartNode(node)
+	}
+	return undo
+}
+
+func (rt *repairTest) oldFiles(node string) []string {
+	dirs, _ := filepath.Glob(filepath.Join(rt.dataDir(node), "corrupt-log-*"))
+	return dirs
+}
+
+// checkRebuilt returns nil if a node is ready after a rebuild, and has deleted its old files. Like an application, it opens the
+// node again if that has stopped for its rebuild.
+func (rt *repairTest) checkRebuilt(node string) error {
+	if errors.Is(rt.Node(node).Err(), server.ErrRebuild) {
+		rt.StopNode(node)
+		rt.StartNode(node)
+	}
+	if err := rt.Node(node).Ready(); err != nil {
+		return fmt.Errorf("%s: %w", node, err)
+	}
+	if old := rt.oldFiles(node); len(old) > 0 || rt.Metric(node, "kvd_replicas_repaired", "") == 0 {
+		return fmt.Errorf("%s has not finished a rebuild, and has the old files %v", node, old)
+	}
+	return nil
+}
+
+func (rt *repairTest) awaitRebuild(nodes ...string) {
+	rt.t.Helper()
+	poll.Eventually(rt.t, time.Minute, 500*time.Millisecond, func() (err error) {
+		for _, node := range nodes {
+			err = errors.Join(err, rt.checkRebuilt(node))
+		}
+		return err
+	})
+}
+
+// The scrub finds an old bad entry. If all nodes have one, they rebuild themselves in turn, and lose nothing.
+func TestRebuildAfterScrub(t *testing.T) {
+	withEachLogStore(t, Config{ScrubInterval: 5 * time.Second}, func(rt *repairTest) {
+		rt.writeOldEntry()
+		for _, node := range rt.Names() {
+			rt.flipOldEntry(node)
+		}
+		rt.awaitRebuild(rt.Names()...)
+		rt.checkAllKeys()
+		rt.checkReplicas()
+		rt.awaitWarning("n1", kvdpb.AlertReplicaRepaired, "Raft log was corrupt")
+	})
+}
+
+// While a node is down, the others keep serving with corrupt logs. They catch it up although it needs the bad entry, and only
+// then rebuild themselves.
+func TestRebuildWaitsWhileServing(t *testing.T) {
+	withEachLogStore(t, Config{}, func(rt *repairTest) {
+		rt.StopNode("n3")
+		rt.writeOldEntry()
+		corrupted := rt.NamesExcept("n3")
+		for _, node := range corrupted {
+			rt.StopNode(node) // this empties the cache of the log
+			rt.StartNode(node)
+		}
+		time.Sleep(10 * time.Second)
+		for _, node := range corrupted {
+			rt.flipOldEntry(node)
+		}
+
+		checks, err := rt.client.Admin().CheckDisk(timeoutContext(rt.t, time.Minute))
+		noError(rt.t, err)
+		for i, node := range corrupted {
+			wantTexts(rt.t, fmt.Sprint(checks[i].Err), "log is corrupt", rt.dataDir(node))
+			rt.awaitWarning(node, kvdpb.AlertLogCorrupt, "n3 is unreachable", "Do not restart")
+		}
+		put(rt.t, rt.client, rt.key(0), rt.value)
+
+		rt.StartNode("n3")
+		rt.awaitRebuild(corrupted...)
+		rt.checkAllKeys()
+		rt.checkReplicas()
+	})
+}
+
+// A single node keeps serving with a corrupt log, which still gets truncated, even if an idle shard has the bad entry.
+func TestCorruptLogOnSingleNode(t *testing.T) {
+	withRepairTest(t, Config{Nodes: 1, ScrubInterval: 5 * time.Second}, func(rt *repairTest) {
+		rt.writeOldEntry()
+		rt.flipOldEntry("n1")
+		rt.awaitWarning("n1", "too few other replicas", "take a backup")
+
+		for range 200 {
+			put(rt.t, rt.client, rt.tags[2], string(make([]byte, 20<<10)))
+		}
+		time.Sleep(15 * time.Second)
+		if got := rt.Metric("n1", "kvd_log_corrupt", ""); got != 0 {
+			rt.t.Fatalf("kvd_log_corrupt is %v, want the bad segment to be gone", got)
+		}
+		rt.Crash("n1")
+		rt.StartNode("n1")
+		rt.checkAllKeys()
+	})
+}
+
+// If two or all nodes start with corrupt logs, they neither vote, nor bootstrap a cluster, nor give up their files, although
+// n3 lacks acknowledged writes. Once enough logs read correctly again, the last node rebuilds itself.
+func TestRebuildNeedsMajority(t *testing.T) {
+	withEachLogStore(t, Config{}, func(rt *repairTest) {
+		for _, nodes := range [][]string{{"n1", "n2"}, rt.Names()} {
+			if len(nodes) == 2 {
+				rt.Net.Partition(nodes, []string{"n3"})
+				rt.writeAll("second")
+			}
+			undo := rt.restartWithCorruptLogs(nodes...)
+			rt.Net.Heal()
+			time.Sleep(20 * time.Second)
+			for _, node := range nodes {
+				rt.awaitWarning(node, "cannot rebuild itself yet", "start all other nodes", "kvctl recover")
+			}
+			if value, err := rt.Get(timeoutContext(rt.t, 3*time.Second), rt.Names(), rt.key(0)); err == nil {
+				rt.t.Fatalf("got %q, want no quorum", value)
+			}
+
+			for i := 1; i < len(nodes); i++ {
+				rt.Crash(nodes[i])
+				noError(rt.t, undo[i]())
+				rt.StartNode(nodes[i])
+			}
+			rt.awaitRebuild("n1")
+			rt.checkAllKeys()
+		}
+	})
+}
+
+// With one replica per shard, a node with a corrupt log keeps its files where they are.
+func TestRebuildKeepsLastCopy(t *testing.T) {
+	withRepairTest(t, Config{ConfigureNode: func(cfg *server.Config) { cfg.Replicas = 1 }}, func(rt *repairTest) {
+		node := rt.leaderOfShard(1)
+		undo := rt.restartWithCorruptLogs(node)
+		time.Sleep(time.Minute)
+		rt.awaitWarning(node, "cannot rebuild itself yet", "restore a backup")
+
+		rt.Crash(node)
+		noError(rt.t, undo[0]())
+		rt.StartNode(node)
+		rt.checkAllKeys()
+	})
+}
+
+// Waiting nodes rejoin after a recovery, but keep their old files, which may have the lost writes.
+func TestRebuildAfterRecovery(t *testing.T) {
+	withRepairTest(t, Config{}, func(rt *repairTest) {
+		rt.restartWithCorruptLogs("n1", "n2")
+		time.Sleep(quietTime)
+		admin := rt.Connect("operator", client.Config{}).Admin()
+		plan, err := admin.PlanRecovery(timeoutContext(rt.t, recoverTimeout))
+		noError(rt.t, err)
+		noError(rt.t, admin.Recover(timeoutContext(rt.t, recoverTimeout), plan))
+		rt.WaitReady(time.Minute, rt.Names()...)
+		time.Sleep(10 * time.Second)
+
+		rt.checkAllKeys()
+		if old := rt.oldFiles("n1"); len(old) != 1 {
+			rt.t.Errorf("got %v, want the files from before the recovery", old)
+		}
+	})
+}
+
+// A corrupt log does not bring back a node that was removed while it was down.
+func TestRebuildOfRemovedNode(t *testing.T) {
+	withRepairTest(t, Config{Nodes: 4}, func(rt *repairTest) {
+		node := rt.leaderOfShard(1)
+		rt.writeOldEntry()
+		rt.Crash(node)
+		rt.flipOldEntry(node)
+		_, err := rt.client.Admin().SetNodeState(timeoutContext(rt.t, time.Minute), client.NodeDecommissioned, false, node)
+		noError(rt.t, err)
+		noError(rt.t, rt.awaitMembers(timeoutContext(rt.t, moveTimeout), rt.client, rt.NamesExcept(node)))
+
+		rt.StartNode(node)
+		rt.awaitWarning(node, "it was removed", "kvctl node keep")
+		_, err = rt.client.Admin().SetNodeState(timeoutContext(rt.t, time.Minute), client.NodeActive, false, node)
+		noError(rt.t, err)
+		rt.awaitRebuild(node)
+	})
+}
+
+// A node finds its cluster even if its flags name no peer and its map is corrupt too. It serves nothing without the permissions.
+func TestRebuildWithoutMap(t *testing.T) {
+	withRepairTest(t, Config{Joiners: 2}, func(rt *repairTest) {
+		rt.StartNode("n2")
+		rt.StartNode("n3")
+		noError(rt.t, rt.awaitMembers(timeoutContext(rt.t, moveTimeout), rt.client, rt.Names()))
+		rt.client = rt.EnableAccessControl(rt.t.Context())
+		rt.writeOldEntry()
+
+		rt.Crash("n1")
+		rt.flipOldEntry("n1")
+		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", shard.MetaShard)))
+		rt.Net.Partition([]string{"n1"}, rt.NamesExcept("n1"))
+		rt.StartNode("n1")
+		time.Sleep(5 * time.Second)
+		if _, err := kvdpb.NewAccessClient(rt.Conn("n1")).GetAccess(rt.t.Context(), new(kvdpb.GetAccessRequest)); err == nil {
+			rt.t.Error("n1 serves a request without credentials")
+		}
+
+		rt.Net.Heal()
+		rt.awaitRebuild("n1")
+		rt.checkReplicas()
+	})
+}
+
+// The old files stay until the node is ready, unless their space is needed.
+func TestRebuildTakesSpaceOfOldFiles(t *testing.T) {
+	withRepairTest(t, crowdedDisk(), func(rt *repairTest) {
+		setPaused := func(paused bool) {
+			_, _, err := rt.client.Admin().SetPolicy(timeoutContext(rt.t, time.Minute), client.PolicyChange{Paused: &paused}, false)
+			noError(rt.t, err)
+		}
+		setPaused(true)
+		rt.restartWithCorruptLogs("n1")
+		time.Sleep(20 * time.Second)
+		if old := rt.oldFiles("n1"); len(old) != 1 {
+			rt.t.Fatalf("got %v, want the old files while the node reports %v", old, rt.Node("n1").Ready())
+		}
+		_, err := os.Stat(filepath.Join(rt.oldFiles("n1")[0], "shard-1", "data.db"))
+		noError(rt.t, err)
+		setPaused(false)
+		rt.awaitRebuild("n1")
+
+		// New replicas must leave 64 MiB free, so the node keeps serving with less.
+		rt.crowdDisk(55 << 20)
+		rt.writeOldEntry()
+		rt.flipOldEntry("n1")
+		_, err = rt.client.Admin().CheckDisk(timeoutContext(rt.t, time.Minute))
+		noError(rt.t, err)
+		rt.awaitWarning("n1", "free up space")
+		rt.Occupy("n1", rt.occupiedBytes["n1"]-25<<20)
+		rt.awaitRebuild("n1")
+	})
+}
+
+// A rebuild survives a crash before each change of a directory.
+func TestRebuildSurvivesCrashes(t *testing.T) {
+	var hook fileHook
+	withEachLogStore(t, Config{ConfigureNode: hook.install}, func(rt *repairTest) {
+		for step := int32(1); ; step += unlessShort[int32](1, 4) {
+			rt.restartWithCorruptLogs("n1")
+			var steps atomic.Int32
+			disk := rt.Disk("n1")
+			hook.set(func(string) {
+				if steps.Add(1) == step {
+					disk.Break(errCrash)
+				}
+			})
+			poll.Eventually(rt.t, time.Minute, 500*time.Millisecond, func() error {
+				if steps.Load() >= step {
+					return nil
+				}
+				return rt.checkRebuilt("n1")
+			})
+
+			hook.call.Store(nil)
+			rt.Crash("n1")
+			rt.StartNode("n1")
+			rt.awaitRebuild("n1")
+			if steps.Load() < step {
+				rt.t.Logf("a rebuild has %d steps", steps.Load())
+				break
+			}
+		}
+		rt.checkAllKeys()
+		rt.checkReplicas()
+	})
+}
