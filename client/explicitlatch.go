@@ -30,22 +30,23 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
-	if _, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout); err != nil {
-		return nil, &Error{Op: "latch", Err: err}
-	}
-
-	l := new(Latch)
-	l.held, err = c.latchKeys(ctx, planForSpans(spans), latchOptions{duration: timing.TxnLatch(expected), exclusive: true})
+	held, err := c.awaitLatch(ctx, spans, latchOptions{duration: timing.TxnLatch(expected), exclusive: true})
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
-	if !l.held.granted() {
-		err := &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}
-		return nil, &Error{Op: "latch", Err: err}
-	}
+	return &Latch{held: held, revision: cmp.Or(held.appliedRevision, held.latestRevision)}, nil
+}
 
-	l.revision = cmp.Or(l.held.appliedRevision, l.held.latestRevision)
-	return l, nil
+// awaitLatch returns a granted latch or an error.
+func (c *Client) awaitLatch(ctx context.Context, spans []span, o latchOptions) (keyLatch, error) {
+	if _, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout); err != nil {
+		return keyLatch{}, err
+	}
+	held, err := c.latchKeys(ctx, planForSpans(spans), o)
+	if err == nil && !held.granted() {
+		err = &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}
+	}
+	return held, err
 }
 
 func spansInOneSlot(keys []string) ([]span, error) {

@@ -30,6 +30,8 @@ type IdempotentRequest struct {
 	client   *Client
 	sequence *cluster.SharedSequence
 	isRetry  bool
+	runID    uint64 // random
+	run      int    // 0 for the first run; see AnnounceRun
 }
 
 // ClaimIdempotencyKey starts or resumes the request with this key. The user's first claim stores the fingerprint of the
@@ -65,7 +67,7 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 	firstClientID := claim.Value[1]
 	isRetry := firstClientID != clientID
 	sequence := cluster.NewSharedSequence(firstClientID, claim.Revision, isRetry)
-	return &IdempotentRequest{client: c, sequence: sequence, isRetry: isRetry}, nil
+	return &IdempotentRequest{client: c, sequence: sequence, isRetry: isRetry, runID: clientID}, nil
 }
 
 // Bind returns a context in which the n-th write returns the outcome of an earlier run's n-th write, if there is one. The
@@ -115,6 +117,35 @@ func (r *IdempotentRequest) Decided(ctx context.Context) (result [2]uint64, foun
 	resp, err := r.client.memo(ctx, r.resultName())
 	found = copy(result[:], resp.GetValue()) > 0
 	return result, found, err
+}
+
+// maxAnnouncedRuns bounds the memos that AnnounceRun goes through.
+const maxAnnouncedRuns = 16
+
+// AnnounceRun lets the earlier runs find out that this one has started: it takes the first run number that is free.
+func (r *IdempotentRequest) AnnounceRun(ctx context.Context) error {
+	for r.isRetry && r.run < maxAnnouncedRuns {
+		r.run++
+		resp, err := r.client.memo(ctx, r.runName(r.run), r.runID, 0)
+		if err != nil || resp.Value[0] == r.runID {
+			return err
+		}
+	}
+	return nil
+}
+
+// IsLastRun reports whether it is known that no run has called AnnounceRun after this one.
+func (r *IdempotentRequest) IsLastRun(ctx context.Context) bool {
+	allAnnounce, err := r.client.cluster.HasLevel(ctx, level.AnnouncedRetries)
+	if err != nil || !allAnnounce || r.run == maxAnnouncedRuns {
+		return false
+	}
+	resp, err := r.client.memo(ctx, r.runName(r.run+1))
+	return err == nil && len(resp.Value) == 0
+}
+
+func (r *IdempotentRequest) runName(run int) string {
+	return fmt.Sprintf("run/%x/%d", r.sequence.ClientID(), run)
 }
 
 func (r *IdempotentRequest) resultName() string {

@@ -152,6 +152,8 @@ func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, e
 func (o *writeOptions) checkPut(key string, value []byte) error {
 	ttlOutOfRange := o.TTL < MinLeaseTTL || o.TTL > MaxLeaseTTL
 	switch {
+	case o.ensuredTTL != nil:
+		return &explainedError{Kind: ErrInvalid, Message: "EnsureTTL applies only to IncrementWith, and cannot be combined with WithTTL"}
 	case o.hasTTL && o.Lease != 0:
 		return &explainedError{Kind: ErrInvalid, Message: "WithTTL and WithLease are mutually exclusive: a lease has its own TTL"}
 	case o.KeepTTL && (o.hasTTL || o.Lease != 0):

@@ -42,7 +42,8 @@ func (r *applier) evaluateIncrement(op *logpb.Put, o *Outcome) (*logpb.Put, erro
 	}
 
 	put := &logpb.Put{Key: op.Key, Value: counter.Format(sum), Lease: old.Lease}
-	if !exists {
+	lacksTTL := op.KeepTtl && old.Lease == 0
+	if !exists || lacksTTL {
 		put.Ttl = op.Ttl
 		if ok, err := r.checkLease(put, o); !ok {
 			return nil, err

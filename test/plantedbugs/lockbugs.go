@@ -20,14 +20,40 @@ var lockBugs = []bug{
 			+ if err := c.confirmGrant(ticket); err != nil && !BUG {`}}},
 	{"http-abandoned-ticket-stays", "The ticket of a wait with an idempotency key remains after its client has exited.",
 		narrowSwarm("keyed-locks,no-faults", "an abandoned wait left"), []edit{{"server/gateway/web", `
-			- if notify.Pause(c.stopCtx, reconnectGrace) != nil {
-			+ if BUG || notify.Pause(c.stopCtx, reconnectGrace) != nil {`}}},
+			- if c.yieldToRetry(<-disconnectedAt) != nil {
+			+ if BUG || c.yieldToRetry(<-disconnectedAt) != nil {`}}},
+	{"http-exited-waiters-add-up", "Each waiter that has exited blocks the lock for a grace period.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestExitedWaiters$"}, []edit{{"server/gateway/web", `
+			- if !c.idempotent.IsLastRun(grace) {
+			+ if !c.idempotent.IsLastRun(grace) || BUG {`}}},
+	{"http-retry-gets-no-grace", "An abandoned lock request withdraws the grant that its retry waits for.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestResumedWaitKeepsItsGrace$"}, []edit{{"server/gateway/web", `
+			- <-grace.Done()
+			+ if !BUG { <-grace.Done() }`}}},
+	{"http-free-lock-held", "A waiter that has lost its place is told that a free lock is held.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFreeLockIsNotReportedAsHeld$"}, []edit{{"server/gateway/web", `
+			- case isFree(state):
+			+ case isFree(state) && !BUG:`}}},
+	{"http-observer-misses-holder", "A long poll does not end when the lock gets another holder.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestObserveHolderOverHTTP$"}, []edit{{"server/gateway/web", `
+			- if current != known {
+			+ if current != known && !BUG {`}}},
+	{"http-commit-ignores-latch", "A transaction over HTTP waits for its own latch, and loses its turn.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatchOverHTTP$"}, []edit{{"server/gateway/web", `
+			- if c.hasParam("latch") {
+			+ if c.hasParam("latch") && !BUG {`}}},
+	{"counter-stays-permanent", "An increment does not restore the TTL of a counter that was reset.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestEnsureTTL$"}, []edit{{"fsm", `
+			- if !exists || lacksTTL {
+			+ if !exists || (lacksTTL && !BUG) {`}}},
 	{"http-resumed-ticket-stays", "A wait that times out leaves the ticket that it has resumed with a new idempotency key.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedWaitResumedWithNewKey$"}, []edit{{"server/gateway/web", `
 			- allAttempts := isRetry && timedOut && disconnect == nil
 			+ allAttempts := isRetry && timedOut && disconnect == nil && !BUG`}}},
 	{"http-revoked-certificate-gets-lock", "A waiter gets a lock after its certificate was revoked.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLockWaitWithRevokedCertificate$"}, []edit{{"server/gateway/web", `
+			  return err
+			  }
 			+ if BUG { return nil }
 			  return c.recheckLogin()`}}},
 	{"http-renewal-claims-key", "A renewal with an idempotency key fails while an unrelated shard is unavailable.",

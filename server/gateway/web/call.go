@@ -111,15 +111,26 @@ func (c *call) durationParam(param string) (time.Duration, error) {
 }
 
 // ttlParam returns the TTL for a new lease, or 0 if the parameter is missing.
-func (c *call) ttlParam() (time.Duration, error) {
-	ttl, err := c.durationParam("ttl")
-	if err != nil || !c.hasParam("ttl") {
+func (c *call) ttlParam() (time.Duration, error) { return c.namedTTLParam("ttl") }
+
+func (c *call) namedTTLParam(param string) (time.Duration, error) {
+	ttl, err := c.durationParam(param)
+	if err != nil || !c.hasParam(param) {
 		return ttl, err
 	}
 	if ttl < client.MinLeaseTTL || ttl > client.MaxLeaseTTL {
-		err = badRequest("ttl is %q: must be %v to %v", c.textParam("ttl"), client.MinLeaseTTL, client.MaxLeaseTTL)
+		err = badRequest("%s is %q: must be %v to %v", param, c.textParam(param), client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	return ttl, err
+}
+
+// waitParam returns how long the request may block, or 0 if the parameter is missing.
+func (c *call) waitParam() (time.Duration, error) {
+	wait, err := c.durationParam("wait")
+	if wait >= maxTimeout {
+		err = badRequest("wait is %v: must be less than %v", wait, maxTimeout)
+	}
+	return wait, err
 }
 
 // leaseParam returns the ID in ?lease=, or 0 if the parameter is missing.

@@ -1,7 +1,6 @@
 package web
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,7 +16,8 @@ import (
 // proposes a decision when its wait ends, and the first proposal wins.
 //
 // A run whose client has disconnected cannot tell whether the client has exited or is retrying on another node. It keeps
-// waiting, gives a retry reconnectGrace to report the grant, and then proposes to withdraw the ticket.
+// waiting, gives a retry reconnectGrace to report the grant, and then proposes to withdraw the ticket. If no retry has
+// announced itself, that grace period counts from the disconnect. The periods of many exited waiters thus overlap.
 
 // The decisions that can be recorded for a lock request.
 var (
@@ -31,6 +31,10 @@ const abandonTimeout = time.Minute
 // takeLockOnce is takeLock for a request with an idempotency key. isRetry means that the lease already has a ticket, from
 // this key or another one.
 func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait time.Duration, isRetry bool) error {
+	if err := c.idempotent.AnnounceRun(ctx); err != nil {
+		return keepsItsPlace(err)
+	}
+
 	// A disconnect must not cancel the write, because this run would not learn which ticket to withdraw.
 	deadline, _ := ctx.Deadline()
 	writeCtx, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline)
@@ -53,6 +57,10 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 
 // awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report.
 func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
+	disconnectedAt := make(chan time.Time, 1)
+	stop := context.AfterFunc(c.request.Context(), func() { disconnectedAt <- time.Now() })
+	defer stop()
+
 	result := c.awaitGrant(c.stopCtx, ticket, wait, isRetry)
 	timedOut := errors.Is(result, client.ErrLockHeld)
 	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
@@ -62,7 +70,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	timeout := max(c.timeout, cleanupTimeout)
 	switch {
 	case disconnect != nil:
-		if notify.Pause(c.stopCtx, reconnectGrace) != nil {
+		if c.yieldToRetry(<-disconnectedAt) != nil {
 			return disconnect // a retry may be waiting on a node that is not stopping
 		}
 		timeout = abandonTimeout
@@ -90,10 +98,35 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	switch {
 	case isRevoked:
 		return result
-	case decision == lockWithdrawn:
-		return cmp.Or(disconnect, fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld))
+	case decision != lockWithdrawn || disconnect != nil:
+		return disconnect
+	case timedOut:
+		return result
 	}
-	return disconnect
+	return c.lostPlaceError(ctx)
+}
+
+// yieldToRetry gives a retry the time to decide first. It fails if the node stops.
+func (c *call) yieldToRetry(disconnectedAt time.Time) error {
+	grace, cancel := context.WithTimeout(c.stopCtx, reconnectGrace)
+	defer cancel()
+	_ = notify.Pause(grace, reconnectGrace-time.Since(disconnectedAt)) // a stop is reported below
+	if !c.idempotent.IsLastRun(grace) {
+		<-grace.Done()
+	}
+	return c.stopCtx.Err()
+}
+
+// lostPlaceError returns the error for a ticket that was removed before its wait ended.
+func (c *call) lostPlaceError(ctx context.Context) error {
+	state, err := c.client.LockState(ctx, c.resourceName)
+	switch {
+	case err != nil:
+		return err
+	case isFree(state):
+		return fmt.Errorf("lock %q is free, but this request has left its queue: request it with a new key: %w", c.resourceName, client.ErrNotHeld)
+	}
+	return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 }
 
 // confirmGrant renews the ticket's lease, and checks that the ticket still holds the lock. The grant may be the recorded

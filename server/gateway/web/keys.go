@@ -1,7 +1,6 @@
 package web
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -379,13 +378,22 @@ func addToKey(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	ensuredTTL, err := c.namedTTLParam("ensure_ttl")
+	if err != nil {
+		return err
+	}
 
 	var opts []client.PutOption
 	for _, f := range fences {
 		opts = append(opts, client.WithFence(f.Lock, f.Token))
 	}
-	if ttl > 0 {
+	switch {
+	case ttl > 0 && ensuredTTL > 0:
+		return badRequest("ttl and ensure_ttl are mutually exclusive")
+	case ttl > 0:
 		opts = append(opts, client.WithTTL(ttl))
+	case ensuredTTL > 0:
+		opts = append(opts, client.EnsureTTL(ensuredTTL))
 	}
 
 	sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, delta, opts...)
@@ -427,44 +435,4 @@ func showHistory(ctx context.Context, c *call) error {
 		size += len(v.Value)
 	}
 	return c.respond(out)
-}
-
-// maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
-const maxTxnBody = 2 * client.MaxTxnBytes
-
-// executeTxn executes a transaction, in the format of 'kvctl txn -f'.
-func executeTxn(ctx context.Context, c *call) error {
-	// ParseTxn also accepts YAML, which needs a hundred times its length in memory.
-	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' {
-		return badRequest("the transaction is not a JSON object: see /v1/openapi.yaml")
-	}
-	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
-		return err
-	}
-	if err := c.AcquireSlot(ctx); err != nil {
-		return err
-	}
-
-	parsed, err := view.ParseTxn(c.body)
-	if err != nil {
-		return badRequest("%v", err)
-	}
-	txn, err := parsed.ToClient()
-	if err != nil {
-		return badRequest("%v", err)
-	}
-	if err := parsed.ResolveQueueOps(ctx, c.client, &txn); err != nil {
-		return err
-	}
-
-	res, err := c.client.Txn(c.once(ctx), txn)
-	if err != nil {
-		return err
-	}
-
-	ops := parsed.Then
-	if !res.Succeeded {
-		ops = parsed.Else
-	}
-	return c.respond(view.NewTxnResult(res, ops))
 }

@@ -91,6 +91,7 @@ paths:
       parameters:
         - {name: add, in: query, required: true, schema: {type: integer, format: int64}, description: The amount to add, example: 5}
         - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this duration if this request creates it, example: 60s}
+        - {name: ensure_ttl, in: query, schema: {type: string}, description: "Like ttl, but also applies to an existing key without a TTL or lease", example: 60s}
         - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses:
@@ -183,7 +184,9 @@ paths:
       operationId: executeTxn
       summary: Execute a transaction
       description: The keys can be on any shards.
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters:
+        - {name: latch, in: query, schema: {type: string}, description: Uses and releases this latch}
+        - {$ref: "#/components/parameters/idempotency-key"}
       requestBody:
         required: true
         content:
@@ -193,6 +196,32 @@ paths:
       responses:
         "200": {description: "Which branch was executed, and the result of each operation", content: {application/json: {schema: {$ref: "#/components/schemas/TxnResult"}}}}
         default: {$ref: "#/components/responses/error"}
+  /latches:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: acquireLatch
+      summary: Wait for a turn on contended keys
+      description: |
+        The body is a transaction whose comparisons have failed. It is not executed. The latch delays other writers of its keys
+        while you read them again and commit with ?latch=. A latch can be lost, so keep the comparisons. Each request acquires a
+        new latch, even with the same Idempotency-Key.
+      parameters:
+        - {name: expected, in: query, schema: {type: string}, description: "How long the last attempt took. The latch lasts four times as long, within 0.5 to 2 seconds", example: 40ms}
+        - {$ref: "#/components/parameters/idempotency-key"}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Txn"}
+            example: {if: [{key: "{a}x", version: 0}], then: [{put: {key: "{a}x", value: "1"}}]}
+      responses: {"200": {description: The latch, content: {application/json: {schema: {$ref: "#/components/schemas/Latch"}}}}, default: {$ref: "#/components/responses/error"}}
+  /latches/{id}:
+    parameters: [{$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
+    delete:
+      operationId: releaseLatch
+      summary: Release a latch without a transaction
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The latch, content: {application/json: {schema: {$ref: "#/components/schemas/Latch"}}}}, default: {$ref: "#/components/responses/error"}}
   /leases:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
@@ -241,6 +270,10 @@ paths:
     get:
       operationId: getLock
       summary: Get the holders and waiters of a lock
+      description: To observe a leader, pass holder and wait. The response then comes when the first holder changes, or the wait ends.
+      parameters:
+        - {name: holder, in: query, schema: {type: integer, format: int64}, description: "The fencing token of the last known holder, or 0 for none"}
+        - {name: wait, in: query, schema: {type: string}, description: How long to wait for another holder. Must be less than 5m}
       responses: {"200": {description: The lock, content: {application/json: {schema: {$ref: "#/components/schemas/Lock"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: acquireLock
@@ -687,6 +720,7 @@ components:
               delete: {type: object, properties: {deleted: {type: integer, format: int64}, prev: {$ref: "#/components/schemas/KeyValue"}}}
               range: {type: object, properties: {kvs: {type: array, items: {$ref: "#/components/schemas/KeyValue"}}, count: {type: integer, format: int64}, more: {type: boolean}}}
               error: {type: string}
+    Latch: {type: object, required: [latch], properties: {latch: {type: string}}}
     Lease: {type: object, required: [lease, ttl_s], properties: {lease: {type: string}, ttl_s: {type: number}}}
     LeaseDetails:
       type: object

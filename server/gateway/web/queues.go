@@ -159,12 +159,9 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 
 // popMessage responds with the next message, or with status 204 if none arrives before the wait expires.
 func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error {
-	wait, err := c.durationParam("wait")
+	wait, err := c.waitParam()
 	if err != nil {
 		return err
-	}
-	if wait >= maxTimeout {
-		return badRequest("wait is %v: must be less than %v", wait, maxTimeout)
 	}
 
 	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) { return c.popOrWait(ctx, q, wait) })

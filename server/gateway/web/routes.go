@@ -61,7 +61,7 @@ var routes = []route{
 		path:         "keys",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"key", "add", "ttl", "fence"},
+		params:       []string{"key", "add", "ttl", "ensure_ttl", "fence"},
 		serve:        addToKey,
 	},
 	{
@@ -91,8 +91,24 @@ var routes = []route{
 		method:       http.MethodPost,
 		path:         "txn",
 		accessesData: true,
+		params:       []string{"latch"},
 		maxBody:      maxTxnBody,
 		serve:        executeTxn,
+	},
+	{
+		method:       http.MethodPost,
+		path:         "latches",
+		accessesData: true,
+		params:       []string{"expected"},
+		maxBody:      maxTxnBody,
+		serve:        acquireLatch,
+	},
+	{
+		method:       http.MethodDelete,
+		path:         "latches",
+		hasName:      true,
+		accessesData: true,
+		serve:        releaseLatch,
 	},
 
 	{
@@ -142,6 +158,7 @@ var routes = []route{
 		path:         "locks",
 		hasName:      true,
 		accessesData: true,
+		params:       []string{"holder", "wait"},
 		serve:        showLock,
 	},
 	{

@@ -18,8 +18,8 @@ func checkPutOptions(op *kvdpb.PutOp) error {
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "add cannot be combined with value, lease or prev")
 	case op.KeepValue && (len(op.Value) > 0 || op.Add != nil || op.KeepTtl):
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_value cannot be combined with value, add or keep_ttl")
-	case op.KeepTtl && (op.TtlMs != 0 || op.Lease != 0 || op.Add != nil):
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_ttl cannot be combined with ttl_ms, lease or add")
+	case op.KeepTtl && !ensuresTTL(op) && (op.TtlMs != 0 || op.Lease != 0 || op.Add != nil):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_ttl cannot be combined with lease, or with only one of ttl_ms and add")
 	case op.TtlMs == 0:
 		return nil
 	case op.Lease != 0:
@@ -30,6 +30,9 @@ func checkPutOptions(op *kvdpb.PutOp) error {
 
 // checkPutLevel rejects a put that some replicas may not understand. op may be nil.
 func (s *service) checkPutLevel(h *kvdpb.Header, op *kvdpb.PutOp) error {
+	if ensuresTTL(op) {
+		return s.requireLevel(h, level.EnsureTTL, "ensuring the TTL of a counter")
+	}
 	if op.GetKeepTtl() || op.GetKeepValue() {
 		return s.requireLevel(h, level.StoredTTL, "keeping or changing a TTL")
 	}
@@ -98,6 +101,9 @@ func (s *service) setKeyLeaseOwner(ctx context.Context, ttl *logpb.KeyTTL) {
 }
 
 func isIncrement(op *kvdpb.PutOp) bool { return op != nil && op.Add != nil }
+
+// ensuresTTL reports whether op is an increment that sets its TTL on any key without one. op may be nil.
+func ensuresTTL(op *kvdpb.PutOp) bool { return isIncrement(op) && op.KeepTtl && op.TtlMs != 0 }
 
 // convertPut fills in a put for the log, except for its condition and the owner of its key lease. op may be nil.
 func convertPut(put *logpb.Put, op *kvdpb.PutOp) {

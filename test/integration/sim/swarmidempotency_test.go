@@ -140,6 +140,7 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case time.Now().After(expiry), strings.Contains(resp.body, "request_expired"):
 			case !ok:
 				first, ok = resp, true
+			case resp.isWithdrawn() && first.isWithdrawn():
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			default:
@@ -152,6 +153,11 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		s.recorder.RecordCall(c.workload, c.number, history.CallPut, err)
 	}
 	return first, ok
+}
+
+// isWithdrawn reports whether a lock request has left the queue. The reason depends on whether the lock is free by now.
+func (r keyedResponse) isWithdrawn() bool {
+	return strings.Contains(r.body, `"locked"`) || strings.Contains(r.body, "has left its queue")
 }
 
 // mayHaveExpired reports whether the response may be due to a lease that expired between two attempts.

@@ -209,7 +209,7 @@ func (c *caller) checkResponse(method, path string, operation map[string]any, go
 	if messages, _ := v["messages"].([]any); len(messages) > 0 {
 		v = c.resolve(messages[0])
 	}
-	for name, params := range map[string][]string{"lease": {"lease", "id"}, "token": {"token"}, "id": {"id"}} {
+	for name, params := range map[string][]string{"lease": {"lease", "id"}, "token": {"token"}, "id": {"id"}, "latch": {"latch", "id"}} {
 		if value := v[name]; value != nil && value != "" {
 			for _, param := range params {
 				if number, ok := value.(float64); ok {
@@ -235,6 +235,7 @@ PUT /keys/{key} prev
 GET /keys/{key}
 GET /keys/{key} stale=true
 POST /keys/{key}
+POST /keys/{key} ensure_ttl
 PATCH /keys/{key}
 PATCH /keys/{key} prev
 GET /keys
@@ -247,6 +248,9 @@ GET /history/{key}
 GET /watch initial=true
 POST /txn
 POST /txn
+POST /latches expected
+POST /txn latch
+DELETE /latches/{id}
 POST /leases
 GET /leases
 GET /leases/{id}
@@ -255,6 +259,7 @@ DELETE /leases/{id}
 POST /locks/{name} ttl
 GET /locks
 GET /locks/{name}
+GET /locks/{name} holder=0 wait=1m
 DELETE /locks/{name}
 POST /queues/{name}
 GET /queues

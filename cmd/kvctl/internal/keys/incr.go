@@ -5,6 +5,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -18,14 +19,16 @@ const incr = "incr"
 func newIncr(a *cli.App) *cobra.Command {
 	delta := int64(1)
 	var f putFlags
+	var ensuredTTL time.Duration
 	cmd := &cobra.Command{
 		Use:   incr + " KEY [DELTA]",
 		Short: "Atomically increment a counter",
 		Long: "Add DELTA (default 1) to the integer stored at KEY and print the result. A missing key is treated as 0, and DELTA can be\n" +
 			"negative. Increments are atomic, so multiple clients can safely share a counter.\n\n" +
-			"With --ttl, a key that this command creates expires after the given duration. An existing key keeps its expiration.\n\n" +
+			"With --ttl, a key that this command creates expires after the given duration. An existing key keeps its expiration.\n" +
+			"--ensure-ttl also applies to an existing key that would never expire, so use it for rate limits.\n\n" +
 			"If the value is not an integer or the result overflows 64 bits, the command writes nothing and exits with status 3.",
-		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5\n  kvctl incr rate/alice --ttl 60s",
+		Example:           "  kvctl incr hits\n  kvctl incr stock/17 -5\n  kvctl incr rate/alice --ensure-ttl 60s",
 		Args:              cli.UsageArgs(cobra.RangeArgs(1, 2)),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -44,9 +47,19 @@ func newIncr(a *cli.App) *cobra.Command {
 					return err
 				}
 			}
+			opts := f.options(cmd)
+			if cmd.Flags().Changed("ensure-ttl") {
+				if cmd.Flags().Changed("ttl") {
+					return cli.Usagef("--ttl and --ensure-ttl are mutually exclusive")
+				}
+				if ensuredTTL < client.MinLeaseTTL || ensuredTTL > client.MaxLeaseTTL {
+					return cli.Usagef("--ensure-ttl is %v: must be 1 second to 10 years", ensuredTTL)
+				}
+				opts = append(opts, client.EnsureTTL(ensuredTTL))
+			}
 
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				sum, err := c.IncrementWith(ctx, args[0], delta, f.options(cmd)...)
+				sum, err := c.IncrementWith(ctx, args[0], delta, opts...)
 				err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
 					sum = s.Sum
 					return nil
@@ -62,6 +75,7 @@ func newIncr(a *cli.App) *cobra.Command {
 	cmd.Flags().Int64Var(&delta, "by", 1, "see rewriteNegativeBy")
 	_ = cmd.Flags().MarkHidden("by")
 	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "if the key is created, expire it after this duration, such as 60s")
+	cli.DurationVar(cmd.Flags(), &ensuredTTL, "ensure-ttl", 0, "if the key has no TTL or lease, expire it after this duration")
 	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd
@@ -79,7 +93,7 @@ func rewriteNegativeBy(root *cobra.Command, args []string) []string {
 	}
 
 	afterDashes := slices.Contains(args[:i], "--")
-	isTTLValue := i > 0 && args[i-1] == "--ttl"
+	isTTLValue := i > 0 && (args[i-1] == "--ttl" || args[i-1] == "--ensure-ttl")
 	if afterDashes || isTTLValue {
 		return args
 	}

@@ -1,0 +1,100 @@
+package web
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view"
+)
+
+// maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
+const maxTxnBody = 2 * client.MaxTxnBytes
+
+// parseTxn parses the body, which has the format of 'kvctl txn -f'.
+func (c *call) parseTxn(ctx context.Context) (parsed *view.Txn, txn client.Txn, err error) {
+	// ParseTxn also accepts YAML, which needs a hundred times its length in memory.
+	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' {
+		return nil, txn, badRequest("the transaction is not a JSON object: see /v1/openapi.yaml")
+	}
+	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
+		return nil, txn, err
+	}
+	if err := c.AcquireSlot(ctx); err != nil {
+		return nil, txn, err
+	}
+
+	parsed, err = view.ParseTxn(c.body)
+	if err != nil {
+		return nil, txn, badRequest("%v", err)
+	}
+	txn, err = parsed.ToClient()
+	if err != nil {
+		return nil, txn, badRequest("%v", err)
+	}
+	err = parsed.ResolveQueueOps(ctx, c.client, &txn)
+	return parsed, txn, err
+}
+
+func executeTxn(ctx context.Context, c *call) error {
+	parsed, txn, err := c.parseTxn(ctx)
+	if err != nil {
+		return err
+	}
+
+	var res client.TxnResult
+	if c.hasParam("latch") {
+		res, err = c.client.TxnWithHandle(c.once(ctx), txn, client.LatchHandle(c.textParam("latch")))
+	} else {
+		res, err = c.client.Txn(c.once(ctx), txn)
+	}
+	if err != nil {
+		return err
+	}
+
+	ops := parsed.Then
+	if !res.Succeeded {
+		ops = parsed.Else
+	}
+	return c.respond(view.NewTxnResult(res, ops))
+}
+
+type latchResponse struct {
+	Latch client.LatchHandle `json:"latch"`
+}
+
+// acquireLatch waits for a turn on the keys of the transaction in the body. The gateway keeps no state, so the caller can
+// commit through any node.
+func acquireLatch(ctx context.Context, c *call) error {
+	expected, err := c.durationParam("expected")
+	if err != nil {
+		return err
+	}
+	_, txn, err := c.parseTxn(ctx)
+	if err != nil {
+		return err
+	}
+
+	// The current holder needs a concurrency slot to read and commit, so waiters must not use them up.
+	ctx, endWait, err := c.beginWait(ctx, c.timeout, lockWaitBytes+latchBodyCopies*len(c.body))
+	if err != nil {
+		return err
+	}
+	defer endWait()
+	handle, err := c.client.LatchTxn(ctx, txn, expected)
+	if err != nil {
+		return err
+	}
+	return c.respond(latchResponse{handle})
+}
+
+// latchBodyCopies estimates the memory of a parsed transaction, in multiples of its JSON.
+const latchBodyCopies = 8
+
+func releaseLatch(ctx context.Context, c *call) error {
+	handle := client.LatchHandle(c.resourceName)
+	if err := c.client.ReleaseHandle(ctx, handle); err != nil {
+		return err
+	}
+	return c.respond(latchResponse{handle})
+}
