@@ -98,7 +98,7 @@ browser)
 	;;
 languages)
 	{ command -v mypy && command -v flake8; } >/dev/null || install_packages "mypy and flake8" mypy flake8
-	python3 -c "import ensurepip" 2>/dev/null || install_packages "the venv module of Python" python3-venv
+	/usr/bin/python3 -c "import aiohttp, pip" 2>/dev/null || install_packages "aiohttp and pip" python3-aiohttp python3-pip
 	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
 	cd examples/typescript
 	[ node_modules/.package-lock.json -nt package-lock.json ] || npm ci

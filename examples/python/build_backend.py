@@ -1,3 +1,4 @@
+# Code generated from client/python by bundle.py. DO NOT EDIT.
 """Builds the package for pip (PEP 517). It uses only the standard library, so an installation downloads nothing."""
 
 import base64
@@ -15,13 +16,20 @@ Version: {VERSION}
 Summary: A client for kvd's HTTP API
 License: Apache-2.0
 Requires-Python: >=3.10
+Provides-Extra: asyncio
+Requires-Dist: aiohttp>=3.8; extra == "asyncio"
 """.encode()
 
 
+def sources() -> dict[str, str]:
+    """Maps the installed files to their sources."""
+    # The single-file copy becomes a package too, because type checkers ignore the annotations of an installed module.
+    package = {path.as_posix(): path.as_posix() for path in sorted(Path("kvd").glob("*.py"))}
+    return package or {"kvd/__init__.py": "kvd.py"}
+
+
 def build_wheel(wheel_directory: str, config_settings: object = None, metadata_directory: object = None) -> str:
-    # The single source file becomes a package, because type checkers ignore the annotations of an installed module.
-    files = {
-        "kvd/__init__.py": Path("kvd.py").read_bytes(),
+    files = {name: Path(source).read_bytes() for name, source in sources().items()} | {
         "kvd/py.typed": b"",
         f"{NAME}.dist-info/METADATA": METADATA,
         f"{NAME}.dist-info/WHEEL": b"Wheel-Version: 1.0\nGenerator: kvd\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
@@ -39,7 +47,7 @@ def build_wheel(wheel_directory: str, config_settings: object = None, metadata_d
 
 def build_sdist(sdist_directory: str, config_settings: object = None) -> str:
     with tarfile.open(Path(sdist_directory, f"{NAME}.tar.gz"), "w:gz") as sdist:
-        for path in ("pyproject.toml", "build_backend.py", "kvd.py"):
+        for path in ("pyproject.toml", "build_backend.py", *sources().values()):
             sdist.add(path, f"{NAME}/{path}")
         info = tarfile.TarInfo(f"{NAME}/PKG-INFO")
         info.size = len(METADATA)

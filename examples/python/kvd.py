@@ -1,36 +1,140 @@
-"""A client for kvd's HTTP API. It needs Python 3.10 and no packages. Install it with pip, or copy this file."""
+# Code generated from client/python by bundle.py. DO NOT EDIT.
+"""The Python client for kvd. Client blocks and needs no packages, and AsyncClient uses asyncio and aiohttp."""
 
+import asyncio
 import base64
+import copy
+import functools
 import http.client
+import importlib
+import inspect
+import io
 import json
+import logging
 import math
+import operator
 import os
 import random
 import re
 import selectors
+import socket
 import ssl
+import sys
 import threading
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from typing import Any, Literal, TypedDict, cast
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Any, AsyncContextManager, Concatenate, Literal, ParamSpec, Protocol, TypeVar, TypedDict, Union, cast
 from urllib.parse import quote, urlencode, urlsplit
 
-REQUEST_TIMEOUT: float = 5  # seconds per attempt, in addition to any wait
-RETRY_TIMEOUT: float = 45  # seconds, in addition to any wait; kvd honors an idempotency key for at least a minute
+_settings = sys.modules[__name__]
 
-_MAX_IDLE_CONNECTIONS = 16  # per endpoint
-_MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
-
-# Fractions of a lock's TTL.
-_RENEW_AFTER = 1 / 3
-_RENEWAL_TIMEOUT = 1 / 5  # per attempt, so that an unreachable node leaves time to try others
-_LOST_AFTER = 0.9  # the rest allows for clock drift, and for the holder to stop
 
 Json = Mapping[str, Any]
+Value = Union[bytes, bytearray, memoryview, str]  # a str is stored as UTF-8
+Duration = Union[float, timedelta, str]  # seconds, or text such as "1m30s"
+
+_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_NUMBER = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
+_DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
+
+_DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
+_INTEGER_PARAMS = ("add", "revision", "limit", "priority", "max_attempts")
+
+
+def _seconds(name: str, duration: Duration) -> float:
+    if isinstance(duration, timedelta):
+        seconds = duration.total_seconds()
+    elif isinstance(duration, bool) or not isinstance(duration, (int, float, str)):
+        raise TypeError(f"{name} must be seconds, a timedelta or text such as '30s', not {type(duration).__name__}")
+    elif not isinstance(duration, str) or re.fullmatch(_NUMBER, duration):
+        seconds = float(duration)
+    elif re.fullmatch(f"(?:{_DURATION_PART})+", duration):
+        seconds = sum(float(number) * _UNITS[unit] for number, unit in re.findall(_DURATION_PART, duration))
+    else:
+        raise ValueError(f"{name} is {duration!r}: must be a duration such as '30s', '1m30s' or '7d'")
+
+    if math.isnan(seconds) or seconds < 0:
+        raise ValueError(f"{name} is {duration!r}: must be zero or more")
+    return seconds
+
+
+def _duration_text(name: str, duration: Duration) -> str:
+    seconds = _seconds(name, duration)
+    if math.isinf(seconds):
+        raise ValueError(f"{name} must be finite")
+    return f"{math.ceil(seconds * 1000)}ms"
+
+
+def _point_in_time(as_of: datetime | Duration | None) -> str | None:
+    if isinstance(as_of, datetime):
+        return as_of.astimezone().isoformat()
+    return None if as_of is None else _duration_text("as_of", as_of)
+
+
+def _integer(name: str, number: Any) -> int:
+    try:
+        return int(number if isinstance(number, str) else operator.index(number))
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} is {number!r}: must be an integer") from None
+
+
+def _text(name: str, text: str) -> str:
+    """None would omit the parameter, so that the request might select other keys."""
+    if not isinstance(text, (str, bytes)):
+        raise TypeError(f"{name} must be a str, not {type(text).__name__}")
+    return text
+
+
+def _bytes(value: Value) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError(f"a value must be bytes or a str, not {type(value).__name__}: serialize it first")
+    return bytes(value)
+
+
+def _path(*segments: str) -> str:
+    if not all(_text("a name or ID", segment) for segment in segments):
+        raise ValueError("a name or ID must not be empty")
+    # Unescaped, "." and ".." would be relative paths.
+    return "/".join("%2E" * len(s) if s in (".", "..") else quote(s, safe="") for s in segments)
+
+
+def _query(params: Json) -> str:
+    converted = {name: value for name, value in params.items() if value is not None}
+    for name, value in converted.items():
+        if name in _DURATION_PARAMS and (name, value) != ("ttl", "none"):
+            converted[name] = _duration_text(name, value)
+        elif name in _INTEGER_PARAMS:
+            converted[name] = _integer(name, value)
+    return urlencode(converted, doseq=True)
+
+
+def _txn_item(item: Json) -> Json:
+    """Converts the durations and binary values in a comparison or an operation."""
+    if not isinstance(item, Mapping):
+        raise TypeError(f"a transaction takes lists of dicts, but one has an item of type {type(item).__name__}")
+
+    converted: dict[str, Any] = {}
+    for name, value in item.items():
+        if isinstance(value, Mapping):
+            converted[name] = _txn_item(value)
+        elif name in _DURATION_PARAMS and value is not None:
+            converted[name] = _duration_text(name, value)
+        elif name in ("value", "text") and value is not None:
+            converted["value_base64"] = base64.b64encode(_bytes(value)).decode()
+        else:
+            converted[name] = value
+    return converted
+
+
+# After these, a call that can be repeated may succeed later.
+_TRANSIENT = ("unavailable", "outcome_unknown", "request_expired")
 
 
 class Error(Exception):
@@ -55,27 +159,150 @@ class _NotSent(Error):
 
 
 class _Inconclusive(Error):
-    """A rejection that says nothing about earlier attempts, such as one for a token that has just expired."""
+    """A failure that says nothing about earlier attempts, such as a token that has just expired."""
+
+
+def _canceled() -> Error:
+    return _Inconclusive("canceled", "the call was canceled")
+
+
+def _connection_error(address: str, cause: Exception, connected: bool) -> Error:
+    # With TLS 1.3, the client learns only after its request that the node has rejected the handshake.
+    rejected = isinstance(cause, ssl.SSLError) and re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", str(cause))
+    if rejected or not connected:
+        return _NotSent("unavailable", f"cannot connect to {address}: {cause}", True)
+    return Error("network", f"{address}: {cause}", True)
+
+
+def _response_error(status: int, body: bytes) -> Error:
+    text = body.decode(errors="replace")
+    try:
+        error = dict(json.loads(text)["error"])
+    except (ValueError, KeyError, TypeError):  # a proxy has its own format
+        error = {}
+
+    reason, message = error.get("reason", "http"), error.get("message", text)
+    if 502 <= status <= 504:
+        return Error(reason, message, True)
+    if reason == "http" or status in (401, 403, 500):
+        return _Inconclusive(reason, message)
+    return Error(reason, message)
+
+
+_T = TypeVar("_T")
+
+_TICK = 0.1  # seconds between two checks of a call that is blocked
+
+
+class _Event(Protocol):
+    """A threading.Event or an asyncio.Event."""
+
+    def is_set(self) -> bool: ...
+
+
+@dataclass(frozen=True)
+class _Attempt:
+    node: int
+    method: str
+    target: str
+    headers: dict[str, str]
+    body: bytes | None
+    send_timeout: float
+    check: Callable[[], Awaitable[None]]  # must be called every _TICK without data; raises to end the attempt
+
+
+_Read = Callable[[], Awaitable[bytes]]  # returns the next part of a body, or b"" at its end
+
+
+class _Runtime(Protocol):
+    def open(self, attempt: _Attempt) -> AsyncContextManager[tuple[int, _Read]]:
+        """Sends a request, and provides the status and body of its response. All failures are of type Error."""
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
+        """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
+
+    async def close(self) -> None: ...
+
+
+def _run(call: Awaitable[_T]) -> _T:
+    try:
+        call.__await__().send(None)
+    except StopIteration as done:
+        return cast(_T, done.value)
+    raise RuntimeError("a call of the blocking client was suspended")
 
 
 @dataclass(frozen=True)
 class KeyValue:
+    """A version of a key. The first three fields identify it, so only they are compared."""
+
     key: str
     value: bytes
     revision: int
+    create_revision: int = field(default=0, compare=False)
+    version: int = field(default=0, compare=False)
+    lease: str = field(default="", compare=False)
+    ttl: float | None = field(default=None, compare=False)
+    expires_in: float | None = field(default=None, compare=False)
+    expired: bool = field(default=False, compare=False)  # a deletion was due to the TTL or lease
+    prev: "KeyValue | None" = field(default=None, compare=False)  # set by watch(prev=True)
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
 
 
 @dataclass(frozen=True)
 class Listing:
     kvs: list[KeyValue]
     revision: int  # pass it to watch to get every later change
+    next_token: str | None = None  # set if a limit has left out keys
 
 
 @dataclass(frozen=True)
 class Message:
     id: str
     value: bytes
-    attempts: int
+    attempts: int  # the number of deliveries, including this one
+    push_id: str = field(default="", compare=False)
+    # Only Client.messages sets these. The times are in RFC 3339.
+    priority: int | None = None
+    since: str | None = None
+    due: str | None = None
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+
+@dataclass(frozen=True)
+class Depth:
+    waiting: int
+    taken: int
+    delayed: int
+    dead: int
+    oldest_age: float = field(default=0, compare=False)
+
+
+@dataclass(frozen=True)
+class Lease:
+    ttl: float
+    expires_in: float
+    keys: list[str]
+    locks: list[str]
+
+
+@dataclass(frozen=True)
+class Contender:
+    """A holder of a lock, or a client that waits for it."""
+
+    owner: str
+    token: int
+    held: bool
+    shared: bool
+    value: bytes  # what a Go or kvctl candidate has proclaimed
 
 
 class Lock(TypedDict):
@@ -90,305 +317,209 @@ class TxnResult(TypedDict):
     results: list[Json]
 
 
-class HeldLock:
-    """A lock that Client.hold renews. Pass its attribute lock as a fence to Client.txn."""
-
-    def __init__(self, lock: Lock, deadline: float) -> None:
-        self.lock = lock
-        self._changed = threading.Condition()  # guards _deadline; reentrant
-        self._deadline = deadline
-
-    @property
-    def lost(self) -> bool:
-        """Turns true before the lock can expire, and then stays true. It is also true after the release."""
-        return self._time_left() <= 0
-
-    def wait_lost(self, timeout: float = math.inf) -> bool:
-        """Blocks until the lock is lost, or for at most timeout seconds. Returns whether it is lost."""
-        end = time.monotonic() + timeout
-        with self._changed:
-            while (left := min(self._deadline, end) - time.monotonic()) > 0:
-                self._changed.wait(left)
-        return self.lost
-
-    def _time_left(self) -> float:
-        with self._changed:
-            return self._deadline - time.monotonic()
-
-    def _set_deadline(self, deadline: float) -> None:
-        with self._changed:
-            if not self.lost:
-                self._deadline = deadline
-                self._changed.notify_all()
+def _key_of(data: Json) -> str:
+    return data.get("key") or base64.b64decode(data["key_base64"]).decode(errors="backslashreplace")
 
 
-class Client:
-    """Threads can share a client. All durations are in seconds."""
+def _value_of(data: Json) -> bytes:
+    return base64.b64decode(data.get("value", ""))
 
-    def __init__(self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None) -> None:
-        if not endpoints or any(urlsplit(endpoint).scheme not in ("http", "https") for endpoint in endpoints):
-            raise ValueError("endpoints must be URLs, such as http://127.0.0.1:7402")
-        token = token.strip()
-        if not re.fullmatch("[ -~]*", token):
-            raise ValueError("the token must be one line of ASCII text")
 
-        self._pools = [_Pool(endpoint, tls) for endpoint in endpoints]
-        self._current = 0
-        self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+def _key_value(data: Json) -> KeyValue:
+    return KeyValue(
+        key=_key_of(data),
+        value=_value_of(data),
+        revision=data["mod_revision"],
+        create_revision=data["create_revision"],
+        version=data["version"],
+        lease=data["lease"],
+        ttl=data["ttl_ms"] / 1000 if "ttl_ms" in data else None,
+        expires_in=data["left_ms"] / 1000 if "left_ms" in data else None,
+        expired=data.get("expired", False),
+        prev=_previous(data),
+    )
 
-    def close(self) -> None:
-        """Closes the idle connections. A later request opens a new one."""
-        for pool in self._pools:
-            pool.close()
 
-    def get(self, key: str) -> KeyValue | None:
+def _previous(data: Json) -> KeyValue | None:
+    return _key_value(data["prev"]) if data.get("prev") else None
+
+
+def _message(data: Json) -> Message:
+    details = {name: data[name] for name in ("push_id", "priority", "since", "due") if name in data}
+    return Message(data["id"], _value_of(data), data["attempts"], **details)
+
+
+def _depth(data: Json) -> Depth:
+    return Depth(*(data.get(name, 0) for name in ("waiting", "taken", "delayed", "dead", "oldest_age_s")))
+
+
+def _contenders(lock: Json) -> list[Contender]:
+    return [Contender(t["owner"], t["token"], t["held"], t["shared"], _value_of(t)) for t in lock["queue"]]
+
+
+class _AsyncRuntime:
+    def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
+        # An import statement would make type checkers require the extra, even for applications that do not use it.
         try:
-            return _key_value(self.request("GET", "keys", key=key))
-        except Error as error:
-            if error.reason == "not_found":
-                return None
-            raise
+            self._aiohttp = importlib.import_module("aiohttp")
+            self._yarl = importlib.import_module("yarl")
+        except ImportError as cause:
+            raise ImportError("AsyncClient needs aiohttp: install it, or the extra kvd[asyncio]") from cause
+        self._endpoints = [urlsplit(endpoint) for endpoint in endpoints]
+        self._tls = {"ssl": tls} if tls else {}
+        self._session: Any = None
 
-    def list(self, prefix: str) -> Listing:
-        """Returns all keys with a prefix in order, from one snapshot."""
-        page = self.request("GET", "keys", prefix=prefix)
-        listing = Listing([_key_value(kv) for kv in page["kvs"]], page["revision"])
-        while token := page.get("next_token"):
-            page = self.request("GET", "keys", prefix=prefix, token=token)
-            listing.kvs.extend(_key_value(kv) for kv in page["kvs"])
-        return listing
+    @asynccontextmanager
+    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+        aiohttp, endpoint = self._aiohttp, self._endpoints[attempt.node]
+        if self._session is None:
+            self._session = self._new_session()
+        url = self._yarl.URL(f"{endpoint.scheme}://{endpoint.netloc}{attempt.target}", encoded=True)
+        response: Any = None
+        connections: list[object] = []
 
-    def put(self, key: str, value: bytes, ttl: float | None = None) -> int:
-        """Returns the revision of the write."""
-        return int(self.request("PUT", "keys", value, key=key, ttl=ttl)["revision"])
+        async def send() -> None:
+            nonlocal response
+            response = await self._session.request(
+                attempt.method, url, data=attempt.body, headers=attempt.headers, allow_redirects=False,
+                trace_request_ctx={"connections": connections},
+            )
 
-    def compare_and_swap(self, key: str, value: bytes, revision: int, ttl: float | None = None) -> int | None:
-        """Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else None."""
-        condition = {"If-None-Match": "*"} if revision == 0 else {"If-Match": f'"{revision:d}"'}
         try:
-            return int(self._retry(_Request("PUT", "keys", {"key": key, "ttl": ttl}, value, condition))["revision"])
-        except Error as error:
-            if error.reason == "condition_failed":
-                return None
-            raise
-
-    def delete(self, key: str) -> bool:
-        return bool(self.request("DELETE", "keys", key=key)["deleted"])
-
-    def increment(self, key: str, delta: int = 1) -> int:
-        return int(self.request("POST", "keys", key=key, add=delta)["number"])
-
-    def txn(self, then: Sequence[Json], compares: Sequence[Json] = (), fences: Sequence[Lock] = ()) -> TxnResult:
-        body = {"if": compares, "then": then, "fences": [{"lock": f["lock"], "token": f["token"]} for f in fences]}
-        return cast(TxnResult, self.request("POST", "txn", json.dumps(body).encode()))
-
-    def lock(self, name: str, ttl: float, wait: float = 0) -> Lock:
-        """The lock is lost unless it is renewed within ttl seconds."""
-        return cast(Lock, self.request("POST", _path("locks", name), ttl=ttl, wait=wait))
-
-    def renew(self, lock: Lock) -> None:
-        self.request("POST", _path("leases", lock["lease"]))
-
-    def unlock(self, lock: Lock) -> None:
-        self.request("DELETE", _path("locks", lock["lock"]), token=lock["token"])
-
-    @contextmanager
-    def hold(self, name: str, ttl: float, wait: float = 0) -> Iterator[HeldLock]:
-        """Acquires a lock, renews it in a thread, and releases it at the end of the with block.
-
-        Stop working when HeldLock.lost turns true. The end of the block then raises an Error with reason "lock_lost".
-        """
-        started = time.monotonic()
-        lock = self.lock(name, ttl, wait)
-        if time.monotonic() - started > ttl * _RENEW_AFTER:
-            # The TTL began at an unknown time during the wait. A renewal gives it a known start.
-            started = self._renew(HeldLock(lock, time.monotonic() + ttl), ttl)
-
-        held = HeldLock(lock, started + ttl * _LOST_AFTER)
-        renewer = threading.Thread(target=self._keep_renewing, args=(held, ttl, started), daemon=True)
-        renewer.start()
-        try:
-            if held.lost:
-                raise _lock_lost(name)
-            yield held
+            await _checked(send(), attempt)
+            yield response.status, lambda: _checked(response.content.readany(), attempt)
+        except (OSError, aiohttp.ClientError) as cause:
+            # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
+            raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
         finally:
-            was_held = self._release(held, ttl)
-            renewer.join()
-        if not was_held:
-            raise _lock_lost(name)
+            if response is not None:
+                response.close()  # a complete response has already returned its connection to the pool
 
-    def push(self, queue: str, value: bytes) -> None:
-        self.request("POST", _path("queues", queue), value)
+    def _new_session(self) -> Any:
+        async def note_connection(session: object, trace: Any, event: object) -> None:
+            trace.trace_request_ctx["connections"].append(event)
 
-    def pop(self, queue: str, wait: float = 0) -> Message | None:
-        found = self.request("POST", _path("queues", queue, "pop"), wait=wait)
-        return Message(found["id"], base64.b64decode(found["value"]), found["attempts"]) if found else None
+        aiohttp = self._aiohttp
+        tracing = aiohttp.TraceConfig()
+        tracing.on_connection_create_end.append(note_connection)
+        tracing.on_connection_reuseconn.append(note_connection)
+        # With a connection limit, waits could block the renewals of locks.
+        connector = aiohttp.TCPConnector(limit=0, **self._tls)
+        return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(), trace_configs=[tracing])
 
-    def ack(self, queue: str, message: Message) -> None:
-        self.request("DELETE", _path("queues", queue, message.id))
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
-    def nack(self, queue: str, message: Message, delay: float | None = None) -> None:
-        """Returns a message to its queue, which delivers it again after the delay."""
-        self.request("POST", _path("queues", queue, message.id, "nack"), delay=delay)
-
-    def watch(self, prefix: str, after: int) -> Iterator[tuple[Literal["put", "delete"], KeyValue]]:
-        """Yields every change after a revision once, in order. Once connected, it retries until a permanent error."""
-        node, was_sent, attempts = self._current, False, 0
-        while True:
-            attempts += 1
-            request = _Request("GET", "watch", {"prefix": prefix, "revision": after + 1})
-            try:
-                with self._open(node, request, self._headers, REQUEST_TIMEOUT) as response:
-                    was_sent = True
-                    # Only the last event of a revision has an ID, so a partial revision is sent again.
-                    pending = []
-                    for fields in _server_sent_events(response):
-                        data = json.loads(fields["data"])
-                        if fields["event"] == "error":
-                            raise Error(data["reason"], data["message"], True)  # a permanent one recurs as a status
-                        if fields["event"] != "progress":
-                            pending.append((data["type"], _key_value(data)))
-                        if "id" in fields:
-                            yield from pending
-                            after, pending = int(fields["id"]), []
-            except _NotSent:
-                if not was_sent and attempts == len(self._pools):
-                    raise
-            except Error as error:
-                was_sent = True
-                if not error.retryable:
-                    raise
-            node = self._fail_over(node)
-            _back_off(1)
-
-    def request(self, method: str, path: str, body: bytes | None = None, **params: Any) -> Json:
-        """Retries on other nodes. All attempts share an idempotency key, so a write is applied at most once."""
-        return self._retry(_Request(method, path, params, body))
-
-    def _retry(self, request: "_Request", timeout: float = math.inf, attempt_timeout: float = math.inf) -> Json:
-        """The timeouts can only shorten the defaults."""
-        is_write = request.method != "GET"
-        headers = self._headers | ({"Idempotency-Key": str(uuid.uuid4())} if is_write else {})
-        deadline = time.monotonic() + min(timeout, RETRY_TIMEOUT) + request.wait
-        node, may_be_applied, attempts, unreachable = self._current, False, 0, 0
-
-        while True:
-            try:
-                with self._open(node, request, headers, min(attempt_timeout, REQUEST_TIMEOUT)) as response:
-                    return _read_json(response)
-            except Error as error:
-                if may_be_applied and isinstance(error, _Inconclusive):
-                    raise Error("outcome_unknown", f"a retry failed: {error}") from error
-                if not error.retryable:
-                    raise
-
-                node = self._fail_over(node)
-                attempts += 1
-                if isinstance(error, _NotSent):
-                    unreachable += 1
-                else:
-                    unreachable = 0
-                    may_be_applied = is_write
-
-                # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-                if unreachable == len(self._pools) and not may_be_applied:
-                    raise
-                if may_be_applied or unreachable == 0:
-                    _back_off(attempts - 1)
-                if time.monotonic() > deadline:
-                    raise Error("outcome_unknown" if may_be_applied else "unavailable", str(error)) from error
-
-    def _fail_over(self, failed: int) -> int:
-        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
-        node = (failed + 1) % len(self._pools)
-        if self._current == failed:
-            self._current = node
-        return node
-
-    @contextmanager
-    def _open(
-        self, node: int, request: "_Request", headers: dict[str, str], timeout: float
-    ) -> Iterator[http.client.HTTPResponse]:
-        """Makes one attempt. The connection is reused only if the caller reads the whole response."""
-        target, pool = request.target(), self._pools[node]
-        connection = pool.take(timeout)
-        reusable = False
+    @asynccontextmanager
+    async def background(self, task: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+        running = asyncio.ensure_future(task)
         try:
-            connection.sock.settimeout(timeout + request.wait)
+            yield
+        finally:
+            await _end_task(running)
+
+    async def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+
+
+async def _checked(step: Awaitable[_T], attempt: _Attempt) -> _T:
+    task = asyncio.ensure_future(step)
+    try:
+        while True:
+            await asyncio.wait([task], timeout=_TICK)
+            if task.done():
+                return task.result()
+            await attempt.check()
+    finally:
+        await _end_task(task)
+
+
+async def _end_task(task: "asyncio.Future[Any]") -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+_MAX_IDLE_CONNECTIONS = 16  # per endpoint
+_MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
+
+
+class _BlockingRuntime:
+    def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
+        self._pools = [_Pool(endpoint, tls) for endpoint in endpoints]
+
+    @asynccontextmanager
+    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+        pool = self._pools[attempt.node]
+        connection = pool.take(attempt.send_timeout)
+        reusable = False
+
+        async def read() -> bytes:
+            nonlocal reusable
+            data = response.read1(1 << 16)
+            reusable = not data and not response.length
+            return data
+
+        def new_response(sock: socket.socket, *args: Any, **kwargs: Any) -> http.client.HTTPResponse:
+            return http.client.HTTPResponse(cast(socket.socket, _CheckedReader(sock, attempt)), *args, **kwargs)
+
+        try:
+            connection.response_class = cast(Any, new_response)
+            connection.sock.settimeout(attempt.send_timeout)
             # A node that rejects a large body or a certificate stops reading, but has sent the reason.
             with suppress(ConnectionError, ssl.SSLEOFError):
-                connection.request(request.method, target, request.body, headers | (request.headers or {}))
+                connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
-                if response.status >= 300:
-                    error = _response_error(response)
-                    reusable = True
-                    raise error
-                yield response
-                reusable = response.isclosed()
+                yield response.status, read
         except (OSError, http.client.HTTPException) as cause:
-            # With TLS 1.3, the client learns only now that the node has rejected the handshake.
-            if isinstance(cause, ssl.SSLError) and re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", str(cause)):
-                raise pool.not_sent(cause) from cause
-            raise Error("network", f"{pool.address}: {cause}", True) from cause
+            raise _connection_error(pool.address, cause, connected=True) from cause
         finally:
+            connection.response_class = http.client.HTTPResponse  # an idle connection must not retain the request
             if reusable:
                 pool.put_back(connection)
             else:
                 connection.close()
 
-    def _keep_renewing(self, held: HeldLock, ttl: float, renewed: float) -> None:
-        while not held.wait_lost(renewed + ttl * _RENEW_AFTER - time.monotonic()):
-            renewed = self._renew(held, ttl)
-            held._set_deadline(renewed + ttl * _LOST_AFTER)
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
 
-    def _renew(self, held: HeldLock, ttl: float) -> float:
-        """Returns when the successful attempt began, which is before the TTL restarted, or -inf if the lock is lost."""
-        request = _Request("POST", _path("leases", held.lock["lease"]), {})
-        node = self._current
-        while not held.lost:
-            started = time.monotonic()
-            try:
-                with self._open(node, request, self._headers, min(ttl * _RENEWAL_TIMEOUT, REQUEST_TIMEOUT)) as response:
-                    _read_json(response)
-                return started
-            except Error as error:
-                if not error.retryable:
-                    break
-            node = self._fail_over(node)
-            _back_off(1)
-        return -math.inf
+    @asynccontextmanager
+    async def background(self, task: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+        # Joining the thread would add up to a _TICK to every job.
+        threading.Thread(target=_run, args=(task,), daemon=True).start()
+        yield
 
-    def _release(self, held: HeldLock, ttl: float) -> bool:
-        """Returns whether the lock was held until now. If the release fails, the lock expires instead."""
-        time_left = held._time_left()
-        held._set_deadline(-math.inf)
-        request = _Request("DELETE", _path("locks", held.lock["lock"]), {"token": held.lock["token"]})
-        try:
-            self._retry(request, time_left, ttl * _RENEWAL_TIMEOUT)
-        except Error as error:
-            if error.reason == "not_held":
-                return False
-        return time_left > 0
+    async def close(self) -> None:
+        for pool in self._pools:
+            pool.close()
 
 
-@dataclass(frozen=True)
-class _Request:
-    method: str
-    path: str
-    params: Json
-    body: bytes | None = None
-    headers: dict[str, str] | None = None
+class _CheckedReader(io.RawIOBase):
+    """Stands in for the socket of a response. Unlike a socket's own file, it can continue after a timeout."""
 
-    @property
-    def wait(self) -> float:
-        return float(self.params.get("wait") or 0)
+    def __init__(self, sock: socket.socket, attempt: _Attempt) -> None:
+        self._socket = sock
+        self._attempt = attempt
+        # After "Connection: close", http.client closes the socket before the body is read. A file keeps it open.
+        self._file = sock.makefile("rb", buffering=0)
+        sock.settimeout(_TICK)
 
-    def target(self) -> str:
-        params = {name: value for name, value in self.params.items() if value is not None}
-        for name in ("ttl", "wait", "delay"):
-            if isinstance(params.get(name), float):  # kvd accepts only whole numbers of seconds
-                params[name] = f"{math.ceil(params[name] * 1000)}ms"
-        return f"/v1/{self.path}?{urlencode(params)}"
+    def makefile(self, mode: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while True:
+            with suppress(TimeoutError):
+                return self._socket.recv_into(buffer)
+            _run(self._attempt.check())
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
 
 
 class _Pool:
@@ -421,7 +552,7 @@ class _Pool:
             connection.connect()
         except OSError as cause:
             connection.close()
-            raise self.not_sent(cause) from cause
+            raise _connection_error(self.address, cause, connected=False) from cause
         return connection
 
     def put_back(self, connection: http.client.HTTPConnection) -> None:
@@ -429,9 +560,6 @@ class _Pool:
             connection.close()
         else:
             self._idle.append((connection, time.monotonic() + _MAX_IDLE_TIME, os.getpid()))
-
-    def not_sent(self, cause: OSError) -> _NotSent:
-        return _NotSent("unavailable", f"cannot connect to {self.address}: {cause}", True)
 
     def close(self) -> None:
         try:
@@ -451,49 +579,1267 @@ def _is_closed_by_peer(connection: http.client.HTTPConnection) -> bool:
         return bool(selector.select(0))
 
 
-def _back_off(attempt: int) -> None:
-    time.sleep(random.uniform(0, min(0.05 * 2 ** min(attempt, 5), 1)))
+# All in seconds.
+_MAX_WAIT = 240  # per request; kvd allows less than five minutes
+_WAIT_TIMEOUT = 10  # the default timeout after a wait
+_PROBE_INTERVAL = 2
+_PROBE_TIMEOUT = 3
+_CLEANUP_TIMEOUT = 2
+
+
+class _Request:
+    """All attempts of a write share an idempotency key, so it is applied at most once."""
+
+    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
+        wait = params.pop("wait", None)
+        self.method = method
+        self.body = body
+        self.grants_lease = params.get("ttl") is not None
+        self.is_write = method != "GET"
+        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
+        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
+        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
+
+    def repeatable(self) -> "_Request":
+        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
+        self.is_write = False
+        self.headers.clear()
+        return self
+
+    def wait_left(self) -> float:
+        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
+
+    def end_wait(self) -> None:
+        self._wait_until = -math.inf
+
+    def target(self) -> str:
+        if self._wait_until is None:
+            return self._target
+        return f"{self._target}&wait={_duration_text('wait', self.wait_left())}"
+
+
+class _Nodes:
+    """The endpoints, the credentials for them, and the one that is in use."""
+
+    def __init__(self, endpoints: Sequence[str], token: str, randomize: bool) -> None:
+        urls = [urlsplit(endpoint) for endpoint in endpoints]
+        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
+            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
+        token = token.strip()
+        if not re.fullmatch("[ -~]*", token):
+            raise ValueError("the token must be one line of ASCII text")
+
+        self.addresses = [url.netloc for url in urls]
+        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+
+    def fail_over(self, failed: int) -> int:
+        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
+        node = (failed + 1) % len(self.addresses)
+        if self.current == failed:
+            self.current = node
+        return node
+
+
+@dataclass(frozen=True)
+class _Transport:
+    """Sends requests within some limits. Copies with other limits share the nodes and the connections."""
+
+    nodes: _Nodes
+    runtime: _Runtime
+    timeout: float | None = None
+    cancel: tuple[_Event, ...] = ()
+    deadline: float = math.inf
+    attempt_timeout: float = math.inf
+
+    def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
+        seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
+        if seconds == 0:
+            raise ValueError("timeout must be more than zero")
+        if cancel is not None and not hasattr(cancel, "is_set"):
+            raise TypeError(f"expected a threading.Event or an asyncio.Event, not {type(cancel).__name__}")
+        return replace(self, timeout=seconds, cancel=self.cancel if cancel is None else (*self.cancel, cancel))
+
+    def within(self, seconds: float | None) -> "_Transport":
+        """Gives all requests a common deadline."""
+        return self if seconds is None else replace(self, deadline=min(self.deadline, time.monotonic() + seconds))
+
+    def for_cleanup(self, seconds: float | None = _CLEANUP_TIMEOUT) -> "_Transport":
+        """Returns a transport that still works after the call was canceled or has timed out."""
+        return replace(self, cancel=(), deadline=math.inf).within(seconds)
+
+    @property
+    def call_timeout(self) -> float:
+        return self.timeout or _settings.RETRY_TIMEOUT
+
+    @property
+    def canceled(self) -> bool:
+        return any(event.is_set() for event in self.cancel)
+
+    @property
+    def done(self) -> bool:
+        return self.canceled or time.monotonic() >= self.deadline
+
+    async def sleep(self, seconds: float) -> None:
+        while seconds > 0 and not self.done:
+            started, step = time.monotonic(), min(seconds, _TICK)
+            await self.runtime.sleep(step)
+            seconds -= max(step, time.monotonic() - started)
+
+    async def back_off(self, attempt: int) -> None:
+        await self.sleep(random.uniform(0, min(0.05 * 2 ** min(attempt, 5), 1)))
+
+    async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
+        return await self.send(_Request(method, path, body, **params))
+
+    async def send_unless(self, reason: str, request: _Request) -> Json | None:
+        """Returns None if the request fails for the given reason."""
+        try:
+            return await self.send(request)
+        except Error as error:
+            if error.reason != reason:
+                raise
+            return None
+
+    async def send(self, request: _Request) -> Json:
+        wait = request.wait_left()
+        timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
+        if request.is_write:
+            timeout = min(timeout, _settings.RETRY_TIMEOUT)  # a later retry might outlast the idempotency key
+        limited = self.within(wait + timeout)
+
+        node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
+        failure: Error | None = None
+        while not limited.done:
+            try:
+                return await limited.attempt(node, request)
+            except Error as error:
+                if may_be_applied and isinstance(error, _Inconclusive):
+                    raise Error("outcome_unknown", f"a retry failed: {error}") from error
+                if not error.retryable:
+                    raise
+                failure = error
+
+            attempts += 1
+            if not self.canceled:
+                node = self.nodes.fail_over(node)
+            if isinstance(failure, _NotSent):
+                unreachable += 1
+            else:
+                unreachable = 0
+                may_be_applied = request.is_write
+
+            # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
+            if unreachable == len(self.nodes.addresses) and not may_be_applied:
+                raise failure
+            if may_be_applied or unreachable == 0:
+                await limited.back_off(attempts - 1)
+
+        if self.canceled and not may_be_applied:
+            raise _canceled()
+        raise Error("outcome_unknown" if may_be_applied else "unavailable", str(failure or "timed out")) from failure
+
+    async def wait_for(
+        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
+    ) -> Json:
+        """Waits for a lock or a message. undo gives back what a canceled wait has obtained."""
+        left = _seconds("wait", wait)
+        end, rounds = time.monotonic() + left, 0
+        while True:
+            request = new_request(min(left, _MAX_WAIT))
+            try:
+                result = await self._send_or_undo(request, undo)
+                if result or time.monotonic() >= end:
+                    return result
+            except Error as error:
+                # The lock may be free, so a waiter that has lost its place gets a last try even without time left.
+                lost_place = error.reason == "not_held" or (error.reason == "lease_not_found" and request.grants_lease)
+                may_continue = error.reason in ("locked", *_TRANSIENT) and time.monotonic() < end
+                never_connected = isinstance(error, _NotSent) and rounds == 0
+                if never_connected or not (may_continue or (lost_place and left > 0)):
+                    raise
+                await self.back_off(rounds)
+            rounds += 1
+            left = max(end - time.monotonic(), 0)
+
+    async def _send_or_undo(self, request: _Request, undo: Callable[[Json], _Request]) -> Json:
+        if self.canceled:
+            raise _canceled()
+        try:
+            return await self.send(request)
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
+            if isinstance(error, Error) and not self.canceled:
+                raise
+            # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+            request.end_wait()
+            cleanup = self.for_cleanup()
+            with suppress(Error):
+                if result := await cleanup.send(request):
+                    await cleanup.send(undo(result))
+            if isinstance(error, Error):
+                raise _canceled() from None
+            raise
+
+    async def attempt(self, node: int, request: _Request) -> Json:
+        async with self.open(node, request) as (status, read):
+            body = await _read_all(read)
+        try:
+            return {} if status == 204 else cast(Json, json.loads(body))
+        except ValueError as cause:
+            raise Error("network", f"the response is incomplete or not JSON: {cause}", True) from cause
+
+    @asynccontextmanager
+    async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
+        """Makes one attempt. During a wait, silence is normal, so it probes the node."""
+        timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
+        response_due = time.monotonic() + request.wait_left() + timeout
+        probe_due = time.monotonic() + _PROBE_INTERVAL
+        parts = 0
+
+        async def check() -> None:
+            nonlocal probe_due
+            if self.done or time.monotonic() >= response_due:
+                cause = "canceled" if self.canceled else "timed out"
+                raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
+            if request.wait_left() and time.monotonic() >= probe_due:
+                await self._probe(node)
+                probe_due = time.monotonic() + _PROBE_INTERVAL
+
+        async def read_next() -> bytes:
+            nonlocal response_due, parts
+            response_due = time.monotonic() + timeout
+            data = await read()
+            parts += 1
+            # A body that keeps arriving is never checked otherwise. A short one is complete, and counts even if late.
+            if data and parts > 1 and self.done:
+                await check()
+            return data
+
+        send_timeout = max(min(timeout, self.deadline - time.monotonic()), _TICK)
+        headers = self.nodes.headers | request.headers
+        attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
+        async with self.runtime.open(attempt) as (status, read):
+            if status >= 300:
+                raise _response_error(status, await _read_all(read_next))
+            yield status, read_next
+
+    async def _probe(self, node: int) -> None:
+        try:
+            async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
+                await _read_all(read)
+        except Error as error:
+            if error.retryable:  # a proxy may deny the path, which says nothing about the node
+                raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+
+
+async def _read_all(read: _Read) -> bytes:
+    parts = []
+    while part := await read():
+        parts.append(part)
+    return b"".join(parts)
+
+
+# Fractions of a lock's TTL, or of a message's visibility timeout.
+_RENEW_AFTER = 1 / 3
+_RENEWAL_TIMEOUT = 1 / 5  # per attempt, so that an unreachable node leaves time to try others
+_LOST_AFTER = 0.9  # the rest allows for clock drift, and for the holder to stop
+
+
+class _Claim:
+    """The time until which no other client can get a lock or a message. As an event, it is set once that has passed."""
+
+    def __init__(self, deadline: float = math.inf) -> None:
+        self._changed = threading.Condition()  # guards _deadline; reentrant
+        self._deadline = deadline
+        self.acknowledged = False  # by the handler of a job
+
+    def time_left(self) -> float:
+        with self._changed:
+            return self._deadline - time.monotonic()
+
+    def is_set(self) -> bool:
+        return self.time_left() <= 0
+
+    def set_deadline(self, deadline: float) -> None:
+        with self._changed:
+            if not self.is_set():
+                self._deadline = deadline
+                self._changed.notify_all()
+
+    def wait(self, timeout: float) -> None:
+        end = time.monotonic() + timeout
+        with self._changed:
+            while (left := min(self._deadline, end) - time.monotonic()) > 0:
+                self._changed.wait(left)
+
+
+class _Held:
+    def __init__(self, lock: Lock, deadline: float = math.inf) -> None:
+        self.lock = lock
+        self._claim = _Claim(deadline)
+
+    @property
+    def lost(self) -> bool:
+        """Turns true before the lock can expire, and then stays true. It is also true after the release."""
+        return self._claim.is_set()
+
+
+class HeldLock(_Held):
+    """A lock that Client.hold renews. Pass its attribute lock as a fence to writes."""
+
+    def wait_lost(self, timeout: Duration = math.inf) -> bool:
+        """Blocks until the lock is lost or the timeout has passed. Returns whether it is lost."""
+        self._claim.wait(timeout if isinstance(timeout, (int, float)) else _seconds("timeout", timeout))
+        return self.lost
+
+
+class AsyncHeldLock(_Held):
+    """A lock that AsyncClient.hold renews. Pass its attribute lock as a fence to writes."""
+
+    async def wait_lost(self, timeout: Duration = math.inf) -> bool:
+        """Waits until the lock is lost or the timeout has passed. Returns whether it is lost."""
+        end = time.monotonic() + _seconds("timeout", timeout)
+        while (left := min(self._claim.time_left(), end - time.monotonic())) > 0:
+            await asyncio.sleep(min(left, _TICK))
+        return self.lost
+
+
+@dataclass(frozen=True)
+class Job(Message):
+    """A message that work keeps hidden while its handler runs."""
+
+    _claim: _Claim = field(default_factory=_Claim, compare=False, repr=False)
+
+    @property
+    def lost(self) -> bool:
+        """Turns true before another worker can receive the message. The handler should then stop."""
+        return self._claim.is_set()
+
+
+def _mark_acknowledged(message: Message) -> None:
+    if isinstance(message, Job):
+        message._claim.acknowledged = True
+
+
+@asynccontextmanager
+async def _renewing(
+    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float
+) -> AsyncIterator[None]:
+    """Renews a claim during a with block. Its TTL has begun at some time after it was requested."""
+    transport = replace(transport, cancel=(claim,), attempt_timeout=ttl * _RENEWAL_TIMEOUT)
+
+    async def renew() -> float:
+        """Returns when the successful attempt began, which is before the TTL restarted, or -inf after a loss."""
+        node = transport.nodes.current
+        while True:
+            started = time.monotonic()
+            try:
+                await transport.attempt(node, renewal)
+                return started
+            except Error as error:
+                if not error.retryable or transport.canceled:
+                    return -math.inf
+            node = transport.nodes.fail_over(node)
+            await transport.back_off(1)
+
+    async def keep_renewing(renewed: float) -> None:
+        while True:
+            await transport.sleep(renewed + ttl * _RENEW_AFTER - time.monotonic())
+            if transport.canceled:
+                return
+            renewed = await renew()
+            claim.set_deadline(renewed + ttl * _LOST_AFTER)
+
+    try:
+        if time.monotonic() - requested > ttl * _RENEW_AFTER:
+            # The TTL began at an unknown time during the wait. A renewal gives it a known start.
+            claim.set_deadline(time.monotonic() + ttl)
+            requested = await renew()
+        claim.set_deadline(requested + ttl * _LOST_AFTER)
+        async with transport.runtime.background(keep_renewing(requested)):
+            yield
+    finally:
+        claim.set_deadline(-math.inf)
+
+
+_MAX_PAGE = 10_000
+
+_Change = tuple[Literal["put", "delete"], KeyValue]
+
+
+class _Calls:
+    def __init__(self, transport: _Transport) -> None:
+        self._transport = transport
+
+    async def request(self, /, method: str, path: str, body: Value | None = None, **params: Any) -> Json:
+        """Sends any request of the HTTP API, with the usual retries. The path is relative to /v1/."""
+        if re.search(r"^/|[?#]|[^!-~]", path):
+            raise ValueError(f"invalid path {path!r}: omit /v1/, percent-encode names, and pass parameters as keywords")
+        transport = self._transport.with_options(params.get("timeout") or None)
+        return await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
+
+    async def _pages(self, path: str, items: str, limit: int | None, **params: Any) -> tuple[list[Json], Json]:
+        """Returns up to limit items, and the last page with the revision of the first."""
+        if limit is not None and _integer("limit", limit) < 1:
+            raise ValueError(f"limit is {limit}: must be at least 1, or None")
+        transport = self._transport.within(self._transport.timeout)
+        found: list[Json] = []
+        revision = None
+        while True:
+            page = await transport.call("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            found += page[items]
+            revision = revision or page.get("revision")
+            if not page.get("next_token") or (limit and len(found) >= limit):
+                return found, {**page, "revision": revision}
+            params |= {"token": page["next_token"], "revision": None, "as-of": None}  # the token has the snapshot
+
+
+class _KeyCalls(_Calls):
+    async def get(
+        self, key: str, *, revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False
+    ) -> KeyValue | None:
+        """Returns None if the key does not exist. as_of is a point in time or an age."""
+        request = _Request("GET", "keys", key=_text("key", key), **_snapshot(revision, as_of, stale))
+        found = await self._transport.send_unless("not_found", request)
+        return _key_value(found) if found else None
+
+    async def count(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+    ) -> int:
+        """Returns the number of keys that list would return."""
+        params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
+        return int((await self._transport.call("GET", "keys", count_only=True, **params))["count"])
+
+    async def children(self, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+        """Returns the keys and directories directly below a prefix. A directory ends with a slash."""
+        entries, _ = await self._pages("keys", "entries", limit, folders=True, **_span(prefix))
+        return [_key_of(entry) for entry in entries]
+
+    async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+        """Scans for the keys whose names contain a substring."""
+        entries, _ = await self._pages("keys", "entries", limit, contains=_text("contains", contains), **_span(prefix))
+        return [_key_of(entry) for entry in entries]
+
+    async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
+        """Returns the versions of a key, newest first. The default limit is 1,000."""
+        found = await self._transport.call("GET", "history", key=_text("key", key), limit=limit)
+        return [(version["type"], _key_value(version)) for version in found["versions"]]
+
+    async def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, token: str | None = None, reverse: bool = False, keys_only: bool = False,
+        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+    ) -> Listing:
+        """Returns the keys with a prefix, or from start to before end, in order and from one snapshot."""
+        params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
+        kvs, last = await self._pages("keys", "kvs", limit, token=token, reverse=reverse, keys_only=keys_only, **params)
+        return Listing([_key_value(kv) for kv in kvs], last["revision"], last.get("next_token"))
+
+    async def put(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int:
+        """Returns the revision of the write. Without ttl, keep_ttl or lease, the key becomes permanent."""
+        return int((await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences)))["revision"])
+
+    async def replace(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int | None:
+        """Writes a key only if it exists. Returns the new revision, or else None."""
+        request = _put(key, value, ttl, keep_ttl, lease, fences)
+        request.headers["If-Match"] = "*"
+        return _revision_of(await self._transport.send_unless("condition_failed", request))
+
+    async def compare_and_swap(
+        self, key: str, value: Value, revision: int, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int | None:
+        """Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else None."""
+        request = _if_revision(_put(key, value, ttl, keep_ttl, lease, fences), _integer("revision", revision))
+        return _revision_of(await self._transport.send_unless("condition_failed", request))
+
+    async def get_and_put(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> KeyValue | None:
+        """Writes a key, and returns the version that it has replaced."""
+        return _previous(await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences, prev=True)))
+
+    async def set_ttl(self, key: str, ttl: Duration | None, *, revision: int | None = None) -> int | None:
+        """Restarts the TTL, or removes it if ttl is None. Returns the new revision, or None if the key is missing.
+
+        If the key has another revision than the given one, it fails with "condition_failed".
+        """
+        request = _Request("PATCH", "keys", key=_text("key", key), ttl="none" if ttl is None else ttl)
+        return _revision_of(await self._transport.send_unless("not_found", _if_revision(request, revision)))
+
+    async def delete(self, key: str, *, revision: int | None = None, fences: Sequence[Lock] = ()) -> bool:
+        """Returns whether the key was deleted. If a revision is given, the key must have it."""
+        request = _Request("DELETE", "keys", key=_text("key", key), fence=_fence_params(fences))
+        result = await self._transport.send_unless("condition_failed", _if_revision(request, revision))
+        return bool(result and result["deleted"])
+
+    async def get_and_delete(self, key: str, *, fences: Sequence[Lock] = ()) -> KeyValue | None:
+        """Deletes a key, and returns its last version."""
+        request = _Request("DELETE", "keys", key=_text("key", key), fence=_fence_params(fences), prev=True)
+        return _previous(await self._transport.send(request))
+
+    async def delete_range(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, all_keys: bool = False
+    ) -> int:
+        """Returns the number of deleted keys."""
+        if bool(prefix or start or end) == all_keys:
+            raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
+        result = await self._transport.call("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        return int(result["deleted"])
+
+    async def increment(
+        self, key: str, delta: int = 1, *,
+        ttl: Duration | None = None, ensure_ttl: Duration | None = None, fences: Sequence[Lock] = (),
+    ) -> int:
+        """Returns the sum. ttl applies only to a new key, and ensure_ttl to any key that would never expire."""
+        params = {"add": _integer("delta", delta), "ttl": ttl, "ensure_ttl": ensure_ttl, "fence": _fence_params(fences)}
+        return int((await self._transport.call("POST", "keys", None, key=_text("key", key), **params))["number"])
+
+    async def txn(
+        self, then: Sequence[Json], compares: Sequence[Json] = (), fences: Sequence[Lock] = (), *,
+        otherwise: Sequence[Json] = (),
+    ) -> TxnResult:
+        """Executes one transaction in the format of the HTTP API. Values may be bytes, and durations of any type."""
+        return cast(TxnResult, await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
+
+    async def grant_lease(self, ttl: Duration, *, lock: str | None = None) -> str:
+        """Returns the ID of a lease, which you must renew. To hold a lock, it must be granted for that lock."""
+        return str((await self._transport.call("POST", "leases", ttl=ttl, lock=lock))["lease"])
+
+    async def renew_lease(self, lease: str) -> None:
+        """Restarts the TTL of a lease, or fails with "lease_not_found"."""
+        await self._transport.call("POST", _path("leases", lease))
+
+    async def revoke_lease(self, lease: str) -> None:
+        """Deletes a lease with its keys, and releases its locks."""
+        await self._transport.call("DELETE", _path("leases", lease))
+
+    async def get_lease(self, lease: str) -> Lease | None:
+        """Returns None if the lease has expired or was revoked."""
+        found = await self._transport.send_unless("lease_not_found", _Request("GET", _path("leases", lease)))
+        if not found:
+            return None
+        return Lease(found.get("ttl_s", 0), found["left_s"], found.get("keys") or [], found.get("locks") or [])
+
+
+def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict[str, Any]:
+    return {"prefix": _text("prefix", prefix) or None, "start": start, "end": end}
+
+
+def _snapshot(revision: int | None, as_of: datetime | Duration | None, stale: bool) -> dict[str, Any]:
+    return {"revision": revision, "as-of": _point_in_time(as_of), "stale": stale or None}
+
+
+def _fences(fences: Sequence[Lock]) -> list[Json]:
+    try:
+        return [{"lock": fence["lock"], "token": fence["token"]} for fence in fences]
+    except (TypeError, KeyError):
+        raise TypeError("fences must be a list of locks, such as [held.lock]") from None
+
+
+def _fence_params(fences: Sequence[Lock]) -> list[str]:
+    return ["{lock}={token}".format_map(fence) for fence in _fences(fences)]
+
+
+def _put(
+    key: str, value: Value, ttl: Duration | None, keep_ttl: bool, lease: str | None, fences: Sequence[Lock],
+    prev: bool | None = None,
+) -> _Request:
+    params = {"ttl": ttl, "keep_ttl": keep_ttl or None, "lease": lease, "fence": _fence_params(fences), "prev": prev}
+    return _Request("PUT", "keys", _bytes(value), key=_text("key", key), **params)
+
+
+def _if_revision(request: _Request, revision: int | None) -> _Request:
+    if revision == 0:
+        request.headers["If-None-Match"] = "*"
+    elif revision is not None:
+        request.headers["If-Match"] = f'"{_integer("revision", revision)}"'
+    return request
+
+
+def _revision_of(result: Json | None) -> int | None:
+    return int(result["revision"]) if result else None
+
+
+def _txn_body(
+    then: Sequence[Json], compares: Sequence[Json], fences: Sequence[Lock], otherwise: Sequence[Json] = ()
+) -> bytes:
+    parts = {"if": compares, "then": then, "else": otherwise, "fences": _fences(fences)}
+    return json.dumps({name: [_txn_item(item) for item in items] for name, items in parts.items()}).encode()
+
+
+_H = TypeVar("_H", bound=_Held)
+
+
+class _LockCalls(_Calls):
+    async def lock(
+        self, name: str, ttl: Duration | None = None, wait: Duration = 0, *,
+        owner: str | None = None, shared: bool = False, lease: str | None = None,
+    ) -> Lock:
+        """Fails with "locked" if the wait ends first. The lock is lost unless it is renewed within its TTL.
+
+        Others see the owner, which defaults to HOST:PID. Waits with the same lease and owner count as one contender,
+        so with a lease there is no default.
+        """
+        if (ttl is None) == (lease is None):
+            raise ValueError("pass either a ttl or a lease")
+        if owner is None and lease is None:
+            owner = f"{socket.gethostname()}:{os.getpid()}"
+
+        def acquire(wait: float) -> _Request:
+            return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
+
+        return cast(Lock, await self._transport.wait_for(wait, acquire, undo=_unlock))
+
+    async def renew(self, lock: Lock) -> None:
+        """Restarts the TTL of a lock, or fails with "lease_not_found"."""
+        await self._transport.call("POST", _path("leases", lock["lease"]))
+
+    async def unlock(self, lock: Lock) -> None:
+        """Releases a lock, or fails with "not_held"."""
+        await self._transport.send(_unlock(lock))
+
+    async def locks(self) -> dict[str, list[Contender]]:
+        """Returns the holders of all locks that the user may see."""
+        return {lock["lock"]: _contenders(lock) for lock in (await self._transport.call("GET", "locks"))["locks"]}
+
+    async def contenders(self, name: str) -> Sequence[Contender]:
+        """Returns the holders of a lock, followed by its waiters in order."""
+        return _contenders(await self._transport.call("GET", _path("locks", name)))
+
+    async def leader(self, name: str) -> Contender | None:
+        """Returns the first holder of a lock."""
+        return _first_holder(await self.contenders(name))
+
+    async def observe(self, name: str, *, wait: Duration = math.inf) -> AsyncGenerator[Contender | None, None]:
+        """Yields the leader and then each new one, or None while there is none. It may skip short-lived leaders.
+
+        The iteration ends after wait, or when the call is canceled.
+        """
+        transport = self._transport.within(_seconds("wait", wait))
+        known: int | None = None
+        while not transport.done:
+            request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_WAIT)
+            try:
+                leader = _first_holder(_contenders(await transport.send(request)))
+            except Error as error:
+                never_connected = isinstance(error, _NotSent) and known is None
+                if never_connected or error.reason not in ("canceled", *_TRANSIENT):
+                    raise
+                await transport.back_off(4)
+                continue
+
+            token = leader.token if leader else 0
+            if token != known:
+                known = token
+                yield leader
+
+    @asynccontextmanager
+    async def _hold(
+        self, new_held: Callable[[Lock], _H], name: str, ttl: Duration, wait: Duration, owner: str | None, shared: bool
+    ) -> AsyncIterator[_H]:
+        ttl = _seconds("ttl", ttl)
+        requested = time.monotonic()
+        held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
+        renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+
+        time_left = 0.0
+        try:
+            async with _renewing(self._transport, held._claim, renewal, ttl, requested):
+                if held.lost:
+                    raise _lock_lost(name)
+                try:
+                    yield held
+                finally:
+                    time_left = held._claim.time_left()
+        finally:
+            was_held = await self._end_hold(held.lock, ttl, time_left)
+        if not was_held:
+            raise _lock_lost(name)
+
+    async def _end_hold(self, lock: Lock, ttl: float, time_left: float) -> bool:
+        """Returns whether the lock was held until now. If the release fails, the lock expires instead."""
+        attempt_timeout = ttl * _RENEWAL_TIMEOUT
+        transport = self._transport.for_cleanup(max(time_left, attempt_timeout))
+        try:
+            await replace(transport, attempt_timeout=attempt_timeout).send(_unlock(lock))
+        except Error as error:
+            if error.reason == "not_held":
+                return False
+        return time_left > 0
+
+
+def _unlock(lock: Json) -> _Request:
+    return _Request("DELETE", _path("locks", lock["lock"]), token=lock["token"])
+
+
+def _first_holder(contenders: Sequence[Contender]) -> Contender | None:
+    return next((contender for contender in contenders if contender.held), None)
 
 
 def _lock_lost(name: str) -> Error:
     return Error("lock_lost", f"lock {name!r} was not renewed in time, or was released by another client")
 
 
-def _read_json(response: http.client.HTTPResponse) -> Json:
+class _QueueCalls(_Calls):
+    async def push(
+        self, queue: str, value: Value, *, priority: int | None = None, delay: Duration | None = None
+    ) -> str:
+        """Returns the push ID, with which the message can be canceled. The priority is 0 to 9."""
+        request = _Request("POST", _path("queues", queue), _bytes(value), priority=priority, delay=delay)
+        return str((await self._transport.send(request)).get("push_id", ""))
+
+    async def pop(
+        self, queue: str, wait: Duration = 0, *, visibility: Duration | None = None, max_attempts: int | None = None
+    ) -> Message | None:
+        """Returns None if the wait ends first. The message returns after visibility (30 s) unless it is renewed."""
+        path = _path("queues", queue, "pop")
+
+        def take(wait: float) -> _Request:
+            return _Request("POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts)
+
+        def give_back(message: Json) -> _Request:
+            return _Request("POST", _path("queues", queue, message["id"], "release"))
+
+        found = await self._transport.wait_for(wait, take, undo=give_back)
+        return _message(found) if found else None
+
+    async def ack(self, queue: str, message: Message) -> None:
+        """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
+        await self._transport.call("DELETE", _path("queues", queue, message.id))
+        _mark_acknowledged(message)
+
+    async def nack(
+        self, queue: str, message: Message, delay: Duration | None = None, *, max_attempts: int | None = None
+    ) -> None:
+        """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
+        path = _path("queues", queue, message.id, "nack")
+        await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
+
+    async def release(self, queue: str, message: Message) -> None:
+        """Returns a message to its queue without using up an attempt."""
+        await self._transport.call("POST", _path("queues", queue, message.id, "release"))
+
+    async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
+        """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
+        await self._transport.send(_message_renewal(queue, message, visibility))
+
+    async def cancel_message(self, queue: str, push_id: str) -> bool:
+        """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
+        request = _Request("POST", _path("queues", queue, push_id, "cancel"))
+        return bool(await self._transport.send_unless("not_found", request))
+
+    async def purge(self, queue: str) -> int:
+        """Deletes all messages in all states, and returns their number."""
+        return int((await self._transport.call("POST", _path("queues", queue, "purge")))["purged"])
+
+    async def depth(self, queue: str) -> Depth:
+        """Returns the number of messages in each state."""
+        return _depth(await self._transport.call("GET", _path("queues", queue)))
+
+    async def queues(self, *, limit: int = 1000) -> dict[str, Depth]:
+        """Returns the first queues that are not empty."""
+        return {q["queue"]: _depth(q) for q in (await self._transport.call("GET", "queues", limit=limit))["queues"]}
+
+    async def messages(
+        self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
+    ) -> Sequence[Message]:
+        """Lists messages without taking them."""
+        found, _ = await self._pages(_path("queues", queue, state), "messages", limit)
+        return [_message(message) for message in found]
+
+    async def retry_dead(self, queue: str, message: Message) -> None:
+        """Requeues a dead letter, and resets its attempt count."""
+        await self._transport.call("POST", _path("queues", queue, "dead", message.id, "retry"))
+
+    async def drop_dead(self, queue: str, message: Message) -> None:
+        """Deletes a dead letter."""
+        await self._transport.call("DELETE", _path("queues", queue, "dead", message.id))
+
+
+def _message_renewal(queue: str, message: Message, visibility: Duration | None) -> _Request:
+    return _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility).repeatable()
+
+
+class _WatchCalls(_Calls):
+    async def watch(
+        self, prefix: str = "", after: int | None = None, *,
+        key: str | None = None, start: str | None = None, end: str | None = None,
+        initial: bool = False, prev: bool = False, wait: Duration = math.inf,
+    ) -> AsyncGenerator[_Change, None]:
+        """Yields every change after a revision once, in order. Once connected, it retries until a permanent error.
+
+        Without a revision, it starts at the first iteration, and with initial it first yields the existing keys.
+        The iteration ends after wait, or when the call is canceled.
+        """
+        if initial and after is not None:
+            raise ValueError("after and initial are mutually exclusive")
+        transport = self._transport.within(_seconds("wait", wait))
+        params = _span(prefix, start, end) | {"key": key, "prev": prev}
+        node, was_sent, attempts = transport.nodes.current, False, 0
+
+        while not transport.done:
+            attempts += 1
+            position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
+            request = _Request("GET", "watch", None, **params, **position)
+            try:
+                async with transport.open(node, request) as (_, read), aclosing(_revisions(read)) as revisions:
+                    was_sent = True
+                    async for after, changes in revisions:
+                        for change in changes:
+                            yield change
+                        if transport.done:
+                            return
+            except _NotSent:
+                if not was_sent and attempts == len(transport.nodes.addresses):
+                    raise
+            except Error as error:
+                was_sent = True
+                if not error.retryable:
+                    raise
+            node = transport.nodes.fail_over(node)
+            await transport.back_off(2)
+
+
+async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:
+    """Parses server-sent events. Only the last one of a revision has an ID, so a partial revision is never yielded."""
+    rest = b""
+    changes: list[_Change] = []
+    while data := await read():
+        *events, rest = (rest + data).split(b"\n\n")
+        for event in events:
+            fields = dict(line.partition(": ")[::2] for line in event.decode().split("\n"))
+            payload = json.loads(fields["data"])
+            if fields["event"] == "error":
+                raise Error(payload["reason"], payload["message"], True)  # a permanent one recurs as a status
+            if fields["event"] != "progress":
+                changes.append((payload["type"], _key_value(payload)))
+            if "id" in fields:
+                yield int(fields["id"]), changes
+                changes = []
+
+
+class _TransactionState:
+    """One attempt. Each read becomes a comparison, so the commit fails if anything has changed since."""
+
+    def __init__(self, transport: _Transport) -> None:
+        self.keys = _KeyCalls(transport)
+        self.known: dict[str, KeyValue | None] = {}  # what the attempt has read or written
+        self.compares: list[Json] = []
+        self.writes: dict[str, Json] = {}
+        self.queue_ops: list[Json] = []
+        self.acks: list[tuple[str, Message]] = []
+
+
+class _Writes:
+    def __init__(self, state: _TransactionState) -> None:
+        self._state = state
+
+    def put(
+        self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str | None = None
+    ) -> None:
+        """Writes a key at the commit."""
+        put = {"key": _text("key", key), "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        self._state.writes[key] = _txn_item({"put": _without_none(put)})
+        self._state.known[key] = KeyValue(key, _bytes(value), 0)
+
+    def delete(self, key: str) -> None:
+        """Deletes a key at the commit."""
+        self._state.writes[key] = {"delete": {"key": _text("key", key)}}
+        self._state.known[key] = None
+
+    def push(self, queue: str, value: Value, *, priority: int | None = None, delay: Duration | None = None) -> None:
+        """Enqueues a message at the commit."""
+        push = {"queue": _text("queue", queue), "value": _bytes(value), "priority": priority, "delay": delay}
+        self._state.queue_ops.append(_txn_item({"push": _without_none(push)}))
+
+    def ack(self, queue: str, message: Message) -> None:
+        """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
+        self._state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
+        self._state.acks.append((queue, message))
+
+
+class AsyncTransaction(_Writes):
+    """The argument of the function in AsyncClient.transact. Its reads see its own writes."""
+
+    async def get(self, key: str) -> KeyValue | None:
+        state = self._state
+        if key not in state.known:
+            kv = await state.keys.get(key)
+            state.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
+            state.known.setdefault(key, kv)
+        return state.known[key]
+
+    async def list(self, prefix: str) -> Sequence[KeyValue]:
+        state = self._state
+        listing = await state.keys.list(prefix)
+        state.compares.append({"prefix": prefix, "none_newer": listing.revision, "count": len(listing.kvs)})
+        merged = {kv.key: kv for kv in listing.kvs} | state.known
+        return [kv for key, kv in sorted(merged.items()) if kv and key.startswith(prefix)]
+
+
+class Transaction(_Writes):
+    """The argument of the function in Client.transact. Its reads see its own writes."""
+
+    def get(self, key: str) -> KeyValue | None:
+        return _run(AsyncTransaction(self._state).get(key))
+
+    def list(self, prefix: str) -> Sequence[KeyValue]:
+        return _run(AsyncTransaction(self._state).list(prefix))
+
+
+def _without_none(fields: Json) -> Json:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+async def _transact(
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Lock]
+) -> _T:
+    _fences(fences)
+    transport = transport.within(transport.call_timeout)
+    latch, conflicts = None, 0
+    while True:
+        state, started = _TransactionState(transport), time.monotonic()
+        try:
+            result = await fn(state)
+        except Exception:
+            # The reads are not from one snapshot. The exception counts only if they were consistent.
+            if await _commit(transport, [], state.compares, (), latch):
+                raise
+        else:
+            if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
+                for _, message in state.acks:
+                    _mark_acknowledged(message)
+                return result
+            # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
+            for queue, message in state.acks:
+                await _QueueCalls(transport).renew_message(queue, message)
+
+        conflicts += 1
+        latch = await _await_turn(transport, state, time.monotonic() - started)
+        if not latch:
+            await transport.back_off(conflicts)
+        if time.monotonic() >= transport.deadline:
+            raise Error("conflict", f"all {conflicts} attempts have conflicted with other writers; nothing was written")
+
+
+async def _commit(
+    transport: _Transport, ops: Sequence[Json], compares: Sequence[Json], fences: Sequence[Lock], latch: str | None
+) -> bool:
+    """Returns whether the comparisons held, and releases the latch."""
+    if ops or fences or len(compares) > 1:
+        request = _Request("POST", "txn", _txn_body(ops, compares, fences), latch=latch)
+        return bool((await transport.send(request if ops else request.repeatable()))["succeeded"])
+
+    # A single read is consistent by itself.
+    if latch:
+        with suppress(Error):  # the latch expires
+            await transport.for_cleanup().send(_Request("DELETE", _path("latches", latch)).repeatable())
+    return True
+
+
+async def _await_turn(transport: _Transport, state: _TransactionState, took: float) -> str | None:
+    """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
+    # Only the keys matter, so deletes stand in for the writes and their values.
+    writes = [{"delete": {"key": key}} for key in state.writes]
+    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable()
     try:
-        body = response.read()
-        return {} if response.status == 204 else cast(Json, json.loads(body))
-    except ValueError as cause:
-        raise Error("network", f"the response is incomplete or not JSON: {cause}", True) from cause
+        return str((await transport.attempt(transport.nodes.current, request))["latch"])
+    except Error:
+        return None
 
 
-def _response_error(response: http.client.HTTPResponse) -> Error:
-    text = response.read().decode(errors="replace")
-    error = json.loads(text)["error"] if text.startswith('{"error":{') else {}  # a proxy's errors are not JSON
-    reason, message = error.get("reason", "http"), error.get("message", text)
-    if 502 <= response.status <= 504:
-        return Error(reason, message, True)
-    if not error or response.status in (401, 403, 500):
-        return _Inconclusive(reason, message)
-    return Error(reason, message)
+_log = logging.getLogger("kvd")
+
+_OUTAGE_PAUSE = 1  # seconds
 
 
-def _path(*segments: str) -> str:
-    # Unescaped, "." and ".." would be relative paths.
-    return "/".join("%2E" * len(s) if s in (".", "..") else quote(s, safe="") for s in segments)
+class _Worker:
+    def __init__(
+        self, transport: _Transport, queue: str, handler: Callable[[Job], Awaitable[object]],
+        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration,
+    ) -> None:
+        if not callable(handler):
+            raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
+        self._transport = transport
+        self._queue = queue
+        self._handler = handler
+        self._visibility = _seconds("visibility", visibility)
+        self._max_attempts = max_attempts
+        self._backoff = _seconds("backoff", backoff)
+        self._max_backoff = _seconds("max_backoff", max_backoff)
+        if self._visibility < 1:
+            raise ValueError(f"visibility is {visibility!r}: must be at least a second")
+
+    async def run(self) -> None:
+        calls = _QueueCalls(self._transport)
+        while not self._transport.canceled:
+            requested = time.monotonic()
+            try:
+                m = await calls.pop(self._queue, math.inf, visibility=self._visibility, max_attempts=self._max_attempts)
+                if m:
+                    await self._process(Job(m.id, m.value, m.attempts, m.push_id), requested)
+            except Error as error:
+                if error.reason == "canceled":
+                    return
+                if error.reason not in ("not_taken", "answer_lost", *_TRANSIENT):
+                    raise
+                _log.warning("queue %r: %s", self._queue, error)
+                await self._transport.sleep(_OUTAGE_PAUSE)
+
+    async def _process(self, job: Job, requested: float) -> None:
+        renewal = _message_renewal(self._queue, job, self._visibility)
+        succeeded = False
+        try:
+            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
+                if job.lost:
+                    return
+                result = self._handler(job)
+                if inspect.isawaitable(result):  # a plain function has already done the job
+                    await result
+            succeeded = True
+        except Exception:
+            _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
+        except GeneratorExit:
+            raise
+        except BaseException:  # KeyboardInterrupt, SystemExit or asyncio.CancelledError
+            with suppress(Error):
+                await _QueueCalls(self._transport.for_cleanup()).release(self._queue, job)
+            raise
+
+        if job._claim.acknowledged:
+            return
+        calls = _QueueCalls(self._transport.for_cleanup(None))
+        if succeeded:
+            await calls.ack(self._queue, job)
+        elif self._transport.canceled:  # a shutdown is not the message's fault
+            await calls.release(self._queue, job)
+        else:
+            delay = min(self._backoff * 2 ** min(job.attempts - 1, 32), self._max_backoff)
+            await calls.nack(self._queue, job, delay, max_attempts=self._max_attempts)
 
 
-def _key_value(data: Json) -> KeyValue:
-    key = data.get("key") or base64.b64decode(data["key_base64"]).decode(errors="backslashreplace")
-    return KeyValue(key, base64.b64decode(data.get("value", "")), data["mod_revision"])
+_P = ParamSpec("_P")
 
 
-def _server_sent_events(response: http.client.HTTPResponse) -> Iterator[dict[str, str]]:
-    fields: dict[str, str] = {}
-    for line in response:
-        if line == b"\n":
-            yield fields
-            fields = {}
-        elif line.endswith(b"\n"):
-            name, _, value = line[:-1].decode().partition(": ")
-            fields[name] = value
+class _AllCalls(_KeyCalls, _WatchCalls, _LockCalls, _QueueCalls):
+    async def close(self) -> None:
+        """Closes the connections. A later request opens a new one."""
+        await self._transport.runtime.close()
+
+
+class AsyncClient(_AllCalls):
+    """Client for asyncio. The tasks of one event loop can share it, and canceling a task cancels its call."""
+
+    def __init__(
+        self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
+        timeout: Duration | None = None, randomize: bool = True,
+    ) -> None:
+        nodes = _Nodes(endpoints, token, randomize)
+        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+
+    async def __aenter__(self) -> "AsyncClient":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    def with_options(self, *, timeout: Duration | None = None, cancel: _Event | None = None) -> "AsyncClient":
+        """See Client.with_options."""
+        client = copy.copy(self)
+        client._transport = self._transport.with_options(timeout, cancel)
+        return client
+
+    def hold(
+        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+    ) -> AsyncContextManager[AsyncHeldLock]:
+        """See Client.hold."""
+        return self._hold(AsyncHeldLock, name, ttl, wait, owner, shared)
+
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
+        """See Client.transact."""
+        return await _transact(self._transport, lambda state: fn(AsyncTransaction(state)), fences)
+
+    async def work(
+        self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+    ) -> None:
+        """See Client.work."""
+        transport = self._transport.with_options(cancel=stop)
+        await _Worker(transport, queue, handler, visibility, max_attempts, backoff, max_backoff).run()
+
+
+def _checked_tls(tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
+    if tls is not None and not isinstance(tls, ssl.SSLContext):
+        raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
+    return tls
+
+
+def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
+    def method(self: "Client", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return _run(call(self._calls, *args, **kwargs))
+
+    functools.update_wrapper(method, call)
+    return method
+
+
+def _generator(
+    call: Callable[Concatenate[_AllCalls, _P], AsyncGenerator[_T, None]]
+) -> Callable[Concatenate["Client", _P], Generator[_T, None, None]]:
+    def method(self: "Client", /, *args: _P.args, **kwargs: _P.kwargs) -> Generator[_T, None, None]:
+        items = call(self._calls, *args, **kwargs)
+        try:
+            while True:
+                yield _run(items.__anext__())
+        except StopAsyncIteration:
+            return
+        finally:
+            _run(items.aclose())
+
+    functools.update_wrapper(method, call)
+    return method
+
+
+def _as_coroutine(fn: Callable[[Any], _T]) -> Callable[[Any], Awaitable[_T]]:
+    """Rejects an async function, which would seem to succeed without having run."""
+    message = "Client needs a plain function: use AsyncClient for async functions"
+    if not callable(fn) or inspect.iscoroutinefunction(fn):
+        raise TypeError(message)
+
+    async def call(argument: Any) -> _T:
+        result = fn(argument)
+        if inspect.iscoroutine(result):
+            raise TypeError(message)
+        return result
+
+    return call
+
+
+class Client:
+    """A client of one cluster, which threads can share.
+
+    It starts at a random endpoint, or at the first if randomize is false. The timeout limits each call, in addition to
+    its wait.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
+        timeout: Duration | None = None, randomize: bool = True,
+    ) -> None:
+        nodes = _Nodes(endpoints, token, randomize)
+        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def with_options(self, *, timeout: Duration | None = None, cancel: _Event | None = None) -> "Client":
+        """Returns a client with the same connections, whose calls have this timeout, and end once cancel is set."""
+        client = copy.copy(self)
+        client._calls = _AllCalls(self._calls._transport.with_options(timeout, cancel))
+        return client
+
+    @contextmanager
+    def hold(
+        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+    ) -> Iterator[HeldLock]:
+        """Acquires a lock, renews it in the background, and releases it at the end of the with block.
+
+        Stop working when HeldLock.lost turns true. The end of the block then raises an Error with reason "lock_lost".
+        """
+        holding = self._calls._hold(HeldLock, name, ttl, wait, owner, shared)
+        with ExitStack() as stack:
+            held = _run(holding.__aenter__())
+            stack.push(lambda kind, error, traceback: _run(holding.__aexit__(kind, error, traceback)))
+            yield held
+
+    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
+        """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
+
+        Returns the result of fn. If fn raises an exception, nothing is written.
+        """
+        call = _as_coroutine(fn)
+        return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
+
+    def work(
+        self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+    ) -> None:
+        """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
+
+        If the handler returns, the message is acknowledged. If it raises an exception, the message returns after a
+        backoff that doubles with each attempt, or becomes a dead letter after max_attempts. Once stop is set, work
+        lets the handler finish, and returns.
+        """
+        transport = self._calls._transport.with_options(cancel=stop)
+        _run(_Worker(transport, queue, _as_coroutine(handler), visibility, max_attempts, backoff, max_backoff).run())
+
+    close = _method(_AllCalls.close)
+
+    request = _method(_AllCalls.request)
+    get = _method(_AllCalls.get)
+    count = _method(_AllCalls.count)
+    children = _method(_AllCalls.children)
+    search = _method(_AllCalls.search)
+    history = _method(_AllCalls.history)
+    list = _method(_AllCalls.list)
+    put = _method(_AllCalls.put)
+    replace = _method(_AllCalls.replace)
+    compare_and_swap = _method(_AllCalls.compare_and_swap)
+    get_and_put = _method(_AllCalls.get_and_put)
+    set_ttl = _method(_AllCalls.set_ttl)
+    delete = _method(_AllCalls.delete)
+    get_and_delete = _method(_AllCalls.get_and_delete)
+    delete_range = _method(_AllCalls.delete_range)
+    increment = _method(_AllCalls.increment)
+    txn = _method(_AllCalls.txn)
+    grant_lease = _method(_AllCalls.grant_lease)
+    renew_lease = _method(_AllCalls.renew_lease)
+    revoke_lease = _method(_AllCalls.revoke_lease)
+    get_lease = _method(_AllCalls.get_lease)
+
+    watch = _generator(_AllCalls.watch)
+
+    lock = _method(_AllCalls.lock)
+    renew = _method(_AllCalls.renew)
+    unlock = _method(_AllCalls.unlock)
+    locks = _method(_AllCalls.locks)
+    contenders = _method(_AllCalls.contenders)
+    leader = _method(_AllCalls.leader)
+    observe = _generator(_AllCalls.observe)
+
+    push = _method(_AllCalls.push)
+    pop = _method(_AllCalls.pop)
+    ack = _method(_AllCalls.ack)
+    nack = _method(_AllCalls.nack)
+    release = _method(_AllCalls.release)
+    renew_message = _method(_AllCalls.renew_message)
+    cancel_message = _method(_AllCalls.cancel_message)
+    purge = _method(_AllCalls.purge)
+    depth = _method(_AllCalls.depth)
+    queues = _method(_AllCalls.queues)
+    messages = _method(_AllCalls.messages)
+    retry_dead = _method(_AllCalls.retry_dead)
+    drop_dead = _method(_AllCalls.drop_dead)
+
+
+__all__ = [
+    "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Client", "Contender", "Depth", "Duration", "Error", "HeldLock",
+    "Job", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Transaction",
+    "TxnResult", "Value",
+]
+
+REQUEST_TIMEOUT: float = 5  # seconds without a response until an attempt fails, in addition to any wait
+RETRY_TIMEOUT: float = 45  # seconds; the default timeout of a call. kvd honors an idempotency key for at least a minute

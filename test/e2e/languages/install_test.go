@@ -20,23 +20,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
-// TestInstalledPython: pip installs the client with its types and without dependencies, and it passes its tests.
-func TestInstalledPython(t *testing.T) {
-	dir := copyExamples(t, "python/test_kvd.py")
-	python := filepath.Join(dir, "venv/bin/python")
-	run(t, dir, "python3", "-m", "venv", "venv")
-	run(t, dir, python, "-m", "pip", "install", "--no-index", example(t, "python"))
-
-	packages := run(t, dir, python, "-m", "pip", "list", "--format=freeze", "--exclude=pip", "--exclude=setuptools", "--disable-pip-version-check")
-	if want := "kvd==" + release.Version + "\n"; packages != want {
-		t.Errorf("got packages %q, want %q: see examples/python/build_backend.py", packages, want)
-	}
-	run(t, dir, "mypy", "--strict", "--python-executable", python, "test_kvd.py")
-
-	startServers(t)
-	t.Log(run(t, dir, python, "test_kvd.py", "-v"))
-}
-
 // TestInstalledTypeScript: npm installs the client with its types and without dependencies, and it passes its tests.
 func TestInstalledTypeScript(t *testing.T) {
 	source := example(t, "typescript")

@@ -1,0 +1,108 @@
+"""Converts arguments to the formats of the HTTP API, or raises TypeError or ValueError."""
+
+import base64
+import math
+import operator
+import re
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Any, Union
+from urllib.parse import quote, urlencode
+
+Json = Mapping[str, Any]
+Value = Union[bytes, bytearray, memoryview, str]  # a str is stored as UTF-8
+Duration = Union[float, timedelta, str]  # seconds, or text such as "1m30s"
+
+_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_NUMBER = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
+_DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
+
+_DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
+_INTEGER_PARAMS = ("add", "revision", "limit", "priority", "max_attempts")
+
+
+def _seconds(name: str, duration: Duration) -> float:
+    if isinstance(duration, timedelta):
+        seconds = duration.total_seconds()
+    elif isinstance(duration, bool) or not isinstance(duration, (int, float, str)):
+        raise TypeError(f"{name} must be seconds, a timedelta or text such as '30s', not {type(duration).__name__}")
+    elif not isinstance(duration, str) or re.fullmatch(_NUMBER, duration):
+        seconds = float(duration)
+    elif re.fullmatch(f"(?:{_DURATION_PART})+", duration):
+        seconds = sum(float(number) * _UNITS[unit] for number, unit in re.findall(_DURATION_PART, duration))
+    else:
+        raise ValueError(f"{name} is {duration!r}: must be a duration such as '30s', '1m30s' or '7d'")
+
+    if math.isnan(seconds) or seconds < 0:
+        raise ValueError(f"{name} is {duration!r}: must be zero or more")
+    return seconds
+
+
+def _duration_text(name: str, duration: Duration) -> str:
+    seconds = _seconds(name, duration)
+    if math.isinf(seconds):
+        raise ValueError(f"{name} must be finite")
+    return f"{math.ceil(seconds * 1000)}ms"
+
+
+def _point_in_time(as_of: datetime | Duration | None) -> str | None:
+    if isinstance(as_of, datetime):
+        return as_of.astimezone().isoformat()
+    return None if as_of is None else _duration_text("as_of", as_of)
+
+
+def _integer(name: str, number: Any) -> int:
+    try:
+        return int(number if isinstance(number, str) else operator.index(number))
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} is {number!r}: must be an integer") from None
+
+
+def _text(name: str, text: str) -> str:
+    """None would omit the parameter, so that the request might select other keys."""
+    if not isinstance(text, (str, bytes)):
+        raise TypeError(f"{name} must be a str, not {type(text).__name__}")
+    return text
+
+
+def _bytes(value: Value) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError(f"a value must be bytes or a str, not {type(value).__name__}: serialize it first")
+    return bytes(value)
+
+
+def _path(*segments: str) -> str:
+    if not all(_text("a name or ID", segment) for segment in segments):
+        raise ValueError("a name or ID must not be empty")
+    # Unescaped, "." and ".." would be relative paths.
+    return "/".join("%2E" * len(s) if s in (".", "..") else quote(s, safe="") for s in segments)
+
+
+def _query(params: Json) -> str:
+    converted = {name: value for name, value in params.items() if value is not None}
+    for name, value in converted.items():
+        if name in _DURATION_PARAMS and (name, value) != ("ttl", "none"):
+            converted[name] = _duration_text(name, value)
+        elif name in _INTEGER_PARAMS:
+            converted[name] = _integer(name, value)
+    return urlencode(converted, doseq=True)
+
+
+def _txn_item(item: Json) -> Json:
+    """Converts the durations and binary values in a comparison or an operation."""
+    if not isinstance(item, Mapping):
+        raise TypeError(f"a transaction takes lists of dicts, but one has an item of type {type(item).__name__}")
+
+    converted: dict[str, Any] = {}
+    for name, value in item.items():
+        if isinstance(value, Mapping):
+            converted[name] = _txn_item(value)
+        elif name in _DURATION_PARAMS and value is not None:
+            converted[name] = _duration_text(name, value)
+        elif name in ("value", "text") and value is not None:
+            converted["value_base64"] = base64.b64encode(_bytes(value)).decode()
+        else:
+            converted[name] = value
+    return converted

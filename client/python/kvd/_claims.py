@@ -1,0 +1,137 @@
+"""Locks and messages that the client renews in the background."""
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+
+from ._arguments import Duration, _seconds
+from ._errors import Error
+from ._results import Lock, Message
+from ._runtime import _TICK
+from ._transport import _Request, _Transport
+
+# Fractions of a lock's TTL, or of a message's visibility timeout.
+_RENEW_AFTER = 1 / 3
+_RENEWAL_TIMEOUT = 1 / 5  # per attempt, so that an unreachable node leaves time to try others
+_LOST_AFTER = 0.9  # the rest allows for clock drift, and for the holder to stop
+
+
+class _Claim:
+    """The time until which no other client can get a lock or a message. As an event, it is set once that has passed."""
+
+    def __init__(self, deadline: float = math.inf) -> None:
+        self._changed = threading.Condition()  # guards _deadline; reentrant
+        self._deadline = deadline
+        self.acknowledged = False  # by the handler of a job
+
+    def time_left(self) -> float:
+        with self._changed:
+            return self._deadline - time.monotonic()
+
+    def is_set(self) -> bool:
+        return self.time_left() <= 0
+
+    def set_deadline(self, deadline: float) -> None:
+        with self._changed:
+            if not self.is_set():
+                self._deadline = deadline
+                self._changed.notify_all()
+
+    def wait(self, timeout: float) -> None:
+        end = time.monotonic() + timeout
+        with self._changed:
+            while (left := min(self._deadline, end) - time.monotonic()) > 0:
+                self._changed.wait(left)
+
+
+class _Held:
+    def __init__(self, lock: Lock, deadline: float = math.inf) -> None:
+        self.lock = lock
+        self._claim = _Claim(deadline)
+
+    @property
+    def lost(self) -> bool:
+        """Turns true before the lock can expire, and then stays true. It is also true after the release."""
+        return self._claim.is_set()
+
+
+class HeldLock(_Held):
+    """A lock that Client.hold renews. Pass its attribute lock as a fence to writes."""
+
+    def wait_lost(self, timeout: Duration = math.inf) -> bool:
+        """Blocks until the lock is lost or the timeout has passed. Returns whether it is lost."""
+        self._claim.wait(timeout if isinstance(timeout, (int, float)) else _seconds("timeout", timeout))
+        return self.lost
+
+
+class AsyncHeldLock(_Held):
+    """A lock that AsyncClient.hold renews. Pass its attribute lock as a fence to writes."""
+
+    async def wait_lost(self, timeout: Duration = math.inf) -> bool:
+        """Waits until the lock is lost or the timeout has passed. Returns whether it is lost."""
+        end = time.monotonic() + _seconds("timeout", timeout)
+        while (left := min(self._claim.time_left(), end - time.monotonic())) > 0:
+            await asyncio.sleep(min(left, _TICK))
+        return self.lost
+
+
+@dataclass(frozen=True)
+class Job(Message):
+    """A message that work keeps hidden while its handler runs."""
+
+    _claim: _Claim = field(default_factory=_Claim, compare=False, repr=False)
+
+    @property
+    def lost(self) -> bool:
+        """Turns true before another worker can receive the message. The handler should then stop."""
+        return self._claim.is_set()
+
+
+def _mark_acknowledged(message: Message) -> None:
+    if isinstance(message, Job):
+        message._claim.acknowledged = True
+
+
+@asynccontextmanager
+async def _renewing(
+    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float
+) -> AsyncIterator[None]:
+    """Renews a claim during a with block. Its TTL has begun at some time after it was requested."""
+    transport = replace(transport, cancel=(claim,), attempt_timeout=ttl * _RENEWAL_TIMEOUT)
+
+    async def renew() -> float:
+        """Returns when the successful attempt began, which is before the TTL restarted, or -inf after a loss."""
+        node = transport.nodes.current
+        while True:
+            started = time.monotonic()
+            try:
+                await transport.attempt(node, renewal)
+                return started
+            except Error as error:
+                if not error.retryable or transport.canceled:
+                    return -math.inf
+            node = transport.nodes.fail_over(node)
+            await transport.back_off(1)
+
+    async def keep_renewing(renewed: float) -> None:
+        while True:
+            await transport.sleep(renewed + ttl * _RENEW_AFTER - time.monotonic())
+            if transport.canceled:
+                return
+            renewed = await renew()
+            claim.set_deadline(renewed + ttl * _LOST_AFTER)
+
+    try:
+        if time.monotonic() - requested > ttl * _RENEW_AFTER:
+            # The TTL began at an unknown time during the wait. A renewal gives it a known start.
+            claim.set_deadline(time.monotonic() + ttl)
+            requested = await renew()
+        claim.set_deadline(requested + ttl * _LOST_AFTER)
+        async with transport.runtime.background(keep_renewing(requested)):
+            yield
+    finally:
+        claim.set_deadline(-math.inf)

@@ -1,0 +1,228 @@
+"""The two clients. They share all logic, and differ in their runtime."""
+
+import copy
+import functools
+import inspect
+import ssl
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, AsyncContextManager, Concatenate, ParamSpec
+
+from ._aiohttp import _AsyncRuntime
+from ._arguments import Duration
+from ._blocking import _BlockingRuntime
+from ._claims import AsyncHeldLock, HeldLock, Job
+from ._keys import _KeyCalls
+from ._locks import _LockCalls
+from ._queues import _QueueCalls
+from ._results import Lock
+from ._runtime import _T, _Event, _run
+from ._transaction import AsyncTransaction, Transaction, _transact
+from ._transport import _Nodes, _Transport
+from ._watch import _WatchCalls
+from ._worker import _Worker
+
+_P = ParamSpec("_P")
+
+
+class _AllCalls(_KeyCalls, _WatchCalls, _LockCalls, _QueueCalls):
+    async def close(self) -> None:
+        """Closes the connections. A later request opens a new one."""
+        await self._transport.runtime.close()
+
+
+class AsyncClient(_AllCalls):
+    """Client for asyncio. The tasks of one event loop can share it, and canceling a task cancels its call."""
+
+    def __init__(
+        self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
+        timeout: Duration | None = None, randomize: bool = True,
+    ) -> None:
+        nodes = _Nodes(endpoints, token, randomize)
+        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+
+    async def __aenter__(self) -> "AsyncClient":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    def with_options(self, *, timeout: Duration | None = None, cancel: _Event | None = None) -> "AsyncClient":
+        """See Client.with_options."""
+        client = copy.copy(self)
+        client._transport = self._transport.with_options(timeout, cancel)
+        return client
+
+    def hold(
+        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+    ) -> AsyncContextManager[AsyncHeldLock]:
+        """See Client.hold."""
+        return self._hold(AsyncHeldLock, name, ttl, wait, owner, shared)
+
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
+        """See Client.transact."""
+        return await _transact(self._transport, lambda state: fn(AsyncTransaction(state)), fences)
+
+    async def work(
+        self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+    ) -> None:
+        """See Client.work."""
+        transport = self._transport.with_options(cancel=stop)
+        await _Worker(transport, queue, handler, visibility, max_attempts, backoff, max_backoff).run()
+
+
+def _checked_tls(tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
+    if tls is not None and not isinstance(tls, ssl.SSLContext):
+        raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
+    return tls
+
+
+def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
+    def method(self: "Client", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        return _run(call(self._calls, *args, **kwargs))
+
+    functools.update_wrapper(method, call)
+    return method
+
+
+def _generator(
+    call: Callable[Concatenate[_AllCalls, _P], AsyncGenerator[_T, None]]
+) -> Callable[Concatenate["Client", _P], Generator[_T, None, None]]:
+    def method(self: "Client", /, *args: _P.args, **kwargs: _P.kwargs) -> Generator[_T, None, None]:
+        items = call(self._calls, *args, **kwargs)
+        try:
+            while True:
+                yield _run(items.__anext__())
+        except StopAsyncIteration:
+            return
+        finally:
+            _run(items.aclose())
+
+    functools.update_wrapper(method, call)
+    return method
+
+
+def _as_coroutine(fn: Callable[[Any], _T]) -> Callable[[Any], Awaitable[_T]]:
+    """Rejects an async function, which would seem to succeed without having run."""
+    message = "Client needs a plain function: use AsyncClient for async functions"
+    if not callable(fn) or inspect.iscoroutinefunction(fn):
+        raise TypeError(message)
+
+    async def call(argument: Any) -> _T:
+        result = fn(argument)
+        if inspect.iscoroutine(result):
+            raise TypeError(message)
+        return result
+
+    return call
+
+
+class Client:
+    """A client of one cluster, which threads can share.
+
+    It starts at a random endpoint, or at the first if randomize is false. The timeout limits each call, in addition to
+    its wait.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
+        timeout: Duration | None = None, randomize: bool = True,
+    ) -> None:
+        nodes = _Nodes(endpoints, token, randomize)
+        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def with_options(self, *, timeout: Duration | None = None, cancel: _Event | None = None) -> "Client":
+        """Returns a client with the same connections, whose calls have this timeout, and end once cancel is set."""
+        client = copy.copy(self)
+        client._calls = _AllCalls(self._calls._transport.with_options(timeout, cancel))
+        return client
+
+    @contextmanager
+    def hold(
+        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+    ) -> Iterator[HeldLock]:
+        """Acquires a lock, renews it in the background, and releases it at the end of the with block.
+
+        Stop working when HeldLock.lost turns true. The end of the block then raises an Error with reason "lock_lost".
+        """
+        holding = self._calls._hold(HeldLock, name, ttl, wait, owner, shared)
+        with ExitStack() as stack:
+            held = _run(holding.__aenter__())
+            stack.push(lambda kind, error, traceback: _run(holding.__aexit__(kind, error, traceback)))
+            yield held
+
+    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
+        """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
+
+        Returns the result of fn. If fn raises an exception, nothing is written.
+        """
+        call = _as_coroutine(fn)
+        return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
+
+    def work(
+        self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+    ) -> None:
+        """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
+
+        If the handler returns, the message is acknowledged. If it raises an exception, the message returns after a
+        backoff that doubles with each attempt, or becomes a dead letter after max_attempts. Once stop is set, work
+        lets the handler finish, and returns.
+        """
+        transport = self._calls._transport.with_options(cancel=stop)
+        _run(_Worker(transport, queue, _as_coroutine(handler), visibility, max_attempts, backoff, max_backoff).run())
+
+    close = _method(_AllCalls.close)
+
+    request = _method(_AllCalls.request)
+    get = _method(_AllCalls.get)
+    count = _method(_AllCalls.count)
+    children = _method(_AllCalls.children)
+    search = _method(_AllCalls.search)
+    history = _method(_AllCalls.history)
+    list = _method(_AllCalls.list)
+    put = _method(_AllCalls.put)
+    replace = _method(_AllCalls.replace)
+    compare_and_swap = _method(_AllCalls.compare_and_swap)
+    get_and_put = _method(_AllCalls.get_and_put)
+    set_ttl = _method(_AllCalls.set_ttl)
+    delete = _method(_AllCalls.delete)
+    get_and_delete = _method(_AllCalls.get_and_delete)
+    delete_range = _method(_AllCalls.delete_range)
+    increment = _method(_AllCalls.increment)
+    txn = _method(_AllCalls.txn)
+    grant_lease = _method(_AllCalls.grant_lease)
+    renew_lease = _method(_AllCalls.renew_lease)
+    revoke_lease = _method(_AllCalls.revoke_lease)
+    get_lease = _method(_AllCalls.get_lease)
+
+    watch = _generator(_AllCalls.watch)
+
+    lock = _method(_AllCalls.lock)
+    renew = _method(_AllCalls.renew)
+    unlock = _method(_AllCalls.unlock)
+    locks = _method(_AllCalls.locks)
+    contenders = _method(_AllCalls.contenders)
+    leader = _method(_AllCalls.leader)
+    observe = _generator(_AllCalls.observe)
+
+    push = _method(_AllCalls.push)
+    pop = _method(_AllCalls.pop)
+    ack = _method(_AllCalls.ack)
+    nack = _method(_AllCalls.nack)
+    release = _method(_AllCalls.release)
+    renew_message = _method(_AllCalls.renew_message)
+    cancel_message = _method(_AllCalls.cancel_message)
+    purge = _method(_AllCalls.purge)
+    depth = _method(_AllCalls.depth)
+    queues = _method(_AllCalls.queues)
+    messages = _method(_AllCalls.messages)
+    retry_dead = _method(_AllCalls.retry_dead)
+    drop_dead = _method(_AllCalls.drop_dead)

@@ -1,0 +1,61 @@
+"""The errors of calls and of their attempts."""
+
+import json
+import re
+import ssl
+from typing import Any
+
+# After these, a call that can be repeated may succeed later.
+_TRANSIENT = ("unavailable", "outcome_unknown", "request_expired")
+
+
+class Error(Exception):
+    """A failed request.
+
+    If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With "answer_lost", it was.
+    """
+
+    def __init__(self, reason: str, message: str, retryable: bool = False) -> None:
+        super().__init__(f"{reason}: {message}")
+        self.reason = reason
+        self.retryable = retryable and reason != "answer_lost"  # the write was applied
+        self._message = message
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets a process pool return the error. By default, unpickling would call __init__ with one argument."""
+        return type(self), (self.reason, self._message), self.__dict__
+
+
+class _NotSent(Error):
+    """An attempt that failed before a node could read the request."""
+
+
+class _Inconclusive(Error):
+    """A failure that says nothing about earlier attempts, such as a token that has just expired."""
+
+
+def _canceled() -> Error:
+    return _Inconclusive("canceled", "the call was canceled")
+
+
+def _connection_error(address: str, cause: Exception, connected: bool) -> Error:
+    # With TLS 1.3, the client learns only after its request that the node has rejected the handshake.
+    rejected = isinstance(cause, ssl.SSLError) and re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", str(cause))
+    if rejected or not connected:
+        return _NotSent("unavailable", f"cannot connect to {address}: {cause}", True)
+    return Error("network", f"{address}: {cause}", True)
+
+
+def _response_error(status: int, body: bytes) -> Error:
+    text = body.decode(errors="replace")
+    try:
+        error = dict(json.loads(text)["error"])
+    except (ValueError, KeyError, TypeError):  # a proxy has its own format
+        error = {}
+
+    reason, message = error.get("reason", "http"), error.get("message", text)
+    if 502 <= status <= 504:
+        return Error(reason, message, True)
+    if reason == "http" or status in (401, 403, 500):
+        return _Inconclusive(reason, message)
+    return Error(reason, message)

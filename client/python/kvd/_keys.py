@@ -1,0 +1,224 @@
+"""Keys, counters and leases."""
+
+import json
+import re
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, Literal, cast
+
+from ._arguments import Duration, Json, Value, _bytes, _integer, _path, _point_in_time, _text, _txn_item
+from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _key_of, _key_value, _previous
+from ._transport import _Request, _Transport
+
+_MAX_PAGE = 10_000
+
+_Change = tuple[Literal["put", "delete"], KeyValue]
+
+
+class _Calls:
+    def __init__(self, transport: _Transport) -> None:
+        self._transport = transport
+
+    async def request(self, /, method: str, path: str, body: Value | None = None, **params: Any) -> Json:
+        """Sends any request of the HTTP API, with the usual retries. The path is relative to /v1/."""
+        if re.search(r"^/|[?#]|[^!-~]", path):
+            raise ValueError(f"invalid path {path!r}: omit /v1/, percent-encode names, and pass parameters as keywords")
+        transport = self._transport.with_options(params.get("timeout") or None)
+        return await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
+
+    async def _pages(self, path: str, items: str, limit: int | None, **params: Any) -> tuple[list[Json], Json]:
+        """Returns up to limit items, and the last page with the revision of the first."""
+        if limit is not None and _integer("limit", limit) < 1:
+            raise ValueError(f"limit is {limit}: must be at least 1, or None")
+        transport = self._transport.within(self._transport.timeout)
+        found: list[Json] = []
+        revision = None
+        while True:
+            page = await transport.call("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            found += page[items]
+            revision = revision or page.get("revision")
+            if not page.get("next_token") or (limit and len(found) >= limit):
+                return found, {**page, "revision": revision}
+            params |= {"token": page["next_token"], "revision": None, "as-of": None}  # the token has the snapshot
+
+
+class _KeyCalls(_Calls):
+    async def get(
+        self, key: str, *, revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False
+    ) -> KeyValue | None:
+        """Returns None if the key does not exist. as_of is a point in time or an age."""
+        request = _Request("GET", "keys", key=_text("key", key), **_snapshot(revision, as_of, stale))
+        found = await self._transport.send_unless("not_found", request)
+        return _key_value(found) if found else None
+
+    async def count(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+    ) -> int:
+        """Returns the number of keys that list would return."""
+        params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
+        return int((await self._transport.call("GET", "keys", count_only=True, **params))["count"])
+
+    async def children(self, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+        """Returns the keys and directories directly below a prefix. A directory ends with a slash."""
+        entries, _ = await self._pages("keys", "entries", limit, folders=True, **_span(prefix))
+        return [_key_of(entry) for entry in entries]
+
+    async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+        """Scans for the keys whose names contain a substring."""
+        entries, _ = await self._pages("keys", "entries", limit, contains=_text("contains", contains), **_span(prefix))
+        return [_key_of(entry) for entry in entries]
+
+    async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
+        """Returns the versions of a key, newest first. The default limit is 1,000."""
+        found = await self._transport.call("GET", "history", key=_text("key", key), limit=limit)
+        return [(version["type"], _key_value(version)) for version in found["versions"]]
+
+    async def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, token: str | None = None, reverse: bool = False, keys_only: bool = False,
+        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+    ) -> Listing:
+        """Returns the keys with a prefix, or from start to before end, in order and from one snapshot."""
+        params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
+        kvs, last = await self._pages("keys", "kvs", limit, token=token, reverse=reverse, keys_only=keys_only, **params)
+        return Listing([_key_value(kv) for kv in kvs], last["revision"], last.get("next_token"))
+
+    async def put(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int:
+        """Returns the revision of the write. Without ttl, keep_ttl or lease, the key becomes permanent."""
+        return int((await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences)))["revision"])
+
+    async def replace(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int | None:
+        """Writes a key only if it exists. Returns the new revision, or else None."""
+        request = _put(key, value, ttl, keep_ttl, lease, fences)
+        request.headers["If-Match"] = "*"
+        return _revision_of(await self._transport.send_unless("condition_failed", request))
+
+    async def compare_and_swap(
+        self, key: str, value: Value, revision: int, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> int | None:
+        """Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else None."""
+        request = _if_revision(_put(key, value, ttl, keep_ttl, lease, fences), _integer("revision", revision))
+        return _revision_of(await self._transport.send_unless("condition_failed", request))
+
+    async def get_and_put(
+        self, key: str, value: Value, ttl: Duration | None = None, *,
+        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+    ) -> KeyValue | None:
+        """Writes a key, and returns the version that it has replaced."""
+        return _previous(await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences, prev=True)))
+
+    async def set_ttl(self, key: str, ttl: Duration | None, *, revision: int | None = None) -> int | None:
+        """Restarts the TTL, or removes it if ttl is None. Returns the new revision, or None if the key is missing.
+
+        If the key has another revision than the given one, it fails with "condition_failed".
+        """
+        request = _Request("PATCH", "keys", key=_text("key", key), ttl="none" if ttl is None else ttl)
+        return _revision_of(await self._transport.send_unless("not_found", _if_revision(request, revision)))
+
+    async def delete(self, key: str, *, revision: int | None = None, fences: Sequence[Lock] = ()) -> bool:
+        """Returns whether the key was deleted. If a revision is given, the key must have it."""
+        request = _Request("DELETE", "keys", key=_text("key", key), fence=_fence_params(fences))
+        result = await self._transport.send_unless("condition_failed", _if_revision(request, revision))
+        return bool(result and result["deleted"])
+
+    async def get_and_delete(self, key: str, *, fences: Sequence[Lock] = ()) -> KeyValue | None:
+        """Deletes a key, and returns its last version."""
+        request = _Request("DELETE", "keys", key=_text("key", key), fence=_fence_params(fences), prev=True)
+        return _previous(await self._transport.send(request))
+
+    async def delete_range(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None, all_keys: bool = False
+    ) -> int:
+        """Returns the number of deleted keys."""
+        if bool(prefix or start or end) == all_keys:
+            raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
+        result = await self._transport.call("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        return int(result["deleted"])
+
+    async def increment(
+        self, key: str, delta: int = 1, *,
+        ttl: Duration | None = None, ensure_ttl: Duration | None = None, fences: Sequence[Lock] = (),
+    ) -> int:
+        """Returns the sum. ttl applies only to a new key, and ensure_ttl to any key that would never expire."""
+        params = {"add": _integer("delta", delta), "ttl": ttl, "ensure_ttl": ensure_ttl, "fence": _fence_params(fences)}
+        return int((await self._transport.call("POST", "keys", None, key=_text("key", key), **params))["number"])
+
+    async def txn(
+        self, then: Sequence[Json], compares: Sequence[Json] = (), fences: Sequence[Lock] = (), *,
+        otherwise: Sequence[Json] = (),
+    ) -> TxnResult:
+        """Executes one transaction in the format of the HTTP API. Values may be bytes, and durations of any type."""
+        return cast(TxnResult, await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
+
+    async def grant_lease(self, ttl: Duration, *, lock: str | None = None) -> str:
+        """Returns the ID of a lease, which you must renew. To hold a lock, it must be granted for that lock."""
+        return str((await self._transport.call("POST", "leases", ttl=ttl, lock=lock))["lease"])
+
+    async def renew_lease(self, lease: str) -> None:
+        """Restarts the TTL of a lease, or fails with "lease_not_found"."""
+        await self._transport.call("POST", _path("leases", lease))
+
+    async def revoke_lease(self, lease: str) -> None:
+        """Deletes a lease with its keys, and releases its locks."""
+        await self._transport.call("DELETE", _path("leases", lease))
+
+    async def get_lease(self, lease: str) -> Lease | None:
+        """Returns None if the lease has expired or was revoked."""
+        found = await self._transport.send_unless("lease_not_found", _Request("GET", _path("leases", lease)))
+        if not found:
+            return None
+        return Lease(found.get("ttl_s", 0), found["left_s"], found.get("keys") or [], found.get("locks") or [])
+
+
+def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict[str, Any]:
+    return {"prefix": _text("prefix", prefix) or None, "start": start, "end": end}
+
+
+def _snapshot(revision: int | None, as_of: datetime | Duration | None, stale: bool) -> dict[str, Any]:
+    return {"revision": revision, "as-of": _point_in_time(as_of), "stale": stale or None}
+
+
+def _fences(fences: Sequence[Lock]) -> list[Json]:
+    try:
+        return [{"lock": fence["lock"], "token": fence["token"]} for fence in fences]
+    except (TypeError, KeyError):
+        raise TypeError("fences must be a list of locks, such as [held.lock]") from None
+
+
+def _fence_params(fences: Sequence[Lock]) -> list[str]:
+    return ["{lock}={token}".format_map(fence) for fence in _fences(fences)]
+
+
+def _put(
+    key: str, value: Value, ttl: Duration | None, keep_ttl: bool, lease: str | None, fences: Sequence[Lock],
+    prev: bool | None = None,
+) -> _Request:
+    params = {"ttl": ttl, "keep_ttl": keep_ttl or None, "lease": lease, "fence": _fence_params(fences), "prev": prev}
+    return _Request("PUT", "keys", _bytes(value), key=_text("key", key), **params)
+
+
+def _if_revision(request: _Request, revision: int | None) -> _Request:
+    if revision == 0:
+        request.headers["If-None-Match"] = "*"
+    elif revision is not None:
+        request.headers["If-Match"] = f'"{_integer("revision", revision)}"'
+    return request
+
+
+def _revision_of(result: Json | None) -> int | None:
+    return int(result["revision"]) if result else None
+
+
+def _txn_body(
+    then: Sequence[Json], compares: Sequence[Json], fences: Sequence[Lock], otherwise: Sequence[Json] = ()
+) -> bytes:
+    parts = {"if": compares, "then": then, "else": otherwise, "fences": _fences(fences)}
+    return json.dumps({name: [_txn_item(item) for item in items] for name, items in parts.items()}).encode()

@@ -1,0 +1,129 @@
+"""Locks and leaders."""
+
+import math
+import os
+import socket
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import TypeVar, cast
+
+from ._arguments import Duration, Json, _path, _seconds
+from ._claims import _RENEWAL_TIMEOUT, _Held, _renewing
+from ._errors import _TRANSIENT, Error, _NotSent
+from ._keys import _Calls
+from ._results import Contender, Lock, _contenders
+from ._transport import _MAX_WAIT, _Request
+
+_H = TypeVar("_H", bound=_Held)
+
+
+class _LockCalls(_Calls):
+    async def lock(
+        self, name: str, ttl: Duration | None = None, wait: Duration = 0, *,
+        owner: str | None = None, shared: bool = False, lease: str | None = None,
+    ) -> Lock:
+        """Fails with "locked" if the wait ends first. The lock is lost unless it is renewed within its TTL.
+
+        Others see the owner, which defaults to HOST:PID. Waits with the same lease and owner count as one contender,
+        so with a lease there is no default.
+        """
+        if (ttl is None) == (lease is None):
+            raise ValueError("pass either a ttl or a lease")
+        if owner is None and lease is None:
+            owner = f"{socket.gethostname()}:{os.getpid()}"
+
+        def acquire(wait: float) -> _Request:
+            return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
+
+        return cast(Lock, await self._transport.wait_for(wait, acquire, undo=_unlock))
+
+    async def renew(self, lock: Lock) -> None:
+        """Restarts the TTL of a lock, or fails with "lease_not_found"."""
+        await self._transport.call("POST", _path("leases", lock["lease"]))
+
+    async def unlock(self, lock: Lock) -> None:
+        """Releases a lock, or fails with "not_held"."""
+        await self._transport.send(_unlock(lock))
+
+    async def locks(self) -> dict[str, list[Contender]]:
+        """Returns the holders of all locks that the user may see."""
+        return {lock["lock"]: _contenders(lock) for lock in (await self._transport.call("GET", "locks"))["locks"]}
+
+    async def contenders(self, name: str) -> Sequence[Contender]:
+        """Returns the holders of a lock, followed by its waiters in order."""
+        return _contenders(await self._transport.call("GET", _path("locks", name)))
+
+    async def leader(self, name: str) -> Contender | None:
+        """Returns the first holder of a lock."""
+        return _first_holder(await self.contenders(name))
+
+    async def observe(self, name: str, *, wait: Duration = math.inf) -> AsyncGenerator[Contender | None, None]:
+        """Yields the leader and then each new one, or None while there is none. It may skip short-lived leaders.
+
+        The iteration ends after wait, or when the call is canceled.
+        """
+        transport = self._transport.within(_seconds("wait", wait))
+        known: int | None = None
+        while not transport.done:
+            request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_WAIT)
+            try:
+                leader = _first_holder(_contenders(await transport.send(request)))
+            except Error as error:
+                never_connected = isinstance(error, _NotSent) and known is None
+                if never_connected or error.reason not in ("canceled", *_TRANSIENT):
+                    raise
+                await transport.back_off(4)
+                continue
+
+            token = leader.token if leader else 0
+            if token != known:
+                known = token
+                yield leader
+
+    @asynccontextmanager
+    async def _hold(
+        self, new_held: Callable[[Lock], _H], name: str, ttl: Duration, wait: Duration, owner: str | None, shared: bool
+    ) -> AsyncIterator[_H]:
+        ttl = _seconds("ttl", ttl)
+        requested = time.monotonic()
+        held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
+        renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+
+        time_left = 0.0
+        try:
+            async with _renewing(self._transport, held._claim, renewal, ttl, requested):
+                if held.lost:
+                    raise _lock_lost(name)
+                try:
+                    yield held
+                finally:
+                    time_left = held._claim.time_left()
+        finally:
+            was_held = await self._end_hold(held.lock, ttl, time_left)
+        if not was_held:
+            raise _lock_lost(name)
+
+    async def _end_hold(self, lock: Lock, ttl: float, time_left: float) -> bool:
+        """Returns whether the lock was held until now. If the release fails, the lock expires instead."""
+        attempt_timeout = ttl * _RENEWAL_TIMEOUT
+        transport = self._transport.for_cleanup(max(time_left, attempt_timeout))
+        try:
+            await replace(transport, attempt_timeout=attempt_timeout).send(_unlock(lock))
+        except Error as error:
+            if error.reason == "not_held":
+                return False
+        return time_left > 0
+
+
+def _unlock(lock: Json) -> _Request:
+    return _Request("DELETE", _path("locks", lock["lock"]), token=lock["token"])
+
+
+def _first_holder(contenders: Sequence[Contender]) -> Contender | None:
+    return next((contender for contender in contenders if contender.held), None)
+
+
+def _lock_lost(name: str) -> Error:
+    return Error("lock_lost", f"lock {name!r} was not renewed in time, or was released by another client")

@@ -1,0 +1,90 @@
+"""Queues."""
+
+from collections.abc import Sequence
+from typing import Literal
+
+from ._arguments import Duration, Json, Value, _bytes, _path
+from ._claims import _mark_acknowledged
+from ._keys import _Calls
+from ._results import Depth, Message, _depth, _message
+from ._transport import _Request
+
+
+class _QueueCalls(_Calls):
+    async def push(
+        self, queue: str, value: Value, *, priority: int | None = None, delay: Duration | None = None
+    ) -> str:
+        """Returns the push ID, with which the message can be canceled. The priority is 0 to 9."""
+        request = _Request("POST", _path("queues", queue), _bytes(value), priority=priority, delay=delay)
+        return str((await self._transport.send(request)).get("push_id", ""))
+
+    async def pop(
+        self, queue: str, wait: Duration = 0, *, visibility: Duration | None = None, max_attempts: int | None = None
+    ) -> Message | None:
+        """Returns None if the wait ends first. The message returns after visibility (30 s) unless it is renewed."""
+        path = _path("queues", queue, "pop")
+
+        def take(wait: float) -> _Request:
+            return _Request("POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts)
+
+        def give_back(message: Json) -> _Request:
+            return _Request("POST", _path("queues", queue, message["id"], "release"))
+
+        found = await self._transport.wait_for(wait, take, undo=give_back)
+        return _message(found) if found else None
+
+    async def ack(self, queue: str, message: Message) -> None:
+        """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
+        await self._transport.call("DELETE", _path("queues", queue, message.id))
+        _mark_acknowledged(message)
+
+    async def nack(
+        self, queue: str, message: Message, delay: Duration | None = None, *, max_attempts: int | None = None
+    ) -> None:
+        """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
+        path = _path("queues", queue, message.id, "nack")
+        await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
+
+    async def release(self, queue: str, message: Message) -> None:
+        """Returns a message to its queue without using up an attempt."""
+        await self._transport.call("POST", _path("queues", queue, message.id, "release"))
+
+    async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
+        """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
+        await self._transport.send(_message_renewal(queue, message, visibility))
+
+    async def cancel_message(self, queue: str, push_id: str) -> bool:
+        """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
+        request = _Request("POST", _path("queues", queue, push_id, "cancel"))
+        return bool(await self._transport.send_unless("not_found", request))
+
+    async def purge(self, queue: str) -> int:
+        """Deletes all messages in all states, and returns their number."""
+        return int((await self._transport.call("POST", _path("queues", queue, "purge")))["purged"])
+
+    async def depth(self, queue: str) -> Depth:
+        """Returns the number of messages in each state."""
+        return _depth(await self._transport.call("GET", _path("queues", queue)))
+
+    async def queues(self, *, limit: int = 1000) -> dict[str, Depth]:
+        """Returns the first queues that are not empty."""
+        return {q["queue"]: _depth(q) for q in (await self._transport.call("GET", "queues", limit=limit))["queues"]}
+
+    async def messages(
+        self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
+    ) -> Sequence[Message]:
+        """Lists messages without taking them."""
+        found, _ = await self._pages(_path("queues", queue, state), "messages", limit)
+        return [_message(message) for message in found]
+
+    async def retry_dead(self, queue: str, message: Message) -> None:
+        """Requeues a dead letter, and resets its attempt count."""
+        await self._transport.call("POST", _path("queues", queue, "dead", message.id, "retry"))
+
+    async def drop_dead(self, queue: str, message: Message) -> None:
+        """Deletes a dead letter."""
+        await self._transport.call("DELETE", _path("queues", queue, "dead", message.id))
+
+
+def _message_renewal(queue: str, message: Message, visibility: Duration | None) -> _Request:
+    return _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility).repeatable()

@@ -1,0 +1,130 @@
+"""The results of calls. All durations are in seconds."""
+
+import base64
+from dataclasses import dataclass, field
+from typing import TypedDict
+
+from ._arguments import Json
+
+
+@dataclass(frozen=True)
+class KeyValue:
+    """A version of a key. The first three fields identify it, so only they are compared."""
+
+    key: str
+    value: bytes
+    revision: int
+    create_revision: int = field(default=0, compare=False)
+    version: int = field(default=0, compare=False)
+    lease: str = field(default="", compare=False)
+    ttl: float | None = field(default=None, compare=False)
+    expires_in: float | None = field(default=None, compare=False)
+    expired: bool = field(default=False, compare=False)  # a deletion was due to the TTL or lease
+    prev: "KeyValue | None" = field(default=None, compare=False)  # set by watch(prev=True)
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+
+@dataclass(frozen=True)
+class Listing:
+    kvs: list[KeyValue]
+    revision: int  # pass it to watch to get every later change
+    next_token: str | None = None  # set if a limit has left out keys
+
+
+@dataclass(frozen=True)
+class Message:
+    id: str
+    value: bytes
+    attempts: int  # the number of deliveries, including this one
+    push_id: str = field(default="", compare=False)
+    # Only Client.messages sets these. The times are in RFC 3339.
+    priority: int | None = None
+    since: str | None = None
+    due: str | None = None
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+
+@dataclass(frozen=True)
+class Depth:
+    waiting: int
+    taken: int
+    delayed: int
+    dead: int
+    oldest_age: float = field(default=0, compare=False)
+
+
+@dataclass(frozen=True)
+class Lease:
+    ttl: float
+    expires_in: float
+    keys: list[str]
+    locks: list[str]
+
+
+@dataclass(frozen=True)
+class Contender:
+    """A holder of a lock, or a client that waits for it."""
+
+    owner: str
+    token: int
+    held: bool
+    shared: bool
+    value: bytes  # what a Go or kvctl candidate has proclaimed
+
+
+class Lock(TypedDict):
+    lock: str
+    token: int
+    lease: str
+
+
+class TxnResult(TypedDict):
+    succeeded: bool
+    revision: int
+    results: list[Json]
+
+
+def _key_of(data: Json) -> str:
+    return data.get("key") or base64.b64decode(data["key_base64"]).decode(errors="backslashreplace")
+
+
+def _value_of(data: Json) -> bytes:
+    return base64.b64decode(data.get("value", ""))
+
+
+def _key_value(data: Json) -> KeyValue:
+    return KeyValue(
+        key=_key_of(data),
+        value=_value_of(data),
+        revision=data["mod_revision"],
+        create_revision=data["create_revision"],
+        version=data["version"],
+        lease=data["lease"],
+        ttl=data["ttl_ms"] / 1000 if "ttl_ms" in data else None,
+        expires_in=data["left_ms"] / 1000 if "left_ms" in data else None,
+        expired=data.get("expired", False),
+        prev=_previous(data),
+    )
+
+
+def _previous(data: Json) -> KeyValue | None:
+    return _key_value(data["prev"]) if data.get("prev") else None
+
+
+def _message(data: Json) -> Message:
+    details = {name: data[name] for name in ("push_id", "priority", "since", "due") if name in data}
+    return Message(data["id"], _value_of(data), data["attempts"], **details)
+
+
+def _depth(data: Json) -> Depth:
+    return Depth(*(data.get(name, 0) for name in ("waiting", "taken", "delayed", "dead", "oldest_age_s")))
+
+
+def _contenders(lock: Json) -> list[Contender]:
+    return [Contender(t["owner"], t["token"], t["held"], t["shared"], _value_of(t)) for t in lock["queue"]]

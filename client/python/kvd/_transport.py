@@ -1,0 +1,279 @@
+"""Failover, retries, deadlines and cancellation."""
+
+import json
+import math
+import random
+import re
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Any, cast
+from urllib.parse import urlsplit
+
+import kvd as _settings
+from ._arguments import Duration, Json, _duration_text, _query, _seconds
+from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error
+from ._runtime import _TICK, _Attempt, _Event, _Read, _Runtime
+
+# All in seconds.
+_MAX_WAIT = 240  # per request; kvd allows less than five minutes
+_WAIT_TIMEOUT = 10  # the default timeout after a wait
+_PROBE_INTERVAL = 2
+_PROBE_TIMEOUT = 3
+_CLEANUP_TIMEOUT = 2
+
+
+class _Request:
+    """All attempts of a write share an idempotency key, so it is applied at most once."""
+
+    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
+        wait = params.pop("wait", None)
+        self.method = method
+        self.body = body
+        self.grants_lease = params.get("ttl") is not None
+        self.is_write = method != "GET"
+        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
+        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
+        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
+
+    def repeatable(self) -> "_Request":
+        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
+        self.is_write = False
+        self.headers.clear()
+        return self
+
+    def wait_left(self) -> float:
+        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
+
+    def end_wait(self) -> None:
+        self._wait_until = -math.inf
+
+    def target(self) -> str:
+        if self._wait_until is None:
+            return self._target
+        return f"{self._target}&wait={_duration_text('wait', self.wait_left())}"
+
+
+class _Nodes:
+    """The endpoints, the credentials for them, and the one that is in use."""
+
+    def __init__(self, endpoints: Sequence[str], token: str, randomize: bool) -> None:
+        urls = [urlsplit(endpoint) for endpoint in endpoints]
+        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
+            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
+        token = token.strip()
+        if not re.fullmatch("[ -~]*", token):
+            raise ValueError("the token must be one line of ASCII text")
+
+        self.addresses = [url.netloc for url in urls]
+        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+
+    def fail_over(self, failed: int) -> int:
+        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
+        node = (failed + 1) % len(self.addresses)
+        if self.current == failed:
+            self.current = node
+        return node
+
+
+@dataclass(frozen=True)
+class _Transport:
+    """Sends requests within some limits. Copies with other limits share the nodes and the connections."""
+
+    nodes: _Nodes
+    runtime: _Runtime
+    timeout: float | None = None
+    cancel: tuple[_Event, ...] = ()
+    deadline: float = math.inf
+    attempt_timeout: float = math.inf
+
+    def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
+        seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
+        if seconds == 0:
+            raise ValueError("timeout must be more than zero")
+        if cancel is not None and not hasattr(cancel, "is_set"):
+            raise TypeError(f"expected a threading.Event or an asyncio.Event, not {type(cancel).__name__}")
+        return replace(self, timeout=seconds, cancel=self.cancel if cancel is None else (*self.cancel, cancel))
+
+    def within(self, seconds: float | None) -> "_Transport":
+        """Gives all requests a common deadline."""
+        return self if seconds is None else replace(self, deadline=min(self.deadline, time.monotonic() + seconds))
+
+    def for_cleanup(self, seconds: float | None = _CLEANUP_TIMEOUT) -> "_Transport":
+        """Returns a transport that still works after the call was canceled or has timed out."""
+        return replace(self, cancel=(), deadline=math.inf).within(seconds)
+
+    @property
+    def call_timeout(self) -> float:
+        return self.timeout or _settings.RETRY_TIMEOUT
+
+    @property
+    def canceled(self) -> bool:
+        return any(event.is_set() for event in self.cancel)
+
+    @property
+    def done(self) -> bool:
+        return self.canceled or time.monotonic() >= self.deadline
+
+    async def sleep(self, seconds: float) -> None:
+        while seconds > 0 and not self.done:
+            started, step = time.monotonic(), min(seconds, _TICK)
+            await self.runtime.sleep(step)
+            seconds -= max(step, time.monotonic() - started)
+
+    async def back_off(self, attempt: int) -> None:
+        await self.sleep(random.uniform(0, min(0.05 * 2 ** min(attempt, 5), 1)))
+
+    async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
+        return await self.send(_Request(method, path, body, **params))
+
+    async def send_unless(self, reason: str, request: _Request) -> Json | None:
+        """Returns None if the request fails for the given reason."""
+        try:
+            return await self.send(request)
+        except Error as error:
+            if error.reason != reason:
+                raise
+            return None
+
+    async def send(self, request: _Request) -> Json:
+        wait = request.wait_left()
+        timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
+        if request.is_write:
+            timeout = min(timeout, _settings.RETRY_TIMEOUT)  # a later retry might outlast the idempotency key
+        limited = self.within(wait + timeout)
+
+        node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
+        failure: Error | None = None
+        while not limited.done:
+            try:
+                return await limited.attempt(node, request)
+            except Error as error:
+                if may_be_applied and isinstance(error, _Inconclusive):
+                    raise Error("outcome_unknown", f"a retry failed: {error}") from error
+                if not error.retryable:
+                    raise
+                failure = error
+
+            attempts += 1
+            if not self.canceled:
+                node = self.nodes.fail_over(node)
+            if isinstance(failure, _NotSent):
+                unreachable += 1
+            else:
+                unreachable = 0
+                may_be_applied = request.is_write
+
+            # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
+            if unreachable == len(self.nodes.addresses) and not may_be_applied:
+                raise failure
+            if may_be_applied or unreachable == 0:
+                await limited.back_off(attempts - 1)
+
+        if self.canceled and not may_be_applied:
+            raise _canceled()
+        raise Error("outcome_unknown" if may_be_applied else "unavailable", str(failure or "timed out")) from failure
+
+    async def wait_for(
+        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
+    ) -> Json:
+        """Waits for a lock or a message. undo gives back what a canceled wait has obtained."""
+        left = _seconds("wait", wait)
+        end, rounds = time.monotonic() + left, 0
+        while True:
+            request = new_request(min(left, _MAX_WAIT))
+            try:
+                result = await self._send_or_undo(request, undo)
+                if result or time.monotonic() >= end:
+                    return result
+            except Error as error:
+                # The lock may be free, so a waiter that has lost its place gets a last try even without time left.
+                lost_place = error.reason == "not_held" or (error.reason == "lease_not_found" and request.grants_lease)
+                may_continue = error.reason in ("locked", *_TRANSIENT) and time.monotonic() < end
+                never_connected = isinstance(error, _NotSent) and rounds == 0
+                if never_connected or not (may_continue or (lost_place and left > 0)):
+                    raise
+                await self.back_off(rounds)
+            rounds += 1
+            left = max(end - time.monotonic(), 0)
+
+    async def _send_or_undo(self, request: _Request, undo: Callable[[Json], _Request]) -> Json:
+        if self.canceled:
+            raise _canceled()
+        try:
+            return await self.send(request)
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
+            if isinstance(error, Error) and not self.canceled:
+                raise
+            # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+            request.end_wait()
+            cleanup = self.for_cleanup()
+            with suppress(Error):
+                if result := await cleanup.send(request):
+                    await cleanup.send(undo(result))
+            if isinstance(error, Error):
+                raise _canceled() from None
+            raise
+
+    async def attempt(self, node: int, request: _Request) -> Json:
+        async with self.open(node, request) as (status, read):
+            body = await _read_all(read)
+        try:
+            return {} if status == 204 else cast(Json, json.loads(body))
+        except ValueError as cause:
+            raise Error("network", f"the response is incomplete or not JSON: {cause}", True) from cause
+
+    @asynccontextmanager
+    async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
+        """Makes one attempt. During a wait, silence is normal, so it probes the node."""
+        timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
+        response_due = time.monotonic() + request.wait_left() + timeout
+        probe_due = time.monotonic() + _PROBE_INTERVAL
+        parts = 0
+
+        async def check() -> None:
+            nonlocal probe_due
+            if self.done or time.monotonic() >= response_due:
+                cause = "canceled" if self.canceled else "timed out"
+                raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
+            if request.wait_left() and time.monotonic() >= probe_due:
+                await self._probe(node)
+                probe_due = time.monotonic() + _PROBE_INTERVAL
+
+        async def read_next() -> bytes:
+            nonlocal response_due, parts
+            response_due = time.monotonic() + timeout
+            data = await read()
+            parts += 1
+            # A body that keeps arriving is never checked otherwise. A short one is complete, and counts even if late.
+            if data and parts > 1 and self.done:
+                await check()
+            return data
+
+        send_timeout = max(min(timeout, self.deadline - time.monotonic()), _TICK)
+        headers = self.nodes.headers | request.headers
+        attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
+        async with self.runtime.open(attempt) as (status, read):
+            if status >= 300:
+                raise _response_error(status, await _read_all(read_next))
+            yield status, read_next
+
+    async def _probe(self, node: int) -> None:
+        try:
+            async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
+                await _read_all(read)
+        except Error as error:
+            if error.retryable:  # a proxy may deny the path, which says nothing about the node
+                raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+
+
+async def _read_all(read: _Read) -> bytes:
+    parts = []
+    while part := await read():
+        parts.append(part)
+    return b"".join(parts)

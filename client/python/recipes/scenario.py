@@ -1,0 +1,81 @@
+"""Runs all recipes until SIGTERM. test/e2e/languages/scenario_test.go describes the environment and the output."""
+
+import os
+import signal
+import ssl
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+
+import kvd
+from config import watch_config
+from leader import campaign, follow
+from ratelimit import count_request
+from sessions import create_session, load_session, update_session
+from transfer import transfer
+from worker import run_worker
+
+NAME = os.environ["NAME"]
+tls = ssl.create_default_context(cafile=os.environ["KVD_CA"])
+client = kvd.Client(os.environ["KVD_ENDPOINTS"].split(","), os.environ["KVD_TOKEN"], tls)
+stop = threading.Event()
+
+
+def report(line: str) -> None:
+    os.write(1, f"{line}\n".encode())
+
+
+def repeat(step: Callable[[], str]) -> None:
+    while not stop.wait(0.2):
+        report(step())
+
+
+def visit() -> str:
+    key = f"app/sessions/{NAME}"
+    if load_session(client, key, ttl=4) is None:
+        create_session(client, key, "new", ttl=4)
+    else:
+        update_session(client, key, "seen")
+    return "session"
+
+
+def pay() -> str:
+    transfer(client, "app/accounts/hot", f"app/accounts/{NAME}", 1)
+    return "transfer"
+
+
+def process(job: str) -> None:
+    if job == "poison":
+        raise ValueError("this job always fails")
+    if job.startswith("slow"):
+        time.sleep(12)
+    report(f"job {job}")
+
+
+def lead(held: kvd.HeldLock) -> None:
+    client.put("app/reign", str(held.lock["token"]), fences=[held.lock])
+    report(f"leader {held.lock['token']}")
+    held.wait_lost(0.3)
+
+
+def main() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    with ThreadPoolExecutor(7) as threads:
+        recipes = [
+            threads.submit(repeat, visit),
+            threads.submit(repeat, lambda: f"rate {count_request(client, 'app/rate/shared', window=5)}"),
+            threads.submit(repeat, pay),
+            threads.submit(run_worker, client, stop, process),
+            threads.submit(campaign, client, NAME, stop, lead),
+            threads.submit(follow, client, stop, lambda leader: report(f"observed {leader.owner} {leader.token}")),
+            threads.submit(watch_config, client, stop, lambda config: report(f"config {config['app/config/version']}")),
+        ]
+        wait(recipes, return_when=FIRST_EXCEPTION)
+        stop.set()
+    for recipe in recipes:
+        recipe.result()
+
+
+if __name__ == "__main__":
+    main()

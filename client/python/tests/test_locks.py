@@ -1,0 +1,39 @@
+"""Locks that renew themselves. The TTLs leave several seconds for a slow host."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from support import Case
+
+
+class TestLocks(Case):
+    def test_renewed_past_an_unreachable_node(self) -> None:
+        with self.proxy_first.hold(self.name, 10) as held:
+            self.proxy.default = "hang"
+            with self.assert_fails("locked"):
+                self.client.lock(self.name, 30, wait=11)
+            self.assertFalse(held.lost)
+        self.client.unlock(self.client.lock(self.name, 30))
+
+    def test_wait_longer_than_ttl(self) -> None:
+        self.client.lock(self.name, 9)
+        with self.client.hold(self.name, 8, wait=60) as held:
+            self.assertFalse(held.wait_lost(0.1))
+
+    def test_loss_is_reported_before_the_next_grant(self) -> None:
+        with self.assert_fails("lock_lost"), ThreadPoolExecutor() as threads, self.proxied.hold(self.name, 8) as held:
+            self.proxy.default = "hang"
+            notified = threads.submit(held.wait_lost)
+            self.client.lock(self.name, 30, wait=60)
+            self.assertTrue(notified.done() and held.lost)
+
+    def test_release_by_another_client(self) -> None:
+        with self.assert_fails("lock_lost"), self.client.hold(self.name, 15) as held:
+            self.client.unlock(held.lock)
+            self.assertTrue(held.wait_lost(12))
+        with self.assert_fails("lock_lost"), self.client.hold(self.name, 600) as held:
+            self.client.unlock(held.lock)
+
+    def test_released_after_an_exception(self) -> None:
+        with self.assertRaises(KeyError), self.client.hold(self.name, 600):
+            raise KeyError
+        self.client.unlock(self.client.lock(self.name, 30))

@@ -1,0 +1,126 @@
+// Recipes runs the six recipes of docs/using/recipes.md until it is interrupted. test/e2e/languages/scenario_test.go describes its
+// environment and its output.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+func main() {
+	c, err := client.New(client.Config{
+		Endpoints: strings.Split(os.Getenv("KVD_GRPC_ENDPOINTS"), ","),
+		Token:     os.Getenv("KVD_TOKEN"),
+		TLSDir:    os.Getenv("KVD_CA"),
+		Timeout:   45 * time.Second,
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := errors.Join(app{c, os.Getenv("NAME")}.run(), c.Close()); err != nil {
+		log.Fatal(err)
+	}
+}
+
+type app struct {
+	client *client.Client
+	name   string
+}
+
+func (a app) run() error {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	group, ctx := errgroup.WithContext(ctx)
+
+	for _, step := range []stepFunc{a.visit, a.request, a.pay} {
+		group.Go(func() error { return repeat(ctx, step) })
+	}
+	for _, recipe := range []func() error{
+		func() error { return runWorker(ctx, a.client, process) },
+		func() error { return campaign(ctx, a.client, a.name, a.lead) },
+		func() error {
+			return follow(ctx, a.client, func(leader client.LockHolder) { fmt.Println("observed", leader.Owner, leader.Token) })
+		},
+		func() error {
+			return watchConfig(ctx, a.client, func(config map[string]string) { fmt.Println("config", config["app/config/version"]) })
+		},
+	} {
+		group.Go(func() error {
+			if err := recipe(); !isStopping(ctx) {
+				return err
+			}
+			return nil
+		})
+	}
+	return group.Wait()
+}
+
+func isStopping(ctx context.Context) bool { return ctx.Err() != nil }
+
+type stepFunc func(context.Context) (output string, err error)
+
+// repeat does not cancel a step, because the outcome of its write would be unknown.
+func repeat(ctx context.Context, step stepFunc) error {
+	for !isStopping(ctx) {
+		output, err := step(context.WithoutCancel(ctx))
+		if err != nil {
+			return err
+		}
+		fmt.Println(output)
+		time.Sleep(200 * time.Millisecond)
+	}
+	return nil
+}
+
+func (a app) visit(ctx context.Context) (string, error) {
+	const ttl = 4 * time.Second
+	key := "app/sessions/" + a.name
+	_, err := loadSession(ctx, a.client, key, ttl)
+	if err == nil {
+		err = updateSession(ctx, a.client, key, []byte("seen"))
+	}
+	if errors.Is(err, client.ErrNotFound) {
+		err = createSession(ctx, a.client, key, []byte("new"), ttl)
+	}
+	return "session", err
+}
+
+func (a app) request(ctx context.Context) (string, error) {
+	count, err := countRequest(ctx, a.client, "app/rate/shared", 5*time.Second)
+	return fmt.Sprint("rate ", count), err
+}
+
+func (a app) pay(ctx context.Context) (string, error) {
+	return "transfer", transfer(ctx, a.client, "app/accounts/hot", "app/accounts/"+a.name, 1)
+}
+
+func (a app) lead(ctx context.Context, token uint64) error {
+	if _, err := a.client.Put(ctx, "app/reign", fmt.Append(nil, token), client.WithFence("app/leader", token)); err != nil {
+		return err
+	}
+	fmt.Println("leader", token)
+	time.Sleep(300 * time.Millisecond)
+	return nil
+}
+
+func process(_ context.Context, job string) error {
+	if job == "poison" {
+		return errors.New("this job always fails")
+	}
+	if strings.HasPrefix(job, "slow") {
+		time.Sleep(12 * time.Second)
+	}
+	fmt.Println("job", job)
+	return nil
+}

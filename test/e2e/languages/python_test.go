@@ -1,0 +1,77 @@
+//go:build languages
+
+package languages
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/test/harness/loopback"
+)
+
+// debianPython is the interpreter for which scripts/tools.sh installs aiohttp and pip.
+const debianPython = "/usr/bin/python3"
+
+// installPython installs the client from a directory into a new environment outside the checkout, and returns its interpreter.
+func installPython(t *testing.T, source string) string {
+	t.Helper()
+	dir := t.TempDir()
+	python := filepath.Join(dir, "bin/python")
+	run(t, dir, debianPython, "-m", "venv", "--system-site-packages", "--without-pip", ".")
+	if out := run(t, dir, python, "-m", "pip", "install", "--no-index", source); !strings.Contains(out, "installed kvd-"+release.Version+"\n") {
+		t.Errorf("pip has not installed just version %s: see client/python/build_backend.py\n%s", release.Version, out)
+	}
+	return python
+}
+
+// copyPython copies a directory of client/python out of the checkout.
+func copyPython(t *testing.T, name string) string {
+	t.Helper()
+	dir := t.TempDir()
+	if err := os.CopyFS(dir, os.DirFS(example(t, "../client/python/"+name))); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// TestInstalledPython: pip installs the client with its types, and it passes its tests.
+func TestInstalledPython(t *testing.T) {
+	python := installPython(t, example(t, "../client/python[asyncio]"))
+	dir := copyPython(t, "tests")
+	run(t, dir, "mypy", "--strict", "--python-executable", python, ".")
+	startServers(t)
+
+	// The modules mostly wait, so they run side by side, each with a proxy of its own.
+	modules := []string{"test_calls", "test_locks", "test_options", "test_waits", "test_asyncio"}
+	var running sync.WaitGroup
+	for i, proxy := range loopback.Free(t, len(modules)) {
+		running.Go(func() {
+			t.Run(modules[i], func(t *testing.T) {
+				t.Log(run(t, dir, "env", "PROXY_ENDPOINT=http://"+proxy, python, "-m", "unittest", modules[i]))
+			})
+		})
+	}
+	running.Wait()
+	t.Log(run(t, dir, python, "-m", "unittest", "test_node_failure"))
+}
+
+// TestPythonFromExamples: the install path of release 1.2.0 yields the whole client, which requires and imports no package.
+func TestPythonFromExamples(t *testing.T) {
+	const program = `
+import importlib.metadata, sys
+sys.modules["aiohttp"] = None
+import kvd
+assert all("extra ==" in requirement for requirement in importlib.metadata.requires("kvd"))
+kvd.Client(["http://127.0.0.1:1"]).close()
+try:
+    kvd.AsyncClient(["http://127.0.0.1:1"])
+except ImportError as error:
+    print(error)`
+	if got := run(t, t.TempDir(), installPython(t, example(t, "python")), "-c", program); !strings.Contains(got, "kvd[asyncio]") {
+		t.Errorf("got %q, want the advice to install the extra", got)
+	}
+}

@@ -1,0 +1,304 @@
+//go:build languages
+
+package languages
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
+)
+
+// Each language has a program that runs the six recipes concurrently until SIGTERM. Its environment has NAME, KVD_TOKEN, KVD_CA,
+// and KVD_ENDPOINTS or KVD_GRPC_ENDPOINTS. It prints a line for each step:
+//
+//	session               it has created, renewed or updated app/sessions/NAME
+//	rate N                it has incremented app/rate/shared to N
+//	job BODY              it has run a job, which it counts in app/done/BODY; "poison" fails, and "slow..." outlasts its visibility
+//	leader TOKEN          it holds app/leader, and has written the token to app/reign
+//	observed OWNER TOKEN  it has seen a new leader
+//	config N              it has seen this value of app/config/version
+//	transfer              it has moved 1 from app/accounts/hot to app/accounts/NAME
+var recipeSteps = []string{"session", "rate", "job", "leader", "observed", "config", "transfer"}
+
+func scenarioPrograms(t *testing.T) map[string][]string {
+	binary := filepath.Join(t.TempDir(), "recipes")
+	run(t, example(t, "recipes"), "go", "build", "-o", binary, ".")
+	return map[string][]string{
+		"go":         {binary},
+		"python":     {installPython(t, example(t, "../client/python")), filepath.Join(copyPython(t, "recipes"), "scenario.py")},
+		"typescript": {"node", example(t, "../client/typescript/dist/recipes/scenario.js")},
+	}
+}
+
+const (
+	openingBalance = 1_000_000
+	// progressTimeout is far below the four minutes for which a client could wait on a hung node.
+	progressTimeout = 90 * time.Second
+
+	scenarioUsers = `
+users:
+  root: {roles: [admin], token-file: root}
+  app: {roles: [app], token-file: app}
+roles:
+  app: {read: [app/], write: [app/], lock: [app/], queue: [jobs]}
+`
+)
+
+type scenario struct {
+	t        *testing.T
+	dir      string
+	cluster  *cluster.Cluster
+	admin    *client.Client
+	queue    *concurrency.Queue
+	programs map[string]*exec.Cmd
+	jobs     []string
+	version  int
+}
+
+// TestScenario: the recipes of all languages share a cluster with TLS and tokens. Each makes progress while any node is paused,
+// killed or stopped, and the results add up. Use "make test-recipes".
+func TestScenario(t *testing.T) {
+	s := startScenario(t)
+	c := s.cluster
+	s.awaitProgress("all nodes run")
+	s.check(s.queue.Push(t.Context(), []byte("poison")))
+
+	for node, stop := range []func(int){c.Kill, c.Stop, c.Kill} {
+		s.push("slow")
+		c.Pause(node)
+		s.awaitProgress(fmt.Sprint("node ", node, " is paused"))
+		c.Resume(node)
+		c.WaitHealthy(cluster.WaitTimeout)
+
+		// The clients have moved on to the next node.
+		next := (node + 1) % 3
+		stop(next)
+		s.awaitProgress(fmt.Sprint("node ", next, " is stopped"))
+		c.StartNode(next)
+		c.WaitHealthy(cluster.WaitTimeout)
+	}
+
+	s.put("app/rate/shared", 0) // removes the TTL
+	s.awaitProgress("the counter was reset")
+	s.eventually(s.checkDrained)
+	for _, program := range s.programs {
+		s.check(program.Process.Signal(syscall.SIGTERM))
+	}
+	for name, program := range s.programs {
+		timer := time.AfterFunc(progressTimeout, func() { _ = program.Process.Kill() })
+		if err := program.Wait(); err != nil {
+			t.Errorf("%s: got %v after SIGTERM, want status 0", name, err)
+		}
+		timer.Stop()
+	}
+
+	s.checkCounts()
+	s.checkLeaders()
+	s.eventually(s.checkExpired)
+}
+
+func startScenario(t *testing.T) *scenario {
+	commands := scenarioPrograms(t)
+	s := &scenario{t: t, dir: t.TempDir(), programs: map[string]*exec.Cmd{}}
+	root, app := secure.NewToken(), secure.NewToken()
+	for name, text := range map[string]string{"root": root, "app": app, "users.yaml": scenarioUsers} {
+		writeFile(t, filepath.Join(s.dir, name), []byte(text))
+	}
+	c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 3, TLS: true, Args: []string{"--initial-users", filepath.Join(s.dir, "users.yaml")}})
+	s.cluster = c
+	s.admin = c.Connect(client.Config{Token: root, Timeout: progressTimeout})
+	session, err := concurrency.NewSession(s.admin)
+	s.check(err)
+	t.Cleanup(func() { _ = session.Close(t.Context()) })
+	s.queue = session.Queue("jobs")
+	s.put("app/accounts/hot", openingBalance)
+	s.put("app/config/version", 0)
+
+	var urls []string
+	for node := range 3 {
+		urls = append(urls, "https://"+c.Node(node).HTTPAddr)
+	}
+	ca := filepath.Join(c.TLSDir, "ca.crt")
+	for name, command := range commands {
+		s.put("app/accounts/"+name, 0)
+		s.startProgram(name, command, "NAME="+name, "KVD_TOKEN="+app, "KVD_CA="+ca, "NODE_EXTRA_CA_CERTS="+ca,
+			"KVD_ENDPOINTS="+strings.Join(urls, ","), "KVD_GRPC_ENDPOINTS="+strings.Join(c.Endpoints(), ","))
+	}
+	return s
+}
+
+func (s *scenario) startProgram(name string, command []string, env ...string) {
+	out, err := os.Create(filepath.Join(s.dir, name))
+	s.check(err)
+	defer out.Close()
+
+	program := exec.CommandContext(s.t.Context(), command[0], command[1:]...)
+	program.Env = append(os.Environ(), env...)
+	program.Stdout = out
+	program.Stderr = new(strings.Builder)
+	s.check(program.Start())
+	s.programs[name] = program
+	s.t.Cleanup(func() {
+		_ = program.Wait()
+		if s.t.Failed() {
+			s.t.Logf("stderr of %s:\n%s", name, program.Stderr)
+		}
+	})
+}
+
+func (s *scenario) check(err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func (s *scenario) eventually(condition func() error) {
+	s.t.Helper()
+	poll.Eventually(s.t, progressTimeout, 300*time.Millisecond, condition)
+}
+
+func (s *scenario) put(key string, number int) {
+	_, err := s.admin.Put(s.t.Context(), key, fmt.Append(nil, number))
+	s.check(err)
+}
+
+func (s *scenario) push(kind string) {
+	job := fmt.Sprint(kind, len(s.jobs))
+	s.jobs = append(s.jobs, job)
+	s.check(s.queue.Push(s.t.Context(), []byte(job)))
+}
+
+// steps returns the arguments in a program's lines for one kind of step.
+func (s *scenario) steps(name, step string) (args []string) {
+	out, err := os.ReadFile(filepath.Join(s.dir, name))
+	s.check(err)
+	for line := range strings.Lines(string(out)) {
+		if rest, ok := strings.CutPrefix(line, step); ok && strings.HasSuffix(line, "\n") {
+			args = append(args, strings.TrimSpace(rest))
+		}
+	}
+	return args
+}
+
+// awaitProgress supplies work until each program has made each step twice, because the first may have begun before the fault.
+func (s *scenario) awaitProgress(situation string) {
+	s.t.Helper()
+	began := time.Now()
+	before := map[[2]string]int{}
+	for name := range s.programs {
+		for _, step := range recipeSteps {
+			before[[2]string{name, step}] = len(s.steps(name, step))
+		}
+	}
+
+	s.eventually(func() (err error) {
+		s.version++
+		s.put("app/config/version", s.version)
+		s.push("job")
+		for recipe, count := range before {
+			if len(s.steps(recipe[0], recipe[1])) < count+2 {
+				err = errors.Join(err, fmt.Errorf("%s: no progress of %v", situation, recipe))
+			}
+		}
+		return err
+	})
+	s.t.Logf("%s: all recipes have progressed after %v", situation, time.Since(began).Round(time.Second))
+}
+
+// checkDrained succeeds if only the poison job is left, and each program has seen every version since its start once, in order.
+func (s *scenario) checkDrained() error {
+	depth, err := s.queue.Depth(s.t.Context())
+	s.check(err)
+	if depth != (concurrency.Depth{Dead: 1}) {
+		return fmt.Errorf("got the messages %+v, want one dead letter", depth)
+	}
+
+	for name := range s.programs {
+		versions := s.steps(name, "config")
+		for i, version := range versions {
+			if version != strconv.Itoa(s.version-len(versions)+1+i) {
+				return fmt.Errorf("%s: got the versions %v, want all up to %d", name, versions, s.version)
+			}
+		}
+	}
+	return nil
+}
+
+// checkCounts checks that each job and each transfer was applied exactly once.
+func (s *scenario) checkCounts() {
+	want := map[string]int{"app/accounts/hot": openingBalance}
+	for _, job := range s.jobs {
+		want["app/done/"+job] = 1
+	}
+	for name := range s.programs {
+		transfers := len(s.steps(name, "transfer"))
+		want["app/accounts/"+name] = transfers
+		want["app/accounts/hot"] -= transfers
+		s.t.Logf("%s: %d transfers, %d jobs, %d terms", name, transfers, len(s.steps(name, "job")), len(s.steps(name, "leader")))
+	}
+
+	for key, number := range want {
+		if kv, err := s.admin.Get(s.t.Context(), key); string(kv.Value) != strconv.Itoa(number) {
+			s.t.Errorf("%s: got %q (%v), want %d", key, kv.Value, err, number)
+		}
+	}
+}
+
+// checkLeaders checks that all programs agree on the owner of each token, and that no leader has written after its successor.
+func (s *scenario) checkLeaders() {
+	owners := map[string]string{}
+	claim := func(owner, token string) {
+		if other := owners[token]; other != "" && other != owner {
+			s.t.Errorf("token %s belongs to both %s and %s", token, owner, other)
+		}
+		owners[token] = owner
+	}
+	for name := range s.programs {
+		for _, token := range s.steps(name, "leader") {
+			claim(name, token)
+		}
+		for _, leader := range s.steps(name, "observed") {
+			owner, token, _ := strings.Cut(leader, " ")
+			claim(owner, token)
+		}
+	}
+
+	var tokens []uint64
+	for version, err := range s.admin.History(s.t.Context(), "app/reign") {
+		s.check(err)
+		token, err := strconv.ParseUint(string(version.Value), 10, 64)
+		s.check(err)
+		tokens = append(tokens, token)
+	}
+	slices.Reverse(tokens)
+	if len(tokens) == 0 || !slices.IsSorted(tokens) {
+		s.t.Errorf("got writes with the tokens %v, want them in ascending order", tokens)
+	}
+}
+
+// checkExpired succeeds once no session or counter is left.
+func (s *scenario) checkExpired() error {
+	for _, prefix := range []string{"app/sessions/", "app/rate/"} {
+		left, err := s.admin.Count(s.t.Context(), client.Prefix(prefix))
+		s.check(err)
+		if left.Count > 0 {
+			return fmt.Errorf("%d keys under %s have not expired", left.Count, prefix)
+		}
+	}
+	return nil
+}
