@@ -43,7 +43,7 @@ type loader struct {
 // skipsLeased reports whether an entry is skipped because it has expired or belongs to a session.
 func (l *loader) skipsLeased(e keyfile.Entry) bool { return e.Leased && !l.flags.withLeased }
 
-// checkSize returns an error for an entry that the cluster would reject as too large.
+// checkSize returns an error for an entry whose key, value or TTL the cluster would reject as too large.
 func (l *loader) checkSize(e keyfile.Entry) error {
 	if l.skipsLeased(e) {
 		return nil
@@ -65,6 +65,9 @@ func (l *loader) checkSize(e keyfile.Entry) error {
 	case len(e.Value) > maxValueSize:
 		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d",
 			location, client.ErrValueTooLarge, len(e.Value), maxValueSize)}
+	case time.Until(e.Expires) > client.MaxLeaseTTL+maxExpirySkew:
+		return &badFileError{fmt.Errorf("%s expires at %s, beyond the longest TTL of ten years: shorten the TTL, or remove it for a permanent key",
+			location, e.Expires.UTC().Format(time.RFC3339))}
 	}
 	return nil
 }

@@ -10,8 +10,6 @@ import (
 	"slices"
 	"strings"
 	"unicode"
-
-	"github.com/kvd-io/kvd/client/archive/line"
 )
 
 // A CSV file has a header and one row per key. In this example, the second value is binary:
@@ -28,7 +26,7 @@ import (
 //   - If the example were truncated after "AAEC,", its last value would be read as text (checkLastRow).
 
 // columns names the columns of a CSV file. The base64 column lists which of the other two are base64-encoded. The last
-// one exists only if there are TTLs. Its name is unusual, so that no spreadsheet sets TTLs by accident.
+// one exists only if there are TTLs. The reader also accepts other names for it: see expiryFormats.
 var columns = []string{"key", "value", "base64", "ttl_expires"}
 
 // Indexes into columns and columnIndexes.
@@ -54,15 +52,27 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	r.Comma = comma
 	r.FieldsPerRecord = -1 // rows may vary in length
 	r.ReuseRecord = true
-	indexes, header, err := f.readHeader(r)
+	indexes, header, err := readHeader(r)
 	if err != nil {
 		return err
+	}
+
+	expiry, err := findExpiryColumn(header)
+	if err != nil {
+		return err
+	}
+	indexes[expiresColumn] = expiry.index
+	for i, cell := range header {
+		if strings.TrimSpace(cell) != "" && !slices.Contains(indexes[:], i) {
+			f.addNote("ignoring column %q", cell)
+		}
 	}
 
 	parser := rowParser{
 		file:         f,
 		reader:       r,
 		indexes:      indexes,
+		expiry:       expiry,
 		width:        len(header),
 		paddedHeader: isPadded(header[indexes[keyColumn]]) || isPadded(header[indexes[valueColumn]]),
 		exportHeader: slices.Equal(header, columns) || slices.Equal(header, columns[:expiresColumn]),
@@ -103,6 +113,7 @@ type rowParser struct {
 	file         *File
 	reader       rowReader
 	indexes      columnIndexes
+	expiry       expiryColumn
 	width        int  // number of cells in the header
 	paddedHeader bool // the header has spaces around "key" or "value"
 	exportHeader bool // the header is the one that Writer writes
@@ -114,6 +125,10 @@ type rowParser struct {
 // parse converts the row that was just read.
 func (p *rowParser) parse(row []string, lineNumber int) (Entry, error) {
 	entry, err := p.indexes.parseEntry(row)
+	if err != nil {
+		return Entry{}, err
+	}
+	entry.Expires, err = p.expiry.read(row)
 	if err != nil {
 		return Entry{}, err
 	}
@@ -216,9 +231,13 @@ func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unte
 		}
 	}
 
-	if indexes[expiresColumn] == completeCells && unterminated && row[completeCells] == "" {
+	if indexes[expiresColumn] != completeCells || !unterminated {
+		return nil
+	}
+	if strings.TrimSpace(row[completeCells]) == "" {
 		return errors.New("the file may be truncated: cannot tell whether the last key has a TTL; if the file is complete, append an empty line")
 	}
+	f.addNote("no newline at end of file: the TTL %.40q may be truncated", row[completeCells])
 	return nil
 }
 
@@ -307,7 +326,7 @@ type columnIndexes [columnCount]int
 var headerRE = regexp.MustCompile(`(?im)(^|[,;\t|])[ "]*key[ "]*([,;\t|]|\r?$)`)
 
 // readHeader finds the header row, and returns the positions of the columns and the cells of that row.
-func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, err error) {
+func readHeader(r rowReader) (indexes columnIndexes, header []string, err error) {
 	head, _ := r.text.Peek(4 << 10)
 	first, _, _ := strings.Cut(strings.TrimLeft(string(head), "\r\n"), "\n")
 	mayHaveHeader := headerRE.Match(head)
@@ -335,11 +354,6 @@ func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, 
 			continue
 		}
 
-		for i, cell := range row {
-			if strings.TrimSpace(cell) != "" && !slices.Contains(indexes[:], i) {
-				f.addNote("ignoring column %q", cell)
-			}
-		}
 		if r.atEnd() && r.text.lines.unterminated {
 			return columnIndexes{}, nil, errors.New("the file is truncated in the header row")
 		}
@@ -383,13 +397,5 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		return Entry{}, errors.New("the key is empty")
 	}
 
-	entry := Entry{Key: cells[keyColumn], Value: []byte(cells[valueColumn])}
-	if text := strings.TrimSpace(cells[expiresColumn]); text != "" {
-		var err error
-		entry.Expires, err = line.ParseExpiry(text)
-		if err != nil {
-			return Entry{}, fmt.Errorf("invalid %s: %w", columns[expiresColumn], err)
-		}
-	}
-	return entry, nil
+	return Entry{Key: cells[keyColumn], Value: []byte(cells[valueColumn])}, nil
 }

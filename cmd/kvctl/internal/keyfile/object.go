@@ -122,6 +122,10 @@ func looksLikeBase64(name string) bool {
 
 // parseEtcdKey parses a key from "etcdctl get -w json" or etcd's HTTP API, which omit empty values.
 func (o *objectReader) parseEtcdKey(raw json.RawMessage) (Entry, error) {
+	if err := rejectExpiryFields(raw, Etcd); err != nil {
+		return Entry{}, err
+	}
+
 	var k struct {
 		Key, Value string
 		Lease      json.Number
@@ -146,6 +150,10 @@ func (o *objectReader) parseEtcdKey(raw json.RawMessage) (Entry, error) {
 
 // parseConsulKey parses a key from "consul kv export" or Consul's HTTP API.
 func (o *objectReader) parseConsulKey(raw json.RawMessage) (Entry, error) {
+	if err := rejectExpiryFields(raw, Consul); err != nil {
+		return Entry{}, err
+	}
+
 	var k struct {
 		Key, Value string
 		Flags      *json.Number // old releases write a string
