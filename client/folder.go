@@ -34,6 +34,11 @@ type Entry struct {
 // The listing starts after the entry named by after, or at the beginning if after is empty. An error ends the
 // iteration. It returns the same errors as Range.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry, error] {
+	return c.listWithin(ctx, span{}, prefix, after)
+}
+
+// listWithin is List for the keys in an interval.
+func (c *Client) listWithin(ctx context.Context, bounds span, prefix, after string) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		read := RangeInfo{More: true}
 		from := max(prefix, firstKeyAfter(after))
@@ -41,12 +46,13 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 			// This entry is a key, even if it ends in the separator.
 			from = prefix + "\x00"
 		}
+		from = max(from, string(bounds.start))
 
 		pageSize := maxKeysBeforeSkip
-		for read.More {
+		for read.More && bounds.contains(from) {
 			var last Entry
 			entries := 0
-			keys := c.Range(ctx, Prefix(prefix), From(from), Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
+			keys := c.Range(ctx, Prefix(prefix), From(from), To(string(bounds.end)), Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
 			for kv, err := range keys {
 				if err != nil {
 					yield(Entry{}, err)

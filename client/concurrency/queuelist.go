@@ -11,27 +11,37 @@ import (
 const maxUnrelated = 100
 
 // Queues returns the names of up to limit non-empty queues in order, and whether there are more. Its cost does not depend
-// on the number of messages. It returns the same errors as client.Range.
+// on the number of messages. It omits the queues that the user may not read. It returns the same errors as client.Range.
 func Queues(ctx context.Context, c *client.Client, limit int) (names []string, more bool, err error) {
+	readable, err := c.Readable(ctx)
+	if err != nil || !readable.Overlaps(queue.Root) {
+		return nil, false, err
+	}
+
 	from := queue.Root
 	// Each read finds one queue or one unrelated key. The subtraction avoids overflow with a large limit.
 	for reads := 0; reads-maxUnrelated < limit; reads++ {
-		page, err := c.RangePage(ctx, client.Prefix(queue.Root), client.From(from), client.Limit(1), client.KeysOnly())
-		if err != nil || len(page.KVs) == 0 {
+		key, err := readable.FirstKey(ctx, client.Prefix(queue.Root), client.From(from))
+		if err != nil || key == "" {
 			return names, false, err
 		}
 
-		prefix, ok := queuePrefixOf(page.KVs[0].Key)
+		prefix, ok := queuePrefixOf(key)
 		if !ok {
-			from = page.KVs[0].Key + "\x00"
+			from = key + "\x00"
 			continue
 		}
 
+		from = prefix[:len(prefix)-1] + "0" // after all keys with the prefix
+
+		// A producer may read only the queue's timers.
+		if !readable.Covers(prefix) {
+			continue
+		}
 		if len(names) == limit {
 			return names, true, nil
 		}
 		names = append(names, queue.Prefix(prefix).Name())
-		from = prefix[:len(prefix)-1] + "0" // after all keys with the prefix
 	}
 	return names, true, nil
 }

@@ -34,18 +34,16 @@ func IsMirrorCursor(key string) bool {
 // MatchEntry reports whether an entry is an internal key, or a directory with only internal keys. It checks only the
 // first and last key of a directory: internal keys contain a '{', which sorts after most other characters, so user keys
 // would most likely come first.
-func MatchEntry(ctx context.Context, c *client.Client, e client.Entry) (bool, error) {
+func MatchEntry(ctx context.Context, keys *client.Readable, e client.Entry) (bool, error) {
 	if !slices.Contains(Directories, e.Name) {
 		return Match(e.Name), nil
 	}
 
 	directions := [][]client.RangeOption{nil, {client.Reverse()}}
 	for _, opts := range directions {
-		opts = append(opts, client.Prefix(e.Name), client.Limit(1), client.KeysOnly())
-		for kv, err := range c.Range(ctx, opts...) {
-			if err != nil || !Match(kv.Key) {
-				return false, err
-			}
+		key, err := keys.FirstKey(ctx, append(opts, client.Prefix(e.Name))...)
+		if err != nil || (key != "" && !Match(key)) {
+			return false, err
 		}
 	}
 	return true, nil

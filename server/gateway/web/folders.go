@@ -49,7 +49,11 @@ type directoryEntry struct {
 
 // listFolder responds with the names under a prefix, each truncated after the next '/'.
 func (c *call) listFolder(ctx context.Context, limit int) error {
-	page, err := c.readDirectory(ctx, limit)
+	keys, err := c.client.Readable(ctx)
+	if err != nil {
+		return err
+	}
+	page, err := c.readDirectory(ctx, keys, limit)
 	if err != nil {
 		return err
 	}
@@ -57,7 +61,7 @@ func (c *call) listFolder(ctx context.Context, limit int) error {
 }
 
 // readDirectory returns the page that ?prefix= and ?token= select.
-func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, error) {
+func (c *call) readDirectory(ctx context.Context, keys *client.Readable, limit int) (*directoryPage, error) {
 	after, err := c.nameListCursor("folders")
 	if err != nil {
 		return nil, err
@@ -65,7 +69,7 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 
 	page := &directoryPage{Entries: []directoryEntry{}}
 	var found []client.Entry
-	for e, err := range c.client.List(ctx, c.textParam("prefix"), after) {
+	for e, err := range keys.List(ctx, c.textParam("prefix"), after) {
 		if err != nil {
 			return nil, err
 		}
@@ -78,7 +82,7 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 	}
 
 	for i, e := range view.NewEntries(found) {
-		internal, err := internalkeys.MatchEntry(ctx, c.client, found[i])
+		internal, err := internalkeys.MatchEntry(ctx, keys, found[i])
 		if err != nil {
 			return nil, err
 		}
@@ -94,6 +98,11 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		return err
 	}
 
+	keys, err := c.client.Readable(ctx)
+	if err != nil {
+		return err
+	}
+
 	prefix := c.textParam("prefix")
 	text := c.textParam("contains")
 	deadline := time.Now().Add(searchTimeout)
@@ -104,7 +113,7 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 
 	var found []client.Entry
 	out := view.Matches{}
-	for kv, err := range c.client.Range(ctx, client.Prefix(prefix), client.From(from), client.KeysOnly()) {
+	for kv, err := range keys.Range(ctx, client.Prefix(prefix), client.From(from), client.KeysOnly()) {
 		if err != nil {
 			return err
 		}

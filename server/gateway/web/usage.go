@@ -51,7 +51,11 @@ func showUsage(ctx context.Context, c *call) error {
 	if err := c.Response.Add(scanBytes); err != nil {
 		return err
 	}
-	page, err := c.readDirectory(ctx, cmp.Or(int(limit), defaultPageSize))
+	keys, err := c.client.Readable(ctx)
+	if err != nil {
+		return err
+	}
+	page, err := c.readDirectory(ctx, keys, cmp.Or(int(limit), defaultPageSize))
 	if err != nil {
 		return err
 	}
@@ -61,7 +65,7 @@ func showUsage(ctx context.Context, c *call) error {
 	defer cancel()
 	timer := time.AfterFunc(measureTimeout, cancel)
 	defer timer.Stop()
-	if err := measure(scanCtx, c.client, c.textParam("prefix"), page.Entries); err != nil && scanCtx.Err() == nil {
+	if err := measure(scanCtx, keys, c.textParam("prefix"), page.Entries); err != nil && scanCtx.Err() == nil {
 		return err
 	}
 	return c.respond(page)
@@ -69,10 +73,10 @@ func showUsage(ctx context.Context, c *call) error {
 
 // measure sets the usage of consecutive entries under a prefix. Partial results remain valid after an error. Large
 // directories are counted last, so that they cannot starve the small ones.
-func measure(ctx context.Context, c *client.Client, prefix string, entries []directoryEntry) error {
+func measure(ctx context.Context, keys *client.Readable, prefix string, entries []directoryEntry) error {
 	rest := entries
 	for len(rest) > 0 {
-		done, err := sampleEntries(ctx, c, prefix, rest)
+		done, err := sampleEntries(ctx, keys, prefix, rest)
 		if err != nil {
 			return err
 		}
@@ -84,19 +88,19 @@ func measure(ctx context.Context, c *client.Client, prefix string, entries []dir
 		if u.Accuracy != accuracyLowerBound {
 			continue
 		}
-		res, err := c.Count(ctx, client.Prefix(entries[i].name))
+		count, err := keys.Count(ctx, client.Prefix(entries[i].name))
 		if err != nil {
 			return err
 		}
-		*u = usage{Keys: res.Count, Bytes: u.Bytes * res.Count / u.Keys, Accuracy: accuracyEstimated}
+		*u = usage{Keys: count, Bytes: u.Bytes * count / u.Keys, Accuracy: accuracyEstimated}
 	}
 	return nil
 }
 
 // sampleEntries measures entries in a single scan, which stops in the first directory that exceeds the sample limits. It
 // returns the number of entries that it has covered.
-func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries []directoryEntry) (done int, err error) {
-	for kv, err := range c.Range(ctx, client.Prefix(prefix), client.From(entries[0].name)) {
+func sampleEntries(ctx context.Context, keys *client.Readable, prefix string, entries []directoryEntry) (done int, err error) {
+	for kv, err := range keys.Range(ctx, client.Prefix(prefix), client.From(entries[0].name)) {
 		if err != nil {
 			return done, err
 		}

@@ -65,7 +65,7 @@ func (s *swarm) tokenForPrefix(user, prefix string) string {
 
 // startTokenRotation creates, uses and revokes tokens. A token works only within its permissions, and only until it is revoked.
 func startTokenRotation(s *swarm) {
-	s.tokenForPrefix("visitor", "visitor/")
+	token := s.tokenForPrefix("visitor", "visitor/")
 	cfg := s.cluster.clientConfig("visitor", s.clientConfig("visitor"))
 	cfg.Timeout = s.callTimeout()
 	s.disturb("issuer", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
@@ -79,8 +79,33 @@ func startTokenRotation(s *swarm) {
 		if len(found.KVs) > 0 {
 			return fmt.Errorf("unauthorized writes were executed: %v", found.KVs)
 		}
-		return err
+		return errors.Join(err, s.checkVisitorListing(ctx, token))
 	})
+}
+
+// checkVisitorListing checks that the visitor can list the root directory, and finds nothing there but its own.
+func (s *swarm) checkVisitorListing(ctx context.Context, token string) error {
+	cfg := s.cluster.clientConfig("visitor", client.Config{})
+	cfg.Token = token
+	visitor, err := client.New(cfg)
+	if err != nil {
+		return err
+	}
+	defer visitor.Close()
+
+	keys, err := visitor.Readable(ctx)
+	if err != nil {
+		return err
+	}
+	for entry, err := range keys.List(ctx, "" /* prefix */, "" /* after */) {
+		if err != nil {
+			return err
+		}
+		if entry.Name != "visitor/" {
+			return fmt.Errorf("the visitor's listing includes %q", entry.Name)
+		}
+	}
+	return nil
 }
 
 func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client.Config) error {

@@ -145,7 +145,7 @@ func (k *keyspace) plainEvents(stored []*client.Event) (events []*client.Event) 
 }
 
 // printKeyspaces names the keyspaces in a hidden directory, such as "{etcd/", so that their data does not look lost.
-func printKeyspaces(ctx context.Context, a *cli.App, c *client.Client, directory string) error {
+func printKeyspaces(ctx context.Context, a *cli.App, keys *client.Readable, directory string) error {
 	api := strings.Trim(directory, "{/")
 	from := directory
 	if defaultKeyspaces[api] == "" {
@@ -153,13 +153,13 @@ func printKeyspaces(ctx context.Context, a *cli.App, c *client.Client, directory
 	}
 
 	for range maxListedKeyspaces {
-		page, err := c.RangePage(ctx, client.Prefix(directory), client.From(from), client.Limit(1), client.KeysOnly())
-		if err != nil || len(page.KVs) == 0 {
+		key, err := keys.FirstKey(ctx, client.Prefix(directory), client.From(from))
+		if err != nil || key == "" {
 			return err
 		}
 
 		// Skip the remaining keys with this tag.
-		tag, _, _ := strings.Cut(page.KVs[0].Key, "}")
+		tag, _, _ := strings.Cut(key, "}")
 		from = string(slot.EndOfPrefix([]byte(tag + "}")))
 
 		// Tags with more than three parts hold the leases of an etcd keyspace.

@@ -31,6 +31,7 @@ func newLs(a *cli.App) *cobra.Command {
 			"The listing comes from a consistent snapshot, and is fast even if subdirectories contain many keys. Internal keys,\n" +
 			"such as queue data, are hidden unless DIR is an internal directory. Data written through the etcd, Consul or\n" +
 			"ZooKeeper API is in separate keyspaces, which are named on stderr.\n\n" +
+			"If you may read only parts of DIR, those are listed, each from its own snapshot.\n\n" +
 			"Exits with status 4 if no keys are found.",
 		Example:           "  kvctl ls\n  kvctl ls users/ --limit 20\n  kvctl ls --keyspace consul/dc1",
 		Args:              cli.UsageArgs(cobra.MaximumNArgs(1)),
@@ -52,19 +53,24 @@ func newLs(a *cli.App) *cobra.Command {
 }
 
 func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, showInternal bool) error {
+	keys, err := c.Readable(ctx)
+	if err != nil {
+		return err
+	}
+
 	var found []client.Entry // unused for text output, which is streamed
 	var hidden []string
 	count := 0
 	more := false
 	showInternal = showInternal || internalkeys.Match(space.storedKey(name))
 
-	for entry, err := range listFolder(ctx, c, space, name) {
+	for entry, err := range listFolder(ctx, keys, space, name) {
 		if err != nil {
 			return err
 		}
 
 		if !showInternal {
-			isInternal, err := internalkeys.MatchEntry(ctx, c, entry)
+			isInternal, err := internalkeys.MatchEntry(ctx, keys, entry)
 			if err != nil {
 				return err
 			}
@@ -96,7 +102,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d entries: increase --limit to see more\n", limit)
 	}
 	for _, directory := range hidden {
-		if err := printKeyspaces(ctx, a, c, directory); err != nil {
+		if err := printKeyspaces(ctx, a, keys, directory); err != nil {
 			return err
 		}
 	}
@@ -138,20 +144,20 @@ func folderOf(name string) string {
 
 // listFolder yields the entries of a directory in order. If name has no trailing slash and is itself a key, that key is
 // yielded first.
-func listFolder(ctx context.Context, c *client.Client, space *keyspace, name string) iter.Seq2[client.Entry, error] {
+func listFolder(ctx context.Context, keys *client.Readable, space *keyspace, name string) iter.Seq2[client.Entry, error] {
 	return func(yield func(client.Entry, error) bool) {
 		folder := folderOf(name)
 		if folder != name {
 			key := space.storedKey(name)
-			for kv, err := range c.Range(ctx, client.From(key), client.To(key+"\x00"), client.KeysOnly()) {
+			for kv, err := range keys.Range(ctx, client.From(key), client.To(key+"\x00"), client.KeysOnly()) {
 				entry := client.Entry{Name: space.plain(kv).Key}
-				if !yield(entry, err) || err != nil {
+				if !yield(entry, err) || err != nil || !keys.Overlaps(space.storedKey(folder)) {
 					return
 				}
 			}
 		}
 
-		for e, err := range c.List(ctx, space.storedKey(folder), "") {
+		for e, err := range keys.List(ctx, space.storedKey(folder), "") {
 			e.Name = strings.TrimPrefix(e.Name, space.prefix)
 			if space.isMetadata(e.Name) {
 				continue

@@ -1,6 +1,8 @@
+import { account } from "./account.js"
 import { clearCache, Failure, get } from "./api.js"
-import { addressOf, button, h, loading, patch, spelledOut } from "./dom.js"
+import { addressOf, button, card, h, loading, patch, spelledOut } from "./dom.js"
 import { login } from "./login.js"
+import { mayOpen, viewer } from "./permissions.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
 import * as backups from "./backups.js"
@@ -76,6 +78,21 @@ function decode(text) {
   }
 }
 
+// drawPermitted returns the elements of a page, or else explains what the viewer may see.
+async function drawPermitted(name, rest, signal) {
+  const caller = await viewer()
+  signal.throwIfAborted()
+  if (!mayOpen(caller, name)) return account(caller)
+  try {
+    return await pages[name].draw(rest, signal)
+  } catch (err) {
+    if (err.reason !== "denied") throw err
+    const current = await get("whoami", {}, signal)
+    if (current.mode !== "on") throw err // this port serves no keys
+    return [mayOpen(current, name) && card("all", "Permission required", null, h("p", {}, err.message)), account(current)]
+  }
+}
+
 // show draws the page that the address names. Each call aborts the one before.
 async function show(refresh) {
   clearTimeout(redraw)
@@ -103,7 +120,7 @@ async function show(refresh) {
   const staleTimer = drawnAt && setTimeout(markStale, Math.max(500, drawnAt + staleAfter - Date.now()), "This node is responding slowly.")
   signal.addEventListener("abort", () => clearTimeout(staleTimer))
   try {
-    const elements = await page.draw(rest, signal)
+    const elements = await drawPermitted(name in pages ? name : "overview", rest, signal)
     if (signal.aborted) return
     // A page that does not refresh holds on to its elements, so they must not be patched into older ones.
     if (!page.refreshes) main.replaceChildren()
@@ -146,17 +163,18 @@ async function search(text) {
 }
 
 async function showIdentity() {
-  try {
-    const caller = await get("whoami")
-    userInfo.replaceChildren(caller.mode === "off" ? "" : spelledOut(caller.user))
-    if (login.token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
-    cluster = await get("cluster")
-    clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
-    clusterLabel.title = "Cluster ID: " + cluster.cluster_id
-    clusterLabel.hidden = false
-  } catch {
-    userInfo.replaceChildren()
-  }
+  const token = login.token
+  const caller = await get("whoami").catch(() => null)
+  if (token !== login.token) return // a later call shows the new login
+  userInfo.replaceChildren(caller && caller.mode !== "off" ? spelledOut(caller.user) : "")
+  if (token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
+  for (const a of nav.children) a.hidden = a.dataset.page !== "overview" && !mayOpen(caller, a.dataset.page)
+
+  cluster = caller && mayOpen(caller, "nodes") ? await get("cluster").catch(() => null) : null
+  clusterLabel.hidden = !cluster
+  if (!cluster) return
+  clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
+  clusterLabel.title = "Cluster ID: " + cluster.cluster_id
 }
 
 const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target === help && help.close() }, h("h2", { id: "help" }, "Keyboard shortcuts"),
@@ -181,6 +199,7 @@ login.changed = () => {
   showIdentity()
   // Keep unsaved edits when the user logs in again to submit them.
   const editing = login.token && main.querySelector("form")
+  if (!login.token) main.replaceChildren()
   if (!editing) show()
 }
 showIdentity()

@@ -19,16 +19,6 @@ const endOf = prefix => prefix.slice(0, -1) + String.fromCharCode(prefix.charCod
 const servicePrefix = (datacenter, name) => rootOf(datacenter) + name.toLowerCase().replace(/[%/\0]/g, encodeURIComponent) + "/"
 const unescaped = part => part.replace(/%(25|2F|00)/g, decodeURIComponent)
 
-// readablePrefixes returns the key prefixes that the viewer may read, sorted. None contains another. It spares the viewer
-// requests that the nodes would deny and record.
-export async function readablePrefixes(signal) {
-  const caller = await get("whoami", {}, signal), permissions = caller.rights
-  if (caller.mode !== "on" || permissions.includes("admin") || permissions.includes("backup")) return [""]
-  const unquoted = text => text.startsWith('"') ? text.slice(1, -1) : text
-  const prefixes = [...new Set(permissions.filter(r => r.startsWith("read ")).map(r => unquoted(r.slice("read ".length))))]
-  return prefixes.filter(p => !prefixes.some(other => other !== p && p.startsWith(other))).sort()
-}
-
 // within returns the readable parts of a prefix.
 const within = (readable, prefix) => readable.some(p => prefix.startsWith(p)) ? [prefix] : readable.filter(p => p.startsWith(prefix))
 

@@ -3,6 +3,7 @@ import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
 import { addressOf, button, card, fact, h, hint, lines, link, patch, spelledOut, totals } from "./dom.js"
 import { isMetadata, isZnode, keyspaceOf, keyspacesCard, namesakesCard, plainName, znodeData } from "./keyspaces.js"
+import { mayOpen, viewer } from "./permissions.js"
 import { ago, count, dateTime, span, timeOf, whole } from "./units.js"
 import { difference, formatted, maxShown } from "./values.js"
 
@@ -11,7 +12,8 @@ export const titleOf = name => plainName(name).slice(-60) || "Keys"
 export async function draw(name, signal) {
   if (name === "") return Promise.all([keyspaceTotals(), keyspacesCard(signal), directory(name, signal), newKey(name)])
   const cards = await key(name, signal).catch(err => {
-    if (err.reason !== "not_found") throw err
+    // The viewer may be allowed to read keys below a name, but not the name itself.
+    if (err.reason !== "not_found" && err.reason !== "denied") throw err
     return []
   })
   // A directory name can also be a key: some applications write "a/" as a marker.
@@ -20,9 +22,9 @@ export async function draw(name, signal) {
   return Promise.all([path(name), !keyspaceOf(name) && namesakesCard(name, signal), directory(name, signal, "Key not found. Showing keys with this prefix."), newKey(name)])
 }
 
-// keyspaceTotals loads in the background, because an unreachable node delays the cluster status. The totals stay unknown
-// for users who can read keys but not the status.
-function keyspaceTotals() {
+// keyspaceTotals loads in the background, because an unreachable node delays the cluster status.
+async function keyspaceTotals() {
+  if (!mayOpen(await viewer(), "shards")) return null
   const notes = { keys: "including hidden internal keys", size: "including history" }
   const facts = cluster => [...dataTotals(cluster?.shards ?? [], notes), fact("Revision", cluster?.revision)]
   const box = totals(facts(null))

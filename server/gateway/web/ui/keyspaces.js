@@ -2,6 +2,7 @@
 
 import { get } from "./api.js"
 import { card, link } from "./dom.js"
+import { readablePrefixes } from "./permissions.js"
 import { table, text } from "./table.js"
 
 const apiTitles = { etcd: "etcd", consul: "Consul", zookeeper: "ZooKeeper" }
@@ -37,7 +38,14 @@ export async function keyspacesOf(api, signal) {
 // ignore returns an error handler that yields no results for the given HTTP statuses.
 const ignore = (...statuses) => err => statuses.includes(err.status) ? [] : Promise.reject(err)
 
-const listKeyspaces = async signal => (await Promise.all(Object.keys(apiTitles).map(api => keyspacesOf(api, signal).catch(ignore(403))))).flat()
+// listKeyspaces takes the keyspaces from the viewer's permissions, unless the viewer may read all keyspaces of an API.
+async function listKeyspaces(signal) {
+  const readable = await readablePrefixes(signal)
+  const ofAPI = api => readable.some(p => `{${api}/`.startsWith(p)) ? keyspacesOf(api, signal)
+    : readable.map(p => keyspaceOf(p + kindOf(api))).filter(space => space?.api === api)
+  const spaces = (await Promise.all(Object.keys(apiTitles).map(ofAPI))).flat()
+  return [...new Map(spaces.map(space => [space.prefix, space])).values()]
+}
 
 // keyspacesCard links to the keyspaces that have data.
 export async function keyspacesCard(signal) {

@@ -1,8 +1,9 @@
 // The Consul services of a datacenter, at #/services/DATACENTER, and the page of one, at #/services/DATACENTER/NAME.
 
-import { datacentersOf, maxRecords, mayReadService, readablePrefixes, readInstances } from "./catalog.js"
+import { datacentersOf, maxRecords, mayReadService, readInstances } from "./catalog.js"
 import { badge, worstFirst } from "./cluster.js"
 import { card, fact, h, hint, lines, link, name, totals } from "./dom.js"
+import { readablePrefixes } from "./permissions.js"
 import { number, tableCard, text } from "./table.js"
 import { whole } from "./units.js"
 
