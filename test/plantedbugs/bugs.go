@@ -558,4 +558,5 @@ var bugs = append([]bug{
 }, slices.Concat(
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs, queueOpsBugs,
+	kvctlBugs,
 )...)

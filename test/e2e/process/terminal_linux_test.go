@@ -103,6 +103,7 @@ func testTerminal(t *testing.T, k *kvctl) {
 
 	testColor(t, k)
 	testInterruptCommand(t, k)
+	testInterruptScript(t, k)
 	testLoseLock(t, k)
 	shown := k.runOnTerminal(t, "bench", "put", "--duration", "2s", "--clients", "2")
 	if !strings.Contains(shown, "ops/s") || !strings.Contains(shown, "[###") {
@@ -121,14 +122,23 @@ func testColor(t *testing.T, k *kvctl) {
 	}
 }
 
-// runWithLock runs a shell script with a lock, on its own controlling terminal. It executes the steps, and returns the exit
-// status of kvctl after all processes on the terminal have ended.
+// runWithLock is runSession for a shell script that holds a lock.
 func (k *kvctl) runWithLock(t *testing.T, name, script string, steps ...terminalStep) int {
+	t.Helper()
+	return k.runSession(t, []string{k.binary, "lock", name, "--", "sh", "-c", script}, steps...)
+}
+
+// diedOfInterrupt is the result of runSession for a command that SIGINT has killed.
+const diedOfInterrupt = -int(syscall.SIGINT)
+
+// runSession runs a command on its own controlling terminal, and executes the steps. After all processes on the terminal have
+// exited, it returns the command's exit status, or the negated number of the signal that has killed it.
+func (k *kvctl) runSession(t *testing.T, command []string, steps ...terminalStep) int {
 	t.Helper()
 	user, terminal := openTerminal(t)
 	ctx, cancel := context.WithTimeout(t.Context(), kvctlTimeout)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, k.binary, "lock", name, "--", "sh", "-c", script)
+	cmd := exec.CommandContext(ctx, command[0], command[1:]...)
 	cmd.Env = append(os.Environ(), k.env...)
 	cmd.Stdin = terminal
 	cmd.Stdout = terminal
@@ -153,6 +163,9 @@ func (k *kvctl) runWithLock(t *testing.T, name, script string, steps ...terminal
 
 	_, _ = io.Copy(io.Discard, shown) // EIO at the end
 	_ = cmd.Wait()                    // the caller checks the status
+	if status := cmd.ProcessState.Sys().(syscall.WaitStatus); status.Signaled() {
+		return -int(status.Signal())
+	}
 	return cmd.ProcessState.ExitCode()
 }
 
@@ -173,8 +186,27 @@ func typeText(t *testing.T, text string) func(io.Writer) {
 
 // testInterruptCommand: Ctrl-C goes to the command that runs with a lock, and the command may continue.
 func testInterruptCommand(t *testing.T, k *kvctl) {
-	const script = `trap 'echo asked' INT; echo began; until read line; do :; done; exit 6`
-	wantEqual(t, "status", k.runWithLock(t, "tty/l", script, terminalStep{"began", typeText(t, "\x03")}, terminalStep{"asked", typeText(t, "\n")}), 6)
+	const script = `trap 'echo asked' INT; echo began; until read line; do :; done; echo continued; exit 6`
+	steps := []terminalStep{{"began", typeText(t, "\x03")}, {"asked", typeText(t, "\n")}, {"continued", func(io.Writer) {}}}
+	wantEqual(t, "status", k.runWithLock(t, "tty/l", script, steps...), diedOfInterrupt)
+}
+
+// testInterruptScript: Ctrl-C stops a script around kvctl, as with flock(1), and the lock is released first.
+func testInterruptScript(t *testing.T, k *kvctl) {
+	const (
+		lock = `lock tty/script --try --ttl 1h -- `
+		loop = `echo began; while :; do sleep 0.1; done`
+	)
+	k.runOK(t, "queue", "push", "tty-jobs", "x")
+	for _, args := range []string{
+		lock + `sh -c '` + loop + `'`,
+		lock + `sh -c 'trap "exit 1" INT; ` + loop + `'`,
+		lock + `timeout 600 sh -c '` + loop + `'`,
+		`queue pop tty-jobs -- sh -c '` + loop + `'`,
+	} {
+		command := []string{"bash", "-c", `"$0" --timeout 1m ` + args + `; exit 9`, k.binary}
+		wantEqual(t, "status of the script around "+args, k.runSession(t, command, terminalStep{"began", typeText(t, "\x03")}), diedOfInterrupt)
+	}
 }
 
 // testLoseLock: when the lock is released by force, all processes that the command has started end, although on a terminal

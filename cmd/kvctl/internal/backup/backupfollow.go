@@ -33,6 +33,7 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 		Example: "  kvctl backup follow /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			a.RunsUntilInterrupted = true
 			if opts.HistoryHold > maxHistoryHold {
 				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}

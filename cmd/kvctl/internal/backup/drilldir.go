@@ -70,8 +70,8 @@ func newDrillDir(a *cli.App) *cobra.Command {
 		Hidden: true,
 		Args:   cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
-			// SIGINT, SIGTERM and SIGHUP have no effect here either. They are meant for the drill, which then closes stdin.
-			signal.Ignore(syscall.SIGQUIT)
+			// SIGTERM and SIGHUP have no effect here either. They are meant for the drill, which then closes stdin.
+			signal.Ignore(syscall.SIGINT, syscall.SIGQUIT)
 			dir, err := os.MkdirTemp("", "kvd-drill-")
 			if err != nil {
 				return err

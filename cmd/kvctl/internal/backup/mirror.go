@@ -88,6 +88,7 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 				opts.Access = &access
 			}
 
+			a.RunsUntilInterrupted = !dryRun
 			return withSource(a, cmd, args[0], func(ctx context.Context, source, target *client.Client) error {
 				if dryRun {
 					return compareMirror(ctx, a, source, target)

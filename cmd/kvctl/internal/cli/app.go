@@ -61,6 +61,8 @@ type App struct {
 	RawStdout, RawStderr io.Writer
 	// Terminal reports whether stdout is a terminal.
 	Terminal bool
+	// RunsUntilInterrupted is set by a command for which Ctrl-C is the normal way to stop. See Program.Main.
+	RunsUntilInterrupted bool
 
 	// Global flags.
 	targetFlags
@@ -72,6 +74,10 @@ type App struct {
 
 // Run executes kvctl with the arguments and environment, and returns its exit status.
 func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer, env []string) int {
+	return p.newApp(stdin, stdout, stderr, env).run(ctx, args)
+}
+
+func (p Program) newApp(stdin io.Reader, stdout, stderr io.Writer, env []string) *App {
 	a := &App{
 		Program:   p,
 		Stdin:     stdin,
@@ -93,16 +99,19 @@ func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout
 			a.Env[name] = value
 		}
 	}
+	return a
+}
 
+func (a *App) run(ctx context.Context, args []string) int {
 	root := a.newRoot()
 	rewritten := args
-	for _, g := range p.Groups {
+	for _, g := range a.Program.Groups {
 		if g.RewriteArgs != nil {
 			rewritten = g.RewriteArgs(root, rewritten)
 		}
 	}
 	root.SetArgs(rewritten)
-	root.SetIn(stdin)
+	root.SetIn(a.Stdin)
 	root.SetOut(a.Stdout)
 	root.SetErr(a.Stderr)
 
@@ -125,7 +134,7 @@ func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout
 		}
 		a.reportError(cmd.CommandPath(), a.explainLogin(err))
 	}
-	return p.ExitStatus(err)
+	return a.Program.ExitStatus(err)
 }
 
 // Root returns the tree of all commands, for inspection.
@@ -142,7 +151,8 @@ func (a *App) newRoot() *cobra.Command {
 			"  2  usage error\n" +
 			"  3  condition not met or request rejected\n" +
 			"  4  not found\n" +
-			"  5  outcome unknown; the command may have taken effect, so check before retrying",
+			"  5  outcome unknown; the command may have taken effect, so check before retrying\n\n" +
+			"After Ctrl-C, a shell reports status 130, unless the command is meant to run until interrupted.",
 		Example:           "  kvctl put greeting hello\n  kvctl get greeting\n  kvctl --endpoints 10.0.0.1:7400 status",
 		SilenceErrors:     true,
 		SilenceUsage:      true,

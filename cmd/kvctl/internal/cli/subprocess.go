@@ -121,12 +121,14 @@ type job struct {
 	grace      time.Duration
 }
 
-// forward passes on a signal that kvctl has received, except for Ctrl-C, which a terminal sends to the job directly.
+// forward passes on a signal that kvctl has received. A terminal has already sent Ctrl-C to its foreground process group.
 func (j *job) forward(s os.Signal) {
 	j.lastSignal = s.(syscall.Signal)
-	if s != os.Interrupt || !j.terminal {
-		j.tree.signal(j.lastSignal)
+	if s == os.Interrupt && j.terminal {
+		j.tree.interruptBackground()
+		return
 	}
+	j.tree.signal(j.lastSignal)
 }
 
 // wasSignaled reports whether a signal may have cut the subprocess short, given the result of its exit. Otherwise it has left

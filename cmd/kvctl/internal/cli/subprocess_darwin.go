@@ -66,3 +66,10 @@ func (f *ProcessTree) signal(s syscall.Signal) {
 
 // signalOtherGroups does nothing, because other process groups are not tracked.
 func (*ProcessTree) signalOtherGroups(syscall.Signal) {}
+
+// interruptBackground sends SIGINT to the subprocess if Ctrl-C misses it, because it has left the group as timeout(1) does.
+func (f *ProcessTree) interruptBackground() {
+	if group, err := syscall.Getpgid(f.cmd.Process.Pid); err == nil && group != syscall.Getpgrp() {
+		_ = f.cmd.Process.Signal(os.Interrupt) // it may have exited
+	}
+}

@@ -25,6 +25,8 @@ type ProcessTree struct {
 	cmd   *exec.Cmd
 	first process // the subprocess, when it started
 
+	interruptedGroups []int // the process groups that interruptBackground has last reached
+
 	reaping sync.Mutex // held while children are listed and reaped
 }
 
@@ -101,16 +103,35 @@ func (f *ProcessTree) running() []int {
 	})
 }
 
+// all returns every process of the tree.
+func (f *ProcessTree) all() []int {
+	pids := f.running()
+	for i := 0; i < len(pids); i++ { // pids grows in the loop
+		pids = append(pids, childrenOf(pids[i])...)
+	}
+	return pids
+}
+
+// interruptBackground sends SIGINT to the processes on kvctl's terminal that Ctrl-C misses, because they are outside the
+// foreground process group, like those under timeout(1).
+func (f *ProcessTree) interruptBackground() {
+	self, _ := readProcess(os.Getpid())
+	f.interruptedGroups = nil
+	for _, pid := range f.all() {
+		if p, ok := readProcess(pid); ok && p.session == self.session && p.group != self.foregroundGroup {
+			f.interruptedGroups = append(f.interruptedGroups, p.group)
+			_ = syscall.Kill(pid, syscall.SIGINT) // it may have exited
+		}
+	}
+}
+
 // signal sends a signal to the tree's own process group, whose processes pass it on to other groups as they see fit.
 // Without such a group, and for SIGKILL, it signals every process.
 func (f *ProcessTree) signal(s syscall.Signal) {
 	var targets []int
 	ownGroup := f.cmd.SysProcAttr.Setpgid
 	if !ownGroup || s == syscall.SIGKILL {
-		targets = f.running()
-		for i := 0; i < len(targets); i++ { // targets grows in the loop
-			targets = append(targets, childrenOf(targets[i])...)
-		}
+		targets = f.all()
 	}
 	if ownGroup {
 		targets = append(targets, -f.cmd.Process.Pid)
@@ -125,7 +146,9 @@ func (f *ProcessTree) signal(s syscall.Signal) {
 // group has missed them, and their parents can no longer pass it on.
 func (f *ProcessTree) signalOtherGroups(s syscall.Signal) {
 	for _, pid := range f.running() {
-		if p, ok := readProcess(pid); ok && p.group != f.first.group {
+		p, ok := readProcess(pid)
+		alreadySent := s == syscall.SIGINT && slices.Contains(f.interruptedGroups, p.group)
+		if ok && p.group != f.first.group && !alreadySent {
 			_ = syscall.Kill(pid, s) // it may have exited
 		}
 	}
@@ -134,6 +157,7 @@ func (f *ProcessTree) signalOtherGroups(s syscall.Signal) {
 // process holds fields of /proc/PID/stat.
 type process struct {
 	pid, parent, group, session int
+	foregroundGroup             int // of the controlling terminal
 	startTicks                  uint64
 }
 
@@ -147,7 +171,7 @@ func (p process) startedBefore(other process) bool {
 // readProcess returns false if the process has exited, or if /proc hides it.
 func readProcess(pid int) (p process, ok bool) {
 	// These are the positions of the fields after the program name, which may contain any character. See proc_pid_stat(5).
-	const parentField, groupField, sessionField, startField = 1, 2, 3, 19
+	const parentField, groupField, sessionField, foregroundField, startField = 1, 2, 3, 5, 19
 	data, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	fields := strings.Fields(string(data[bytes.LastIndexByte(data, ')')+1:]))
 	if len(fields) <= startField {
@@ -155,8 +179,8 @@ func readProcess(pid int) (p process, ok bool) {
 	}
 
 	p.pid = pid
-	numbers := strings.Join([]string{fields[parentField], fields[groupField], fields[sessionField], fields[startField]}, " ")
-	_, err := fmt.Sscan(numbers, &p.parent, &p.group, &p.session, &p.startTicks)
+	numbers := strings.Join([]string{fields[parentField], fields[groupField], fields[sessionField], fields[foregroundField], fields[startField]}, " ")
+	_, err := fmt.Sscan(numbers, &p.parent, &p.group, &p.session, &p.foregroundGroup, &p.startTicks)
 	return p, err == nil
 }
 

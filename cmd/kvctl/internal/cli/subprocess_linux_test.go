@@ -190,6 +190,17 @@ func TestSignalWaitsForDescendants(t *testing.T) {
 	}
 }
 
+// TestInterruptReachesOtherGroups: Ctrl-C reaches a job under timeout(1), which has left the foreground process group.
+func TestInterruptReachesOtherGroups(t *testing.T) {
+	for _, script := range []string{"exec timeout 1h sh worker.sh", "trap : INT; timeout 1h sh worker.sh; true"} {
+		j := startJob(t, script, true /* onTerminal */)
+		j.send(syscall.SIGINT)
+		j.await("signals", "INT")
+		j.write("finish", "")
+		j.eventually("the release", func() bool { return j.read("released") != "" })
+	}
+}
+
 // TestRepeatedSignals: a second SIGTERM is forwarded, and an interrupt after the notice kills the remaining processes.
 func TestRepeatedSignals(t *testing.T) {
 	for _, onTerminal := range []bool{false, true} {

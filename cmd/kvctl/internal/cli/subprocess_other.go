@@ -31,3 +31,6 @@ func (f *ProcessTree) signal(s syscall.Signal) {
 
 // signalOtherGroups does nothing, because other processes are not tracked.
 func (*ProcessTree) signalOtherGroups(syscall.Signal) {}
+
+// interruptBackground does nothing, because process groups are not tracked.
+func (*ProcessTree) interruptBackground() {}

@@ -50,6 +50,7 @@ func newPlan(a *cli.App) *cobra.Command {
 	cli.AddCommands(cmd, newPlanPause(a), newPlanResume(a))
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		a.RunsUntilInterrupted = watch
 		if !watch {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				return printPlan(ctx, a, c)

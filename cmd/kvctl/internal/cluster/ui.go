@@ -34,6 +34,7 @@ func newUI(a *cli.App) *cobra.Command {
 			if port < 0 || port > 65535 {
 				return cli.Usagef("invalid --port %d: must be between 0 and 65535", port)
 			}
+			a.RunsUntilInterrupted = true
 			return serveUI(cmd.Context(), a, port)
 		},
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
@@ -49,6 +50,7 @@ func newElect(a *cli.App) *cobra.Command {
 			return cli.CheckKeyAndValueArgs(cmd, args)
 		}),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			a.RunsUntilInterrupted = true
 			f.name = args[0]
 			f.isCandidate = len(args) > 1
 			if f.isCandidate {
@@ -88,9 +90,8 @@ func followedByCommand(cmd *cobra.Command, args []string) bool {
 }
 
 func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlags) error {
-	election := s.Election(f.name)
 	if !f.observe {
-		return f.lead(ctx, election, func(token uint64) error { return printToken(a, f.name, token) })
+		return f.lead(ctx, a, s.Client(), func(token uint64) error { return printToken(a, f.name, token) })
 	}
 	// Fail fast if the cluster is unreachable, because Observe would wait forever.
 	if _, err := s.Client().Admin().ClusterMap(ctx); err != nil {
@@ -104,7 +105,7 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 		var err error
 		if f.isCandidate {
 			// There is nothing to do once elected, because observe prints the leader.
-			err = f.lead(ctx, election, func(uint64) error { return nil })
+			err = f.lead(ctx, a, s.Client(), func(uint64) error { return nil })
 			if ctx.Err() != nil {
 				err = nil // an interrupt is a normal exit
 			}
@@ -113,24 +114,31 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 		campaignErr <- err
 	}()
 
-	err := observe(ctx, a, election)
+	err := observe(ctx, a, s.Election(f.name))
 	stop()
 	return errors.Join(<-campaignErr, err)
 }
 
 // lead campaigns until it wins, calls elected, and then holds leadership until ctx is done.
-func (f *electFlags) lead(ctx context.Context, e concurrency.Election, elected func(token uint64) error) error {
-	leadership, err := e.Campaign(ctx, []byte(f.value))
-	if err != nil {
-		return err
-	}
-	return leadership.Do(ctx, func(ctx context.Context, token uint64) error {
+func (f *electFlags) lead(ctx context.Context, a *cli.App, c *client.Client, elected func(token uint64) error) error {
+	whileLeader := func(ctx context.Context, token uint64) error {
 		if err := elected(token); err != nil {
 			return err
 		}
 		<-ctx.Done()
 		return nil
-	})
+	}
+
+	w := waiter[concurrency.Leadership]{
+		app:    a,
+		client: c,
+		ttl:    f.ttl,
+		request: func(ctx context.Context, s *concurrency.Session) (concurrency.Leadership, error) {
+			return s.Election(f.name).Campaign(ctx, []byte(f.value))
+		},
+		hold: func(leadership concurrency.Leadership) error { return leadership.Do(ctx, whileLeader) },
+	}
+	return w.run(ctx)
 }
 
 // observe prints the current leader and every leader change. It returns nil when ctx is done.

@@ -24,6 +24,10 @@ var Group = cli.Group{
 // outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
 	{
+		Matches: cli.MatchesAny(errWaiterRemoved),
+		Advice:  "the request was released, or its lease has ended: rerun the command to queue again",
+	},
+	{
 		Matches: cli.MatchesAny(errLockFree),
 		Status:  cli.ExitNotFound,
 		Advice:  "list held locks with 'kvctl lock list'",

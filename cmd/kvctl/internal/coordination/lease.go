@@ -92,6 +92,7 @@ func newLeaseKeepAlive(a *cli.App) *cobra.Command {
 		Long: "Renew a lease three times per TTL until interrupted, printing the TTL after each renewal. Exits with status 4 if the\n" +
 			"lease has expired or been revoked.",
 	}, func(cmd *cobra.Command, id uint64) error {
+		a.RunsUntilInterrupted = !once
 		if a.Output == cli.OutputTable && !once {
 			return cli.Usagef("keep-alive does not support table output: use -o text or json")
 		}

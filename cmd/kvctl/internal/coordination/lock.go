@@ -51,6 +51,7 @@ func newLock(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
+			a.RunsUntilInterrupted = len(f.command) == 0
 			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error {
 				return lock(ctx, a, s, &f)
 			})
@@ -94,11 +95,8 @@ func (f *lockFlags) check(cmd *cobra.Command, args []string) error {
 	return cli.CheckTTL(f.ttl)
 }
 
-func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags) error {
-	held, err := acquire(ctx, a, s, f)
-	if err != nil {
-		return err
-	}
+// holdLock runs the command, or else holds the lock until ctx is done.
+func holdLock(ctx context.Context, a *cli.App, held *concurrency.Held, f *lockFlags) error {
 	if len(f.command) > 0 {
 		return runLocked(ctx, a, held, f)
 	}
@@ -113,24 +111,26 @@ func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags)
 	})
 }
 
-// acquire takes the lock, waiting for its current holder as long as --try and --wait allow.
-func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags) (*concurrency.Held, error) {
-	mutex := s.RWMutex(f.name)
-	tryLock, lock := mutex.TryLock, mutex.Lock
+// lock acquires and holds the lock. It waits for the current holder as long as --try and --wait allow.
+func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags) error {
+	tryLock, awaitLock := concurrency.RWMutex.TryLock, concurrency.RWMutex.Lock
 	if f.shared {
-		tryLock, lock = mutex.TryRLock, mutex.RLock
+		tryLock, awaitLock = concurrency.RWMutex.TryRLock, concurrency.RWMutex.RLock
 	}
 
-	held, err := tryLock(ctx)
+	held, err := tryLock(s.RWMutex(f.name), ctx)
+	if err == nil {
+		return holdLock(ctx, a, held, f)
+	}
 	if !errors.Is(err, client.ErrLockHeld) {
-		return held, err
+		return err
 	}
 	// Looking up the holders costs a request, so do it only if they will be shown.
 	if f.try || a.Terminal {
 		err = lockHeldError(ctx, s.Client(), f.name)
 	}
 	if f.try {
-		return nil, err
+		return err
 	}
 
 	a.PrintHint("%v - waiting", err)
@@ -140,12 +140,22 @@ func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFla
 		waitCtx, cancel = context.WithTimeout(ctx, f.wait)
 		defer cancel()
 	}
-	held, err = lock(waitCtx)
-	waitExpired := waitCtx.Err() != nil && ctx.Err() == nil
-	if err != nil && waitExpired {
-		err = lockHeldError(ctx, s.Client(), f.name)
+
+	w := waiter[*concurrency.Held]{
+		app:    a,
+		client: s.Client(),
+		ttl:    f.ttl,
+		request: func(ctx context.Context, s *concurrency.Session) (*concurrency.Held, error) {
+			return awaitLock(s.RWMutex(f.name), ctx)
+		},
+		hold:      func(held *concurrency.Held) error { return holdLock(ctx, a, held, f) },
+		connected: true,
 	}
-	return held, err
+	err = w.run(waitCtx)
+	if errors.Is(err, errWaitExpired) {
+		return lockHeldError(ctx, s.Client(), f.name)
+	}
+	return err
 }
 
 // lockHeldError returns an ErrLockHeld that names the lock's current holders.

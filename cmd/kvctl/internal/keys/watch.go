@@ -49,6 +49,7 @@ func newWatch(a *cli.App) *cobra.Command {
 			"  kvctl watch config -- systemctl reload app",
 		ValidArgsFunction: f.space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			a.RunsUntilInterrupted = true
 			if err := f.check(cmd, args, a.Output); err != nil {
 				return err
 			}

@@ -1,0 +1,8 @@
+package coordination
+
+import (
+	"github.com/kvd-io/kvd/server/embed"
+	"github.com/kvd-io/kvd/test/integration/sim"
+)
+
+func init() { sim.Register(embed.Open) }

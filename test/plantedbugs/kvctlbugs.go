@@ -1,0 +1,24 @@
+package main
+
+// kvctlBugs are bugs in how kvctl behaves in scripts, and in what it lists and imports.
+var kvctlBugs = []bug{
+	{"interrupt-misses-timeout", "Ctrl-C does not reach a job under timeout(1).",
+		testRun{pkg: "cmd/kvctl/internal/cli", pattern: "^TestInterruptReachesOtherGroups$", wantMessage: "in signals"},
+		[]edit{{"cmd/kvctl/internal/cli", `
+			- j.tree.interruptBackground()
+			+ if !BUG { j.tree.interruptBackground() }`}}},
+	{"waiter-exits-in-outage", "kvctl exits if it loses its session while it only waits for a lock.",
+		testRun{pkg: "cmd/kvctl/internal/coordination", pattern: "^TestWaiterSurvivesOutage$", wantMessage: "session lost"},
+		[]edit{{"cmd/kvctl/internal/coordination", `
+			- if !requeue {
+			+ if !requeue || BUG {`}}},
+	{"import-ignores-ttl-column", "An import makes the keys of a file with a ttl column permanent.",
+		testRun{pkg: "cmd/kvctl/internal/keyfile", pattern: "^TestExpiryColumns$", wantMessage: "got 0001"},
+		[]edit{{"cmd/kvctl/internal/keyfile", `
+			- if !expiryWordRE.MatchString(name) {
+			+ if !expiryWordRE.MatchString(name) || (BUG && name == "ttl") {`}}},
+	{"exact-grant-hides-prefix", "A listing omits a readable prefix if the user may also read the key of that name.",
+		testRun{pkg: "client", pattern: "^TestReadableParts$", wantMessage: "got the keys"}, []edit{{"client", `
+			- case s.covers(spans[last]):
+			+ case s.covers(spans[last]) && !BUG:`}}},
+}
