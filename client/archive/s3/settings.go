@@ -70,7 +70,28 @@ func loadSettings(ctx context.Context) (*settings, error) {
 		return nil, fmt.Errorf("%s names the profile %q, which does not exist: add [%[2]s] to %s, or [profile %[2]s] to %[4]s",
 			firstSetVariable("AWS_PROFILE", "AWS_DEFAULT_PROFILE"), env.SharedConfigProfile, credentialsFile, configFile)
 	}
-	return s, s.checkVariablePairs()
+	return s, cmp.Or(s.checkVariablePairs(), s.checkProfileIsUsed(ctx, credentialsFile))
+}
+
+// checkProfileIsUsed rejects a profile in the credentials file that leaves the SDK with the host's role, as misspelled keys do.
+func (s *settings) checkProfileIsUsed(ctx context.Context, credentialsFile string) error {
+	if !s.usesHostRole() || s.profile.CredentialSource != "" {
+		return nil
+	}
+
+	_, err := config.LoadSharedConfigProfile(ctx, s.profile.Profile, func(o *config.LoadSharedConfigOptions) {
+		o.ConfigFiles = []string{} // nil selects the default
+		o.CredentialsFiles = []string{credentialsFile}
+	})
+	if _, missing := errors.AsType[config.SharedConfigProfileNotExistError](err); missing {
+		return nil
+	}
+	return fmt.Errorf("%s in %s has no credentials: set aws_access_key_id and aws_secret_access_key, or remove it from that file to use %s",
+		s.profileSource(), credentialsFile, s.source())
+}
+
+func (s *settings) usesHostRole() bool {
+	return s.source() == containerSource || s.source() == instanceSource
 }
 
 // checkReadable checks a shared file. Unless the variable names it, it may be absent, or in a home directory that is
@@ -95,7 +116,7 @@ func (s *settings) checkVariablePairs() error {
 		return fmt.Errorf("%s is set, but AWS_SECRET_ACCESS_KEY is not: set both or neither", id)
 	case id == "" && secret != "":
 		return fmt.Errorf("%s is set, but AWS_ACCESS_KEY_ID is not: set both or neither", secret)
-	case s.env.RoleARN != "" && (s.source() == containerSource || s.source() == instanceSource):
+	case s.env.RoleARN != "" && s.usesHostRole():
 		return errors.New("AWS_ROLE_ARN is not supported without AWS_WEB_IDENTITY_TOKEN_FILE: set both or neither")
 	}
 	return nil
