@@ -26,6 +26,7 @@ type GrantOption interface{ applyGrant(*grantOptions) }
 type grantOptions struct {
 	slot    *uint16
 	copyFor *string
+	fullTTL time.Duration
 }
 
 type forLockOption string
@@ -59,11 +60,12 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	err = c.executeLeaseWrite(ctx, slotID,
 		func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 			resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
-				Header:  t.Header,
-				Attempt: a,
-				Slot:    uint32(slotID),
-				TtlMs:   uint64(ttl / time.Millisecond),
-				CopyFor: o.copyFor,
+				Header:    t.Header,
+				Attempt:   a,
+				Slot:      uint32(slotID),
+				TtlMs:     uint64(ttl / time.Millisecond),
+				CopyFor:   o.copyFor,
+				FullTtlMs: uint64(o.fullTTL / time.Millisecond),
 			})
 			lease = resp.GetLease()
 			return resp.GetHeader(), err

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 
@@ -40,6 +41,16 @@ func (owner copyForOption) applyGrant(o *grantOptions) { o.copyFor = (*string)(&
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func CopyFor(owner string) GrantOption { return copyForOption(owner) }
+
+type fullTTLOption time.Duration
+
+func (ttl fullTTLOption) applyGrant(o *grantOptions) { o.fullTTL = time.Duration(ttl) }
+
+// WithFullTTL sets the TTL that a renewal restores, if the one that is passed to Grant is only what remains of it. It requires
+// CopyFor, and is ignored below feature level 7.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func WithFullTTL(ttl time.Duration) GrantOption { return fullTTLOption(ttl) }
 
 // LeaseTTL is Client.LeaseState without the additional requests for the attached keys.
 //

@@ -180,6 +180,12 @@ func (r *applier) grantLease(op *logpb.LeaseGrant, o *Outcome) {
 		Owner:    op.Owner,
 		Copy:     op.Copy,
 	}
+	if op.FullTtlMs > op.TtlMs {
+		// The lease begins with a checkpoint, as if it had moved here from another shard.
+		lease.TtlMs = op.FullTtlMs
+		lease.ElapsedMs = op.FullTtlMs - op.TtlMs
+	}
+
 	id, ok := r.fsm.leases.Grant(uint16(op.Slot), lease, r.term)
 	if !ok {
 		o.Code = LimitReached

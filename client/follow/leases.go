@@ -66,7 +66,7 @@ func (l Lease) IsTTLOf(key string) bool {
 }
 
 // GrantCopy grants a lease that expires grace after l, in another cluster with the given feature level. The copy is in the
-// slot of key, as the etcd API requires.
+// slot of key, as the etcd API requires. From level.CopiedFullTTL on, a renewal keeps it for at least l.TTL.
 func (l Lease) GrantCopy(
 	ctx context.Context, c *client.Client, featureLevel int, key string, grace time.Duration,
 ) (_ Lease, err error) {
@@ -76,9 +76,15 @@ func (l Lease) GrantCopy(
 	}
 
 	ttl := max(time.Until(l.Expires)+grace, grace, client.MinLeaseTTL)
-	l.TTL = min(ttl, client.MaxLeaseTTL)
-	l.Expires = time.Now().Add(l.TTL)
-	l.ID, err = c.Grant(ctx, l.TTL, opts...)
+	left := min(ttl, client.MaxLeaseTTL)
+	if featureLevel >= level.CopiedFullTTL && l.TTL > left {
+		opts = append(opts, client.WithFullTTL(l.TTL))
+	} else {
+		l.TTL = left
+	}
+
+	l.Expires = time.Now().Add(left)
+	l.ID, err = c.Grant(ctx, left, opts...)
 	return l, err
 }
 

@@ -89,10 +89,11 @@ func (t *leaseCopies) addStoredTTL(kv *client.KeyValue) {
 }
 
 // adoptCopy adopts the lease that a source key has in the target, if an earlier process has granted it as a copy that still fits.
-func (t *leaseCopies) adoptCopy(kv *client.KeyValue, copyID uint64) {
+func (t *leaseCopies) adoptCopy(kv *client.KeyValue, copyID uint64, targetLevel int) {
 	lease, candidate := t.source[kv.Lease], t.unclaimed[copyID]
 	needsCopy := lease.IsTTLOf(kv.Key) && t.copies[kv.Lease].ID == 0
-	if needsCopy && fits(candidate.Expires, lease.Expires) {
+	hasFullTTL := candidate.TTL >= lease.TTL || targetLevel < level.CopiedFullTTL
+	if needsCopy && hasFullTTL && fits(candidate.Expires, lease.Expires) {
 		t.copies[kv.Lease] = candidate
 		delete(t.unclaimed, copyID)
 	}

@@ -10,7 +10,7 @@ import (
 
 const (
 	// minCheckpointTTL is the shortest TTL of a long lease. Shorter leases get no checkpoint, so their renewals do not
-	// write to the log. Only one that takes over the TTL of a key begins with one.
+	// write to the log. Only one that takes over the TTL of a key, or of another cluster's lease, begins with one.
 	minCheckpointTTL = timing.MinCheckpointTTL
 	// The clock is logged every fastCheckpointInterval while a lease with a TTL below slowCheckpointTTL has a checkpoint,
 	// and otherwise every slowCheckpointInterval.

@@ -26,6 +26,11 @@ var standbyBugs = []bug{
 		[]edit{{"client/mirror", `
 			+ if BUG && kv.Expiry != nil { kv.Expiry.TTL = 0 }
 			  return client.OpCopy(kv)`}}},
+	{"standby-forgets-lease-ttl", "A promoted standby renews a lease only for the time that was left when it was copied.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTTLAfterSwitchover$", wantMessage: "is renewed for"},
+		[]edit{{"client/follow", `
+			+ if BUG { l.TTL = 0 }
+			  left := min(ttl, client.MaxLeaseTTL)`}}},
 	{"mirror-misses-key-lease", "A mirror does not notice that a client renews the TTL of a key that it has copied.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorTTLBecomesLease$", wantMessage: "want the key in both clusters"},
 		[]edit{{"client/mirror", `

@@ -88,8 +88,18 @@ func checkTTL(ms uint64) error {
 	return e
 }
 
+func checkFullTTL(req *kvdpb.LeaseGrantRequest) error {
+	if req.FullTtlMs == 0 {
+		return nil
+	}
+	if req.CopyFor == nil || req.FullTtlMs < req.TtlMs {
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "full_ttl_ms requires copy_for, and must be at least ttl_ms")
+	}
+	return checkTTL(req.FullTtlMs)
+}
+
 func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) (*shard.Replica, *fsm.Outcome, error) {
-	if err := checkTTL(req.TtlMs); err != nil {
+	if err := cmp.Or(checkTTL(req.TtlMs), checkFullTTL(req)); err != nil {
 		return nil, nil, err
 	}
 	caller := s.caller(ctx)
@@ -99,6 +109,9 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	}
 
 	grant := &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Copy: req.CopyFor != nil}
+	if s.featureLevel() >= level.CopiedFullTTL {
+		grant.FullTtlMs = req.FullTtlMs
+	}
 	if err := s.admitAndSetOwner(ctx, caller, grant, req.CopyFor); err != nil {
 		return r, nil, err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 )
 
@@ -273,6 +274,8 @@ func TestTTLAfterSwitchover(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			_, from := startAtLevel(t, level.StoredTTL)
 			putTTL(t, from, "session", ttl)
+			_, err := from.KeepAlive(t.Context(), putTTL(t, from, "leased", ttl).Lease)
+			noError(t, err)
 			time.Sleep(ttl - time.Minute)
 
 			_, to := startAtLevel(t, standbyLevel)
@@ -280,16 +283,74 @@ func TestTTLAfterSwitchover(t *testing.T) {
 			defer m.stop()
 			m.awaitCopied(put(t, from, "mark", "1"))
 			wantMirroredExpiry(t, from, to, "session")
-			_, err := mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: from, WritersStopped: true})
+			wantMirroredExpiry(t, from, to, "leased")
+			_, err = mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: from, WritersStopped: true})
 			noError(t, err)
 
-			kv, err := to.Get(t.Context(), "session")
-			noError(t, err)
-			renewed, err := to.KeepAlive(t.Context(), kv.Lease)
-			noError(t, err)
-			if renewed < want || renewed > want+time.Minute {
-				t.Errorf("level %d: the key is renewed for %v, want %v or up to a minute more", standbyLevel, renewed, want)
+			for _, key := range []string{"session", "leased"} {
+				kv, err := to.Get(t.Context(), key)
+				noError(t, err)
+				renewed, err := to.KeepAlive(t.Context(), kv.Lease)
+				noError(t, err)
+				if renewed < want || renewed > want+time.Minute {
+					t.Errorf("level %d: %q is renewed for %v, want %v or up to a minute more", standbyLevel, key, renewed, want)
+				}
 			}
 		})
 	}
+}
+
+// The copy of a lease expires after its remaining time unless it is renewed, and a crash changes neither.
+func TestLeaseCopySurvivesCrash(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		for _, full := range []time.Duration{20 * time.Second, time.Hour} {
+			var ids [2]uint64
+			for i := range ids {
+				id, err := cl.Grant(t.Context(), 3*time.Second, client.CopyFor(""), client.WithFullTTL(full))
+				noError(t, err)
+				ids[i] = id
+			}
+			_, err := cl.KeepAlive(t.Context(), ids[0])
+			noError(t, err)
+			c.Crash("n1")
+			c.StartNode("n1")
+			time.Sleep(18 * time.Second)
+
+			noError(t, cl.Revoke(t.Context(), ids[0]))
+			wantLeaseCount(t, cl, 0)
+		}
+	})
+}
+
+// A full TTL needs a copy, and lies between the remaining time and the limit. Below its feature level, it is not logged.
+func TestBadFullTTL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, cl := startAtLevel(t, level.StoredTTL)
+		write := &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte("k"), TtlMs: 5000}}
+		for _, op := range []*kvdpb.TxnOp{
+			{Op: write, Version: 1, FullTtlMs: 6000},
+			{Op: write, Version: 1, TtlOwner: new(""), FullTtlMs: 4999},
+			{Op: write, Version: 1, TtlOwner: new(""), FullTtlMs: uint64(client.MaxLeaseTTL.Milliseconds()) + 1},
+			{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte("k")}}, FullTtlMs: 6000},
+		} {
+			_, err := c.KV("n1").Txn(t.Context(), &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{op}})
+			wantTexts(t, fmt.Sprint(err), "InvalidArgument", "full_ttl_ms")
+		}
+
+		for _, opts := range [][]client.GrantOption{
+			{client.WithFullTTL(time.Hour)},
+			{client.CopyFor(""), client.WithFullTTL(time.Second)},
+			{client.CopyFor(""), client.WithFullTTL(client.MaxLeaseTTL + time.Second)},
+		} {
+			if _, err := cl.Grant(t.Context(), time.Minute, opts...); !errors.Is(err, client.ErrInvalid) {
+				t.Errorf("%v: got %v, want ErrInvalid", opts, err)
+			}
+		}
+
+		id, err := cl.Grant(t.Context(), time.Minute, client.CopyFor(""), client.WithFullTTL(time.Hour))
+		noError(t, err)
+		if ttl, err := cl.KeepAlive(t.Context(), id); ttl != time.Minute {
+			t.Errorf("got %v and error %v, want a minute at level 6", ttl, err)
+		}
+	})
 }
