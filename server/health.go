@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/authz"
+	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
@@ -23,21 +24,31 @@ import (
 //   - Is it ready (GET /readyz, and gRPC's health service)? If not, clients should use
 //     another node: it is opening, stopping, or has a shard without a leader.
 
-// probeReadiness returns the result of a readiness probe.
+// probeReadiness returns the result of a readiness probe. A shard that is closed on all nodes does not fail it: clients have no
+// better node to go to, and a rolling restart cannot cost that shard a quorum.
 func (n *Node) probeReadiness() error {
-	if err := n.Ready(); err != nil || n.cfg.ReadinessCheck == nil {
+	err := n.Ready()
+	if errors.Is(err, shard.ErrShardClosed) {
+		err = nil
+	}
+	if err != nil || n.cfg.ReadinessCheck == nil {
 		return err
 	}
 	return n.cfg.ReadinessCheck()
 }
 
-// readyWarning returns the warnings that /readyz reports: a nearly full disk, certificate problems, or a mismatch with
+// readyWarning returns the warnings that /readyz reports: a closed shard, a nearly full disk, certificate problems, or a mismatch with
 // --initial-cluster. The node stays ready, so that clients can still delete keys.
 func (n *Node) readyWarning() error {
 	if !n.dataOpen.Load() {
 		return nil
 	}
-	return errors.Join(n.shardNode.DiskWarning(), n.otherClusterWarning(), n.certificateWarning())
+
+	var closed error
+	if len(n.shardNode.CorruptShards()) > 0 {
+		closed = shard.ErrShardClosed
+	}
+	return errors.Join(closed, n.shardNode.DiskWarning(), n.otherClusterWarning(), n.certificateWarning())
 }
 
 // warnings returns the warnings in the node's status. Some of them are not in readyWarning, because scripts compare the

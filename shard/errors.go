@@ -21,6 +21,8 @@ var (
 	ErrStopping = replica.ErrStopping
 	// ErrFailed means that the node's disk can no longer be trusted.
 	ErrFailed = errors.New("disk has failed")
+	// ErrShardClosed matches the result of Node.Ready if its only cause is a shard of which all replicas await repair.
+	ErrShardClosed = errors.New("a shard is closed on all nodes, and this node serves the others")
 	// ErrRebuild means that the node has stopped because its Raft log is corrupt. It rebuilds itself when it is opened again.
 	ErrRebuild = errors.New("the node has to restart to rebuild itself")
 	// ErrReplaced means that the node has stopped because a shard's leader is missing acknowledged writes.

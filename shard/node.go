@@ -158,8 +158,17 @@ func (n *Node) closeReplica(ctx context.Context, r *Replica, checkpoint bool) er
 	return err
 }
 
-// quarantineFile moves a closed replica's corrupt data file aside. If that fails, the node fails.
+// quarantineFile moves a closed replica's corrupt data file aside. If that fails, the node fails. Without evidence of disk
+// damage, it only keeps the replica closed; see suspect.go.
 func (n *Node) quarantineFile(shard uint32, cause error) error {
+	if store.MayBeSoftwareFault(cause) {
+		n.quarantine.setSuspect(shard, cause)
+		return nil
+	}
+	return n.moveFileAside(shard, cause)
+}
+
+func (n *Node) moveFileAside(shard uint32, cause error) error {
 	err := n.quarantine.add(shard, cause)
 	if err != nil {
 		n.fail(err)

@@ -155,8 +155,12 @@ func (q *quarantine) newestFile(shard uint32) (_ corruptFile, found bool) {
 }
 
 // awaitsRepair reports whether a shard's closed replica lacks its data file because it was corrupt. It checks the disk,
-// where an operator may have restored the file.
+// where an operator may have restored the file. A suspect file counts as missing.
 func (q *quarantine) awaitsRepair(shard uint32) bool {
+	if q.suspect(shard) != nil {
+		return true
+	}
+
 	newest, found := q.newestFile(shard)
 	missing := false
 	if found {

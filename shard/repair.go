@@ -8,6 +8,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -38,7 +39,9 @@ type repairer struct {
 	node          *Node
 	loadStoredMap func(context.Context) error
 	waitsOn       atomic.Pointer[error] // why the last attempt has failed, or nil
-	reverifiedAt  map[uint32]time.Time  // by shard; see reuseOwnFile
+	reverifiedAt  map[uint32]time.Time  // by shard; see reuseOwnFile and retrySuspect
+
+	closedEverywhere sync.Map // by shard: whether the last attempt has found all other replicas corrupt, too
 }
 
 // repairAll tries once to repair each corrupt replica, and calls reopen after each success. A replica that cannot be
@@ -51,10 +54,13 @@ func (rp *repairer) repairAll(ctx context.Context, reopen func()) (err error) {
 			repairErr = rp.loadStoredMap(ctx)
 		}
 		if repairErr == nil {
+			rp.closedEverywhere.Delete(shard)
 			reopen()
-			continue
+			repairErr = rp.node.quarantine.cause(shard) // the replica may have failed again
 		}
-		err = errors.Join(err, fmt.Errorf("repair shard %d: %w", shard, repairErr))
+		if repairErr != nil {
+			err = errors.Join(err, fmt.Errorf("repair shard %d: %w", shard, repairErr))
+		}
 	}
 
 	if err == nil {
@@ -99,6 +105,15 @@ func (rp *repairer) repair(ctx context.Context, shard uint32) error {
 		return err
 	}
 
+	rp.closedEverywhere.Store(shard, allCorrupt(peers))
+
+	if err := rp.verifySuspect(ctx, shard); err != nil {
+		return err
+	}
+	if n.quarantine.suspect(shard) != nil {
+		return rp.retrySuspect(shard)
+	}
+
 	// Verified replicas first. A copy of any other is still verified, but may have been in vain.
 	slices.SortStableFunc(peers, func(a, b peerIntegrity) int { return int(b.GetState() - a.GetState()) })
 	var problems []string
@@ -132,6 +147,10 @@ func (rp *repairer) repair(ctx context.Context, shard uint32) error {
 	return fmt.Errorf("waiting for an intact replica (%s)", strings.Join(problems, "; "))
 }
 
+func allCorrupt(peers []peerIntegrity) bool {
+	return !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() })
+}
+
 // otherNodes returns the other nodes with a replica of a shard.
 func (rp *repairer) otherNodes(shard uint32) (nodes []string) {
 	n := rp.node
@@ -157,7 +176,7 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 
 	var reason, nextStep string
 	switch {
-	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() }):
+	case allCorrupt(peers):
 		reason = "the shard has no intact replica"
 		nextStep = "keep this data directory, and try 'kvd accept-data-file' or restore the data from a backup"
 		if n.Map().Epoch == 0 && len(peers) == 0 { // without its map, the node knows only the peers that have connected
@@ -261,6 +280,13 @@ func (rp *repairer) problem() error {
 		err = fmt.Errorf("%w: %w", err, *waitsOn)
 	}
 	return err
+}
+
+// isClosedEverywhere reports whether no node can serve a shard whose local replica awaits repair.
+func (rp *repairer) isClosedEverywhere(shard uint32) bool {
+	stored, _ := rp.closedEverywhere.Load(shard)
+	closed, _ := stored.(bool)
+	return closed
 }
 
 // remoteFile reads a copy of a data file from another node.

@@ -57,8 +57,32 @@ func (n *Node) checkReady() error {
 		return errors.New("the node has not joined a cluster: " + *reason)
 	}
 	if err := n.repairer.problem(); err != nil {
+		if n.servesAllOpenShards() {
+			return fmt.Errorf("%w; %w", err, ErrShardClosed)
+		}
 		return err
 	}
+
+	err := n.checkReplicasExcept(nil /* closed */)
+	if err == nil {
+		n.wasReady.Store(true)
+	}
+	return err
+}
+
+// servesAllOpenShards reports whether the node serves some data, and would be ready but for shards that no node can serve.
+func (n *Node) servesAllOpenShards() bool {
+	closed := n.quarantine.pendingShards()
+	for _, shard := range closed {
+		if shard == MetaShard || !n.repairer.isClosedEverywhere(shard) {
+			return false
+		}
+	}
+	return len(closed) < len(n.Map().Shards) && n.checkReplicasExcept(closed) == nil
+}
+
+// checkReplicasExcept returns an error unless the node has all its replicas but the closed ones, and they are ready.
+func (n *Node) checkReplicasExcept(closed []uint32) error {
 	if managerErr := n.manager.problem.Load(); managerErr != nil {
 		return *managerErr
 	}
@@ -77,7 +101,7 @@ func (n *Node) checkReady() error {
 		return ErrStopping // until it closes, each node has a replica of the meta shard
 	}
 	if !n.wasReady.Load() {
-		if err := n.unfinishedReplica(m); err != nil {
+		if err := n.unfinishedReplica(m, closed); err != nil {
 			return err
 		}
 	}
@@ -95,8 +119,6 @@ func (n *Node) checkReady() error {
 		}
 		return err
 	}
-
-	n.wasReady.Store(true)
 	return nil
 }
 
@@ -145,10 +167,12 @@ func (n *Node) wrongAddressHint() string {
 
 // unfinishedReplica returns an error if a replica that the map assigns to this node is missing or does not vote yet.
 // Until it does, no other node should be restarted, because this one may have lost its disk.
-func (n *Node) unfinishedReplica(m *Map) error {
+func (n *Node) unfinishedReplica(m *Map, except []uint32) error {
 	shards := []uint32{MetaShard}
 	for _, s := range m.Shards {
-		shards = append(shards, s.Id)
+		if !slices.Contains(except, s.Id) {
+			shards = append(shards, s.Id)
+		}
 	}
 
 	joined := n.dir.identity.Load().FirstReplica > 0

@@ -517,7 +517,7 @@ func forEachDedupeBlob(tx *bbolt.Tx, fn func(client uint64, data []byte) error) 
 			return err
 		}
 		if err := fn(client, data); err != nil {
-			return fmt.Errorf("dedupe record of client %x: %w: %w", client, ErrCorrupt, err)
+			return fmt.Errorf("dedupe record of client %x: %w: %w", client, errInconsistent, err)
 		}
 		return nil
 	})

@@ -223,7 +223,7 @@ func (w *checkpointWriter) replacedRecord(key []byte, mod uint64) (rec record, e
 	}
 	if rec.modRevision != mod {
 		return record{}, fmt.Errorf("key %q: %w: it has revision %d, but the write that replaces it expected revision %d",
-			key, ErrCorrupt, rec.modRevision, mod)
+			key, errInconsistent, rec.modRevision, mod)
 	}
 	return rec, nil
 }

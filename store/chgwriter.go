@@ -164,7 +164,7 @@ func (b *changeBlockBuilder) build(k, v []byte, changes []*version) error {
 
 func (b *changeBlockBuilder) add(c change) error {
 	if b.last.key != nil && c.compare(b.last) <= 0 {
-		return fmt.Errorf("change of key %q at %d: %w: it follows %q at %d", c.key, c.rev, ErrCorrupt, b.last.key, b.last.rev)
+		return fmt.Errorf("change of key %q at %d: %w: it follows %q at %d", c.key, c.rev, errInconsistent, b.last.key, b.last.rev)
 	}
 
 	if b.block != nil {

@@ -14,6 +14,30 @@ func isDiskDamage(err error) bool {
 	return errors.Is(err, ErrCorrupt) && !errors.Is(err, errInconsistent)
 }
 
+// MayBeSoftwareFault reports whether an error for which IsCorruption is true can also occur with an intact disk. VerifyClosed tells.
+func MayBeSoftwareFault(err error) bool { return errors.Is(err, errInconsistent) }
+
+// VerifyClosed looks for disk damage in the data file cfg.Path. If there is none, it removes the hints, which the fault may
+// have affected. No store may be open at that path.
+func VerifyClosed(ctx context.Context, cfg Config) error {
+	s := newStore(cfg)
+	_, err := s.inspectClosedFile(cfg.Path, func(f *file) error { return s.findDiskDamage(ctx, f, cfg.Path, 0 /* minIndex */) })
+	if err != nil {
+		return err
+	}
+	return s.removeHints()
+}
+
+// findDiskDamage checks the pages and the records of the file at path, which must include the log entry minIndex.
+func (s *Store) findDiskDamage(ctx context.Context, f *file, path string, minIndex uint64) error {
+	disk := s.openDiskReader(f, path)
+	defer disk.close()
+	if err := f.verify(ctx, disk, allParts, noPause); err != nil {
+		return err
+	}
+	return f.checkContent(ctx, minIndex)
+}
+
 // diagnosis keeps a read that always fails from verifying the whole file each time.
 type diagnosis struct {
 	mu          sync.Mutex  // held during the verification

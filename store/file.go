@@ -221,7 +221,7 @@ func (f *file) beginReadTx() (*bbolt.Tx, error) { return f.beginTx(false /* writ
 // to the commit before, which lacks writes that are no longer in memory.
 func (f *file) beginTx(writable bool) (*bbolt.Tx, error) {
 	if f.isBroken() { // Begin would block forever
-		return nil, fmt.Errorf("%w: an earlier transaction could not read the data file", ErrCorrupt)
+		return nil, fmt.Errorf("%w: an earlier transaction could not read the data file", errInconsistent)
 	}
 
 	// Load the ID before Begin, because a concurrent commit may raise it.

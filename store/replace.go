@@ -71,14 +71,7 @@ func ReadMeta(cfg Config) (SnapshotMeta, error) {
 // includes the log entry minIndex. No store may be open at either path.
 func Reinstate(ctx context.Context, cfg Config, path string, minIndex uint64) error {
 	s := newStore(cfg)
-	return s.reinstate(path, func(f *file) error {
-		disk := s.openDiskReader(f, path)
-		defer disk.close()
-		if err := f.verify(ctx, disk, allParts, noPause); err != nil {
-			return err
-		}
-		return f.checkContent(ctx, minIndex)
-	})
+	return s.reinstate(path, func(f *file) error { return s.findDiskDamage(ctx, f, path, minIndex) })
 }
 
 // Accept is like Reinstate, but drops the sums of the pages instead of checking them. In return, the records must have no fault

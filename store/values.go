@@ -175,7 +175,7 @@ func (w *valueWriter) putInto(parent *bbolt.Bucket, key []byte, r *record) error
 	w.name = appendValueName(w.name[:0], key, r.modRevision)
 	b, err := parent.CreateBucket(w.name)
 	if err != nil {
-		return fmt.Errorf("value of key %q at %d: %w: %w", key, r.modRevision, ErrCorrupt, err)
+		return fmt.Errorf("value of key %q at %d: %w: %w", key, r.modRevision, errInconsistent, err)
 	}
 	value := r.value[:n:n]
 	checksum := binary.BigEndian.AppendUint32(nil, keyedChecksum(w.name, value))
@@ -217,7 +217,7 @@ func (w *valueWriter) drop(key []byte, r *record) error {
 
 func (w *valueWriter) wrapMissing(key []byte, r *record, err error) error {
 	if errors.Is(err, berrors.ErrBucketNotFound) {
-		err = fmt.Errorf("value of key %q at %d: %w: it is missing", key, r.modRevision, ErrCorrupt)
+		err = fmt.Errorf("value of key %q at %d: %w: it is missing", key, r.modRevision, errInconsistent)
 	}
 	return err
 }

@@ -67,6 +67,14 @@ var repairBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestPanicInRead$"}, []edit{{"store", `
 			+ if BUG { return s.fail(err) }
 			  return s.diagnose(ctx, err)`}}},
+	{"apply-fault-quarantines", "A software fault while applying an entry counts as disk damage.",
+		repairTest("TestFaultInApplyKeepsFile", "files in the quarantine"), []edit{{"shard", `
+			- if store.MayBeSoftwareFault(cause) {
+			+ if store.MayBeSoftwareFault(cause) && !BUG {`}}},
+	{"closed-shard-fails-probe", "A single node with one closed shard drops out of its load balancer.",
+		repairTest("TestLastCopy", "want SERVING"), []edit{{"shard", `
+			- if n.servesAllOpenShards() {
+			+ if n.servesAllOpenShards() && !BUG {`}}},
 	{"corrupt-write-looks-torn", "After a crash, a log forgets the last write that its scrub has found corrupt.",
 		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfLastWrite$"}, []edit{{"shard/nodelog", `
 			+ if BUG { return err }

@@ -4,15 +4,18 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"go.etcd.io/bbolt"
+	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/corrupt"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // On a single node, a corrupt file closes only its shard, also after a restart. The shard returns if the file reads correctly
@@ -25,6 +28,7 @@ func TestLastCopy(t *testing.T) {
 		for range 2 {
 			rt.awaitWarning("n1", "no intact replica", "kvd accept-data-file")
 			put(rt.t, rt.client, rt.tags[2], "v")
+			rt.awaitProbe("n1", grpc_health_v1.HealthCheckResponse_SERVING)
 			rt.Crash("n1")
 			rt.StartNode("n1")
 		}
@@ -98,6 +102,61 @@ func TestLogicalFaultKeepsServing(t *testing.T) {
 	})
 }
 
+// awaitProbe waits for a result of a node's readiness probe.
+func (rt *repairTest) awaitProbe(node string, want grpc_health_v1.HealthCheckResponse_ServingStatus) {
+	rt.t.Helper()
+	poll.Eventually(rt.t, repairTimeout, time.Second, func() error {
+		resp, err := grpc_health_v1.NewHealthClient(rt.Conn(node)).Check(rt.t.Context(), new(grpc_health_v1.HealthCheckRequest))
+		if err == nil && resp.Status != want {
+			return fmt.Errorf("%s is %v, want %v", node, resp.Status, want)
+		}
+		return err
+	})
+}
+
+// A fault that keeps replicas from applying an entry moves only a file that also has disk damage. The other shards keep serving.
+func TestFaultInApplyKeepsFile(t *testing.T) {
+	withRepairTest(t, Config{Nodes: 1}, func(rt *repairTest) {
+		keys := map[uint32]string{1: rt.tags[1] + "bad", 2: rt.tags[2] + "bad"}
+		for _, key := range keys {
+			put(rt.t, rt.client, key, "v")
+		}
+		time.Sleep(3 * time.Second)
+		rt.StopNode("n1")
+		for id, key := range keys {
+			db, err := bbolt.Open(rt.dataFile("n1", id), 0o600, nil)
+			noError(rt.t, err)
+			err = db.Update(func(tx *bbolt.Tx) error {
+				cur := tx.Bucket([]byte("cur"))
+				record := slices.Clone(cur.Get([]byte(key)))
+				record[0]++ // the format of a large value, for which the record is too short
+				return cur.Put([]byte(key), corrupt.WithOtherValue([]byte(key), record, 'w'))
+			})
+			noError(rt.t, errors.Join(err, db.Close()))
+		}
+		rt.StartNode("n1")
+		rt.WaitReady(repairTimeout, "n1")
+
+		wantMovedFiles := func(id uint32, want int) {
+			if _, err := rt.client.Put(timeoutContext(rt.t, 5*time.Second), keys[id], nil); err == nil {
+				rt.t.Fatal("got no error, want the put to fail")
+			}
+			time.Sleep(20 * time.Second)
+			if files := rt.corruptFiles("n1", id); len(files) != want {
+				rt.t.Fatalf("shard %d: got %v, want %d files in the quarantine", id, files, want)
+			}
+		}
+		wantMovedFiles(2, 0)
+		rt.awaitWarning("n1", "a bug has probably stopped it")
+		rt.awaitProbe("n1", grpc_health_v1.HealthCheckResponse_SERVING)
+
+		rt.writeAll("second")
+		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", 1)))
+		wantMovedFiles(1, 1)
+		rt.awaitProbe("n1", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+	})
+}
+
 // crowdedDisk is the configuration for crowdDisk.
 func crowdedDisk() Config { return Config{DiskSizes: map[string]int64{"n1": 400 << 20}} }
 
@@ -122,6 +181,8 @@ func TestRepairTakesSpaceOfCorruptFile(t *testing.T) {
 		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n1", 1)))
 		rt.StartNode("n1")
 		rt.awaitWarning("n1", "MiB for the copy")
+		time.Sleep(5 * time.Second)
+		rt.awaitProbe("n1", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 		if info, err := os.Stat(rt.corruptFiles("n1", 1)[0]); err != nil || info.Size() == 0 {
 			rt.t.Fatalf("got %v and error %v, want the corrupt file", info, err)
 		}

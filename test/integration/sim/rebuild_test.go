@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -352,5 +353,60 @@ func TestRebuildSurvivesCrashes(t *testing.T) {
 		}
 		rt.checkAllKeys()
 		rt.checkReplicas()
+	})
+}
+
+// The health on which the cluster has admitted a node can be outdated at once. If a second log is corrupt then, the node keeps
+// its old files, and forms no quorum with the third one.
+func TestRebuildWithOutdatedHealth(t *testing.T) {
+	var hook fileHook
+	withRepairTest(t, Config{ConfigureNode: hook.install}, func(rt *repairTest) {
+		hook.set(func(path string) {
+			if strings.Contains(path, "corrupt-log") {
+				rt.Net.Partition([]string{"n2"}, []string{"n1", "n3"})
+			}
+		})
+		rt.restartWithCorruptLogs("n1")
+		time.Sleep(repairTimeout)
+		hook.set(func(string) {})
+		rt.Crash("n2")
+		undo := rt.flipOldEntry("n2")
+		rt.Net.Heal()
+		rt.StartNode("n2")
+		time.Sleep(repairTimeout)
+
+		rt.awaitWarning("n2", "cannot rebuild itself yet")
+		if old := rt.oldFiles("n1"); len(old) != 1 {
+			rt.t.Fatalf("got %v, want the old files", old)
+		}
+
+		rt.Crash("n2")
+		noError(rt.t, undo())
+		rt.StartNode("n2")
+		rt.awaitRebuild("n1")
+		rt.checkAllKeys()
+	})
+}
+
+// Only n1 and n2 have the last writes. They survive if n1's log and n2's data file are corrupt together.
+func TestRebuildBesideClosedReplica(t *testing.T) {
+	withRepairTest(t, Config{}, func(rt *repairTest) {
+		rt.Crash("n3")
+		rt.writeAll("second")
+		rt.writeOldEntry()
+		rt.Crash("n1")
+		rt.Crash("n2")
+		undo := rt.flipOldEntry("n1")
+		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile("n2", 1)))
+		for _, node := range rt.Names() {
+			rt.StartNode(node)
+		}
+		time.Sleep(repairTimeout)
+		rt.awaitWarning("n1", "cannot rebuild itself yet", "shard 1")
+
+		rt.Crash("n1")
+		noError(rt.t, undo())
+		rt.StartNode("n1")
+		rt.awaitRepair(1, 1, "n2")
 	})
 }

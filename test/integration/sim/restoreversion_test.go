@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
@@ -8,7 +9,11 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/bbolt"
+
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/test/harness/corrupt"
 )
 
 // Import rejects a version that later puts would wrap to 0, but accepts those that a backup can contain.
@@ -72,6 +77,49 @@ func TestImportAgreesWithCheckDisk(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		if checks, err := cl.Admin().CheckDisk(t.Context()); err != nil || !checks[0].OK() {
 			t.Errorf("got %+v and error %v, want no faults", checks, err)
+		}
+	})
+}
+
+// A backup remains restorable if it has versions that Import accepted up to release 1.2.0.
+func TestRestoreCorrectsVersions(t *testing.T) {
+	const versionOffset = 17 // in a record
+	store := archive.New(archive.FolderStore(t.TempDir()))
+	var manifest *archive.Manifest
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		for _, key := range []string{"created", "modified", "modified"} {
+			put(t, cl, key, "v")
+		}
+		time.Sleep(3 * time.Second)
+		c.StopNode("n1")
+		db, err := bbolt.Open(c.dataFile("n1", 1), 0o600, nil)
+		noError(t, err)
+		for key, version := range map[string]uint64{"created": 5, "modified": 1} {
+			noError(t, db.Update(func(tx *bbolt.Tx) error {
+				cur := tx.Bucket([]byte("cur"))
+				record := slices.Clone(cur.Get([]byte(key)))
+				binary.BigEndian.PutUint64(record[versionOffset:], version)
+				return cur.Put([]byte(key), corrupt.WithOtherValue([]byte(key), record, 'w'))
+			}))
+		}
+		noError(t, db.Close())
+
+		c.StartNode("n1")
+		c.WaitReady(time.Minute, "n1")
+		if kv, err := cl.Get(t.Context(), "created"); kv.Version != 5 {
+			t.Fatalf("got %+v and error %v, want the planted version", kv, err)
+		}
+		manifest, err = store.Create(t.Context(), archive.NewClusterSource(cl), archive.CreateOptions{})
+		noError(t, err)
+	})
+
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		_, err := store.Restore(t.Context(), cl, manifest, archive.RestoreOptions{})
+		noError(t, err)
+		for key, want := range map[string]uint64{"created": 1, "modified": 2} {
+			if kv, err := cl.Get(t.Context(), key); kv.Version != want {
+				t.Errorf("got %+v and error %v, want version %d", kv, err, want)
+			}
 		}
 	})
 }
