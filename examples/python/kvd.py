@@ -163,7 +163,7 @@ class _Inconclusive(Error):
 
 
 def _canceled() -> Error:
-    return _Inconclusive("canceled", "the call was canceled")
+    return Error("canceled", "the call was canceled")
 
 
 def _connection_error(address: str, cause: Exception, connected: bool) -> Error:
