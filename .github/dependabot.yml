@@ -33,7 +33,7 @@ updates:
         versions: [">= 1.8.0"]
 
   - package-ecosystem: npm
-    directory: /examples/typescript
+    directories: [/client/typescript, /examples/typescript]
     schedule:
       interval: weekly
     groups:

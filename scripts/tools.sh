@@ -100,8 +100,9 @@ languages)
 	{ command -v mypy && command -v flake8; } >/dev/null || install_packages "mypy and flake8" mypy flake8
 	/usr/bin/python3 -c "import aiohttp, pip" 2>/dev/null || install_packages "aiohttp and pip" python3-aiohttp python3-pip
 	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
-	cd examples/typescript
-	[ node_modules/.package-lock.json -nt package-lock.json ] || npm ci
+	for package in client/typescript examples/typescript; do
+		[ "$package/node_modules/.package-lock.json" -nt "$package/package-lock.json" ] || (cd "$package" && npm ci)
+	done
 	;;
 patroni)
 	{ command -v patroni && command -v etcd && command -v etcdctl && ls /usr/lib/postgresql/*/bin/postgres && python3 -c "import consul"; } >/dev/null 2>&1 ||

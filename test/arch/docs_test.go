@@ -116,6 +116,7 @@ type repository struct {
 	files         map[string]bool // files and directories
 	declaredNames map[string]bool // declared names, also as Type.Name, pkg.Name and pkg.Type.Name
 	literals      map[string]bool // names of files, and string literals such as flags, metrics and messages
+	typeScript    string          // the source of the TypeScript client
 }
 
 // findMistakes returns everything that is wrong with a page.
@@ -275,7 +276,7 @@ var externalNames = map[string]bool{
 
 // checkNames checks the names in backticks: tests, files, identifiers, flags and metrics. Other texts, and single words
 // in lower case, are not checked.
-func checkNames(h *repository, _ page, line string) (mistakes []string) {
+func checkNames(h *repository, p page, line string) (mistakes []string) {
 	for _, m := range codeSpanPattern.FindAllStringSubmatch(line, -1) {
 		s := m[1]
 		top, _, _ := strings.Cut(s, "/")
@@ -295,7 +296,7 @@ func checkNames(h *repository, _ page, line string) (mistakes []string) {
 		case identifierPattern.MatchString(s):
 			name = strings.TrimSuffix(identifierPattern.FindString(s), "(")
 			small := name == strings.ToLower(name) || name == strings.ToUpper(name)
-			ok = h.declaredNames[name] || h.files[name] || externalNames[name] ||
+			ok = h.declaredNames[name] || h.files[name] || externalNames[name] || h.isTypeScriptName(p, name) ||
 				(small && !strings.Contains(name, ".")) || (fileName.MatchString(name) && h.literals[name])
 		}
 
@@ -304,6 +305,11 @@ func checkNames(h *repository, _ page, line string) (mistakes []string) {
 		}
 	}
 	return mistakes
+}
+
+// isTypeScriptName reports whether a page describes the TypeScript client, and that client's source has the name.
+func (h *repository) isTypeScriptName(p page, name string) bool {
+	return strings.Contains(p.path, "typescript") && regexp.MustCompile(`\b`+regexp.QuoteMeta(name)+`\b`).MatchString(h.typeScript)
 }
 
 // troubleshooting is the page with tables that start with messages of kvd.
@@ -400,7 +406,7 @@ func tableCells(line string) []string {
 }
 
 // buildDirs has the directories that builds and runs create. Their files may disappear at any time.
-var buildDirs = []string{"bin", "failures", "kvd-data", "examples/typescript/node_modules"}
+var buildDirs = []string{"bin", "failures", "kvd-data", "client/typescript/node_modules", "examples/typescript/node_modules"}
 
 // readRepository returns the repository. The tests share it, and must not change it.
 func readRepository(t *testing.T) *repository {
@@ -441,6 +447,12 @@ var loadRepository = sync.OnceValues(func() (*repository, error) {
 	if err != nil {
 		return nil, err
 	}
+	typeScript, err := os.ReadFile(filepath.Join(root, "examples", "typescript", "kvd.ts"))
+	if err != nil {
+		return nil, err
+	}
+	h.typeScript = string(typeScript)
+
 	files, err := parseSources()
 	for _, f := range files {
 		h.indexFile(f)

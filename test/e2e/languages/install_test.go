@@ -15,29 +15,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/loopback"
 )
-
-// TestInstalledTypeScript: npm installs the client with its types and without dependencies, and it passes its tests.
-func TestInstalledTypeScript(t *testing.T) {
-	source := example(t, "typescript")
-	dir := copyExamples(t, "typescript/kvd.test.ts")
-	writeFile(t, filepath.Join(dir, "package.json"), []byte(`{"type": "module"}`))
-	run(t, dir, "npm", "install", "--install-links", "--offline", "--no-audit", source)
-
-	packages := strings.Fields(run(t, dir, "npm", "ls", "--install-links", "--all", "--parseable", "--long"))
-	if want := ":kvd@" + release.Version; len(packages) != 2 || !strings.HasSuffix(packages[1], want) {
-		t.Errorf("got packages %q, want the application and %s: see examples/typescript/package.json", packages, want)
-	}
-	tools := filepath.Join(source, "node_modules")
-	run(t, dir, filepath.Join(tools, ".bin/tsc"), "--strict", "--skipLibCheck", "--target", "es2022", "--module", "nodenext",
-		"--typeRoots", filepath.Join(tools, "@types"), "--types", "node", "kvd.test.ts")
-
-	startServers(t)
-	t.Log(run(t, dir, "node", "--test-reporter=spec", "kvd.test.js"))
-}
 
 // startServers starts what the clients' own tests need, and describes it in environment variables:
 //

@@ -57,7 +57,7 @@ class FaultyProxy {
   }
 }
 
-const client = new Client(ENDPOINTS);
+const client = new Client(ENDPOINTS, { randomize: false });
 const proxied = new Client([PROXY]);
 let proxy: FaultyProxy;
 
@@ -108,7 +108,7 @@ test("invalid arguments are not retried", async ({ name }) => {
   await assert.rejects(client.put("\ud800", ""), URIError);
   await fails(client.put(name, "x".repeat(16 << 20)), "value_too_large");
   // @ts-expect-error: a revision is a number
-  await fails(client.compareAndSwap(name, "", "x"), "invalid");
+  await assert.rejects(client.compareAndSwap(name, "", "x"), TypeError);
 });
 
 test("list reads all pages, and watch continues", async ({ name }) => {
@@ -169,12 +169,14 @@ test("a request that was not sent fails immediately", { timeout: 20_000 }, async
 
   await fails(proxied.put(name, "1"), "unavailable");
   await fails(proxied.watch(name, 1).next(), "unavailable");
-  assert.equal((await new Client([PROXY, LAST_NODE]).increment(name)).number, 1);
+  assert.equal((await new Client([PROXY, LAST_NODE], { randomize: false }).increment(name)).number, 1);
 });
 
 test("TLS", async ({ name }) => {
   const secure = new Client([env("TLS_ENDPOINT")]);
   await assert.rejects(secure.increment(name), /unavailable: cannot connect.*certificate/);
+  const ownAgent = new Client([env("TLS_ENDPOINT")], { tls: { ca: readFileSync(env("TLS_CA")) } });
+  assert.equal(await ownAgent.get(name), undefined);
   globalAgent.options.ca = readFileSync(env("TLS_CA"));
   assert.equal((await secure.increment(name)).number, 1);
   assert.equal((await secure.increment(name)).number, 2);
@@ -184,9 +186,13 @@ test("a sent write is unknown if the node is gone", async (t) => {
   await proxied.get(t.name);
   proxy.listener.close();
   proxy.script = ["drop response"];
-  let now = performance.now();
-  t.mock.method(performance, "now", () => (now += 10_000));
-  await fails(proxied.increment(t.name), "outcome_unknown");
+  const result = proxied.increment(t.name, 1, { timeout: "1h" });
+  await once(proxy.listener, "close");
+
+  // The retries end before the idempotency key can expire, whatever the timeout.
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => now() + 50_000);
+  await fails(result, "outcome_unknown");
   t.mock.restoreAll();
   assert.equal((await client.get(t.name))?.text, "1");
 });
@@ -199,7 +205,7 @@ test("a sent write is unknown if its retry is denied", async ({ name }) => {
 });
 
 test("a lock is renewed past an unreachable node", async ({ name }) => {
-  await new Client([PROXY, LAST_NODE]).hold(name, 5, 0, async () => {
+  await new Client([PROXY, LAST_NODE], { randomize: false }).hold(name, 5, 0, async () => {
     proxy.default = "hang";
     await fails(client.lock(name, 30, 6), "locked");
   });

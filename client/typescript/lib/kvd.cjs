@@ -1,0 +1,1324 @@
+// Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
+
+"use strict";
+Object.defineProperty(exports, "__esModule", { value: true });
+exports.Client = exports.KvdError = void 0;
+exports.hasReason = hasReason;
+exports.bytes = bytes;
+const node_util_1 = require("node:util");
+const node_events_1 = require("node:events");
+const promises_1 = require("node:timers/promises");
+const http = require("node:http");
+const https = require("node:https");
+const node_crypto_1 = require("node:crypto");
+const node_os_1 = require("node:os");
+const node_buffer_1 = require("node:buffer");
+/**
+ * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
+ * "answer_lost", it was.
+ */
+class KvdError extends Error {
+    reason;
+    retryable;
+    /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
+    revision;
+    constructor(reason, message, retryable = false, revision) {
+        super(`${reason}: ${message}`);
+        this.reason = reason;
+        this.retryable = retryable && reason !== "answer_lost"; // the write was applied
+        this.revision = revision;
+    }
+}
+exports.KvdError = KvdError;
+/** An attempt that failed before a node could read the request. */
+class NotSentError extends KvdError {
+}
+/** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
+class InconclusiveError extends KvdError {
+}
+/** Reports whether an error is a KvdError with one of the reasons. */
+function hasReason(error, ...reasons) {
+    return error instanceof KvdError && reasons.includes(error.reason);
+}
+function isRetryable(error) {
+    return error instanceof KvdError && error.retryable;
+}
+/** Returns a rejection handler that turns one reason into undefined. */
+function ignoring(reason) {
+    return (error) => {
+        if (!hasReason(error, reason))
+            throw error;
+    };
+}
+function responseError(status, body) {
+    let error = {};
+    try {
+        error = JSON.parse(body).error ?? {};
+    }
+    catch {
+        // A proxy's errors are not JSON.
+    }
+    const { reason = "http", message = `status ${status}: ${body}`, revision } = error;
+    if ([502, 503, 504].includes(status))
+        return new KvdError(reason, message, true);
+    if (reason === "http" || [401, 403, 500].includes(status))
+        return new InconclusiveError(reason, message);
+    return new KvdError(reason, message, false, revision);
+}
+// Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
+const UNIT_MS = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
+const DURATION_PART = /(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)/gy;
+function invalid(name, value, expected) {
+    return new TypeError(`${name} is ${(0, node_util_1.inspect)(value, { depth: 0, maxStringLength: 40 })}: must be ${expected}`);
+}
+/** Returns a duration in milliseconds, which can be Infinity. */
+function toMs(name, value) {
+    if (typeof value === "number" && value >= 0)
+        return 1000 * value;
+    if (typeof value === "string" && value !== "") {
+        if (/^\d+(\.\d+)?$/.test(value))
+            return 1000 * Number(value);
+        let ms = 0;
+        let parsed = 0;
+        for (const [part, number, unit = ""] of value.matchAll(DURATION_PART)) {
+            ms += Number(number) * (UNIT_MS[unit] ?? 0);
+            parsed += part.length;
+        }
+        if (parsed === value.length)
+            return ms;
+    }
+    throw invalid(name, value, 'a number of seconds, or a duration such as "30s" or "1h30m"');
+}
+function formatMs(ms) {
+    return `${ms > 0 ? Math.max(Math.round(ms), 1) : 0}ms`;
+}
+function toDuration(name, value) {
+    const ms = toMs(name, value);
+    if (ms > Number.MAX_SAFE_INTEGER)
+        throw invalid(name, value, "a finite duration");
+    return formatMs(ms);
+}
+function toName(name, value) {
+    if (typeof value === "number" && Number.isFinite(value))
+        return String(value);
+    if (typeof value !== "string")
+        throw invalid(name, value, "a string");
+    if (/\p{Surrogate}/u.test(value))
+        throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
+    return value;
+}
+function toCount(name, value) {
+    const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value;
+    if (!Number.isSafeInteger(number) || number < 0)
+        throw invalid(name, value, "a non-negative integer");
+    return number;
+}
+function toFlag(name, value) {
+    if (typeof value !== "boolean")
+        throw invalid(name, value, "true or false");
+    return value || undefined;
+}
+/** Copies a value, so that a retry sends the same bytes even if the caller reuses its buffer. */
+function toBuffer(value) {
+    if (typeof value === "string")
+        return Buffer.from(value, "utf8");
+    if (node_util_1.types.isUint8Array(value))
+        return Buffer.from(value);
+    throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
+}
+/** Returns the value of a key, a change or a message as bytes. */
+function bytes(record) {
+    return Buffer.from(record.value_base64 ?? "", "base64");
+}
+function checkFunction(name, value) {
+    if (typeof value !== "function")
+        throw invalid(name, value, "a function");
+}
+function toFences(fences) {
+    if (!Array.isArray(fences))
+        throw invalid("fences", fences, "an array of locks");
+    return fences.map((f) => ({ lock: toName("a fence's lock", f?.lock), token: toCount("a fence's token", f.token) }));
+}
+/** The query parameter and the conversion of each option that has one. */
+const PARAMETERS = {
+    after: ["revision", (name, value) => toCount(name, value) + 1],
+    asOf: ["as-of", (name, value) => (node_util_1.types.isDate(value) ? value.toISOString() : toDuration(name, value))],
+    contains: ["contains", toName],
+    delay: ["delay", toDuration],
+    ensureTtl: ["ensure_ttl", toDuration],
+    fences: ["fence", (_, value) => toFences(value).map(({ lock, token }) => `${lock}=${token}`)],
+    initial: ["initial", toFlag],
+    keepTtl: ["keep_ttl", toFlag],
+    keysOnly: ["keys_only", toFlag],
+    lease: ["lease", toName],
+    limit: ["limit", toCount],
+    lock: ["lock", toName],
+    maxAttempts: ["max_attempts", toCount],
+    owner: ["owner", toName],
+    prev: ["prev", toFlag],
+    priority: ["priority", toCount],
+    reverse: ["reverse", toFlag],
+    revision: ["revision", toCount],
+    shared: ["shared", toFlag],
+    stale: ["stale", toFlag],
+    token: ["token", toName],
+    ttl: ["ttl", toDuration],
+    visibility: ["visibility", toDuration],
+};
+/** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
+function checkOptions(options, allowed) {
+    if (Object.prototype.toString.call(options) !== "[object Object]")
+        throw invalid("options", options, "an object");
+    for (const name of Object.keys(options)) {
+        if (!allowed.includes(name))
+            throw new TypeError(`unknown option ${(0, node_util_1.inspect)(name)}: use ${allowed.join(", ")}`);
+    }
+}
+/** Checks the options of a call, and returns those that are query parameters. */
+function toParams(options, ...allowed) {
+    checkOptions(options, [...allowed, "timeout", "signal"]);
+    const params = {};
+    for (const name of allowed) {
+        const parameter = PARAMETERS[name];
+        if (parameter && options[name] !== undefined)
+            params[parameter[0]] = parameter[1](name, options[name]);
+    }
+    return params;
+}
+/** Expands an argument that is either the options, or the value of the most common one. */
+function toOptions(argument, name) {
+    return typeof argument === "object" && argument !== null ? argument : { [name]: argument };
+}
+function rangeParams(range, allowed = ["start", "end"]) {
+    if (typeof range !== "object")
+        return { prefix: toName("the prefix", range) };
+    checkOptions(range, allowed);
+    return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toName(name, value)]));
+}
+function conditionHeaders({ ifRevision, ifExists = false }) {
+    if (ifRevision === undefined)
+        return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
+    if (ifExists)
+        throw new TypeError("ifRevision and ifExists are mutually exclusive");
+    return toCount("ifRevision", ifRevision) === 0 ? { "If-None-Match": "*" } : { "If-Match": `"${ifRevision}"` };
+}
+function toRoute(...segments) {
+    const escaped = segments.map((segment) => {
+        const name = toName("a name or ID", segment);
+        if (name === "")
+            throw invalid("a name or ID", name, "non-empty");
+        // Unescaped, "." and ".." would be relative paths.
+        return name === "." || name === ".." ? "%2E".repeat(name.length) : encodeURIComponent(name);
+    });
+    return `/v1/${escaped.join("/")}`;
+}
+function encodeTxn(then, { compares, otherwise, fences }) {
+    if (!Array.isArray(then))
+        throw invalid("the list of operations", then, "an array");
+    const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
+    return Buffer.from(JSON.stringify(txn, encodeTxnField));
+}
+function encodeTxnField(name, field) {
+    if (field === undefined)
+        return field;
+    if (name === "ttl" || name === "delay")
+        return toDuration(name, field);
+    if (["key", "prefix", "start", "end", "queue"].includes(name))
+        return toName(name, field);
+    if (name === "text" && typeof field !== "string")
+        throw invalid(name, field, "a string");
+    if (typeof field === "number")
+        return toCount(name, field);
+    if (typeof field !== "object" || field === null || !("value" in field))
+        return field;
+    return { ...field, value: undefined, value_base64: toBuffer(field.value).toString("base64") };
+}
+// Deadlines and cancellation. All times are in milliseconds, on the clock of performance.now.
+const MAX_TIMER_MS = 2 ** 31 - 1; // a longer timer fires immediately
+/** The limits that the requests of one call share. */
+class Scope {
+    waitEnd;
+    deadline;
+    signal;
+    /** Whether a request may have reached a node. */
+    wasSent = false;
+    /** Whether to keep trying while no node accepts connections. */
+    outlastsOutages = false;
+    constructor(timeoutMs, signal, waitMs = 0) {
+        if (signal !== undefined && !(signal instanceof AbortSignal))
+            throw invalid("signal", signal, "an AbortSignal");
+        this.waitEnd = performance.now() + waitMs;
+        this.deadline = this.waitEnd + timeoutMs;
+        this.signal = signal;
+        // An application typically passes one signal to all of its calls, and Node.js warns above ten listeners.
+        if (signal)
+            (0, node_events_1.setMaxListeners)(0, signal);
+    }
+    get leftMs() {
+        return Math.max(this.deadline - performance.now(), 0);
+    }
+    get waitLeftMs() {
+        return Math.max(Math.ceil(this.waitEnd - performance.now()), 0);
+    }
+    get isOver() {
+        return this.signal?.aborted || this.leftMs === 0;
+    }
+    backOff(attempt) {
+        return pause(Math.min(Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
+    }
+}
+/** Sleeps, but returns early if the signal aborts. */
+function pause(ms, signal) {
+    return (0, promises_1.setTimeout)(Math.min(Math.max(ms, 0), MAX_TIMER_MS), undefined, { signal }).catch(() => { });
+}
+/** Calls action at a time, however distant, and never early. The result cancels that. */
+function atTime(time, action) {
+    const start = () => setTimeout(check, Math.min(Math.max(time - performance.now(), 0), MAX_TIMER_MS));
+    const check = () => {
+        if (performance.now() >= time)
+            action();
+        else
+            timer = start();
+    };
+    let timer = start();
+    return () => clearTimeout(timer);
+}
+/** Calls action once a signal has aborted. The result cancels that. */
+function onAbort(signal, action) {
+    const listener = () => action(signal?.reason);
+    if (signal?.aborted)
+        listener();
+    else
+        signal?.addEventListener("abort", listener, { once: true });
+    return () => signal?.removeEventListener("abort", listener);
+}
+const ATTEMPT_TIMEOUT_MS = 5_000;
+const PROBE_INTERVAL_MS = 2_000;
+const PROBE_TIMEOUT_MS = 3_000;
+/**
+ * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
+ * names "." and ".." in a path even if they are escaped.
+ */
+class Endpoint {
+    #url;
+    #headers;
+    #agent;
+    constructor(url, headers, agent) {
+        this.#url = new URL(url);
+        this.#headers = headers;
+        this.#agent = agent;
+    }
+    /** Returns the JSON response, or undefined for status 204. */
+    async send(attempt, scope) {
+        const response = await this.open(attempt, scope);
+        const text = await readText(response);
+        try {
+            return response.statusCode === 204 ? undefined : JSON.parse(text);
+        }
+        catch (error) {
+            throw new KvdError("network", `the response is incomplete or not JSON: ${error}`, true);
+        }
+    }
+    /** The scope also limits reading the response. Its end looks like a network error. */
+    async open(attempt, scope) {
+        const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
+        const isTLS = this.#url.protocol === "https:";
+        const headers = { ...this.#headers, ...attempt.headers, "Content-Length": body?.length ?? 0 };
+        const options = { method, path: requestTarget(attempt), headers, agent: this.#agent };
+        const request = (isTLS ? https : http).request(this.#url, options);
+        const response = await new Promise((resolve, reject) => {
+            let isConnected = false;
+            let received;
+            const fail = (error) => {
+                const cause = `${this.#url.host}: ${error.message || error.code}`;
+                // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
+                const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
+                if (wasSent)
+                    reject(new KvdError("network", cause, true));
+                else
+                    reject(new NotSentError("unavailable", `cannot connect to ${cause}`, true));
+            };
+            const abandon = (why) => {
+                fail(new Error(why));
+                // The socket of a complete response is about to return to the pool.
+                if (!received?.complete)
+                    request.destroy();
+            };
+            const timeOut = () => abandon("timed out");
+            const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
+            const onConnect = () => {
+                isConnected = true;
+                cancelConnectTimer();
+                request.setTimeout(Math.ceil(silenceMs + patienceMs), timeOut);
+                request.end(body);
+                if (patienceMs > 0)
+                    request.once("close", this.#monitor(abandon));
+            };
+            request.on("socket", (socket) => {
+                if (socket.connecting)
+                    socket.once(isTLS ? "secureConnect" : "connect", onConnect);
+                else
+                    onConnect();
+            });
+            request.on("response", (response) => {
+                received = response;
+                resolve(response);
+            });
+            request.on("error", fail);
+            const cancelDeadline = atTime(scope.deadline, timeOut);
+            const ignoreSignal = onAbort(scope.signal, () => abandon("canceled"));
+            request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
+        });
+        const status = response.statusCode ?? 0;
+        if (status >= 300)
+            throw responseError(status, await readText(response));
+        return response;
+    }
+    /** Probes the node until the result is called, because a wait cannot tell a hung node from one without news. */
+    #monitor(onFailure) {
+        const controller = new AbortController();
+        const { signal } = controller;
+        const probe = async () => {
+            await pause(PROBE_INTERVAL_MS, signal);
+            while (!signal.aborted) {
+                try {
+                    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
+                }
+                catch (error) {
+                    if (isRetryable(error) && !signal.aborted)
+                        return onFailure(`the node is not ready (${error.message})`);
+                }
+                await pause(PROBE_INTERVAL_MS, signal);
+            }
+        };
+        void probe();
+        return () => controller.abort();
+    }
+}
+function requestTarget({ route, params = {} }) {
+    const pairs = Object.entries(params).flatMap(([name, values]) => [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`));
+    return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
+}
+/** The connection is reused only if the caller reads all chunks, and is closed otherwise. */
+async function* chunks(response) {
+    try {
+        yield* response.setEncoding("utf8");
+    }
+    catch (error) {
+        throw new KvdError("network", `the response is incomplete: ${error}`, true);
+    }
+}
+async function readText(response) {
+    let text = "";
+    for await (const chunk of chunks(response))
+        text += chunk;
+    return text;
+}
+const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
+const TIMEOUT_AFTER_WAIT_MS = 10_000;
+const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
+/** Chooses a node for each request, and retries on the others. */
+class Cluster {
+    endpoints;
+    #current;
+    #timeoutMs;
+    constructor(urls, options) {
+        checkOptions(options, ["token", "tls", "timeout", "randomize"]);
+        const { token, tls, timeout, randomize = true } = options;
+        if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
+            throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
+        }
+        const bearer = token?.trim() ?? "";
+        if (!/^[ -~]*$/.test(bearer))
+            throw new TypeError("the token must be one line of ASCII text");
+        if (tls)
+            checkOptions(tls, ["ca", "cert", "key"]);
+        if (tls && urls.some((url) => url.startsWith("http:")))
+            throw new TypeError("tls requires https:// endpoints");
+        const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
+        const agent = tls && new https.Agent({ ...tls, keepAlive: true, timeout: IDLE_CONNECTION_MS });
+        this.endpoints = urls.map((url) => new Endpoint(url, headers, agent));
+        this.#current = this.endpoints[randomize ? (0, node_crypto_1.randomInt)(urls.length) : 0];
+        this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
+    }
+    get current() {
+        return this.#current;
+    }
+    /** Returns the next node. Each request keeps its own position, so concurrent ones cannot make it skip a node. */
+    failOver(failed) {
+        const next = this.endpoints[(this.endpoints.indexOf(failed) + 1) % this.endpoints.length];
+        if (this.#current === failed)
+            this.#current = next;
+        return next;
+    }
+    scope({ timeout, signal } = {}, wait = 0) {
+        const waitMs = toMs("wait", wait);
+        const defaultMs = this.#timeoutMs ?? (waitMs > 0 ? TIMEOUT_AFTER_WAIT_MS : RETRY_WINDOW_MS);
+        return new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+    }
+    /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
+    async send(call, scope) {
+        const isWrite = call.method !== "GET" && !call.isRead;
+        const headers = { ...call.headers, ...(isWrite && { "Idempotency-Key": call.idempotencyKey ?? (0, node_crypto_1.randomUUID)() }) };
+        // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
+        const retryEnd = isWrite && !call.waits ? performance.now() + RETRY_WINDOW_MS : Infinity;
+        let node = this.#current;
+        let mayBeApplied = false;
+        let unreachable = 0;
+        let cause = "the call has timed out";
+        for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
+            const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
+            const wait = call.waits && { params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+            let wasSent = true;
+            try {
+                return await node.send({ ...call, headers, ...wait }, scope);
+            }
+            catch (error) {
+                if (mayBeApplied && error instanceof InconclusiveError) {
+                    throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
+                }
+                // An abandoned attempt to move a message can stop its successor when its node resumes.
+                const wasStopped = call.route.startsWith("/v1/queues/") && hasReason(error, "attempt_void");
+                if (!wasStopped && !isRetryable(error))
+                    throw error;
+                cause = error.message;
+                wasSent = !(error instanceof NotSentError);
+            }
+            finally {
+                scope.wasSent ||= wasSent;
+                scope.outlastsOutages ||= wasSent && waitMs > 0;
+            }
+            // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
+            node = this.failOver(node);
+            mayBeApplied ||= wasSent && isWrite;
+            unreachable = wasSent ? 0 : unreachable + 1;
+            if (unreachable % this.endpoints.length !== 0)
+                continue;
+            // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
+            if (!wasSent && !mayBeApplied && !scope.outlastsOutages)
+                break;
+            await scope.backOff(attempts);
+        }
+        scope.signal?.throwIfAborted();
+        if (mayBeApplied)
+            throw new KvdError("outcome_unknown", cause);
+        throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
+    }
+}
+// Waiting for a lock or a message. Cluster.send moves a request between nodes. The loops here start a new request when
+// one has ended before the caller's wait.
+const DEFAULT_LOCK_TTL = "30s";
+const CLEANUP_TIMEOUT_MS = 2_000;
+function unlockCall({ lock, token }) {
+    return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
+}
+function messageCall(queue, { id }, action, params) {
+    if (action === "ack")
+        return { method: "DELETE", route: toRoute("queues", queue, id) };
+    return { method: "POST", route: toRoute("queues", queue, id, action), params };
+}
+async function acquireLock(cluster, name, options) {
+    const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
+    const lostPlace = ["not_held", "request_expired"];
+    // Requests with the same lease and owner share one grant, so a caller's lease gets no default owner.
+    if (options.lease === undefined) {
+        params.ttl ??= DEFAULT_LOCK_TTL;
+        params.owner ??= `${(0, node_os_1.hostname)()}:${process.pid}`;
+        lostPlace.push("lease_not_found");
+    }
+    const call = { method: "POST", route: toRoute("locks", name), params };
+    const scope = cluster.scope(options, options.wait);
+    for (let isLastTry = false;; isLastTry = scope.waitLeftMs === 0) {
+        try {
+            return await waitOnce(cluster, call, scope, unlockCall);
+        }
+        catch (error) {
+            const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
+            const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
+            if (!keepsWaiting && !mayBeFree)
+                throw error;
+        }
+        await scope.backOff(0);
+    }
+}
+async function popMessage(cluster, queue, options) {
+    const params = toParams(options, "wait", "visibility", "maxAttempts");
+    const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
+    const scope = cluster.scope(options, options.wait);
+    const release = (message) => messageCall(queue, message, "release");
+    for (;;) {
+        const message = await waitOnce(cluster, call, scope, release);
+        if (message || scope.waitLeftMs === 0)
+            return message;
+        await scope.backOff(0);
+    }
+}
+/** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
+async function waitOnce(cluster, call, scope, undo) {
+    scope.signal?.throwIfAborted();
+    const keyed = { ...call, waits: true, idempotencyKey: (0, node_crypto_1.randomUUID)() };
+    try {
+        return await cluster.send(keyed, scope);
+    }
+    catch (error) {
+        if (!scope.signal?.aborted || !scope.wasSent)
+            throw error;
+    }
+    try {
+        const cleanup = new Scope(CLEANUP_TIMEOUT_MS);
+        const got = await cluster.send(keyed, cleanup);
+        if (got)
+            await cluster.send(undo(got), cleanup);
+    }
+    catch {
+        // There was no grant or delivery, or it will expire.
+    }
+    throw scope.signal.reason;
+}
+// Fractions of a claim's TTL.
+const RENEW_AFTER = 1 / 3;
+const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
+const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
+/** Renews a lock or a message, and tracks until when it is certain to be held. */
+class Claim {
+    silenceMs;
+    #cluster;
+    #renewal;
+    #ttlMs;
+    #loss;
+    #controller = new AbortController();
+    #deadline = Infinity;
+    #cancelTimer = () => { };
+    constructor(cluster, renewal, ttlMs, loss) {
+        this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+        this.#cluster = cluster;
+        this.#renewal = { ...renewal, silenceMs: this.silenceMs };
+        this.#ttlMs = ttlMs;
+        this.#loss = loss;
+    }
+    get signal() {
+        return this.#controller.signal;
+    }
+    get lost() {
+        if (performance.now() >= this.#deadline)
+            this.end();
+        return this.signal.aborted;
+    }
+    /** Starts the renewals, which continue until the claim ends. The signal interrupts only this method. */
+    async start(requested, signal) {
+        let renewed = requested;
+        if (performance.now() - requested > this.#ttlMs * RENEW_AFTER) {
+            // The TTL began at an unknown time during the wait. A renewal gives it a known start.
+            renewed = await this.#renew(new Scope(this.#ttlMs, signal));
+        }
+        void this.#keepRenewing(renewed);
+    }
+    /** Returns how much longer the claim would have been certain, which is not positive after a loss. */
+    end() {
+        const leftMs = this.#deadline - performance.now();
+        this.#deadline = -Infinity;
+        this.#cancelTimer();
+        this.#controller.abort(this.#loss);
+        return leftMs;
+    }
+    async #keepRenewing(started) {
+        // A renewal that succeeds too late does not undo a loss.
+        for (let renewed = started; !this.lost; renewed = await this.#renew(new Scope(Infinity, this.signal))) {
+            this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
+            this.#cancelTimer();
+            this.#cancelTimer = atTime(this.#deadline, () => this.end());
+            if (!this.lost)
+                await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
+        }
+    }
+    /** Returns when the successful attempt began, which is before the TTL restarted, or else -Infinity. */
+    async #renew(scope) {
+        for (let node = this.#cluster.current; !this.lost && !scope.isOver; node = this.#cluster.failOver(node)) {
+            const started = performance.now();
+            try {
+                await node.send(this.#renewal, scope);
+                return started;
+            }
+            catch (error) {
+                if (!isRetryable(error) || scope.isOver)
+                    break;
+            }
+            await scope.backOff(1);
+        }
+        return -Infinity;
+    }
+}
+async function holdLock(cluster, name, options, work) {
+    toParams(options, "ttl", "wait", "owner", "shared");
+    checkFunction("the last argument of hold", work);
+    const requested = performance.now();
+    const lock = await acquireLock(cluster, name, options);
+    const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
+    const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
+    const claim = new Claim(cluster, renewal, toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL), loss);
+    // The caller's signal tells the work to stop, but the lock is renewed until it has.
+    const stop = new AbortController();
+    const ignoreCaller = onAbort(options.signal, (reason) => stop.abort(reason));
+    onAbort(claim.signal, (reason) => stop.abort(reason));
+    let result;
+    let wasHeld;
+    try {
+        await claim.start(requested, options.signal);
+        stop.signal.throwIfAborted();
+        result = await work({
+            lock,
+            signal: stop.signal,
+            get lost() {
+                return claim.lost;
+            },
+        });
+    }
+    catch (error) {
+        // Node's own functions wrap the reason of an aborted signal.
+        throw stop.signal.aborted && error instanceof Error && error.cause === stop.signal.reason ? error.cause : error;
+    }
+    finally {
+        ignoreCaller();
+        wasHeld = await releaseClaim(cluster, lock, claim, options);
+    }
+    if (!wasHeld)
+        throw loss;
+    return result;
+}
+/** Returns whether the lock was held until now. If the release fails, the lock expires instead. */
+async function releaseClaim(cluster, lock, claim, { timeout }) {
+    const leftMs = claim.end();
+    const scope = new Scope(Math.min(Math.max(leftMs, CLEANUP_TIMEOUT_MS), cluster.scope({ timeout }).leftMs));
+    try {
+        await cluster.send({ ...unlockCall(lock), silenceMs: claim.silenceMs }, scope);
+    }
+    catch (error) {
+        if (hasReason(error, "not_held"))
+            return false;
+    }
+    return leftMs > 0;
+}
+const POP_RETRY_MS = 1_000;
+const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
+/** The messages that the application has acknowledged or returned, so that a worker does not do it again. */
+const settledMessages = new WeakSet();
+/** Runs a handler for the messages of a queue, one at a time. */
+class QueueWorker {
+    #cluster;
+    #queue;
+    #handler;
+    #stop;
+    #maxAttempts;
+    #visibilityMs;
+    #backoffMs;
+    #maxBackoffMs;
+    #onError;
+    constructor(cluster, queue, handler, options) {
+        checkFunction("the handler", handler);
+        checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
+        this.#cluster = cluster;
+        this.#queue = queue;
+        this.#handler = handler;
+        this.#stop = options.signal;
+        this.#maxAttempts = options.maxAttempts;
+        this.#visibilityMs = toMs("visibility", options.visibility ?? 30);
+        this.#backoffMs = toMs("backoff", options.backoff ?? 1);
+        this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
+        this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
+        checkFunction("onError", this.#onError);
+        if (this.#visibilityMs < 1000)
+            throw invalid("visibility", options.visibility, "at least 1 second");
+        if (this.#maxBackoffMs === Infinity)
+            throw invalid("the backoff", Infinity, "a finite duration");
+    }
+    async run() {
+        while (!this.#stop?.aborted) {
+            const requested = performance.now();
+            const message = await this.#pop();
+            if (message)
+                await this.#process(message, requested);
+        }
+    }
+    async #pop() {
+        try {
+            return await popMessage(this.#cluster, this.#queue, {
+                wait: Infinity,
+                visibility: this.#visibilityMs / 1000,
+                maxAttempts: this.#maxAttempts,
+                signal: this.#stop,
+            });
+        }
+        catch (error) {
+            if (this.#stop?.aborted)
+                return undefined;
+            if (!hasReason(error, ...TRANSIENT_REASONS))
+                throw error;
+            this.#onError(error);
+            await pause(POP_RETRY_MS, this.#stop);
+            return undefined;
+        }
+    }
+    async #process(message, requested) {
+        const renewal = messageCall(this.#queue, message, "renew", { visibility: formatMs(this.#visibilityMs) });
+        const loss = new KvdError("not_taken", `message ${message.id} was not renewed in time, or has been deleted`);
+        const claim = new Claim(this.#cluster, renewal, this.#visibilityMs, loss);
+        await claim.start(requested, this.#stop);
+        if (this.#stop?.aborted || claim.lost) {
+            claim.end();
+            return this.#settle(message, "release");
+        }
+        const job = newJob(message, claim);
+        try {
+            await this.#handler(job);
+        }
+        catch (error) {
+            claim.end();
+            if (this.#stop?.aborted)
+                return this.#settle(job, "release");
+            const delayMs = Math.min(this.#backoffMs * 2 ** Math.min(message.attempts - 1, 64), this.#maxBackoffMs);
+            await this.#settle(job, "nack", { delay: formatMs(delayMs), max_attempts: this.#maxAttempts });
+            return this.#onError(error, job);
+        }
+        claim.end();
+        await this.#settle(job, "ack");
+    }
+    /** If this fails, the message returns after its visibility timeout. */
+    async #settle(message, action, params) {
+        if (settledMessages.has(message))
+            return;
+        const scope = this.#cluster.scope();
+        scope.outlastsOutages = true;
+        try {
+            await this.#cluster.send(messageCall(this.#queue, message, action, params), scope);
+        }
+        catch (error) {
+            if (action === "ack" || !hasReason(error, "not_taken"))
+                this.#onError(error, message);
+        }
+    }
+}
+/** A handler may continue after its own ack. The renewal that then fails is not a loss. */
+function newJob(message, claim) {
+    const controller = new AbortController();
+    const job = {
+        ...message,
+        signal: controller.signal,
+        get lost() {
+            return claim.lost && !settledMessages.has(job);
+        },
+    };
+    onAbort(claim.signal, (reason) => {
+        if (!settledMessages.has(job))
+            controller.abort(reason);
+    });
+    return job;
+}
+// Watches of keys and of leaders.
+/** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
+function stoppable(options, generate) {
+    const stop = new AbortController();
+    async function* run() {
+        const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
+        const scope = new Scope(0, stop.signal, caller.leftMs);
+        const ignoreCaller = onAbort(caller.signal, () => stop.abort());
+        try {
+            for await (const item of generate(scope)) {
+                if (scope.isOver)
+                    return;
+                yield item;
+            }
+        }
+        catch (error) {
+            if (!scope.isOver)
+                throw error;
+        }
+        finally {
+            ignoreCaller();
+        }
+    }
+    const generator = run();
+    const finish = generator.return.bind(generator);
+    generator.return = (value) => {
+        stop.abort();
+        return finish(value);
+    };
+    return generator;
+}
+async function* streamChanges(cluster, params, scope) {
+    const attempt = { method: "GET", route: "/v1/watch", params };
+    let node = cluster.current;
+    for (let attempts = 1; !scope.isOver; attempts++) {
+        try {
+            // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
+            const response = await node.open(attempt, scope);
+            scope.wasSent = true;
+            // Only the last event of a revision or of the initial keys has an ID, so an incomplete group is sent again.
+            const pending = [];
+            for await (const { id, event, data } of serverSentEvents(chunks(response))) {
+                if (event === "error")
+                    break; // a permanent one recurs as a status
+                if (event === "put" || event === "delete")
+                    pending.push(JSON.parse(data));
+                if (id) {
+                    attempt.params = { ...params, initial: undefined, revision: Number(id) + 1 };
+                    yield* pending.splice(0);
+                }
+            }
+        }
+        catch (error) {
+            if (!isRetryable(error))
+                throw error;
+            scope.wasSent ||= !(error instanceof NotSentError);
+            if (!scope.wasSent && attempts === cluster.endpoints.length)
+                throw error;
+        }
+        node = cluster.failOver(node);
+        await scope.backOff(1);
+    }
+}
+async function* serverSentEvents(stream) {
+    let partial = "";
+    for await (const chunk of stream) {
+        const events = (partial + chunk).split("\n\n");
+        partial = events.pop() ?? "";
+        for (const event of events) {
+            yield Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
+        }
+    }
+}
+function firstHolder(state) {
+    return state.queue.find((ticket) => ticket.held);
+}
+async function* streamLeaders(cluster, route, scope) {
+    let holder;
+    for (;;) {
+        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
+        const leader = firstHolder(await cluster.send(call, scope));
+        scope.outlastsOutages = true;
+        const token = leader?.token ?? 0;
+        if (token !== holder)
+            yield leader;
+        holder = token;
+    }
+}
+// The reads that the client and its transactions share.
+function readKey(cluster, params, scope) {
+    return cluster.send({ method: "GET", route: "/v1/keys", params }, scope).catch(ignoring("not_found"));
+}
+/** Reads one page if there is a limit, and otherwise all. */
+async function readRange(cluster, params, scope) {
+    const read = (token) => {
+        // A token contains the revision of its snapshot.
+        const page = token ? { token, revision: undefined, "as-of": undefined } : {};
+        return cluster.send({ method: "GET", route: "/v1/keys", params: { ...params, ...page } }, scope);
+    };
+    let { kvs, revision, staleness_ms, next_token } = await read(params.token);
+    while (next_token && !params.limit) {
+        const page = await read(next_token);
+        kvs.push(...page.kvs);
+        next_token = page.next_token;
+    }
+    return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
+}
+/** One run of a transaction's function. Each read adds a comparison that its result is still current. */
+class TransactionRun {
+    compares = [];
+    acks = [];
+    #cluster;
+    #scope;
+    #reads = new Map();
+    /** A delete is undefined. */
+    #writes = new Map();
+    #queueOps = [];
+    #hasEnded = false;
+    constructor(cluster, scope) {
+        this.#cluster = cluster;
+        this.#scope = scope;
+    }
+    async get(name) {
+        const key = this.#check("the key", name);
+        if (this.#writes.has(key))
+            return this.#written(key);
+        if (!this.#reads.has(key))
+            this.#reads.set(key, this.#read(key));
+        return this.#reads.get(key);
+    }
+    async list(name) {
+        const prefix = this.#check("the prefix", name);
+        const { kvs, revision } = await readRange(this.#cluster, { prefix }, this.#scope);
+        this.compares.push({ prefix, none_newer: revision, count: kvs.length });
+        const own = [...this.#writes.keys()].filter((key) => key.startsWith(prefix));
+        const merged = [
+            ...kvs.filter(({ key }) => !this.#writes.has(key)),
+            ...own.flatMap((key) => this.#written(key) ?? []),
+        ];
+        const keyBytes = (kv) => (kv.key_base64 ? Buffer.from(kv.key_base64, "base64") : Buffer.from(kv.key));
+        return merged.sort((a, b) => keyBytes(a).compare(keyBytes(b)));
+    }
+    put(name, value, options = {}) {
+        const key = this.#check("the key", name);
+        if (Object.values(toParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
+            throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
+        }
+        // Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+        const expiry = options.keepTtl && this.#writes.has(key) ? this.#writes.get(key) : options;
+        this.#writes.set(key, { ...expiry, value: toBuffer(value) });
+    }
+    delete(key) {
+        this.#writes.set(this.#check("the key", key), undefined);
+    }
+    push(queue, value, options = {}) {
+        const delivery = toParams(options, "priority", "delay");
+        this.#queueOps.push({ push: { queue: this.#check("the queue", queue), value: toBuffer(value), ...delivery } });
+    }
+    ack(queue, message) {
+        this.#queueOps.push({
+            ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
+        });
+        this.acks.push({ queue, message });
+    }
+    /** Returns the writes. */
+    end() {
+        this.#hasEnded = true;
+        const writes = [...this.#writes].map(([key, put]) => {
+            if (!put)
+                return { delete: { key } };
+            return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
+        });
+        return [...writes, ...this.#queueOps];
+    }
+    #check(what, name) {
+        if (this.#hasEnded)
+            throw new TypeError("the transaction has ended: await all of its work within its function");
+        return toName(what, name);
+    }
+    async #read(key) {
+        const kv = await readKey(this.#cluster, { key }, this.#scope);
+        this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
+        return kv;
+    }
+    #written(key) {
+        const value = this.#writes.get(key)?.value;
+        if (!value)
+            return undefined;
+        const text = (0, node_buffer_1.isUtf8)(value) ? value.toString() : undefined;
+        return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+    }
+}
+async function runTransaction(cluster, fn, options) {
+    checkFunction("the first argument of transact", fn);
+    toParams(options, "fences");
+    const { fences = [] } = options;
+    const scope = cluster.scope(options);
+    scope.signal?.throwIfAborted();
+    let latch;
+    for (let conflicts = 0;; conflicts++) {
+        const started = performance.now();
+        const tx = new TransactionRun(cluster, scope);
+        const result = (async () => fn(tx))();
+        const [{ status }] = await Promise.allSettled([result]);
+        // An exception may stem from reads that never held together, so it counts only if they are still current.
+        const writes = tx.end();
+        const ops = status === "fulfilled" ? writes : [];
+        const acks = status === "fulfilled" ? tx.acks : [];
+        if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
+            // If this fails, the latch expires.
+            if (latch)
+                await cluster.current.send({ method: "DELETE", route: toRoute("latches", latch) }, scope).catch(() => { });
+            return result;
+        }
+        const body = encodeTxn(ops, { compares: tx.compares, fences });
+        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRead: ops.length === 0 };
+        const { succeeded } = await cluster.send(commit, scope).catch((error) => {
+            if (hasReason(error, "conflict"))
+                return { succeeded: false };
+            const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
+            throw hasTimedOut ? conflictError(conflicts) : error;
+        });
+        if (succeeded) {
+            for (const { message } of acks)
+                settledMessages.add(message);
+            return result;
+        }
+        // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
+        const tookMs = performance.now() - started;
+        for (const { queue, message } of acks) {
+            await cluster.send({ ...messageCall(queue, message, "renew"), isRead: true }, scope);
+        }
+        latch = await acquireLatch(cluster, body, tookMs, scope);
+        if (!latch)
+            await scope.backOff(conflicts);
+        scope.signal?.throwIfAborted();
+        if (scope.isOver)
+            throw conflictError(conflicts + 1);
+    }
+}
+function conflictError(conflicts) {
+    return new KvdError("conflict", `the transaction has timed out after ${conflicts} conflicts, and wrote nothing`);
+}
+/** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
+async function acquireLatch(cluster, body, tookMs, scope) {
+    const node = cluster.current;
+    const params = { expected: formatMs(tookMs) };
+    try {
+        return (await node.send({ method: "POST", route: "/v1/latches", params, body }, scope)).latch;
+    }
+    catch (error) {
+        if (isRetryable(error))
+            cluster.failOver(node);
+        return undefined;
+    }
+}
+/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+class Client {
+    #cluster;
+    /** A string as the second argument is the token. */
+    constructor(endpoints, options) {
+        this.#cluster = new Cluster(endpoints, toOptions(options, "token"));
+    }
+    /** Returns undefined if the key does not exist. */
+    async get(key, options = {}) {
+        const params = { key: toName("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+        return readKey(this.#cluster, params, this.#cluster.scope(options));
+    }
+    /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
+    async list(range, options = {}) {
+        const params = toParams(options, "revision", "asOf", "stale", "limit", "token", "reverse", "keysOnly");
+        return readRange(this.#cluster, { ...rangeParams(range), ...params }, this.#cluster.scope(options));
+    }
+    async count(range, options = {}) {
+        const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
+        return (await this.#send({ method: "GET", route: "/v1/keys", params }, options)).count;
+    }
+    /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+    async names(prefix, options = {}) {
+        const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
+        if (options.contains === undefined)
+            params.folders = true;
+        return this.#send({ method: "GET", route: "/v1/keys", params }, options);
+    }
+    /** Returns the versions of a key, newest first. */
+    async history(key, options = {}) {
+        return this.#call("GET", ["history", key], options, "limit");
+    }
+    /** A duration as the third argument is the TTL. */
+    async put(key, value, ttlOrOptions) {
+        const options = toOptions(ttlOrOptions, "ttl");
+        const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
+        return this.#write("PUT", key, params, options, toBuffer(value));
+    }
+    /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
+    async compareAndSwap(key, value, revision, ttlOrOptions) {
+        const options = toOptions(ttlOrOptions, "ttl");
+        toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
+        const ifRevision = toCount("the revision", revision);
+        return this.put(key, value, { ...options, ifRevision }).catch(ignoring("condition_failed"));
+    }
+    /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
+    async setTtl(key, ttl, options = {}) {
+        const params = { ttl: ttl === null ? "none" : toDuration("ttl", ttl), ...toParams(options, "prev", "ifRevision") };
+        return this.#write("PATCH", key, params, options).catch(ignoring("not_found"));
+    }
+    async delete(key, options = {}) {
+        return this.#write("DELETE", key, toParams(options, "fences", "prev", "ifRevision", "ifExists"), options);
+    }
+    /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+    async deleteRange(range, options = {}) {
+        const isAll = JSON.stringify(range) === '{"all":true}';
+        const params = isAll ? { all: true } : rangeParams(range);
+        if (!Object.values(params).some(Boolean))
+            throw invalid("the range", range, "a prefix, bounds or { all: true }");
+        return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
+    }
+    /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
+    async increment(key, add = 1, options = {}) {
+        if (!/^-?\d+$/.test(String(add)))
+            throw invalid("the amount", add, "an integer");
+        return this.#write("POST", key, { add: String(add), ...toParams(options, "ttl", "ensureTtl", "fences") }, options);
+    }
+    /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
+    async txn(then, options = {}) {
+        toParams(options, "compares", "otherwise", "fences");
+        return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
+    }
+    /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+    transact(fn, options = {}) {
+        return runTransaction(this.#cluster, fn, options);
+    }
+    /**
+     * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
+     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+     */
+    watch(range, afterOrOptions) {
+        const options = toOptions(afterOrOptions, "after");
+        return stoppable(options, (scope) => {
+            const keys = rangeParams(range, ["key", "start", "end"]);
+            return streamChanges(this.#cluster, { ...keys, ...toParams(options, "after", "initial", "prev") }, scope);
+        });
+    }
+    /** To hold a lock, a lease must be granted with that lock's name. */
+    async grantLease(ttl, options = {}) {
+        const params = { ttl: toDuration("ttl", ttl), ...toParams(options, "lock") };
+        return this.#send({ method: "POST", route: "/v1/leases", params }, options);
+    }
+    async renewLease(lease, options = {}) {
+        return this.#call("POST", ["leases", lease], options);
+    }
+    /** Deletes the lease's keys, and releases its locks. */
+    async revokeLease(lease, options = {}) {
+        await this.#call("DELETE", ["leases", lease], options);
+    }
+    async leaseState(lease, options = {}) {
+        return this.#call("GET", ["leases", lease], options);
+    }
+    lock(name, ttl, wait) {
+        return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
+    }
+    async renew(lock, options = {}) {
+        await this.renewLease(lock.lease, options);
+    }
+    async unlock(lock, options = {}) {
+        toParams(options);
+        await this.#send(unlockCall(lock), options);
+    }
+    hold(name, ...args) {
+        if (args.length === 3)
+            return holdLock(this.#cluster, name, { ttl: args[0], wait: args[1] }, args[2]);
+        return holdLock(this.#cluster, name, ...args);
+    }
+    async lockState(name, options = {}) {
+        return this.#call("GET", ["locks", name], options);
+    }
+    /** Returns all held locks. */
+    async locks(options = {}) {
+        const page = await this.#call("GET", ["locks"], options);
+        return page.locks;
+    }
+    /** Returns the first holder of a lock, or undefined if it has none. */
+    async leader(name, options = {}) {
+        return firstHolder(await this.lockState(name, options));
+    }
+    /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
+    observe(name, options = {}) {
+        return stoppable(options, (scope) => {
+            toParams(options);
+            return streamLeaders(this.#cluster, toRoute("locks", name), scope);
+        });
+    }
+    async push(queue, value, options = {}) {
+        await this.enqueue(queue, value, options);
+    }
+    /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+    async enqueue(queue, value, options = {}) {
+        const params = toParams(options, "priority", "delay");
+        const call = { method: "POST", route: toRoute("queues", queue), params, body: toBuffer(value) };
+        return (await this.#send(call, options)).push_id;
+    }
+    /**
+     * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+     * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+     */
+    async work(queue, handler, options = {}) {
+        await new QueueWorker(this.#cluster, queue, handler, options).run();
+    }
+    /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
+    pop(queue, waitOrOptions) {
+        return popMessage(this.#cluster, queue, toOptions(waitOrOptions, "wait"));
+    }
+    async ack(queue, message, options = {}) {
+        await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
+        settledMessages.add(message);
+    }
+    /** Returns a message to its queue, which delivers it again after the delay. */
+    async nack(queue, message, delayOrOptions) {
+        const options = toOptions(delayOrOptions, "delay");
+        await this.#send(messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts")), options);
+        settledMessages.add(message);
+    }
+    /** Returns a message to its place in the queue, without using up an attempt. */
+    async release(queue, message, options = {}) {
+        await this.#send(messageCall(queue, message, "release", toParams(options)), options);
+        settledMessages.add(message);
+    }
+    /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
+    async renewMessage(queue, message, options = {}) {
+        await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
+    }
+    /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
+    async cancelMessage(queue, pushId, options = {}) {
+        await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options);
+    }
+    /** Deletes all messages of a queue, and returns their number. */
+    async purge(queue, options = {}) {
+        const call = { method: "POST", route: toRoute("queues", queue, "purge") };
+        return (await this.#sendBulk(call, options)).purged;
+    }
+    async depth(queue, options = {}) {
+        return this.#call("GET", ["queues", queue], options);
+    }
+    /** Returns the queues that are not empty. */
+    async queues(options = {}) {
+        return this.#call("GET", ["queues"], options, "limit");
+    }
+    /** Returns a page of messages, without taking them. */
+    async messages(queue, state, options = {}) {
+        const states = ["waiting", "delayed", "taken", "dead"];
+        if (!states.includes(state))
+            throw invalid("the state", state, `one of ${states.join(", ")}`);
+        return this.#call("GET", ["queues", queue, state], options, "limit", "token");
+    }
+    /** Requeues a dead letter, and resets its attempts. */
+    async retryDead(queue, id, options = {}) {
+        await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
+    }
+    async dropDead(queue, id, options = {}) {
+        await this.#call("DELETE", ["queues", queue, "dead", id], options);
+    }
+    /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
+    async request(method, route, params = {}, body, options = {}) {
+        toParams(options);
+        const [path = "", query] = toName("the route", route).split(/\?(.*)/s);
+        if (route.includes("#"))
+            throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
+        const all = {};
+        for (const [name, value] of new URLSearchParams(query)) {
+            all[name] = name === "fence" ? [...(all.fence ?? []), value] : value;
+        }
+        for (const [name, value] of Object.entries(params)) {
+            const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
+            if (value !== undefined)
+                all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
+        }
+        const call = {
+            method: toName("the method", method).toUpperCase(),
+            route: `/v1/${path.replace(/[^!-~]+/g, encodeURIComponent)}`,
+            params: all,
+            body: body === undefined || body === null ? undefined : toBuffer(body),
+            waits: all.wait !== undefined,
+        };
+        const scope = this.#cluster.scope(options, all.wait);
+        if (scope.waitLeftMs > MAX_REQUEST_MS)
+            throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
+        return this.#cluster.send(call, scope);
+    }
+    #send(call, options) {
+        return this.#cluster.send(call, this.#cluster.scope(options));
+    }
+    /** Sends a request whose only parameters are the allowed options. */
+    #call(method, path, options, ...allowed) {
+        return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
+    }
+    #write(method, key, params, options, body) {
+        const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
+        return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+    }
+    /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
+    #sendBulk(call, options) {
+        toParams(options);
+        const scope = this.#cluster.scope(options);
+        const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+        return this.#cluster.send({ ...call, params: { ...call.params, timeout: formatMs(patienceMs) }, patienceMs }, scope);
+    }
+}
+exports.Client = Client;

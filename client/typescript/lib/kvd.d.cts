@@ -1,0 +1,474 @@
+// Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
+
+/** A number of seconds, or text such as "500ms", "1m30s" or "7d". */
+export type Duration = number | string;
+/** A string is stored as UTF-8. */
+export type Value = string | Uint8Array;
+/** A prefix, or the keys from `start` up to but excluding `end`. */
+export type KeyRange = string | {
+    start?: string;
+    end?: string;
+};
+export type ClientOptions = {
+    token?: string;
+    /** In PEM format. Without this option, the client uses `https.globalAgent`. */
+    tls?: {
+        ca?: Value;
+        cert?: Value;
+        key?: Value;
+    };
+    /** The default for `CallOptions.timeout`, except in watches. */
+    timeout?: Duration;
+    /** If false, the client starts at the first endpoint instead of a random one. */
+    randomize?: boolean;
+};
+export type CallOptions = {
+    /** Limits the call with all its retries, in addition to any `wait`. The default is 45 s, or 10 s with a wait. */
+    timeout?: Duration;
+    /** Cancels the call. A canceled write may have been applied. */
+    signal?: AbortSignal;
+};
+/** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
+export type KeyValue = {
+    key: string;
+    /** Replaces `key` if that is not UTF-8. */
+    key_base64?: string;
+    text?: string;
+    value_base64?: string;
+    create_revision?: number;
+    mod_revision: number;
+    version: number;
+    lease?: string;
+    ttl_ms?: number;
+    left_ms?: number;
+    staleness_ms?: number;
+};
+export type Change = KeyValue & {
+    type: "put" | "delete";
+    prev?: KeyValue;
+    initial?: boolean;
+    expired?: boolean;
+};
+/** Pass `revision` to `watch` to get every later change. */
+export type Listing = {
+    kvs: KeyValue[];
+    revision: number;
+    next_token?: string;
+    staleness_ms?: number;
+};
+export type KeyHistory = {
+    versions: (Change & {
+        time: string;
+    })[];
+    more: boolean;
+};
+export type Names = {
+    entries: {
+        key: string;
+        folder: boolean;
+    }[];
+    next_token?: string;
+};
+export type Written = {
+    revision: number;
+    prev?: KeyValue;
+};
+export type Deleted = Written & {
+    deleted: number;
+};
+export type ReadOptions = CallOptions & {
+    revision?: number;
+    asOf?: Date | Duration;
+    stale?: boolean;
+};
+/** `token` is the `next_token` of the previous page. */
+export type PageOptions = CallOptions & {
+    limit?: number;
+    token?: string;
+};
+export type ListOptions = ReadOptions & PageOptions & {
+    reverse?: boolean;
+    keysOnly?: boolean;
+};
+export type FenceOptions = CallOptions & {
+    fences?: Fence[];
+};
+/** A failed condition is the error "condition_failed". Revision 0 means that the key is absent. */
+export type Conditions = {
+    ifRevision?: number;
+    ifExists?: boolean;
+};
+/** Without one of these, a put makes its key permanent. */
+export type Expiry = {
+    ttl?: Duration;
+    keepTtl?: boolean;
+    lease?: string;
+};
+export type SwapOptions = FenceOptions & Expiry & {
+    prev?: boolean;
+};
+export type PutOptions = SwapOptions & Conditions;
+export type DeleteOptions = FenceOptions & Conditions & {
+    prev?: boolean;
+};
+export type TtlOptions = CallOptions & {
+    ifRevision?: number;
+    prev?: boolean;
+};
+/** `ttl` applies only to a new counter, and `ensureTtl` to any counter without a TTL. */
+export type IncrementOptions = FenceOptions & {
+    ttl?: Duration;
+    ensureTtl?: Duration;
+};
+/** A watch starts `after` a revision, with the `initial` keys, or else when it connects. */
+export type WatchOptions = CallOptions & {
+    after?: number;
+    initial?: boolean;
+    prev?: boolean;
+};
+export type Lease = {
+    lease: string;
+    ttl_s: number;
+};
+export type LeaseState = {
+    lease: string;
+    ttl_s?: number;
+    left_s: number;
+    keys?: string[];
+    locks?: string[];
+};
+export type Fence = {
+    lock: string;
+    token: number;
+    lease?: string;
+};
+export type Lock = {
+    lock: string;
+    token: number;
+    lease: string;
+};
+/** A holder of a lock, or a waiter. */
+export type Ticket = {
+    token: number;
+    held: boolean;
+    owner: string;
+    shared?: boolean;
+    lease?: string;
+    text?: string;
+};
+export type LockState = {
+    lock: string;
+    queue: Ticket[];
+    waiting: number;
+    delayed?: boolean;
+};
+/** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
+export type HoldOptions = CallOptions & {
+    ttl?: Duration;
+    wait?: Duration;
+    owner?: string;
+    shared?: boolean;
+};
+export type LockOptions = HoldOptions & {
+    lease?: string;
+};
+/** A lock that `Client.hold` renews. */
+export type HeldLock = {
+    /** Pass it as a fence to writes. */
+    readonly lock: Lock;
+    /**
+     * Aborts before the lock can expire, unless the event loop is blocked. It also aborts at the release, and with the
+     * signal that was passed to `hold`.
+     */
+    readonly signal: AbortSignal;
+    /** Reads the clock, so it is also correct while the event loop is blocked. */
+    readonly lost: boolean;
+};
+export type Message = {
+    id: string;
+    push_id?: string;
+    text?: string;
+    value_base64: string;
+    attempts: number;
+};
+/** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
+export type Job = Message & {
+    readonly signal: AbortSignal;
+    readonly lost: boolean;
+};
+export type MessageState = "waiting" | "delayed" | "taken" | "dead";
+export type Messages = {
+    messages: (Message & {
+        priority?: number;
+        since?: string;
+        due?: string;
+    })[];
+    next_token?: string;
+};
+export type Depth = {
+    waiting: number;
+    taken: number;
+    dead: number;
+    delayed?: number;
+    oldest_age_s?: number;
+};
+export type Queues = {
+    queues: (Depth & {
+        queue: string;
+    })[];
+    more: boolean;
+};
+export type Delivery = {
+    priority?: number;
+    delay?: Duration;
+};
+export type PushOptions = CallOptions & Delivery;
+export type PopOptions = CallOptions & {
+    wait?: Duration;
+    visibility?: Duration;
+    maxAttempts?: number;
+};
+export type NackOptions = CallOptions & {
+    delay?: Duration;
+    maxAttempts?: number;
+};
+export type WorkOptions = {
+    /** Stops the worker once its current job has ended. */
+    signal?: AbortSignal;
+    /** How long the job of a crashed worker stays hidden. The default is 30 s. */
+    visibility?: Duration;
+    /** After this many failures, a job becomes a dead letter. By default, there is no limit. */
+    maxAttempts?: number;
+    /** The delay after a job's first failure (1 s), which doubles up to `maxBackoff` (1 minute). */
+    backoff?: Duration;
+    maxBackoff?: Duration;
+    /** Gets the errors that the worker survives. By default, they go to `console.error`. */
+    onError?: (error: unknown, message?: Message) => void;
+};
+type TxnKey = {
+    key: string;
+} | {
+    key_base64: string;
+};
+type TxnRange = {
+    prefix: string;
+} | {
+    start: string;
+    end?: string;
+} | {
+    end: string;
+};
+type TxnValue = {
+    text: string;
+} | {
+    value: Value;
+} | {
+    value_base64: string;
+};
+type TxnMetadata = {
+    version: number;
+} | {
+    mod_revision: number;
+} | {
+    create_revision: number;
+} | {
+    lease: string;
+};
+export type Compare = (TxnKey & {
+    op?: "=" | "!=" | "<" | ">";
+} & (TxnValue | TxnMetadata)) | (TxnRange & {
+    none_newer: number;
+    count?: number;
+});
+export type Op = {
+    put: TxnKey & TxnValue & {
+        ttl?: Duration;
+        keep_ttl?: boolean;
+        lease?: string;
+        prev?: boolean;
+    };
+} | {
+    get: TxnKey;
+} | {
+    delete: (TxnKey & {
+        prev?: boolean;
+    }) | TxnRange;
+} | {
+    range: TxnRange & {
+        limit?: number;
+        reverse?: boolean;
+        keys_only?: boolean;
+        count_only?: boolean;
+    };
+} | {
+    push: {
+        queue: string;
+    } & TxnValue & Delivery;
+} | {
+    ack: {
+        queue: string;
+        id: string;
+    };
+};
+export type TxnOptions = FenceOptions & {
+    compares?: Compare[];
+    otherwise?: Op[];
+};
+export type TxnResult = {
+    succeeded: boolean;
+    revision: number;
+    results: {
+        get?: {
+            kv: KeyValue | null;
+        };
+        put?: {
+            prev?: KeyValue;
+        };
+        delete?: {
+            deleted?: number;
+            prev?: KeyValue;
+        };
+        range?: {
+            kvs?: KeyValue[];
+            count?: number;
+            more?: boolean;
+        };
+        error?: string;
+    }[];
+};
+/** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
+export type Transaction = {
+    get(key: string): Promise<KeyValue | undefined>;
+    list(prefix: string): Promise<KeyValue[]>;
+    put(key: string, value: Value, options?: Expiry): void;
+    delete(key: string): void;
+    push(queue: string, value: Value, options?: Delivery): void;
+    ack(queue: string, message: Message): void;
+};
+export type Params = Record<string, string | number | boolean | string[] | undefined>;
+/**
+ * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
+ * "answer_lost", it was.
+ */
+export declare class KvdError extends Error {
+    readonly reason: string;
+    readonly retryable: boolean;
+    /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
+    readonly revision?: number;
+    constructor(reason: string, message: string, retryable?: boolean, revision?: number);
+}
+/** Reports whether an error is a KvdError with one of the reasons. */
+export declare function hasReason(error: unknown, ...reasons: string[]): boolean;
+/** Returns the value of a key, a change or a message as bytes. */
+export declare function bytes(record: {
+    value_base64?: string;
+}): Uint8Array;
+type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
+type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
+/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+export declare class Client {
+    #private;
+    /** A string as the second argument is the token. */
+    constructor(endpoints: string[], options?: ClientOptions | string);
+    /** Returns undefined if the key does not exist. */
+    get(key: string, options?: ReadOptions): Promise<KeyValue | undefined>;
+    /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
+    list(range: KeyRange, options?: ListOptions): Promise<Listing>;
+    count(range: KeyRange, options?: ReadOptions): Promise<number>;
+    /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+    names(prefix: string, options?: PageOptions & {
+        contains?: string;
+    }): Promise<Names>;
+    /** Returns the versions of a key, newest first. */
+    history(key: string, options?: CallOptions & {
+        limit?: number;
+    }): Promise<KeyHistory>;
+    /** A duration as the third argument is the TTL. */
+    put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions): Promise<Written>;
+    /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
+    compareAndSwap(key: string, value: Value, revision: number, ttlOrOptions?: Duration | SwapOptions): Promise<Written | undefined>;
+    /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
+    setTtl(key: string, ttl: Duration | null, options?: TtlOptions): Promise<Written | undefined>;
+    delete(key: string, options?: DeleteOptions): Promise<Deleted>;
+    /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+    deleteRange(range: KeyRange | {
+        all: true;
+    }, options?: CallOptions): Promise<Deleted>;
+    /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
+    increment(key: string, add?: number | bigint, options?: IncrementOptions): Promise<{
+        number: number;
+    }>;
+    /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
+    txn(then: Op[], options?: TxnOptions): Promise<TxnResult>;
+    /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+    transact<T>(fn: TransactionBody<T>, options?: FenceOptions): Promise<T>;
+    /**
+     * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
+     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+     */
+    watch(range: KeyRange | {
+        key: string;
+    }, afterOrOptions?: number | WatchOptions): AsyncGenerator<Change>;
+    /** To hold a lock, a lease must be granted with that lock's name. */
+    grantLease(ttl: Duration, options?: CallOptions & {
+        lock?: string;
+    }): Promise<Lease>;
+    renewLease(lease: string, options?: CallOptions): Promise<Lease>;
+    /** Deletes the lease's keys, and releases its locks. */
+    revokeLease(lease: string, options?: CallOptions): Promise<void>;
+    leaseState(lease: string, options?: CallOptions): Promise<LeaseState>;
+    /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
+    lock(name: string, options?: LockOptions): Promise<Lock>;
+    lock(name: string, ttl: Duration, wait?: Duration): Promise<Lock>;
+    renew(lock: Lock, options?: CallOptions): Promise<void>;
+    unlock(lock: Lock, options?: CallOptions): Promise<void>;
+    /**
+     * Acquires a lock, renews it while work runs, and releases it. Stop working when the signal aborts. If the lock was
+     * lost, the result is a KvdError with the reason "lock_lost", or the error that work has thrown.
+     */
+    hold<T>(name: string, options: HoldOptions, work: LockedWork<T>): Promise<T>;
+    hold<T>(name: string, ttl: Duration, wait: Duration, work: LockedWork<T>): Promise<T>;
+    lockState(name: string, options?: CallOptions): Promise<LockState>;
+    /** Returns all held locks. */
+    locks(options?: CallOptions): Promise<LockState[]>;
+    /** Returns the first holder of a lock, or undefined if it has none. */
+    leader(name: string, options?: CallOptions): Promise<Ticket | undefined>;
+    /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
+    observe(name: string, options?: CallOptions): AsyncGenerator<Ticket | undefined>;
+    push(queue: string, value: Value, options?: PushOptions): Promise<void>;
+    /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+    enqueue(queue: string, value: Value, options?: PushOptions): Promise<string>;
+    /**
+     * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+     * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+     */
+    work(queue: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;
+    /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
+    pop(queue: string, waitOrOptions?: Duration | PopOptions): Promise<Message | undefined>;
+    ack(queue: string, message: Message, options?: CallOptions): Promise<void>;
+    /** Returns a message to its queue, which delivers it again after the delay. */
+    nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void>;
+    /** Returns a message to its place in the queue, without using up an attempt. */
+    release(queue: string, message: Message, options?: CallOptions): Promise<void>;
+    /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
+    renewMessage(queue: string, message: Message, options?: CallOptions & {
+        visibility?: Duration;
+    }): Promise<void>;
+    /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
+    cancelMessage(queue: string, pushId: string, options?: CallOptions): Promise<void>;
+    /** Deletes all messages of a queue, and returns their number. */
+    purge(queue: string, options?: CallOptions): Promise<number>;
+    depth(queue: string, options?: CallOptions): Promise<Depth>;
+    /** Returns the queues that are not empty. */
+    queues(options?: CallOptions & {
+        limit?: number;
+    }): Promise<Queues>;
+    /** Returns a page of messages, without taking them. */
+    messages(queue: string, state: MessageState, options?: PageOptions): Promise<Messages>;
+    /** Requeues a dead letter, and resets its attempts. */
+    retryDead(queue: string, id: string, options?: CallOptions): Promise<void>;
+    dropDead(queue: string, id: string, options?: CallOptions): Promise<void>;
+    /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
+    request<T>(method: string, route: string, params?: Params, body?: Value, options?: CallOptions): Promise<T>;
+}
+export {};

@@ -1,0 +1,17 @@
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Client, type HeldLock, hasReason } from "kvd";
+
+type Candidate = { owner: string; signal: AbortSignal; lead(held: HeldLock): Promise<void> };
+
+/** Calls lead in each term of this candidate. It must fence its writes, and end when held.signal aborts. */
+export async function campaign(client: Client, name: string, { owner, signal, lead }: Candidate): Promise<void> {
+  while (!signal.aborted) {
+    try {
+      await client.hold(name, { ttl: "10s", wait: Infinity, owner, signal }, lead);
+    } catch (error) {
+      if (error === signal.reason) return;
+      if (!hasReason(error, "lock_lost", "fenced", "unavailable", "outcome_unknown")) throw error;
+      await sleep(1000);
+    }
+  }
+}

@@ -1,0 +1,70 @@
+// Runs all recipes until SIGTERM, and prints a line for each step. The scenario in test/e2e/languages checks them.
+
+import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, type HeldLock, hasReason, type Job, type Message } from "kvd";
+import { watchConfig } from "./config.js";
+import { runJobs } from "./jobs.js";
+import { campaign } from "./leader.js";
+import { countRequest } from "./ratelimit.js";
+import { createSession, loadSession, saveSession } from "./sessions.js";
+import { transfer } from "./transfer.js";
+
+const { KVD_ENDPOINTS = "", KVD_TOKEN, KVD_CA = "", NAME = "typescript" } = process.env;
+const client = new Client(KVD_ENDPOINTS.split(","), { token: KVD_TOKEN, tls: { ca: readFileSync(KVD_CA) } });
+const stop = new AbortController();
+const { signal } = stop;
+process.once("SIGTERM", () => stop.abort());
+
+async function repeat(step: () => Promise<string>): Promise<void> {
+  while (!signal.aborted) {
+    console.log(await step());
+    await sleep(200);
+  }
+}
+
+async function visit(): Promise<string> {
+  const key = `app/sessions/${NAME}`;
+  const visits = await loadSession(client, key, 4);
+  if (visits === undefined) await createSession(client, key, "1", 4);
+  else await saveSession(client, key, String(Number(visits) + 1));
+  return "session";
+}
+
+async function perform(job: Job): Promise<void> {
+  if (job.text === "poison") throw new Error("poison");
+  if (job.text?.startsWith("slow")) await sleep(12_000);
+}
+
+function onError(error: unknown, message?: Message): void {
+  if (message && message.text !== "poison" && !hasReason(error, "not_taken")) throw error;
+}
+
+async function lead({ lock }: HeldLock): Promise<void> {
+  await client.put("app/reign", String(lock.token), { fences: [lock] });
+  console.log(`leader ${lock.token}`);
+  await sleep(300);
+}
+
+async function printLeaders(): Promise<void> {
+  for await (const leader of client.observe("app/leader", { signal })) {
+    if (leader) console.log(`observed ${leader.owner} ${leader.token}`);
+  }
+}
+
+async function printConfig(): Promise<void> {
+  for await (const config of watchConfig(client, "app/config/", signal)) {
+    console.log(`config ${config.get("app/config/version")}`);
+  }
+}
+
+const done = (job: Job) => console.log(`job ${job.text}`);
+await Promise.all([
+  repeat(visit),
+  repeat(async () => `rate ${await countRequest(client, "app/rate/shared", 5)}`),
+  repeat(() => transfer(client, "app/accounts/hot", `app/accounts/${NAME}`, 1).then(() => "transfer")),
+  runJobs(client, "jobs", { perform, done }, { visibility: 10, maxBackoff: 1, signal, onError }),
+  campaign(client, "app/leader", { owner: NAME, signal, lead }),
+  printLeaders(),
+  printConfig(),
+]);

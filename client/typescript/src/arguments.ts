@@ -1,0 +1,166 @@
+// Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
+
+import { inspect, types } from "node:util";
+import type { Conditions, Duration, Fence, KeyRange, Op, Params, TxnOptions } from "./types.js";
+
+const UNIT_MS: Record<string, number> = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
+const DURATION_PART = /(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)/gy;
+
+export function invalid(name: string, value: unknown, expected: string): TypeError {
+  return new TypeError(`${name} is ${inspect(value, { depth: 0, maxStringLength: 40 })}: must be ${expected}`);
+}
+
+/** Returns a duration in milliseconds, which can be Infinity. */
+export function toMs(name: string, value: unknown): number {
+  if (typeof value === "number" && value >= 0) return 1000 * value;
+  if (typeof value === "string" && value !== "") {
+    if (/^\d+(\.\d+)?$/.test(value)) return 1000 * Number(value);
+
+    let ms = 0;
+    let parsed = 0;
+    for (const [part, number, unit = ""] of value.matchAll(DURATION_PART)) {
+      ms += Number(number) * (UNIT_MS[unit] ?? 0);
+      parsed += part.length;
+    }
+    if (parsed === value.length) return ms;
+  }
+  throw invalid(name, value, 'a number of seconds, or a duration such as "30s" or "1h30m"');
+}
+
+export function formatMs(ms: number): string {
+  return `${ms > 0 ? Math.max(Math.round(ms), 1) : 0}ms`;
+}
+
+export function toDuration(name: string, value: unknown): string {
+  const ms = toMs(name, value);
+  if (ms > Number.MAX_SAFE_INTEGER) throw invalid(name, value, "a finite duration");
+  return formatMs(ms);
+}
+
+export function toName(name: string, value: unknown): string {
+  if (typeof value === "number" && Number.isFinite(value)) return String(value);
+  if (typeof value !== "string") throw invalid(name, value, "a string");
+  if (/\p{Surrogate}/u.test(value)) throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
+  return value;
+}
+
+export function toCount(name: string, value: unknown): number {
+  const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : (value as number);
+  if (!Number.isSafeInteger(number) || number < 0) throw invalid(name, value, "a non-negative integer");
+  return number;
+}
+
+function toFlag(name: string, value: unknown): true | undefined {
+  if (typeof value !== "boolean") throw invalid(name, value, "true or false");
+  return value || undefined;
+}
+
+/** Copies a value, so that a retry sends the same bytes even if the caller reuses its buffer. */
+export function toBuffer(value: unknown): Buffer {
+  if (typeof value === "string") return Buffer.from(value, "utf8");
+  if (types.isUint8Array(value)) return Buffer.from(value);
+  throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
+}
+
+/** Returns the value of a key, a change or a message as bytes. */
+export function bytes(record: { value_base64?: string }): Uint8Array {
+  return Buffer.from(record.value_base64 ?? "", "base64");
+}
+
+export function checkFunction(name: string, value: unknown): void {
+  if (typeof value !== "function") throw invalid(name, value, "a function");
+}
+
+function toFences(fences: unknown): Fence[] {
+  if (!Array.isArray(fences)) throw invalid("fences", fences, "an array of locks");
+  return fences.map((f) => ({ lock: toName("a fence's lock", f?.lock), token: toCount("a fence's token", f.token) }));
+}
+
+/** The query parameter and the conversion of each option that has one. */
+const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Params[string]]> = {
+  after: ["revision", (name, value) => toCount(name, value) + 1],
+  asOf: ["as-of", (name, value) => (types.isDate(value) ? value.toISOString() : toDuration(name, value))],
+  contains: ["contains", toName],
+  delay: ["delay", toDuration],
+  ensureTtl: ["ensure_ttl", toDuration],
+  fences: ["fence", (_, value) => toFences(value).map(({ lock, token }) => `${lock}=${token}`)],
+  initial: ["initial", toFlag],
+  keepTtl: ["keep_ttl", toFlag],
+  keysOnly: ["keys_only", toFlag],
+  lease: ["lease", toName],
+  limit: ["limit", toCount],
+  lock: ["lock", toName],
+  maxAttempts: ["max_attempts", toCount],
+  owner: ["owner", toName],
+  prev: ["prev", toFlag],
+  priority: ["priority", toCount],
+  reverse: ["reverse", toFlag],
+  revision: ["revision", toCount],
+  shared: ["shared", toFlag],
+  stale: ["stale", toFlag],
+  token: ["token", toName],
+  ttl: ["ttl", toDuration],
+  visibility: ["visibility", toDuration],
+};
+
+/** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
+export function checkOptions(options: unknown, allowed: string[]): void {
+  if (Object.prototype.toString.call(options) !== "[object Object]") throw invalid("options", options, "an object");
+  for (const name of Object.keys(options as object)) {
+    if (!allowed.includes(name)) throw new TypeError(`unknown option ${inspect(name)}: use ${allowed.join(", ")}`);
+  }
+}
+
+/** Checks the options of a call, and returns those that are query parameters. */
+export function toParams<T extends object>(options: T, ...allowed: (keyof T & string)[]): Params {
+  checkOptions(options, [...allowed, "timeout", "signal"]);
+  const params: Params = {};
+  for (const name of allowed) {
+    const parameter = PARAMETERS[name];
+    if (parameter && options[name] !== undefined) params[parameter[0]] = parameter[1](name, options[name]);
+  }
+  return params;
+}
+
+/** Expands an argument that is either the options, or the value of the most common one. */
+export function toOptions<T extends object>(argument: T | Duration | undefined, name: keyof T): T {
+  return typeof argument === "object" && argument !== null ? argument : ({ [name]: argument } as T);
+}
+
+export function rangeParams(range: KeyRange | { key: string }, allowed = ["start", "end"]): Params {
+  if (typeof range !== "object") return { prefix: toName("the prefix", range) };
+  checkOptions(range, allowed);
+  return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toName(name, value)]));
+}
+
+export function conditionHeaders({ ifRevision, ifExists = false }: Conditions): Record<string, string> {
+  if (ifRevision === undefined) return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
+  if (ifExists) throw new TypeError("ifRevision and ifExists are mutually exclusive");
+  return toCount("ifRevision", ifRevision) === 0 ? { "If-None-Match": "*" } : { "If-Match": `"${ifRevision}"` };
+}
+
+export function toRoute(...segments: string[]): string {
+  const escaped = segments.map((segment) => {
+    const name = toName("a name or ID", segment);
+    if (name === "") throw invalid("a name or ID", name, "non-empty");
+    // Unescaped, "." and ".." would be relative paths.
+    return name === "." || name === ".." ? "%2E".repeat(name.length) : encodeURIComponent(name);
+  });
+  return `/v1/${escaped.join("/")}`;
+}
+
+export function encodeTxn(then: Op[], { compares, otherwise, fences }: TxnOptions): Buffer {
+  if (!Array.isArray(then)) throw invalid("the list of operations", then, "an array");
+  const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
+  return Buffer.from(JSON.stringify(txn, encodeTxnField));
+}
+
+function encodeTxnField(name: string, field: unknown): unknown {
+  if (field === undefined) return field;
+  if (name === "ttl" || name === "delay") return toDuration(name, field);
+  if (["key", "prefix", "start", "end", "queue"].includes(name)) return toName(name, field);
+  if (name === "text" && typeof field !== "string") throw invalid(name, field, "a string");
+  if (typeof field === "number") return toCount(name, field);
+  if (typeof field !== "object" || field === null || !("value" in field)) return field;
+  return { ...field, value: undefined, value_base64: toBuffer(field.value).toString("base64") };
+}

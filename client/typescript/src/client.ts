@@ -1,0 +1,391 @@
+import {
+  conditionHeaders,
+  encodeTxn,
+  formatMs,
+  invalid,
+  rangeParams,
+  toBuffer,
+  toCount,
+  toDuration,
+  toName,
+  toOptions,
+  toParams,
+  toRoute,
+} from "./arguments.js";
+import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
+import { ignoring } from "./errors.js";
+import { holdLock, type LockedWork } from "./hold.js";
+import { readKey, readRange } from "./reads.js";
+import { firstHolder, stoppable, streamChanges, streamLeaders } from "./streams.js";
+import { runTransaction, type TransactionBody } from "./transact.js";
+import type {
+  CallOptions,
+  Change,
+  ClientOptions,
+  Deleted,
+  DeleteOptions,
+  Depth,
+  Duration,
+  FenceOptions,
+  HoldOptions,
+  IncrementOptions,
+  Job,
+  KeyHistory,
+  KeyRange,
+  KeyValue,
+  Lease,
+  LeaseState,
+  Listing,
+  ListOptions,
+  Lock,
+  LockOptions,
+  LockState,
+  Message,
+  MessageState,
+  Messages,
+  NackOptions,
+  Names,
+  Op,
+  PageOptions,
+  Params,
+  PopOptions,
+  PushOptions,
+  PutOptions,
+  Queues,
+  ReadOptions,
+  SwapOptions,
+  Ticket,
+  TtlOptions,
+  TxnOptions,
+  TxnResult,
+  Value,
+  WatchOptions,
+  WorkOptions,
+  Written,
+} from "./types.js";
+import { acquireLock, messageCall, popMessage, unlockCall } from "./waits.js";
+import { QueueWorker, settledMessages } from "./worker.js";
+
+/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+export class Client {
+  readonly #cluster: Cluster;
+
+  /** A string as the second argument is the token. */
+  constructor(endpoints: string[], options?: ClientOptions | string) {
+    this.#cluster = new Cluster(endpoints, toOptions<ClientOptions>(options, "token"));
+  }
+
+  /** Returns undefined if the key does not exist. */
+  async get(key: string, options: ReadOptions = {}): Promise<KeyValue | undefined> {
+    const params = { key: toName("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+    return readKey(this.#cluster, params, this.#cluster.scope(options));
+  }
+
+  /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
+  async list(range: KeyRange, options: ListOptions = {}): Promise<Listing> {
+    const params = toParams(options, "revision", "asOf", "stale", "limit", "token", "reverse", "keysOnly");
+    return readRange(this.#cluster, { ...rangeParams(range), ...params }, this.#cluster.scope(options));
+  }
+
+  async count(range: KeyRange, options: ReadOptions = {}): Promise<number> {
+    const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
+    return (await this.#send<{ count: number }>({ method: "GET", route: "/v1/keys", params }, options)).count;
+  }
+
+  /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+  async names(prefix: string, options: PageOptions & { contains?: string } = {}): Promise<Names> {
+    const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
+    if (options.contains === undefined) params.folders = true;
+    return this.#send({ method: "GET", route: "/v1/keys", params }, options);
+  }
+
+  /** Returns the versions of a key, newest first. */
+  async history(key: string, options: CallOptions & { limit?: number } = {}): Promise<KeyHistory> {
+    return this.#call("GET", ["history", key], options, "limit");
+  }
+
+  /** A duration as the third argument is the TTL. */
+  async put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions): Promise<Written> {
+    const options = toOptions<PutOptions>(ttlOrOptions, "ttl");
+    const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
+    return this.#write("PUT", key, params, options, toBuffer(value));
+  }
+
+  /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
+  async compareAndSwap(
+    key: string,
+    value: Value,
+    revision: number,
+    ttlOrOptions?: Duration | SwapOptions,
+  ): Promise<Written | undefined> {
+    const options = toOptions<SwapOptions>(ttlOrOptions, "ttl");
+    toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
+    const ifRevision = toCount("the revision", revision);
+    return this.put(key, value, { ...options, ifRevision }).catch(ignoring("condition_failed"));
+  }
+
+  /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
+  async setTtl(key: string, ttl: Duration | null, options: TtlOptions = {}): Promise<Written | undefined> {
+    const params = { ttl: ttl === null ? "none" : toDuration("ttl", ttl), ...toParams(options, "prev", "ifRevision") };
+    return this.#write<Written>("PATCH", key, params, options).catch(ignoring("not_found"));
+  }
+
+  async delete(key: string, options: DeleteOptions = {}): Promise<Deleted> {
+    return this.#write("DELETE", key, toParams(options, "fences", "prev", "ifRevision", "ifExists"), options);
+  }
+
+  /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+  async deleteRange(range: KeyRange | { all: true }, options: CallOptions = {}): Promise<Deleted> {
+    const isAll = JSON.stringify(range) === '{"all":true}';
+    const params = isAll ? { all: true } : rangeParams(range as KeyRange);
+    if (!Object.values(params).some(Boolean)) throw invalid("the range", range, "a prefix, bounds or { all: true }");
+    return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
+  }
+
+  /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
+  async increment(key: string, add: number | bigint = 1, options: IncrementOptions = {}): Promise<{ number: number }> {
+    if (!/^-?\d+$/.test(String(add))) throw invalid("the amount", add, "an integer");
+    return this.#write("POST", key, { add: String(add), ...toParams(options, "ttl", "ensureTtl", "fences") }, options);
+  }
+
+  /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
+  async txn(then: Op[], options: TxnOptions = {}): Promise<TxnResult> {
+    toParams(options, "compares", "otherwise", "fences");
+    return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
+  }
+
+  /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+  transact<T>(fn: TransactionBody<T>, options: FenceOptions = {}): Promise<T> {
+    return runTransaction(this.#cluster, fn, options);
+  }
+
+  /**
+   * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
+   * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+   */
+  watch(range: KeyRange | { key: string }, afterOrOptions?: number | WatchOptions): AsyncGenerator<Change> {
+    const options = toOptions<WatchOptions>(afterOrOptions, "after");
+    return stoppable(options, (scope) => {
+      const keys = rangeParams(range, ["key", "start", "end"]);
+      return streamChanges(this.#cluster, { ...keys, ...toParams(options, "after", "initial", "prev") }, scope);
+    });
+  }
+
+  /** To hold a lock, a lease must be granted with that lock's name. */
+  async grantLease(ttl: Duration, options: CallOptions & { lock?: string } = {}): Promise<Lease> {
+    const params = { ttl: toDuration("ttl", ttl), ...toParams(options, "lock") };
+    return this.#send({ method: "POST", route: "/v1/leases", params }, options);
+  }
+
+  async renewLease(lease: string, options: CallOptions = {}): Promise<Lease> {
+    return this.#call("POST", ["leases", lease], options);
+  }
+
+  /** Deletes the lease's keys, and releases its locks. */
+  async revokeLease(lease: string, options: CallOptions = {}): Promise<void> {
+    await this.#call("DELETE", ["leases", lease], options);
+  }
+
+  async leaseState(lease: string, options: CallOptions = {}): Promise<LeaseState> {
+    return this.#call("GET", ["leases", lease], options);
+  }
+
+  /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
+  lock(name: string, options?: LockOptions): Promise<Lock>;
+  lock(name: string, ttl: Duration, wait?: Duration): Promise<Lock>;
+  lock(name: string, ttl?: Duration | LockOptions, wait?: Duration): Promise<Lock> {
+    return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
+  }
+
+  async renew(lock: Lock, options: CallOptions = {}): Promise<void> {
+    await this.renewLease(lock.lease, options);
+  }
+
+  async unlock(lock: Lock, options: CallOptions = {}): Promise<void> {
+    toParams(options);
+    await this.#send(unlockCall(lock), options);
+  }
+
+  /**
+   * Acquires a lock, renews it while work runs, and releases it. Stop working when the signal aborts. If the lock was
+   * lost, the result is a KvdError with the reason "lock_lost", or the error that work has thrown.
+   */
+  hold<T>(name: string, options: HoldOptions, work: LockedWork<T>): Promise<T>;
+  hold<T>(name: string, ttl: Duration, wait: Duration, work: LockedWork<T>): Promise<T>;
+  hold<T>(name: string, ...args: [HoldOptions, LockedWork<T>] | [Duration, Duration, LockedWork<T>]): Promise<T> {
+    if (args.length === 3) return holdLock(this.#cluster, name, { ttl: args[0], wait: args[1] }, args[2]);
+    return holdLock(this.#cluster, name, ...args);
+  }
+
+  async lockState(name: string, options: CallOptions = {}): Promise<LockState> {
+    return this.#call("GET", ["locks", name], options);
+  }
+
+  /** Returns all held locks. */
+  async locks(options: CallOptions = {}): Promise<LockState[]> {
+    const page: { locks: LockState[] } = await this.#call("GET", ["locks"], options);
+    return page.locks;
+  }
+
+  /** Returns the first holder of a lock, or undefined if it has none. */
+  async leader(name: string, options: CallOptions = {}): Promise<Ticket | undefined> {
+    return firstHolder(await this.lockState(name, options));
+  }
+
+  /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
+  observe(name: string, options: CallOptions = {}): AsyncGenerator<Ticket | undefined> {
+    return stoppable(options, (scope) => {
+      toParams(options);
+      return streamLeaders(this.#cluster, toRoute("locks", name), scope);
+    });
+  }
+
+  async push(queue: string, value: Value, options: PushOptions = {}): Promise<void> {
+    await this.enqueue(queue, value, options);
+  }
+
+  /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+  async enqueue(queue: string, value: Value, options: PushOptions = {}): Promise<string> {
+    const params = toParams(options, "priority", "delay");
+    const call = { method: "POST", route: toRoute("queues", queue), params, body: toBuffer(value) };
+    return (await this.#send<{ push_id: string }>(call, options)).push_id;
+  }
+
+  /**
+   * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+   * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+   */
+  async work(queue: string, handler: (job: Job) => unknown, options: WorkOptions = {}): Promise<void> {
+    await new QueueWorker(this.#cluster, queue, handler, options).run();
+  }
+
+  /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
+  pop(queue: string, waitOrOptions?: Duration | PopOptions): Promise<Message | undefined> {
+    return popMessage(this.#cluster, queue, toOptions<PopOptions>(waitOrOptions, "wait"));
+  }
+
+  async ack(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+    await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
+    settledMessages.add(message);
+  }
+
+  /** Returns a message to its queue, which delivers it again after the delay. */
+  async nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void> {
+    const options = toOptions<NackOptions>(delayOrOptions, "delay");
+    await this.#send(messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts")), options);
+    settledMessages.add(message);
+  }
+
+  /** Returns a message to its place in the queue, without using up an attempt. */
+  async release(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+    await this.#send(messageCall(queue, message, "release", toParams(options)), options);
+    settledMessages.add(message);
+  }
+
+  /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
+  async renewMessage(
+    queue: string,
+    message: Message,
+    options: CallOptions & { visibility?: Duration } = {},
+  ): Promise<void> {
+    await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
+  }
+
+  /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
+  async cancelMessage(queue: string, pushId: string, options: CallOptions = {}): Promise<void> {
+    await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options);
+  }
+
+  /** Deletes all messages of a queue, and returns their number. */
+  async purge(queue: string, options: CallOptions = {}): Promise<number> {
+    const call = { method: "POST", route: toRoute("queues", queue, "purge") };
+    return (await this.#sendBulk<{ purged: number }>(call, options)).purged;
+  }
+
+  async depth(queue: string, options: CallOptions = {}): Promise<Depth> {
+    return this.#call("GET", ["queues", queue], options);
+  }
+
+  /** Returns the queues that are not empty. */
+  async queues(options: CallOptions & { limit?: number } = {}): Promise<Queues> {
+    return this.#call("GET", ["queues"], options, "limit");
+  }
+
+  /** Returns a page of messages, without taking them. */
+  async messages(queue: string, state: MessageState, options: PageOptions = {}): Promise<Messages> {
+    const states = ["waiting", "delayed", "taken", "dead"];
+    if (!states.includes(state)) throw invalid("the state", state, `one of ${states.join(", ")}`);
+    return this.#call("GET", ["queues", queue, state], options, "limit", "token");
+  }
+
+  /** Requeues a dead letter, and resets its attempts. */
+  async retryDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
+    await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
+  }
+
+  async dropDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
+    await this.#call("DELETE", ["queues", queue, "dead", id], options);
+  }
+
+  /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
+  async request<T>(
+    method: string,
+    route: string,
+    params: Params = {},
+    body?: Value,
+    options: CallOptions = {},
+  ): Promise<T> {
+    toParams(options);
+    const [path = "", query] = toName("the route", route).split(/\?(.*)/s);
+    if (route.includes("#")) throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
+    const all: Params = {};
+    for (const [name, value] of new URLSearchParams(query)) {
+      all[name] = name === "fence" ? [...((all.fence as string[]) ?? []), value] : value;
+    }
+    for (const [name, value] of Object.entries(params)) {
+      const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
+      if (value !== undefined) all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
+    }
+
+    const call = {
+      method: toName("the method", method).toUpperCase(),
+      route: `/v1/${path.replace(/[^!-~]+/g, encodeURIComponent)}`,
+      params: all,
+      body: body === undefined || body === null ? undefined : toBuffer(body),
+      waits: all.wait !== undefined,
+    };
+    const scope = this.#cluster.scope(options, all.wait as Duration | undefined);
+    if (scope.waitLeftMs > MAX_REQUEST_MS) throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
+    return this.#cluster.send(call, scope);
+  }
+
+  #send<T>(call: Call, options: CallOptions): Promise<T> {
+    return this.#cluster.send(call, this.#cluster.scope(options));
+  }
+
+  /** Sends a request whose only parameters are the allowed options. */
+  #call<T, O extends CallOptions>(
+    method: string,
+    path: string[],
+    options: O,
+    ...allowed: (keyof O & string)[]
+  ): Promise<T> {
+    return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
+  }
+
+  #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
+    const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
+    return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+  }
+
+  /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
+  #sendBulk<T>(call: Call, options: CallOptions): Promise<T> {
+    toParams(options);
+    const scope = this.#cluster.scope(options);
+    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+    return this.#cluster.send(
+      { ...call, params: { ...call.params, timeout: formatMs(patienceMs) }, patienceMs },
+      scope,
+    );
+  }
+}

@@ -1,0 +1,53 @@
+/**
+ * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
+ * "answer_lost", it was.
+ */
+export class KvdError extends Error {
+  readonly reason: string;
+  readonly retryable: boolean;
+  /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
+  readonly revision?: number;
+
+  constructor(reason: string, message: string, retryable = false, revision?: number) {
+    super(`${reason}: ${message}`);
+    this.reason = reason;
+    this.retryable = retryable && reason !== "answer_lost"; // the write was applied
+    this.revision = revision;
+  }
+}
+
+/** An attempt that failed before a node could read the request. */
+export class NotSentError extends KvdError {}
+
+/** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
+export class InconclusiveError extends KvdError {}
+
+/** Reports whether an error is a KvdError with one of the reasons. */
+export function hasReason(error: unknown, ...reasons: string[]): boolean {
+  return error instanceof KvdError && reasons.includes(error.reason);
+}
+
+export function isRetryable(error: unknown): error is KvdError {
+  return error instanceof KvdError && error.retryable;
+}
+
+/** Returns a rejection handler that turns one reason into undefined. */
+export function ignoring(reason: string): (error: unknown) => undefined {
+  return (error) => {
+    if (!hasReason(error, reason)) throw error;
+  };
+}
+
+export function responseError(status: number, body: string): KvdError {
+  let error: { reason?: string; message?: string; revision?: number } = {};
+  try {
+    error = JSON.parse(body).error ?? {};
+  } catch {
+    // A proxy's errors are not JSON.
+  }
+
+  const { reason = "http", message = `status ${status}: ${body}`, revision } = error;
+  if ([502, 503, 504].includes(status)) return new KvdError(reason, message, true);
+  if (reason === "http" || [401, 403, 500].includes(status)) return new InconclusiveError(reason, message);
+  return new KvdError(reason, message, false, revision);
+}

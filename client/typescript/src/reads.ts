@@ -1,0 +1,27 @@
+// The reads that the client and its transactions share.
+
+import type { Cluster } from "./cluster.js";
+import { ignoring } from "./errors.js";
+import type { Scope } from "./scope.js";
+import type { KeyValue, Listing, Params } from "./types.js";
+
+export function readKey(cluster: Cluster, params: Params, scope: Scope): Promise<KeyValue | undefined> {
+  return cluster.send<KeyValue>({ method: "GET", route: "/v1/keys", params }, scope).catch(ignoring("not_found"));
+}
+
+/** Reads one page if there is a limit, and otherwise all. */
+export async function readRange(cluster: Cluster, params: Params, scope: Scope): Promise<Listing> {
+  const read = (token: Params[string]) => {
+    // A token contains the revision of its snapshot.
+    const page = token ? { token, revision: undefined, "as-of": undefined } : {};
+    return cluster.send<Listing>({ method: "GET", route: "/v1/keys", params: { ...params, ...page } }, scope);
+  };
+
+  let { kvs, revision, staleness_ms, next_token } = await read(params.token);
+  while (next_token && !params.limit) {
+    const page = await read(next_token);
+    kvs.push(...page.kvs);
+    next_token = page.next_token;
+  }
+  return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
+}

@@ -1,0 +1,99 @@
+// Watches of keys and of leaders.
+
+import { toMs } from "./arguments.js";
+import type { Cluster } from "./cluster.js";
+import { chunks } from "./endpoint.js";
+import { isRetryable, NotSentError } from "./errors.js";
+import { onAbort, Scope } from "./scope.js";
+import type { CallOptions, Change, LockState, Params, Ticket } from "./types.js";
+
+/** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
+export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => AsyncGenerator<T>): AsyncGenerator<T> {
+  const stop = new AbortController();
+  async function* run(): AsyncGenerator<T> {
+    const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
+    const scope = new Scope(0, stop.signal, caller.leftMs);
+    const ignoreCaller = onAbort(caller.signal, () => stop.abort());
+    try {
+      for await (const item of generate(scope)) {
+        if (scope.isOver) return;
+        yield item;
+      }
+    } catch (error) {
+      if (!scope.isOver) throw error;
+    } finally {
+      ignoreCaller();
+    }
+  }
+
+  const generator = run();
+  const finish = generator.return.bind(generator);
+  generator.return = (value) => {
+    stop.abort();
+    return finish(value);
+  };
+  return generator;
+}
+
+export async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
+  const attempt = { method: "GET", route: "/v1/watch", params };
+  let node = cluster.current;
+  for (let attempts = 1; !scope.isOver; attempts++) {
+    try {
+      // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
+      const response = await node.open(attempt, scope);
+      scope.wasSent = true;
+
+      // Only the last event of a revision or of the initial keys has an ID, so an incomplete group is sent again.
+      const pending: Change[] = [];
+      for await (const { id, event, data } of serverSentEvents(chunks(response))) {
+        if (event === "error") break; // a permanent one recurs as a status
+        if (event === "put" || event === "delete") pending.push(JSON.parse(data));
+        if (id) {
+          attempt.params = { ...params, initial: undefined, revision: Number(id) + 1 };
+          yield* pending.splice(0);
+        }
+      }
+    } catch (error) {
+      if (!isRetryable(error)) throw error;
+      scope.wasSent ||= !(error instanceof NotSentError);
+      if (!scope.wasSent && attempts === cluster.endpoints.length) throw error;
+    }
+    node = cluster.failOver(node);
+    await scope.backOff(1);
+  }
+}
+
+type ServerSentEvent = { id?: string; event: string; data: string };
+
+async function* serverSentEvents(stream: AsyncIterable<string>): AsyncGenerator<ServerSentEvent> {
+  let partial = "";
+  for await (const chunk of stream) {
+    const events = (partial + chunk).split("\n\n");
+    partial = events.pop() ?? "";
+    for (const event of events) {
+      yield Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
+    }
+  }
+}
+
+export function firstHolder(state: LockState): Ticket | undefined {
+  return state.queue.find((ticket) => ticket.held);
+}
+
+export async function* streamLeaders(
+  cluster: Cluster,
+  route: string,
+  scope: Scope,
+): AsyncGenerator<Ticket | undefined> {
+  let holder: number | undefined;
+  for (;;) {
+    const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
+    const leader = firstHolder(await cluster.send(call, scope));
+    scope.outlastsOutages = true;
+
+    const token = leader?.token ?? 0;
+    if (token !== holder) yield leader;
+    holder = token;
+  }
+}

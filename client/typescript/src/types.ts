@@ -1,0 +1,154 @@
+// Results are the JSON objects of the HTTP API, so their fields are in snake case. Options are in camel case.
+
+/** A number of seconds, or text such as "500ms", "1m30s" or "7d". */
+export type Duration = number | string;
+/** A string is stored as UTF-8. */
+export type Value = string | Uint8Array;
+/** A prefix, or the keys from `start` up to but excluding `end`. */
+export type KeyRange = string | { start?: string; end?: string };
+
+export type ClientOptions = {
+  token?: string;
+  /** In PEM format. Without this option, the client uses `https.globalAgent`. */
+  tls?: { ca?: Value; cert?: Value; key?: Value };
+  /** The default for `CallOptions.timeout`, except in watches. */
+  timeout?: Duration;
+  /** If false, the client starts at the first endpoint instead of a random one. */
+  randomize?: boolean;
+};
+export type CallOptions = {
+  /** Limits the call with all its retries, in addition to any `wait`. The default is 45 s, or 10 s with a wait. */
+  timeout?: Duration;
+  /** Cancels the call. A canceled write may have been applied. */
+  signal?: AbortSignal;
+};
+
+/** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
+export type KeyValue = {
+  key: string;
+  /** Replaces `key` if that is not UTF-8. */
+  key_base64?: string;
+  text?: string;
+  value_base64?: string;
+  create_revision?: number;
+  mod_revision: number;
+  version: number;
+  lease?: string;
+  ttl_ms?: number;
+  left_ms?: number;
+  staleness_ms?: number;
+};
+export type Change = KeyValue & { type: "put" | "delete"; prev?: KeyValue; initial?: boolean; expired?: boolean };
+/** Pass `revision` to `watch` to get every later change. */
+export type Listing = { kvs: KeyValue[]; revision: number; next_token?: string; staleness_ms?: number };
+export type KeyHistory = { versions: (Change & { time: string })[]; more: boolean };
+export type Names = { entries: { key: string; folder: boolean }[]; next_token?: string };
+export type Written = { revision: number; prev?: KeyValue };
+export type Deleted = Written & { deleted: number };
+
+export type ReadOptions = CallOptions & { revision?: number; asOf?: Date | Duration; stale?: boolean };
+/** `token` is the `next_token` of the previous page. */
+export type PageOptions = CallOptions & { limit?: number; token?: string };
+export type ListOptions = ReadOptions & PageOptions & { reverse?: boolean; keysOnly?: boolean };
+export type FenceOptions = CallOptions & { fences?: Fence[] };
+/** A failed condition is the error "condition_failed". Revision 0 means that the key is absent. */
+export type Conditions = { ifRevision?: number; ifExists?: boolean };
+/** Without one of these, a put makes its key permanent. */
+export type Expiry = { ttl?: Duration; keepTtl?: boolean; lease?: string };
+export type SwapOptions = FenceOptions & Expiry & { prev?: boolean };
+export type PutOptions = SwapOptions & Conditions;
+export type DeleteOptions = FenceOptions & Conditions & { prev?: boolean };
+export type TtlOptions = CallOptions & { ifRevision?: number; prev?: boolean };
+/** `ttl` applies only to a new counter, and `ensureTtl` to any counter without a TTL. */
+export type IncrementOptions = FenceOptions & { ttl?: Duration; ensureTtl?: Duration };
+/** A watch starts `after` a revision, with the `initial` keys, or else when it connects. */
+export type WatchOptions = CallOptions & { after?: number; initial?: boolean; prev?: boolean };
+
+export type Lease = { lease: string; ttl_s: number };
+export type LeaseState = { lease: string; ttl_s?: number; left_s: number; keys?: string[]; locks?: string[] };
+export type Fence = { lock: string; token: number; lease?: string };
+export type Lock = { lock: string; token: number; lease: string };
+/** A holder of a lock, or a waiter. */
+export type Ticket = { token: number; held: boolean; owner: string; shared?: boolean; lease?: string; text?: string };
+export type LockState = { lock: string; queue: Ticket[]; waiting: number; delayed?: boolean };
+/** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
+export type HoldOptions = CallOptions & { ttl?: Duration; wait?: Duration; owner?: string; shared?: boolean };
+export type LockOptions = HoldOptions & { lease?: string };
+/** A lock that `Client.hold` renews. */
+export type HeldLock = {
+  /** Pass it as a fence to writes. */
+  readonly lock: Lock;
+  /**
+   * Aborts before the lock can expire, unless the event loop is blocked. It also aborts at the release, and with the
+   * signal that was passed to `hold`.
+   */
+  readonly signal: AbortSignal;
+  /** Reads the clock, so it is also correct while the event loop is blocked. */
+  readonly lost: boolean;
+};
+
+export type Message = { id: string; push_id?: string; text?: string; value_base64: string; attempts: number };
+/** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
+export type Job = Message & { readonly signal: AbortSignal; readonly lost: boolean };
+export type MessageState = "waiting" | "delayed" | "taken" | "dead";
+export type Messages = {
+  messages: (Message & { priority?: number; since?: string; due?: string })[];
+  next_token?: string;
+};
+export type Depth = { waiting: number; taken: number; dead: number; delayed?: number; oldest_age_s?: number };
+export type Queues = { queues: (Depth & { queue: string })[]; more: boolean };
+export type Delivery = { priority?: number; delay?: Duration };
+export type PushOptions = CallOptions & Delivery;
+export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number };
+export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number };
+export type WorkOptions = {
+  /** Stops the worker once its current job has ended. */
+  signal?: AbortSignal;
+  /** How long the job of a crashed worker stays hidden. The default is 30 s. */
+  visibility?: Duration;
+  /** After this many failures, a job becomes a dead letter. By default, there is no limit. */
+  maxAttempts?: number;
+  /** The delay after a job's first failure (1 s), which doubles up to `maxBackoff` (1 minute). */
+  backoff?: Duration;
+  maxBackoff?: Duration;
+  /** Gets the errors that the worker survives. By default, they go to `console.error`. */
+  onError?: (error: unknown, message?: Message) => void;
+};
+
+type TxnKey = { key: string } | { key_base64: string };
+type TxnRange = { prefix: string } | { start: string; end?: string } | { end: string };
+type TxnValue = { text: string } | { value: Value } | { value_base64: string };
+type TxnMetadata = { version: number } | { mod_revision: number } | { create_revision: number } | { lease: string };
+export type Compare =
+  | (TxnKey & { op?: "=" | "!=" | "<" | ">" } & (TxnValue | TxnMetadata))
+  | (TxnRange & { none_newer: number; count?: number });
+export type Op =
+  | { put: TxnKey & TxnValue & { ttl?: Duration; keep_ttl?: boolean; lease?: string; prev?: boolean } }
+  | { get: TxnKey }
+  | { delete: (TxnKey & { prev?: boolean }) | TxnRange }
+  | { range: TxnRange & { limit?: number; reverse?: boolean; keys_only?: boolean; count_only?: boolean } }
+  | { push: { queue: string } & TxnValue & Delivery }
+  | { ack: { queue: string; id: string } };
+export type TxnOptions = FenceOptions & { compares?: Compare[]; otherwise?: Op[] };
+export type TxnResult = {
+  succeeded: boolean;
+  revision: number;
+  results: {
+    get?: { kv: KeyValue | null };
+    put?: { prev?: KeyValue };
+    delete?: { deleted?: number; prev?: KeyValue };
+    range?: { kvs?: KeyValue[]; count?: number; more?: boolean };
+    error?: string;
+  }[];
+};
+/** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
+export type Transaction = {
+  get(key: string): Promise<KeyValue | undefined>;
+  list(prefix: string): Promise<KeyValue[]>;
+  put(key: string, value: Value, options?: Expiry): void;
+  delete(key: string): void;
+  push(queue: string, value: Value, options?: Delivery): void;
+  ack(queue: string, message: Message): void;
+};
+
+export type Params = Record<string, string | number | boolean | string[] | undefined>;

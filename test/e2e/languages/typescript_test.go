@@ -1,0 +1,94 @@
+//go:build languages
+
+package languages
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/kvd-io/kvd/internal/release"
+)
+
+const typeScriptPage = "docs/using/typescript.md"
+
+// TestInstalledTypeScript: the manual's command installs the client with its types and without dependencies, in a way that
+// survives npm ci. The client then passes its tests, from ESM and CommonJS.
+func TestInstalledTypeScript(t *testing.T) {
+	source := example(t, "../client/typescript")
+	dir := newNodeProject(t)
+	install := regexp.MustCompile(`(?m)^npm .*`).FindString(readCheckoutFile(t, typeScriptPage))
+	t.Setenv("CHECKOUT", example(t, ".."))
+	run(t, dir, "sh", "-c", strings.ReplaceAll(install, "/path/to/kvd", `"$CHECKOUT"`))
+	run(t, dir, "npm", "ci")
+	checkNodePackages(t, dir)
+
+	for _, name := range []string{"recipes", "test"} {
+		if err := os.CopyFS(filepath.Join(dir, name), os.DirFS(filepath.Join(source, name))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	// With node16, CommonJS cannot import an ES module.
+	tools := filepath.Join(source, "node_modules")
+	run(t, dir, filepath.Join(tools, ".bin/tsc"), "--strict", "--skipLibCheck", "--target", "es2022", "--lib", "es2022", "--module", "node16",
+		"--typeRoots", filepath.Join(tools, "@types"), "--types", "node", "test/commonjs.test.cts", "test/features.test.ts", "test/client.test.ts")
+
+	// The last file kills a node.
+	startServers(t)
+	for _, file := range []string{"test/commonjs.test.cjs", "test/features.test.js", "test/client.test.js"} {
+		t.Log(run(t, dir, "node", "--test-reporter=spec", file))
+	}
+}
+
+// TestTypeScriptFromExamples: the install command of 1.2 yields the current client.
+func TestTypeScriptFromExamples(t *testing.T) {
+	dir := newNodeProject(t)
+	run(t, dir, "npm", "install", "--install-links", example(t, "typescript"))
+	checkNodePackages(t, dir)
+
+	const program = `import { Client, KvdError } from "kvd"; console.log(typeof Client.prototype.work)`
+	if got := run(t, dir, "node", "--input-type=module", "-e", program); got != "function\n" {
+		t.Errorf("got %q, want function", got)
+	}
+}
+
+// TestTypeScriptPage: the manual shows the recipes that are tested.
+func TestTypeScriptPage(t *testing.T) {
+	page := readCheckoutFile(t, typeScriptPage)
+	for _, name := range []string{"sessions", "ratelimit", "jobs", "leader", "config", "transfer"} {
+		file := "client/typescript/recipes/" + name + ".ts"
+		if !strings.Contains(page, "```ts\n"+readCheckoutFile(t, file)+"```") {
+			t.Errorf("%s does not show the current %s", typeScriptPage, file)
+		}
+	}
+}
+
+// newNodeProject returns an empty project outside the checkout, and takes npm offline.
+func newNodeProject(t *testing.T) string {
+	t.Helper()
+	t.Setenv("npm_config_offline", "true")
+	t.Setenv("npm_config_audit", "false")
+	t.Setenv("npm_config_update_notifier", "false")
+	dir := t.TempDir()
+	writeFile(t, filepath.Join(dir, "package.json"), []byte(`{"type": "module"}`))
+	return dir
+}
+
+func checkNodePackages(t *testing.T, dir string) {
+	t.Helper()
+	packages := strings.Fields(run(t, dir, "npm", "ls", "--install-links", "--all", "--parseable", "--long"))
+	if want := ":kvd@" + release.Version; len(packages) != 2 || !strings.HasSuffix(packages[1], want) {
+		t.Errorf("got packages %q, want the application and %s: see package.json in client/typescript and examples/typescript", packages, want)
+	}
+}
+
+func readCheckoutFile(t *testing.T, name string) string {
+	t.Helper()
+	data, err := os.ReadFile(filepath.Join("../../..", name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(data)
+}
