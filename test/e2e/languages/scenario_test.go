@@ -38,8 +38,9 @@ func scenarioPrograms(t *testing.T) map[string][]string {
 	binary := filepath.Join(t.TempDir(), "recipes")
 	run(t, example(t, "recipes"), "go", "build", "-o", binary, ".")
 	return map[string][]string{
-		"go":     {binary},
-		"python": {installPython(t, example(t, "../client/python")), filepath.Join(copyPython(t, "recipes"), "scenario.py")},
+		"go":         {binary},
+		"python":     {installPython(t, example(t, "../client/python")), filepath.Join(copyPython(t, "recipes"), "scenario.py")},
+		"typescript": {"node", example(t, "../client/typescript/dist/recipes/scenario.js")},
 	}
 }
 
