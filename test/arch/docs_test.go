@@ -263,15 +263,12 @@ var externalNames = map[string]bool{
 	"--etcd-compaction-interval": true, // kube-apiserver
 
 	// The Python and TypeScript clients and their platforms.
-	"--install-links":           true,
-	"compareAndSwap":            true,
-	"held.lost":                 true,
-	"held.signal":               true,
-	"held.wait_lost":            true,
-	"https.globalAgent.options": true,
-	"kvd.Error":                 true,
-	"KvdError":                  true,
-	"ssl.SSLContext":            true,
+	"held.lost":      true,
+	"held.signal":    true,
+	"held.wait_lost": true,
+	"kvd.Error":      true,
+	"KvdError":       true,
+	"ssl.SSLContext": true,
 }
 
 // checkNames checks the names in backticks: tests, files, identifiers, flags and metrics. Other texts, and single words
