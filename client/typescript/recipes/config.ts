@@ -6,7 +6,7 @@ type Config = ReadonlyMap<string, string | undefined>;
 export async function* watchConfig(client: Client, prefix: string, signal: AbortSignal): AsyncGenerator<Config> {
   while (!signal.aborted) {
     const { kvs, revision } = await client.list(prefix);
-    const config = new Map(kvs.map((kv) => [kv.key, kv.text]));
+    const config = new Map(kvs.map(({ key, text }) => [key, text]));
     yield new Map(config);
 
     try {
