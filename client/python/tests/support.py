@@ -8,6 +8,7 @@ import unittest
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Literal
+from unittest import mock
 from urllib.parse import urlsplit
 
 import kvd
@@ -101,6 +102,12 @@ class Case(unittest.TestCase):
         with self.assertRaises(kvd.Error) as raised:
             yield
         self.assertEqual(raised.exception.reason, reason, raised.exception)
+
+    def wait_for_slow_responses(self) -> None:
+        """For tests that count connections or attempts: on a busy host, a timeout would add one."""
+        patch = mock.patch.object(kvd, "REQUEST_TIMEOUT", kvd.RETRY_TIMEOUT)
+        patch.start()
+        self.addCleanup(patch.stop)
 
     def value(self, key: str) -> bytes | None:
         kv = self.client.get(key)

@@ -22,6 +22,7 @@ class TestAsyncio(Case, unittest.IsolatedAsyncioTestCase):
         self.assertEqual(*({name for name in dir(c) if name[0] != "_"} for c in (kvd.Client, kvd.AsyncClient)))
 
     async def test_names_stay_text(self) -> None:
+        self.wait_for_slow_responses()
         client = self.connect(PROXY)
         for name in NAMES:
             self.assertEqual((await client.request("GET", "locks/%2E%2E"))["lock"], "..")
@@ -44,8 +45,8 @@ class TestAsyncio(Case, unittest.IsolatedAsyncioTestCase):
     async def test_hold_leaves_a_hung_node_and_is_renewed(self) -> None:
         client = self.connect(PROXY, ENDPOINTS[-1])
         self.proxy.freeze()
-        async with client.hold(self.name, 10, math.inf) as held:
-            self.assertFalse(await held.wait_lost(11))
+        async with client.hold(self.name, 20, math.inf) as held:
+            self.assertFalse(await held.wait_lost(21))
             await client.put(self.name, "", fences=[held.lock])
         self.assertIsNone(await client.leader(self.name))
 

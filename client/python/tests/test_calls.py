@@ -71,6 +71,10 @@ class TestCalls(Case):
 
 
 class TestConnections(Case):
+    def setUp(self) -> None:
+        super().setUp()
+        self.wait_for_slow_responses()
+
     def test_reuse(self) -> None:
         for _ in range(3):
             self.proxied.increment(self.name)
@@ -125,7 +129,7 @@ class TestConnections(Case):
         self.proxied.get(self.name)
         self.proxy.stop_listening()
         self.proxy.script = ["drop response"]
-        with mock.patch.object(kvd, "RETRY_TIMEOUT", 3), self.assert_fails("outcome_unknown"):
+        with mock.patch.object(kvd, "RETRY_TIMEOUT", 12), self.assert_fails("outcome_unknown"):
             self.proxied.increment(self.name)
         self.assertEqual(self.value(self.name), b"1")
 

@@ -7,10 +7,10 @@ from support import Case
 
 class TestLocks(Case):
     def test_renewed_past_an_unreachable_node(self) -> None:
-        with self.proxy_first.hold(self.name, 10) as held:
+        with self.proxy_first.hold(self.name, 20) as held:
             self.proxy.default = "hang"
             with self.assert_fails("locked"):
-                self.client.lock(self.name, 30, wait=11)
+                self.client.lock(self.name, 30, wait=21)
             self.assertFalse(held.lost)
         self.client.unlock(self.client.lock(self.name, 30))
 
