@@ -853,7 +853,7 @@ class _Claim:
     def __init__(self, deadline: float = math.inf) -> None:
         self._changed = threading.Condition()  # guards _deadline; reentrant
         self._deadline = deadline
-        self.acknowledged = False  # by the handler of a job
+        self.settled = False  # the handler has acknowledged or returned its job
 
     def time_left(self) -> float:
         with self._changed:
@@ -915,12 +915,12 @@ class Job(Message):
     @property
     def lost(self) -> bool:
         """Turns true before another worker can receive the message. The handler should then stop."""
-        return self._claim.is_set()
+        return self._claim.is_set() and not self._claim.settled
 
 
-def _mark_acknowledged(message: Message) -> None:
+def _mark_settled(message: Message) -> None:
     if isinstance(message, Job):
-        message._claim.acknowledged = True
+        message._claim.settled = True
 
 
 @asynccontextmanager
@@ -1317,7 +1317,7 @@ class _QueueCalls(_Calls):
     async def ack(self, queue: str, message: Message) -> None:
         """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
         await self._transport.call("DELETE", _path("queues", queue, message.id))
-        _mark_acknowledged(message)
+        _mark_settled(message)
 
     async def nack(
         self, queue: str, message: Message, delay: Duration | None = None, *, max_attempts: int | None = None
@@ -1325,10 +1325,12 @@ class _QueueCalls(_Calls):
         """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
         path = _path("queues", queue, message.id, "nack")
         await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
+        _mark_settled(message)
 
     async def release(self, queue: str, message: Message) -> None:
         """Returns a message to its queue without using up an attempt."""
         await self._transport.call("POST", _path("queues", queue, message.id, "release"))
+        _mark_settled(message)
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
@@ -1450,6 +1452,10 @@ class _Writes:
     ) -> None:
         """Writes a key at the commit."""
         put = {"key": _text("key", key), "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        if keep_ttl and ttl is None and lease is None and key in self._state.writes:
+            # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+            earlier = self._state.writes[key].get("put", {})
+            put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
         self._state.writes[key] = _txn_item({"put": _without_none(put)})
         self._state.known[key] = KeyValue(key, _bytes(value), 0)
 
@@ -1519,7 +1525,7 @@ async def _transact(
         else:
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
-                    _mark_acknowledged(message)
+                    _mark_settled(message)
                 return result
             # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
             for queue, message in state.acks:
@@ -1607,6 +1613,9 @@ class _Worker:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
+                # The handler may have stopped halfway, and an ack succeeds until another worker has the message.
+                if job.lost:
+                    raise Error("not_taken", "the message was not renewed in time, or has been deleted")
             succeeded = True
         except Exception:
             _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
@@ -1617,7 +1626,7 @@ class _Worker:
                 await _QueueCalls(self._transport.for_cleanup()).release(self._queue, job)
             raise
 
-        if job._claim.acknowledged:
+        if job._claim.settled:
             return
         calls = _QueueCalls(self._transport.for_cleanup(None))
         if succeeded:

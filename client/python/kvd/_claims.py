@@ -26,7 +26,7 @@ class _Claim:
     def __init__(self, deadline: float = math.inf) -> None:
         self._changed = threading.Condition()  # guards _deadline; reentrant
         self._deadline = deadline
-        self.acknowledged = False  # by the handler of a job
+        self.settled = False  # the handler has acknowledged or returned its job
 
     def time_left(self) -> float:
         with self._changed:
@@ -88,12 +88,12 @@ class Job(Message):
     @property
     def lost(self) -> bool:
         """Turns true before another worker can receive the message. The handler should then stop."""
-        return self._claim.is_set()
+        return self._claim.is_set() and not self._claim.settled
 
 
-def _mark_acknowledged(message: Message) -> None:
+def _mark_settled(message: Message) -> None:
     if isinstance(message, Job):
-        message._claim.acknowledged = True
+        message._claim.settled = True
 
 
 @asynccontextmanager

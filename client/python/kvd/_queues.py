@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 from ._arguments import Duration, Json, Value, _bytes, _path
-from ._claims import _mark_acknowledged
+from ._claims import _mark_settled
 from ._keys import _Calls
 from ._results import Depth, Message, _depth, _message
 from ._transport import _Request
@@ -36,7 +36,7 @@ class _QueueCalls(_Calls):
     async def ack(self, queue: str, message: Message) -> None:
         """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
         await self._transport.call("DELETE", _path("queues", queue, message.id))
-        _mark_acknowledged(message)
+        _mark_settled(message)
 
     async def nack(
         self, queue: str, message: Message, delay: Duration | None = None, *, max_attempts: int | None = None
@@ -44,10 +44,12 @@ class _QueueCalls(_Calls):
         """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
         path = _path("queues", queue, message.id, "nack")
         await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
+        _mark_settled(message)
 
     async def release(self, queue: str, message: Message) -> None:
         """Returns a message to its queue without using up an attempt."""
         await self._transport.call("POST", _path("queues", queue, message.id, "release"))
+        _mark_settled(message)
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""

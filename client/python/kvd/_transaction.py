@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ._arguments import Duration, Json, Value, _bytes, _path, _text, _txn_item
-from ._claims import _mark_acknowledged
+from ._claims import _mark_settled
 from ._errors import Error
 from ._keys import _fences, _KeyCalls, _txn_body
 from ._queues import _QueueCalls
@@ -35,6 +35,10 @@ class _Writes:
     ) -> None:
         """Writes a key at the commit."""
         put = {"key": _text("key", key), "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        if keep_ttl and ttl is None and lease is None and key in self._state.writes:
+            # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+            earlier = self._state.writes[key].get("put", {})
+            put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
         self._state.writes[key] = _txn_item({"put": _without_none(put)})
         self._state.known[key] = KeyValue(key, _bytes(value), 0)
 
@@ -104,7 +108,7 @@ async def _transact(
         else:
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
-                    _mark_acknowledged(message)
+                    _mark_settled(message)
                 return result
             # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
             for queue, message in state.acks:

@@ -61,6 +61,9 @@ class _Worker:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
+                # The handler may have stopped halfway, and an ack succeeds until another worker has the message.
+                if job.lost:
+                    raise Error("not_taken", "the message was not renewed in time, or has been deleted")
             succeeded = True
         except Exception:
             _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
@@ -71,7 +74,7 @@ class _Worker:
                 await _QueueCalls(self._transport.for_cleanup()).release(self._queue, job)
             raise
 
-        if job._claim.acknowledged:
+        if job._claim.settled:
             return
         calls = _QueueCalls(self._transport.for_cleanup(None))
         if succeeded:

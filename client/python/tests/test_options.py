@@ -158,6 +158,21 @@ class TestTransact(Case):
             self.client.transact(check)
         self.assertIsNone(self.value(self.name))
 
+    def test_keeps_the_ttl_of_its_own_write(self) -> None:
+        new, recreated, kept = keys = [self.name + suffix for suffix in "abc"]
+        self.client.put(recreated, "", 700)
+        self.client.put(kept, "", 800)
+
+        def change(tx: kvd.Transaction) -> None:
+            tx.put(new, "", ttl=600)
+            tx.delete(recreated)
+            for key in keys * 2:
+                tx.put(key, "last", keep_ttl=True)
+
+        self.client.transact(change)
+        found = [(kv.text, kv.ttl) for kv in self.client.list(self.name).kvs]
+        self.assertEqual(found, [("last", 600), ("last", None), ("last", 800)])
+
     def test_lost_message(self) -> None:
         self.client.push(self.name, "")
         message = self.pop(self.name)

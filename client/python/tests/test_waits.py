@@ -78,12 +78,42 @@ class TestWorker(Case):
 
         def handle(job: kvd.Job) -> None:
             stop.set()
-            seen.append((self.client.pop(self.name, wait=14), job.lost))
+            seen.append((self.client.pop(self.name, wait=19), job.lost))
 
         self.client.push(self.name, "")
-        self.client.work(self.name, handle, stop=stop, visibility=10)
+        self.client.work(self.name, handle, stop=stop, visibility=15)
         self.assertEqual(seen, [(None, False)])
         self.assertEqual(self.client.depth(self.name), kvd.Depth(0, 0, 0, 0))
+
+    def test_job_that_stops_after_a_loss_is_not_acknowledged(self) -> None:
+        stop = threading.Event()
+
+        def handle(job: kvd.Job) -> None:
+            self.proxy.default = 500
+            until(lambda: job.lost)
+            self.proxy.default = "forward"
+            stop.set()
+
+        self.client.push(self.name, "")
+        with self.assertLogs("kvd"):
+            self.proxied.work(self.name, handle, stop=stop, visibility=9)
+            self.assertEqual(self.client.purge(self.name), 1)
+
+    def test_handler_returns_its_own_message(self) -> None:
+        stop = threading.Event()
+
+        def handle(job: kvd.Job) -> None:
+            if job.text == "nack":
+                self.client.nack(self.name, job, delay=600)
+                self.client.push(self.name, "release")
+            else:
+                self.client.release(self.name, job)
+                stop.set()
+
+        self.client.push(self.name, "nack")
+        with self.assertNoLogs("kvd"):
+            self.client.work(self.name, handle, stop=stop)
+        self.assertEqual(self.client.depth(self.name), kvd.Depth(1, 0, 1, 0))
 
     def test_failures(self) -> None:
         stop, attempts = threading.Event(), []
