@@ -971,6 +971,8 @@ class QueueWorker {
     const job = newJob(message, claim);
     try {
       await this.#handler(job);
+      // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
+      if (job.signal.aborted && job.lost) throw loss;
     } catch (error) {
       claim.end();
       if (this.#stop?.aborted) return this.#settle(job, "release");

@@ -771,6 +771,9 @@ class QueueWorker {
         const job = newJob(message, claim);
         try {
             await this.#handler(job);
+            // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
+            if (job.signal.aborted && job.lost)
+                throw loss;
         }
         catch (error) {
             claim.end();

@@ -80,6 +80,8 @@ export class QueueWorker {
     const job = newJob(message, claim);
     try {
       await this.#handler(job);
+      // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
+      if (job.signal.aborted && job.lost) throw loss;
     } catch (error) {
       claim.end();
       if (this.#stop?.aborted) return this.#settle(job, "release");

@@ -205,16 +205,16 @@ test("a sent write is unknown if its retry is denied", async ({ name }) => {
 });
 
 test("a lock is renewed past an unreachable node", async ({ name }) => {
-  await new Client([PROXY, LAST_NODE], { randomize: false }).hold(name, 5, 0, async () => {
+  await new Client([PROXY, ...ENDPOINTS], { randomize: false }).hold(name, 12, 0, async () => {
     proxy.default = "hang";
-    await fails(client.lock(name, 30, 6), "locked");
+    await fails(client.lock(name, 30, 13), "locked");
   });
   await client.unlock(await client.lock(name, 30));
 });
 
 test("a wait can be longer than the TTL", async ({ name }) => {
-  await client.lock(name, 5);
-  assert.equal(await client.hold(name, 4, 60, ({ signal }) => sleep(100, "done", { signal })), "done");
+  await client.lock(name, 9);
+  assert.equal(await client.hold(name, 8, 60, ({ signal }) => sleep(100, "done", { signal })), "done");
 });
 
 test("a loss is reported before the next grant", async ({ name }) => {

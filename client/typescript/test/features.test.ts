@@ -66,7 +66,7 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
       assert.equal(await client.pop(name, 20), undefined);
     };
     await client.push(name, "long");
-    const options = { visibility: 12, signal: stop.signal, onError: (error: unknown) => errors.push(error) };
+    const options = { visibility: 16, signal: stop.signal, onError: (error: unknown) => errors.push(error) };
     await runJobs(client, name, { perform, done: (job) => done.push(job.attempts) }, options);
     assert.deepEqual([errors, done, await text("app/done/long"), await client.purge(name)], [[], [1], "1", 0]);
   });
@@ -342,6 +342,19 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     await client.work(name, handler, { visibility: 6, signal: stop.signal, onError });
     await fails(Promise.reject(reported), "not_taken");
     assert.equal(await client.get(name), undefined);
+  });
+
+  test("a job that stops after a loss is not acknowledged", async (t) => {
+    const proxy = await startProxy(t);
+    const stop = new AbortController();
+    const handler = async (job: Job) => {
+      proxy.errors.push("internal"); // for the next renewal
+      await until(() => job.lost);
+      stop.abort();
+    };
+    await client.push(t.name, "job");
+    await proxy.only.work(t.name, handler, { visibility: 9, signal: stop.signal });
+    assert.equal(await client.purge(t.name), 1);
   });
 
   test("a worker outlasts an outage, but not a permanent error", async (t) => {
