@@ -235,7 +235,7 @@ func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError, shared *shar
 			}
 			if !settled.Executed || settled.Err != nil {
 				m.session.dropSharedLease(shared)
-				return nil
+				return nil //nolint:nilerr // a request that has failed leaves nothing to release
 			}
 			h = m.newHeld(settled.Token, 0 /* lease */, shared)
 		}

@@ -37,13 +37,13 @@ func TestSessions(t *testing.T) {
 	if err := updateSession(ctx, c, "s", nil); !errors.Is(err, client.ErrNotFound) {
 		t.Fatalf("update of a missing session: got %v, want ErrNotFound", err)
 	}
-	if err := createSession(ctx, c, "s", nil, 20*time.Minute); err != nil {
+	if err := createSession(ctx, c, "s", []byte("cart"), 20*time.Minute); err != nil {
 		t.Fatal(err)
 	}
 
 	for range 3 {
-		if _, err := loadSession(ctx, c, "s", time.Hour); err != nil {
-			t.Fatal(err)
+		if data, err := loadSession(ctx, c, "s", time.Hour); err != nil || string(data) != "cart" {
+			t.Fatalf("got %q (%v), want cart", data, err)
 		}
 	}
 	if kv, err := c.Get(ctx, "s"); err != nil || kv.Version != 2 {
