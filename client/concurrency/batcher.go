@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/stack"
 )
 
 // batcher executes the requests of many callers in batches. While a batch is in progress, further requests accumulate for
@@ -100,6 +101,7 @@ func (c *batcher[T]) withdraw(r *batchedRequest[T]) bool {
 
 // run executes batches until no request is pending.
 func (c *batcher[T]) run() {
+	stack.Grow()
 	for {
 		c.mu.Lock()
 		n := min(len(c.pending), c.maxBatch)

@@ -199,12 +199,14 @@ var closeBackoff = backoff.Policy{Min: time.Millisecond, Max: 20 * time.Millisec
 
 // AllNodes returns the nodes in the map, followed by the nodes at the configured endpoints. The two usually overlap.
 func (c *Cluster) AllNodes() (nodes []*Node) {
+	endpoints := c.endpointNodes()
 	if t := c.table.Load(); t != nil {
+		nodes = make([]*Node, 0, len(t.Nodes)+len(endpoints))
 		for _, n := range t.Nodes {
 			nodes = append(nodes, n)
 		}
 	}
-	return append(nodes, c.endpointNodes()...)
+	return append(nodes, endpoints...)
 }
 
 // epoch returns the epoch of the latest map, or 0 without a map.
