@@ -595,6 +595,7 @@ class _Request:
         self.method = method
         self.body = body
         self.grants_lease = params.get("ttl") is not None
+        self.patience: float = 0  # how long a node may work on it in silence, in seconds
         self.is_write = method != "GET"
         self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
         self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
@@ -632,6 +633,7 @@ class _Nodes:
         self.addresses = [url.netloc for url in urls]
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.any_responded = False
 
     def fail_over(self, failed: int) -> int:
         """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
@@ -651,6 +653,7 @@ class _Transport:
     cancel: tuple[_Event, ...] = ()
     deadline: float = math.inf
     attempt_timeout: float = math.inf
+    outlasts_outages: bool = False  # keeps trying while no node accepts connections
 
     def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
         seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
@@ -692,6 +695,13 @@ class _Transport:
     async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
         return await self.send(_Request(method, path, body, **params))
 
+    def bulk_request(self, method: str, path: str, /, **params: Any) -> _Request:
+        """Gives one attempt the whole timeout, for a request whose duration grows with the data."""
+        timeout = min(self.call_timeout, _MAX_WAIT)
+        request = _Request(method, path, None, timeout=timeout, **params)
+        request.patience = timeout
+        return request
+
     async def send_unless(self, reason: str, request: _Request) -> Json | None:
         """Returns None if the request fails for the given reason."""
         try:
@@ -704,13 +714,13 @@ class _Transport:
     async def send(self, request: _Request) -> Json:
         wait = request.wait_left()
         timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
-        if request.is_write:
-            timeout = min(timeout, _settings.RETRY_TIMEOUT)  # a later retry might outlast the idempotency key
         limited = self.within(wait + timeout)
+        # A later retry might outlast the idempotency key.
+        retrying = limited.within(wait + _settings.RETRY_TIMEOUT) if request.is_write else limited
 
         node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
         failure: Error | None = None
-        while not limited.done:
+        while not retrying.done:
             try:
                 return await limited.attempt(node, request)
             except Error as error:
@@ -730,14 +740,18 @@ class _Transport:
                 may_be_applied = request.is_write
 
             # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-            if unreachable == len(self.nodes.addresses) and not may_be_applied:
+            awaits_node = may_be_applied or self.outlasts_outages
+            if unreachable == len(self.nodes.addresses) and not awaits_node:
                 raise failure
-            if may_be_applied or unreachable == 0:
-                await limited.back_off(attempts - 1)
+            if awaits_node or unreachable == 0:
+                await retrying.back_off(attempts - 1)
 
         if self.canceled and not may_be_applied:
             raise _canceled()
-        raise Error("outcome_unknown" if may_be_applied else "unavailable", str(failure or "timed out")) from failure
+        cause = str(failure or "timed out")
+        if failure and not self.nodes.any_responded:
+            cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC"
+        raise Error("outcome_unknown" if may_be_applied else "unavailable", cause) from failure
 
     async def wait_for(
         self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
@@ -792,9 +806,9 @@ class _Transport:
 
     @asynccontextmanager
     async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
-        """Makes one attempt. During a wait, silence is normal, so it probes the node."""
+        """Makes one attempt. During a wait or a bulk request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
-        response_due = time.monotonic() + request.wait_left() + timeout
+        response_due = time.monotonic() + request.wait_left() + request.patience + timeout
         probe_due = time.monotonic() + _PROBE_INTERVAL
         parts = 0
 
@@ -803,7 +817,7 @@ class _Transport:
             if self.done or time.monotonic() >= response_due:
                 cause = "canceled" if self.canceled else "timed out"
                 raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
-            if request.wait_left() and time.monotonic() >= probe_due:
+            if (request.wait_left() or request.patience) and time.monotonic() >= probe_due:
                 await self._probe(node)
                 probe_due = time.monotonic() + _PROBE_INTERVAL
 
@@ -821,17 +835,35 @@ class _Transport:
         headers = self.nodes.headers | request.headers
         attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
         async with self.runtime.open(attempt) as (status, read):
+            self.nodes.any_responded = True
             if status >= 300:
                 raise _response_error(status, await _read_all(read_next))
             yield status, read_next
 
     async def _probe(self, node: int) -> None:
+        """Raises an error if a request should leave the node."""
+        error = await self._readiness_error(node)
+        if error is None or not error.retryable:  # a proxy may deny the path, which says nothing about the node
+            return
+        # One shard without a leader makes all nodes unready, although they still serve the other shards.
+        is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
+        if is_unreachable or await self._is_another_ready(node):
+            raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+
+    async def _is_another_ready(self, node: int) -> bool:
+        count = len(self.nodes.addresses)
+        for step in range(1, count):
+            if not self.done and await self._readiness_error((node + step) % count) is None:
+                return True
+        return False
+
+    async def _readiness_error(self, node: int) -> Error | None:
         try:
             async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
                 await _read_all(read)
         except Error as error:
-            if error.retryable:  # a proxy may deny the path, which says nothing about the node
-                raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+            return error
+        return None
 
 
 async def _read_all(read: _Read) -> bytes:
@@ -853,7 +885,7 @@ class _Claim:
     def __init__(self, deadline: float = math.inf) -> None:
         self._changed = threading.Condition()  # guards _deadline; reentrant
         self._deadline = deadline
-        self.settled = False  # the handler has acknowledged or returned its job
+        self.settled = False  # the handler has acknowledged its job, or tried to return it
 
     def time_left(self) -> float:
         with self._changed:
@@ -916,6 +948,12 @@ class Job(Message):
     def lost(self) -> bool:
         """Turns true before another worker can receive the message. The handler should then stop."""
         return self._claim.is_set() and not self._claim.settled
+
+
+def _require_not_lost(message: Message) -> None:
+    """The handler of a lost job may have stopped halfway, and kvd accepts an ack until another worker has the job."""
+    if isinstance(message, Job) and message.lost:
+        raise Error("not_taken", "the message was not renewed in time, or has been deleted")
 
 
 def _mark_settled(message: Message) -> None:
@@ -1094,8 +1132,8 @@ class _KeyCalls(_Calls):
         """Returns the number of deleted keys."""
         if bool(prefix or start or end) == all_keys:
             raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
-        result = await self._transport.call("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
-        return int(result["deleted"])
+        request = self._transport.bulk_request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        return int((await self._transport.send(request))["deleted"])
 
     async def increment(
         self, key: str, delta: int = 1, *,
@@ -1316,6 +1354,7 @@ class _QueueCalls(_Calls):
 
     async def ack(self, queue: str, message: Message) -> None:
         """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
+        _require_not_lost(message)
         await self._transport.call("DELETE", _path("queues", queue, message.id))
         _mark_settled(message)
 
@@ -1324,13 +1363,15 @@ class _QueueCalls(_Calls):
     ) -> None:
         """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
         path = _path("queues", queue, message.id, "nack")
-        await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
-        _mark_settled(message)
+        await self._give_back(message, _Request("POST", path, delay=delay, max_attempts=max_attempts))
 
     async def release(self, queue: str, message: Message) -> None:
         """Returns a message to its queue without using up an attempt."""
-        await self._transport.call("POST", _path("queues", queue, message.id, "release"))
-        _mark_settled(message)
+        await self._give_back(message, _Request("POST", _path("queues", queue, message.id, "release")))
+
+    async def _give_back(self, message: Message, request: _Request) -> None:
+        _mark_settled(message)  # even if the request fails, a worker must not acknowledge the job
+        await self._transport.send(request)
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
@@ -1338,12 +1379,13 @@ class _QueueCalls(_Calls):
 
     async def cancel_message(self, queue: str, push_id: str) -> bool:
         """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
-        request = _Request("POST", _path("queues", queue, push_id, "cancel"))
+        request = self._transport.bulk_request("POST", _path("queues", queue, push_id, "cancel"))
         return bool(await self._transport.send_unless("not_found", request))
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
-        return int((await self._transport.call("POST", _path("queues", queue, "purge")))["purged"])
+        request = self._transport.bulk_request("POST", _path("queues", queue, "purge"))
+        return int((await self._transport.send(request))["purged"])
 
     async def depth(self, queue: str) -> Depth:
         """Returns the number of messages in each state."""
@@ -1357,6 +1399,8 @@ class _QueueCalls(_Calls):
         self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
     ) -> Sequence[Message]:
         """Lists messages without taking them."""
+        if state not in ("waiting", "delayed", "taken", "dead"):
+            raise ValueError(f"state is {state!r}: must be 'waiting', 'delayed', 'taken' or 'dead'")
         found, _ = await self._pages(_path("queues", queue, state), "messages", limit)
         return [_message(message) for message in found]
 
@@ -1471,6 +1515,7 @@ class _Writes:
 
     def ack(self, queue: str, message: Message) -> None:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
+        _require_not_lost(message)
         self._state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
         self._state.acks.append((queue, message))
 
@@ -1594,16 +1639,17 @@ class _Worker:
             try:
                 m = await calls.pop(self._queue, math.inf, visibility=self._visibility, max_attempts=self._max_attempts)
                 if m:
-                    await self._process(Job(m.id, m.value, m.attempts, m.push_id), requested)
+                    await self._process(m, requested)
             except Error as error:
                 if error.reason == "canceled":
                     return
-                if error.reason not in ("not_taken", "answer_lost", *_TRANSIENT):
+                if error.reason not in ("not_taken", "answer_lost", "internal", *_TRANSIENT):
                     raise
                 _log.warning("queue %r: %s", self._queue, error)
                 await self._transport.sleep(_OUTAGE_PAUSE)
 
-    async def _process(self, job: Job, requested: float) -> None:
+    async def _process(self, message: Message, requested: float) -> None:
+        job = Job(message.id, message.value, message.attempts, message.push_id)
         renewal = _message_renewal(self._queue, job, self._visibility)
         succeeded = False
         try:
@@ -1613,9 +1659,7 @@ class _Worker:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
-                # The handler may have stopped halfway, and an ack succeeds until another worker has the message.
-                if job.lost:
-                    raise Error("not_taken", "the message was not renewed in time, or has been deleted")
+                _require_not_lost(job)
             succeeded = True
         except Exception:
             _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
@@ -1628,9 +1672,9 @@ class _Worker:
 
         if job._claim.settled:
             return
-        calls = _QueueCalls(self._transport.for_cleanup(None))
+        calls = _QueueCalls(replace(self._transport.for_cleanup(None), outlasts_outages=True))
         if succeeded:
-            await calls.ack(self._queue, job)
+            await calls.ack(self._queue, message)  # the job counts as lost once its renewals have ended
         elif self._transport.canceled:  # a shutdown is not the message's fault
             await calls.release(self._queue, job)
         else:
@@ -1677,7 +1721,15 @@ class AsyncClient(_AllCalls):
 
     async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
         """See Client.transact."""
-        return await _transact(self._transport, lambda state: fn(AsyncTransaction(state)), fences)
+
+        def call(state: _TransactionState) -> Awaitable[_T]:
+            # A plain function cannot await its reads, and would take each of them for a key that exists.
+            result = fn(AsyncTransaction(state))
+            if not inspect.isawaitable(result):
+                raise TypeError("AsyncClient.transact needs an async function: define it with 'async def'")
+            return result
+
+        return await _transact(self._transport, call, fences)
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
@@ -1790,7 +1842,7 @@ class Client:
 
         If the handler returns, the message is acknowledged. If it raises an exception, the message returns after a
         backoff that doubles with each attempt, or becomes a dead letter after max_attempts. Once stop is set, work
-        lets the handler finish, and returns.
+        lets the handler finish, and returns. A handler that gives up early must raise an exception.
         """
         transport = self._calls._transport.with_options(cancel=stop)
         _run(_Worker(transport, queue, _as_coroutine(handler), visibility, max_attempts, backoff, max_backoff).run())

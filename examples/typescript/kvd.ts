@@ -106,14 +106,14 @@ export type Messages = {
   messages: (Message & { priority?: number; since?: string; due?: string })[];
   next_token?: string;
 };
-export type Depth = { waiting: number; taken: number; dead: number; delayed?: number; oldest_age_s?: number };
+export type Depth = { waiting: number; taken: number; dead: number; delayed: number; oldest_age_s?: number };
 export type Queues = { queues: (Depth & { queue: string })[]; more: boolean };
 export type Delivery = { priority?: number; delay?: Duration };
 export type PushOptions = CallOptions & Delivery;
 export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number };
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number };
 export type WorkOptions = {
-  /** Stops the worker once its current job has ended. */
+  /** Stops the worker once its current job has ended. A handler that gives up early must throw. */
   signal?: AbortSignal;
   /** How long the job of a crashed worker stays hidden. The default is 30 s. */
   visibility?: Duration;
@@ -169,6 +169,7 @@ export type Params = Record<string, string | number | boolean | string[] | undef
  * "answer_lost", it was.
  */
 export class KvdError extends Error {
+  override name = "KvdError";
   readonly reason: string;
   readonly retryable: boolean;
   /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
@@ -279,8 +280,11 @@ function toBuffer(value: unknown): Buffer {
   throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
 }
 
-/** Returns the value of a key, a change or a message as bytes. */
-export function bytes(record: { value_base64?: string }): Uint8Array {
+/**
+ * Returns the value of a key, a change or a message as bytes. The type is the Uint8Array<ArrayBuffer> that fetch needs,
+ * in a spelling that also compiles before TypeScript 5.7.
+ */
+export function bytes(record: { value_base64?: string }): ReturnType<Uint8Array["slice"]> {
   return Buffer.from(record.value_base64 ?? "", "base64");
 }
 
@@ -467,11 +471,15 @@ type Attempt = {
  * names "." and ".." in a path even if they are escaped.
  */
 class Endpoint {
+  hasResponded = false;
+  /** The other nodes of the cluster. */
+  readonly #peers: () => Endpoint[];
   readonly #url: URL;
   readonly #headers: Record<string, string>;
   readonly #agent?: https.Agent;
 
-  constructor(url: string, headers: Record<string, string>, agent?: https.Agent) {
+  constructor(url: string, headers: Record<string, string>, peers: () => Endpoint[], agent?: https.Agent) {
+    this.#peers = peers;
     this.#url = new URL(url);
     this.#headers = headers;
     this.#agent = agent;
@@ -536,6 +544,7 @@ class Endpoint {
       request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
     });
 
+    this.hasResponded = true;
     const status = response.statusCode ?? 0;
     if (status >= 300) throw responseError(status, await readText(response));
     return response;
@@ -548,16 +557,28 @@ class Endpoint {
     const probe = async () => {
       await pause(PROBE_INTERVAL_MS, signal);
       while (!signal.aborted) {
-        try {
-          await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
-        } catch (error) {
-          if (isRetryable(error) && !signal.aborted) return onFailure(`the node is not ready (${error.message})`);
-        }
+        const why = await this.#reasonToLeave(signal);
+        if (why && !signal.aborted) return onFailure(why);
         await pause(PROBE_INTERVAL_MS, signal);
       }
     };
     void probe();
     return () => controller.abort();
+  }
+
+  async #reasonToLeave(signal: AbortSignal): Promise<string | undefined> {
+    const error = await this.#requireReady(signal).catch((error: unknown) => error);
+    if (!isRetryable(error)) return undefined; // a proxy may deny the path, which says nothing about the node
+    const why = `the node is not ready (${error.message})`;
+    if (error.reason === "network" || error instanceof NotSentError) return why;
+
+    // One shard without a leader makes all nodes unready, although they still serve the other shards.
+    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+    return anotherIsReady.then(() => why).catch(() => undefined);
+  }
+
+  async #requireReady(signal: AbortSignal): Promise<void> {
+    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
   }
 }
 
@@ -615,7 +636,8 @@ class Cluster {
 
     const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
     const agent = tls && new https.Agent({ ...(tls as object), keepAlive: true, timeout: IDLE_CONNECTION_MS });
-    this.endpoints = urls.map((url) => new Endpoint(url, headers, agent));
+    const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
+    this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
   }
@@ -681,6 +703,9 @@ class Cluster {
     }
 
     scope.signal?.throwIfAborted();
+    if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
+      cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+    }
     if (mayBeApplied) throw new KvdError("outcome_unknown", cause);
     throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
   }
@@ -900,8 +925,13 @@ async function releaseClaim(cluster: Cluster, lock: Lock, claim: Claim, { timeou
 const POP_RETRY_MS = 1_000;
 const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
 
-/** The messages that the application has acknowledged or returned, so that a worker does not do it again. */
+/** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 const settledMessages = new WeakSet<Message>();
+
+/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
+function requireNotLost(message: Message & Partial<Job>): void {
+  if (message.signal?.aborted && message.lost) throw message.signal.reason;
+}
 
 /** Runs a handler for the messages of a queue, one at a time. */
 class QueueWorker {
@@ -971,8 +1001,7 @@ class QueueWorker {
     const job = newJob(message, claim);
     try {
       await this.#handler(job);
-      // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
-      if (job.signal.aborted && job.lost) throw loss;
+      requireNotLost(job);
     } catch (error) {
       claim.end();
       if (this.#stop?.aborted) return this.#settle(job, "release");
@@ -1191,6 +1220,7 @@ class TransactionRun implements Transaction {
   }
 
   ack(queue: string, message: Message): void {
+    requireNotLost(message);
     this.#queueOps.push({
       ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
     });
@@ -1289,6 +1319,11 @@ async function acquireLatch(cluster: Cluster, body: Buffer, tookMs: number, scop
     if (isRetryable(error)) cluster.failOver(node);
     return undefined;
   }
+}
+
+/** The HTTP API omits this count if it is 0. */
+function withDelayed<T extends Depth>(depth: T): T {
+  return { ...depth, delayed: depth.delayed ?? 0 };
 }
 
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
@@ -1490,6 +1525,7 @@ export class Client {
   }
 
   async ack(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+    requireNotLost(message);
     await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
     settledMessages.add(message);
   }
@@ -1497,14 +1533,13 @@ export class Client {
   /** Returns a message to its queue, which delivers it again after the delay. */
   async nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void> {
     const options = toOptions<NackOptions>(delayOrOptions, "delay");
-    await this.#send(messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts")), options);
-    settledMessages.add(message);
+    const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
+    await this.#giveBack(message, call, options);
   }
 
   /** Returns a message to its place in the queue, without using up an attempt. */
   async release(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
-    await this.#send(messageCall(queue, message, "release", toParams(options)), options);
-    settledMessages.add(message);
+    await this.#giveBack(message, messageCall(queue, message, "release", toParams(options)), options);
   }
 
   /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
@@ -1528,12 +1563,13 @@ export class Client {
   }
 
   async depth(queue: string, options: CallOptions = {}): Promise<Depth> {
-    return this.#call("GET", ["queues", queue], options);
+    return withDelayed<Depth>(await this.#call("GET", ["queues", queue], options));
   }
 
   /** Returns the queues that are not empty. */
   async queues(options: CallOptions & { limit?: number } = {}): Promise<Queues> {
-    return this.#call("GET", ["queues"], options, "limit");
+    const page: Queues = await this.#call("GET", ["queues"], options, "limit");
+    return { ...page, queues: page.queues.map(withDelayed) };
   }
 
   /** Returns a page of messages, without taking them. */
@@ -1543,7 +1579,7 @@ export class Client {
     return this.#call("GET", ["queues", queue, state], options, "limit", "token");
   }
 
-  /** Requeues a dead letter, and resets its attempts. */
+  /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
   async retryDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
     await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
   }
@@ -1601,6 +1637,12 @@ export class Client {
   #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
     const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
     return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+  }
+
+  /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
+  #giveBack(message: Message, call: Call, options: CallOptions): Promise<unknown> {
+    settledMessages.add(message);
+    return this.#send(call, options);
   }
 
   /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */

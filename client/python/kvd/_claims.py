@@ -26,7 +26,7 @@ class _Claim:
     def __init__(self, deadline: float = math.inf) -> None:
         self._changed = threading.Condition()  # guards _deadline; reentrant
         self._deadline = deadline
-        self.settled = False  # the handler has acknowledged or returned its job
+        self.settled = False  # the handler has acknowledged its job, or tried to return it
 
     def time_left(self) -> float:
         with self._changed:
@@ -89,6 +89,12 @@ class Job(Message):
     def lost(self) -> bool:
         """Turns true before another worker can receive the message. The handler should then stop."""
         return self._claim.is_set() and not self._claim.settled
+
+
+def _require_not_lost(message: Message) -> None:
+    """The handler of a lost job may have stopped halfway, and kvd accepts an ack until another worker has the job."""
+    if isinstance(message, Job) and message.lost:
+        raise Error("not_taken", "the message was not renewed in time, or has been deleted")
 
 
 def _mark_settled(message: Message) -> None:

@@ -17,7 +17,7 @@ from ._locks import _LockCalls
 from ._queues import _QueueCalls
 from ._results import Lock
 from ._runtime import _T, _Event, _run
-from ._transaction import AsyncTransaction, Transaction, _transact
+from ._transaction import AsyncTransaction, Transaction, _transact, _TransactionState
 from ._transport import _Nodes, _Transport
 from ._watch import _WatchCalls
 from ._worker import _Worker
@@ -61,7 +61,15 @@ class AsyncClient(_AllCalls):
 
     async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
         """See Client.transact."""
-        return await _transact(self._transport, lambda state: fn(AsyncTransaction(state)), fences)
+
+        def call(state: _TransactionState) -> Awaitable[_T]:
+            # A plain function cannot await its reads, and would take each of them for a key that exists.
+            result = fn(AsyncTransaction(state))
+            if not inspect.isawaitable(result):
+                raise TypeError("AsyncClient.transact needs an async function: define it with 'async def'")
+            return result
+
+        return await _transact(self._transport, call, fences)
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
@@ -174,7 +182,7 @@ class Client:
 
         If the handler returns, the message is acknowledged. If it raises an exception, the message returns after a
         backoff that doubles with each attempt, or becomes a dead letter after max_attempts. Once stop is set, work
-        lets the handler finish, and returns.
+        lets the handler finish, and returns. A handler that gives up early must raise an exception.
         """
         transport = self._calls._transport.with_options(cancel=stop)
         _run(_Worker(transport, queue, _as_coroutine(handler), visibility, max_attempts, backoff, max_backoff).run())

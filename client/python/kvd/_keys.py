@@ -140,8 +140,8 @@ class _KeyCalls(_Calls):
         """Returns the number of deleted keys."""
         if bool(prefix or start or end) == all_keys:
             raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
-        result = await self._transport.call("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
-        return int(result["deleted"])
+        request = self._transport.bulk_request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        return int((await self._transport.send(request))["deleted"])
 
     async def increment(
         self, key: str, delta: int = 1, *,

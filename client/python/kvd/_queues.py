@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 from ._arguments import Duration, Json, Value, _bytes, _path
-from ._claims import _mark_settled
+from ._claims import _mark_settled, _require_not_lost
 from ._keys import _Calls
 from ._results import Depth, Message, _depth, _message
 from ._transport import _Request
@@ -35,6 +35,7 @@ class _QueueCalls(_Calls):
 
     async def ack(self, queue: str, message: Message) -> None:
         """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
+        _require_not_lost(message)
         await self._transport.call("DELETE", _path("queues", queue, message.id))
         _mark_settled(message)
 
@@ -43,13 +44,15 @@ class _QueueCalls(_Calls):
     ) -> None:
         """Returns a message to its queue after the delay. After max_attempts deliveries, it becomes a dead letter."""
         path = _path("queues", queue, message.id, "nack")
-        await self._transport.call("POST", path, delay=delay, max_attempts=max_attempts)
-        _mark_settled(message)
+        await self._give_back(message, _Request("POST", path, delay=delay, max_attempts=max_attempts))
 
     async def release(self, queue: str, message: Message) -> None:
         """Returns a message to its queue without using up an attempt."""
-        await self._transport.call("POST", _path("queues", queue, message.id, "release"))
-        _mark_settled(message)
+        await self._give_back(message, _Request("POST", _path("queues", queue, message.id, "release")))
+
+    async def _give_back(self, message: Message, request: _Request) -> None:
+        _mark_settled(message)  # even if the request fails, a worker must not acknowledge the job
+        await self._transport.send(request)
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
@@ -57,12 +60,13 @@ class _QueueCalls(_Calls):
 
     async def cancel_message(self, queue: str, push_id: str) -> bool:
         """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
-        request = _Request("POST", _path("queues", queue, push_id, "cancel"))
+        request = self._transport.bulk_request("POST", _path("queues", queue, push_id, "cancel"))
         return bool(await self._transport.send_unless("not_found", request))
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
-        return int((await self._transport.call("POST", _path("queues", queue, "purge")))["purged"])
+        request = self._transport.bulk_request("POST", _path("queues", queue, "purge"))
+        return int((await self._transport.send(request))["purged"])
 
     async def depth(self, queue: str) -> Depth:
         """Returns the number of messages in each state."""
@@ -76,6 +80,8 @@ class _QueueCalls(_Calls):
         self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
     ) -> Sequence[Message]:
         """Lists messages without taking them."""
+        if state not in ("waiting", "delayed", "taken", "dead"):
+            raise ValueError(f"state is {state!r}: must be 'waiting', 'delayed', 'taken' or 'dead'")
         found, _ = await self._pages(_path("queues", queue, state), "messages", limit)
         return [_message(message) for message in found]
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ._arguments import Duration, Json, Value, _bytes, _path, _text, _txn_item
-from ._claims import _mark_settled
+from ._claims import _mark_settled, _require_not_lost
 from ._errors import Error
 from ._keys import _fences, _KeyCalls, _txn_body
 from ._queues import _QueueCalls
@@ -54,6 +54,7 @@ class _Writes:
 
     def ack(self, queue: str, message: Message) -> None:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
+        _require_not_lost(message)
         self._state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
         self._state.acks.append((queue, message))
 

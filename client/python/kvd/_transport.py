@@ -33,6 +33,7 @@ class _Request:
         self.method = method
         self.body = body
         self.grants_lease = params.get("ttl") is not None
+        self.patience: float = 0  # how long a node may work on it in silence, in seconds
         self.is_write = method != "GET"
         self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
         self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
@@ -70,6 +71,7 @@ class _Nodes:
         self.addresses = [url.netloc for url in urls]
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.any_responded = False
 
     def fail_over(self, failed: int) -> int:
         """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
@@ -89,6 +91,7 @@ class _Transport:
     cancel: tuple[_Event, ...] = ()
     deadline: float = math.inf
     attempt_timeout: float = math.inf
+    outlasts_outages: bool = False  # keeps trying while no node accepts connections
 
     def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
         seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
@@ -130,6 +133,13 @@ class _Transport:
     async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
         return await self.send(_Request(method, path, body, **params))
 
+    def bulk_request(self, method: str, path: str, /, **params: Any) -> _Request:
+        """Gives one attempt the whole timeout, for a request whose duration grows with the data."""
+        timeout = min(self.call_timeout, _MAX_WAIT)
+        request = _Request(method, path, None, timeout=timeout, **params)
+        request.patience = timeout
+        return request
+
     async def send_unless(self, reason: str, request: _Request) -> Json | None:
         """Returns None if the request fails for the given reason."""
         try:
@@ -142,13 +152,13 @@ class _Transport:
     async def send(self, request: _Request) -> Json:
         wait = request.wait_left()
         timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
-        if request.is_write:
-            timeout = min(timeout, _settings.RETRY_TIMEOUT)  # a later retry might outlast the idempotency key
         limited = self.within(wait + timeout)
+        # A later retry might outlast the idempotency key.
+        retrying = limited.within(wait + _settings.RETRY_TIMEOUT) if request.is_write else limited
 
         node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
         failure: Error | None = None
-        while not limited.done:
+        while not retrying.done:
             try:
                 return await limited.attempt(node, request)
             except Error as error:
@@ -168,14 +178,18 @@ class _Transport:
                 may_be_applied = request.is_write
 
             # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-            if unreachable == len(self.nodes.addresses) and not may_be_applied:
+            awaits_node = may_be_applied or self.outlasts_outages
+            if unreachable == len(self.nodes.addresses) and not awaits_node:
                 raise failure
-            if may_be_applied or unreachable == 0:
-                await limited.back_off(attempts - 1)
+            if awaits_node or unreachable == 0:
+                await retrying.back_off(attempts - 1)
 
         if self.canceled and not may_be_applied:
             raise _canceled()
-        raise Error("outcome_unknown" if may_be_applied else "unavailable", str(failure or "timed out")) from failure
+        cause = str(failure or "timed out")
+        if failure and not self.nodes.any_responded:
+            cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC"
+        raise Error("outcome_unknown" if may_be_applied else "unavailable", cause) from failure
 
     async def wait_for(
         self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
@@ -230,9 +244,9 @@ class _Transport:
 
     @asynccontextmanager
     async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
-        """Makes one attempt. During a wait, silence is normal, so it probes the node."""
+        """Makes one attempt. During a wait or a bulk request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
-        response_due = time.monotonic() + request.wait_left() + timeout
+        response_due = time.monotonic() + request.wait_left() + request.patience + timeout
         probe_due = time.monotonic() + _PROBE_INTERVAL
         parts = 0
 
@@ -241,7 +255,7 @@ class _Transport:
             if self.done or time.monotonic() >= response_due:
                 cause = "canceled" if self.canceled else "timed out"
                 raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
-            if request.wait_left() and time.monotonic() >= probe_due:
+            if (request.wait_left() or request.patience) and time.monotonic() >= probe_due:
                 await self._probe(node)
                 probe_due = time.monotonic() + _PROBE_INTERVAL
 
@@ -259,17 +273,35 @@ class _Transport:
         headers = self.nodes.headers | request.headers
         attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
         async with self.runtime.open(attempt) as (status, read):
+            self.nodes.any_responded = True
             if status >= 300:
                 raise _response_error(status, await _read_all(read_next))
             yield status, read_next
 
     async def _probe(self, node: int) -> None:
+        """Raises an error if a request should leave the node."""
+        error = await self._readiness_error(node)
+        if error is None or not error.retryable:  # a proxy may deny the path, which says nothing about the node
+            return
+        # One shard without a leader makes all nodes unready, although they still serve the other shards.
+        is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
+        if is_unreachable or await self._is_another_ready(node):
+            raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+
+    async def _is_another_ready(self, node: int) -> bool:
+        count = len(self.nodes.addresses)
+        for step in range(1, count):
+            if not self.done and await self._readiness_error((node + step) % count) is None:
+                return True
+        return False
+
+    async def _readiness_error(self, node: int) -> Error | None:
         try:
             async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
                 await _read_all(read)
         except Error as error:
-            if error.retryable:  # a proxy may deny the path, which says nothing about the node
-                raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+            return error
+        return None
 
 
 async def _read_all(read: _Read) -> bytes:

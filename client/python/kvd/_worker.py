@@ -6,11 +6,13 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from ._arguments import Duration, _seconds
-from ._claims import Job, _renewing
+from ._claims import Job, _renewing, _require_not_lost
 from ._errors import _TRANSIENT, Error
 from ._queues import _message_renewal, _QueueCalls
+from ._results import Message
 from ._transport import _Transport
 
 _log = logging.getLogger("kvd")
@@ -42,16 +44,17 @@ class _Worker:
             try:
                 m = await calls.pop(self._queue, math.inf, visibility=self._visibility, max_attempts=self._max_attempts)
                 if m:
-                    await self._process(Job(m.id, m.value, m.attempts, m.push_id), requested)
+                    await self._process(m, requested)
             except Error as error:
                 if error.reason == "canceled":
                     return
-                if error.reason not in ("not_taken", "answer_lost", *_TRANSIENT):
+                if error.reason not in ("not_taken", "answer_lost", "internal", *_TRANSIENT):
                     raise
                 _log.warning("queue %r: %s", self._queue, error)
                 await self._transport.sleep(_OUTAGE_PAUSE)
 
-    async def _process(self, job: Job, requested: float) -> None:
+    async def _process(self, message: Message, requested: float) -> None:
+        job = Job(message.id, message.value, message.attempts, message.push_id)
         renewal = _message_renewal(self._queue, job, self._visibility)
         succeeded = False
         try:
@@ -61,9 +64,7 @@ class _Worker:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
-                # The handler may have stopped halfway, and an ack succeeds until another worker has the message.
-                if job.lost:
-                    raise Error("not_taken", "the message was not renewed in time, or has been deleted")
+                _require_not_lost(job)
             succeeded = True
         except Exception:
             _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
@@ -76,9 +77,9 @@ class _Worker:
 
         if job._claim.settled:
             return
-        calls = _QueueCalls(self._transport.for_cleanup(None))
+        calls = _QueueCalls(replace(self._transport.for_cleanup(None), outlasts_outages=True))
         if succeeded:
-            await calls.ack(self._queue, job)
+            await calls.ack(self._queue, message)  # the job counts as lost once its renewals have ended
         elif self._transport.canceled:  # a shutdown is not the message's fault
             await calls.release(self._queue, job)
         else:

@@ -18,8 +18,8 @@ PROXY = os.environ["PROXY_ENDPOINT"]
 NAMES = ["a/b", "/a//b/", "a b+c", "100%", "%2F", ".", "..", "../x", "a?b=c&d#e", "q/pop", "ключ🔑", "a\r\nb: c"]
 
 # What the proxy does with a request: pass it on, close the connection before or after the node has executed it, or
-# never respond. A number is the status of an error that the proxy returns itself.
-Action = Literal["forward", "drop request", "drop response", "hang"] | int
+# never respond. A number is the status of an error that the proxy returns itself, and "internal" is kvd's 500.
+Action = Literal["forward", "drop request", "drop response", "hang", "internal"] | int
 
 
 def address(endpoint: str) -> tuple[str, int]:
@@ -34,6 +34,14 @@ class Proxy:
         self.script: list[Action] = []
         self.default: Action = "forward"
         self.connections: list[socket.socket] = []
+        self.requests: list[str] = []  # the first line of each
+        self.readiness: int | None = None  # if set, the status of /readyz
+        self.listen()
+
+    def count(self, text: str) -> int:
+        return sum(text in request for request in self.requests)
+
+    def listen(self) -> None:
         self._listener = socket.create_server(address(PROXY))
         self._acceptor = threading.Thread(target=self._accept)
         self._acceptor.start()
@@ -72,9 +80,16 @@ class Proxy:
             threading.Thread(target=relay_responses, daemon=True).start()
             while data := client.recv(1 << 16):
                 if b" HTTP/1.1\r\n" in data:
-                    action = self.script.pop(0) if self.script else self.default
+                    self.requests.append(data.partition(b"\r\n")[0].decode())
+                    if self.readiness and data.startswith(b"GET /readyz"):
+                        action = self.readiness
+                    else:
+                        action = self.script.pop(0) if self.script else self.default
                 if isinstance(action, int):
                     client.sendall(b"HTTP/1.1 %d Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % action)
+                elif action == "internal":
+                    body = b'{"error": {"reason": "internal"}}'
+                    client.sendall(b"HTTP/1.1 500 Error\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
                 elif action == "drop request":
                     break
                 elif action != "hang":

@@ -6,6 +6,7 @@ import os
 import ssl
 import unittest
 from contextlib import aclosing
+from typing import Any
 
 import kvd
 from support import ENDPOINTS, NAMES, PROXY, Case, until
@@ -67,6 +68,14 @@ class TestAsyncio(Case, unittest.IsolatedAsyncioTestCase):
         await client.lock(self.name, 600, wait=60)
         await client.push(self.name, "")
         self.assertEqual(self.pop(self.name).attempts, 1)
+
+    async def test_transact_rejects_a_plain_function(self) -> None:
+        def write(tx: kvd.AsyncTransaction) -> Any:
+            tx.put(self.name, "")
+
+        with self.assertRaisesRegex(TypeError, "async def"):
+            await self.connect(*ENDPOINTS).transact(write)
+        self.assertIsNone(self.value(self.name))
 
     async def test_worker_with_a_transaction(self) -> None:
         client, stop = self.connect(*ENDPOINTS), asyncio.Event()

@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import kvd
 from kvd._arguments import _seconds
@@ -23,7 +24,7 @@ class TestArguments(Case):
             ("put", "k", b"", math.inf), ("put", "k", b"", True), ("increment", "k", 1.5), ("delete", None),
             ("delete_range", ""), ("compare_and_swap", "k", b"", None), ("pop", "q", -1), ("pop", "q", math.nan),
             ("pop", ""), ("lock", "l"), ("txn", {"put": {}}), ("txn", [], [], ["lock"]), ("work", "q", handler),
-            ("request", "PUT", "keys?key=mode"), ("request", "GET", "keys/a b"),
+            ("request", "PUT", "keys?key=mode"), ("request", "GET", "keys/a b"), ("messages", "q", "failed"),
         ]
         for method, *args in calls:
             with self.subTest(method, args=args), self.assertRaises((TypeError, ValueError)):
@@ -48,6 +49,23 @@ class TestArguments(Case):
         self.client.txn([{"put": {"key": self.name, "value": b"\xff", "ttl": 600}}])
         self.assertEqual([(kv.value, kv.ttl) for kv in self.client.list(self.name).kvs], [(b"\xff", 600)])
         self.assertEqual(self.client.request("POST", "queues/absent/pop", wait="10ms"), {})
+
+    def test_grpc_port(self) -> None:
+        with self.assertRaisesRegex(kvd.Error, "HTTP port"):
+            kvd.Client([os.environ["GRPC_ENDPOINT"]], timeout=1).get(self.name)
+        self.proxied.get(self.name)
+        self.proxy.freeze()
+        with self.assertRaisesRegex(kvd.Error, "timed out$"):
+            self.proxied.with_options(timeout=0.2).get(self.name)
+
+    def test_bulk_requests_get_the_whole_timeout(self) -> None:
+        self.proxy.freeze()
+        client = self.proxied.with_options(timeout=2)
+        for method, *args in ("purge", "q"), ("delete_range", "k"), ("cancel_message", "q", "id"):
+            with mock.patch.object(kvd, "REQUEST_TIMEOUT", 0.5), self.assert_fails("outcome_unknown"):
+                getattr(client, method)(*args)
+        until(lambda: self.proxy.count("/cancel"))
+        self.assertEqual((self.proxy.count("/v1/"), self.proxy.count("timeout=2000ms")), (3, 3))
 
     def test_clients_spread(self) -> None:
         for _ in range(40):

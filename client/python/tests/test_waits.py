@@ -3,9 +3,10 @@
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import kvd
-from support import Case, until
+from support import PROXY, Case, until
 
 
 class TestWaits(Case):
@@ -30,6 +31,21 @@ class TestWaits(Case):
             self.assertEqual(leader.result(60), kvd.Contender("standby", place, True, False, b""))
             self.assertEqual(change.result(60)[1].text, "new")
             self.assertEqual(getattr(message.result(60), "attempts"), 1)
+
+    def test_leaves_an_unready_node_only_for_a_ready_one(self) -> None:
+        cancel = threading.Event()
+        self.proxy.freeze()
+        self.proxy.readiness = 503
+        with ThreadPoolExecutor() as threads:
+            threads.submit(kvd.Client([PROXY, PROXY]).with_options(cancel=cancel).pop, self.name, 60)
+            until(lambda: self.proxy.count("/readyz") >= 3)
+            pops = self.proxy.count("/pop")
+            cancel.set()
+        self.assertEqual(pops, 1)
+
+        self.client.push(self.name, "")
+        self.assertTrue(self.proxy_first.pop(self.name, 200, visibility=600))
+        self.assertLess(self.proxy.count("/readyz"), 50, "the pop stayed until the end of its wait")
 
     def test_queues_again_after_losing_its_place(self) -> None:
         holder = self.client.lock(self.name, 600)
@@ -93,11 +109,43 @@ class TestWorker(Case):
             until(lambda: job.lost)
             self.proxy.default = "forward"
             stop.set()
+            with suppress(kvd.Error):
+                self.client.ack(self.name, job)
+            with suppress(kvd.Error):
+                self.client.transact(lambda tx: tx.ack(self.name, job))
 
         self.client.push(self.name, "")
         with self.assertLogs("kvd"):
             self.proxied.work(self.name, handle, stop=stop, visibility=9)
             self.assertEqual(self.client.purge(self.name), 1)
+
+    def test_job_whose_release_fails_is_not_acknowledged(self) -> None:
+        stop = threading.Event()
+
+        def handle(job: kvd.Job) -> None:
+            stop.set()
+            with suppress(kvd.Error):
+                self.client.with_options(cancel=stop).release(self.name, job)
+
+        self.client.push(self.name, "")
+        self.client.work(self.name, handle, stop=stop)
+        self.assertEqual(self.client.purge(self.name), 1)
+
+    def test_outlasts_an_internal_error_and_an_outage(self) -> None:
+        stop, restart = threading.Event(), threading.Timer(1, self.proxy.listen)
+
+        def handle(job: kvd.Job) -> None:
+            stop.set()
+            self.proxy.stop_listening()
+            self.proxied.close()
+            restart.start()
+
+        self.client.push(self.name, "")
+        self.proxy.script = ["internal"]
+        with self.assertLogs("kvd"):
+            self.proxied.work(self.name, handle, stop=stop, visibility=600)
+        restart.join()
+        self.assertEqual(self.client.purge(self.name), 0)
 
     def test_handler_returns_its_own_message(self) -> None:
         stop = threading.Event()

@@ -18,6 +18,7 @@ const node_buffer_1 = require("node:buffer");
  * "answer_lost", it was.
  */
 class KvdError extends Error {
+    name = "KvdError";
     reason;
     retryable;
     /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
@@ -126,7 +127,10 @@ function toBuffer(value) {
         return Buffer.from(value);
     throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
 }
-/** Returns the value of a key, a change or a message as bytes. */
+/**
+ * Returns the value of a key, a change or a message as bytes. The type is the Uint8Array<ArrayBuffer> that fetch needs,
+ * in a spelling that also compiles before TypeScript 5.7.
+ */
 function bytes(record) {
     return Buffer.from(record.value_base64 ?? "", "base64");
 }
@@ -300,10 +304,14 @@ const PROBE_TIMEOUT_MS = 3_000;
  * names "." and ".." in a path even if they are escaped.
  */
 class Endpoint {
+    hasResponded = false;
+    /** The other nodes of the cluster. */
+    #peers;
     #url;
     #headers;
     #agent;
-    constructor(url, headers, agent) {
+    constructor(url, headers, peers, agent) {
+        this.#peers = peers;
         this.#url = new URL(url);
         this.#headers = headers;
         this.#agent = agent;
@@ -369,6 +377,7 @@ class Endpoint {
             const ignoreSignal = onAbort(scope.signal, () => abandon("canceled"));
             request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
         });
+        this.hasResponded = true;
         const status = response.statusCode ?? 0;
         if (status >= 300)
             throw responseError(status, await readText(response));
@@ -381,18 +390,28 @@ class Endpoint {
         const probe = async () => {
             await pause(PROBE_INTERVAL_MS, signal);
             while (!signal.aborted) {
-                try {
-                    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
-                }
-                catch (error) {
-                    if (isRetryable(error) && !signal.aborted)
-                        return onFailure(`the node is not ready (${error.message})`);
-                }
+                const why = await this.#reasonToLeave(signal);
+                if (why && !signal.aborted)
+                    return onFailure(why);
                 await pause(PROBE_INTERVAL_MS, signal);
             }
         };
         void probe();
         return () => controller.abort();
+    }
+    async #reasonToLeave(signal) {
+        const error = await this.#requireReady(signal).catch((error) => error);
+        if (!isRetryable(error))
+            return undefined; // a proxy may deny the path, which says nothing about the node
+        const why = `the node is not ready (${error.message})`;
+        if (error.reason === "network" || error instanceof NotSentError)
+            return why;
+        // One shard without a leader makes all nodes unready, although they still serve the other shards.
+        const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+        return anotherIsReady.then(() => why).catch(() => undefined);
+    }
+    async #requireReady(signal) {
+        await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
     }
 }
 function requestTarget({ route, params = {} }) {
@@ -438,7 +457,8 @@ class Cluster {
             throw new TypeError("tls requires https:// endpoints");
         const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
         const agent = tls && new https.Agent({ ...tls, keepAlive: true, timeout: IDLE_CONNECTION_MS });
-        this.endpoints = urls.map((url) => new Endpoint(url, headers, agent));
+        const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
+        this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
         this.#current = this.endpoints[randomize ? (0, node_crypto_1.randomInt)(urls.length) : 0];
         this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
     }
@@ -501,6 +521,9 @@ class Cluster {
             await scope.backOff(attempts);
         }
         scope.signal?.throwIfAborted();
+        if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
+            cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+        }
         if (mayBeApplied)
             throw new KvdError("outcome_unknown", cause);
         throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
@@ -701,8 +724,13 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
 }
 const POP_RETRY_MS = 1_000;
 const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
-/** The messages that the application has acknowledged or returned, so that a worker does not do it again. */
+/** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 const settledMessages = new WeakSet();
+/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
+function requireNotLost(message) {
+    if (message.signal?.aborted && message.lost)
+        throw message.signal.reason;
+}
 /** Runs a handler for the messages of a queue, one at a time. */
 class QueueWorker {
     #cluster;
@@ -771,9 +799,7 @@ class QueueWorker {
         const job = newJob(message, claim);
         try {
             await this.#handler(job);
-            // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
-            if (job.signal.aborted && job.lost)
-                throw loss;
+            requireNotLost(job);
         }
         catch (error) {
             claim.end();
@@ -976,6 +1002,7 @@ class TransactionRun {
         this.#queueOps.push({ push: { queue: this.#check("the queue", queue), value: toBuffer(value), ...delivery } });
     }
     ack(queue, message) {
+        requireNotLost(message);
         this.#queueOps.push({
             ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
         });
@@ -1072,6 +1099,10 @@ async function acquireLatch(cluster, body, tookMs, scope) {
             cluster.failOver(node);
         return undefined;
     }
+}
+/** The HTTP API omits this count if it is 0. */
+function withDelayed(depth) {
+    return { ...depth, delayed: depth.delayed ?? 0 };
 }
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
 class Client {
@@ -1230,19 +1261,19 @@ class Client {
         return popMessage(this.#cluster, queue, toOptions(waitOrOptions, "wait"));
     }
     async ack(queue, message, options = {}) {
+        requireNotLost(message);
         await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
         settledMessages.add(message);
     }
     /** Returns a message to its queue, which delivers it again after the delay. */
     async nack(queue, message, delayOrOptions) {
         const options = toOptions(delayOrOptions, "delay");
-        await this.#send(messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts")), options);
-        settledMessages.add(message);
+        const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
+        await this.#giveBack(message, call, options);
     }
     /** Returns a message to its place in the queue, without using up an attempt. */
     async release(queue, message, options = {}) {
-        await this.#send(messageCall(queue, message, "release", toParams(options)), options);
-        settledMessages.add(message);
+        await this.#giveBack(message, messageCall(queue, message, "release", toParams(options)), options);
     }
     /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
     async renewMessage(queue, message, options = {}) {
@@ -1258,11 +1289,12 @@ class Client {
         return (await this.#sendBulk(call, options)).purged;
     }
     async depth(queue, options = {}) {
-        return this.#call("GET", ["queues", queue], options);
+        return withDelayed(await this.#call("GET", ["queues", queue], options));
     }
     /** Returns the queues that are not empty. */
     async queues(options = {}) {
-        return this.#call("GET", ["queues"], options, "limit");
+        const page = await this.#call("GET", ["queues"], options, "limit");
+        return { ...page, queues: page.queues.map(withDelayed) };
     }
     /** Returns a page of messages, without taking them. */
     async messages(queue, state, options = {}) {
@@ -1271,7 +1303,7 @@ class Client {
             throw invalid("the state", state, `one of ${states.join(", ")}`);
         return this.#call("GET", ["queues", queue, state], options, "limit", "token");
     }
-    /** Requeues a dead letter, and resets its attempts. */
+    /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
     async retryDead(queue, id, options = {}) {
         await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
     }
@@ -1315,6 +1347,11 @@ class Client {
     #write(method, key, params, options, body) {
         const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
         return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+    }
+    /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
+    #giveBack(message, call, options) {
+        settledMessages.add(message);
+        return this.#send(call, options);
     }
     /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
     #sendBulk(call, options) {

@@ -62,8 +62,11 @@ export function toBuffer(value: unknown): Buffer {
   throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
 }
 
-/** Returns the value of a key, a change or a message as bytes. */
-export function bytes(record: { value_base64?: string }): Uint8Array {
+/**
+ * Returns the value of a key, a change or a message as bytes. The type is the Uint8Array<ArrayBuffer> that fetch needs,
+ * in a spelling that also compiles before TypeScript 5.7.
+ */
+export function bytes(record: { value_base64?: string }): ReturnType<Uint8Array["slice"]> {
   return Buffer.from(record.value_base64 ?? "", "base64");
 }
 

@@ -64,7 +64,12 @@ import type {
   Written,
 } from "./types.js";
 import { acquireLock, messageCall, popMessage, unlockCall } from "./waits.js";
-import { QueueWorker, settledMessages } from "./worker.js";
+import { QueueWorker, requireNotLost, settledMessages } from "./worker.js";
+
+/** The HTTP API omits this count if it is 0. */
+function withDelayed<T extends Depth>(depth: T): T {
+  return { ...depth, delayed: depth.delayed ?? 0 };
+}
 
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
 export class Client {
@@ -265,6 +270,7 @@ export class Client {
   }
 
   async ack(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+    requireNotLost(message);
     await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
     settledMessages.add(message);
   }
@@ -272,14 +278,13 @@ export class Client {
   /** Returns a message to its queue, which delivers it again after the delay. */
   async nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void> {
     const options = toOptions<NackOptions>(delayOrOptions, "delay");
-    await this.#send(messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts")), options);
-    settledMessages.add(message);
+    const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
+    await this.#giveBack(message, call, options);
   }
 
   /** Returns a message to its place in the queue, without using up an attempt. */
   async release(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
-    await this.#send(messageCall(queue, message, "release", toParams(options)), options);
-    settledMessages.add(message);
+    await this.#giveBack(message, messageCall(queue, message, "release", toParams(options)), options);
   }
 
   /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
@@ -303,12 +308,13 @@ export class Client {
   }
 
   async depth(queue: string, options: CallOptions = {}): Promise<Depth> {
-    return this.#call("GET", ["queues", queue], options);
+    return withDelayed<Depth>(await this.#call("GET", ["queues", queue], options));
   }
 
   /** Returns the queues that are not empty. */
   async queues(options: CallOptions & { limit?: number } = {}): Promise<Queues> {
-    return this.#call("GET", ["queues"], options, "limit");
+    const page: Queues = await this.#call("GET", ["queues"], options, "limit");
+    return { ...page, queues: page.queues.map(withDelayed) };
   }
 
   /** Returns a page of messages, without taking them. */
@@ -318,7 +324,7 @@ export class Client {
     return this.#call("GET", ["queues", queue, state], options, "limit", "token");
   }
 
-  /** Requeues a dead letter, and resets its attempts. */
+  /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
   async retryDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
     await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
   }
@@ -376,6 +382,12 @@ export class Client {
   #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
     const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
     return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+  }
+
+  /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
+  #giveBack(message: Message, call: Call, options: CallOptions): Promise<unknown> {
+    settledMessages.add(message);
+    return this.#send(call, options);
   }
 
   /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */

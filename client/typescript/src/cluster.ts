@@ -38,7 +38,8 @@ export class Cluster {
 
     const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
     const agent = tls && new https.Agent({ ...(tls as object), keepAlive: true, timeout: IDLE_CONNECTION_MS });
-    this.endpoints = urls.map((url) => new Endpoint(url, headers, agent));
+    const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
+    this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
   }
@@ -104,6 +105,9 @@ export class Cluster {
     }
 
     scope.signal?.throwIfAborted();
+    if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
+      cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+    }
     if (mayBeApplied) throw new KvdError("outcome_unknown", cause);
     throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
   }

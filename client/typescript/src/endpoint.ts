@@ -25,11 +25,15 @@ export type Attempt = {
  * names "." and ".." in a path even if they are escaped.
  */
 export class Endpoint {
+  hasResponded = false;
+  /** The other nodes of the cluster. */
+  readonly #peers: () => Endpoint[];
   readonly #url: URL;
   readonly #headers: Record<string, string>;
   readonly #agent?: https.Agent;
 
-  constructor(url: string, headers: Record<string, string>, agent?: https.Agent) {
+  constructor(url: string, headers: Record<string, string>, peers: () => Endpoint[], agent?: https.Agent) {
+    this.#peers = peers;
     this.#url = new URL(url);
     this.#headers = headers;
     this.#agent = agent;
@@ -94,6 +98,7 @@ export class Endpoint {
       request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
     });
 
+    this.hasResponded = true;
     const status = response.statusCode ?? 0;
     if (status >= 300) throw responseError(status, await readText(response));
     return response;
@@ -106,16 +111,28 @@ export class Endpoint {
     const probe = async () => {
       await pause(PROBE_INTERVAL_MS, signal);
       while (!signal.aborted) {
-        try {
-          await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
-        } catch (error) {
-          if (isRetryable(error) && !signal.aborted) return onFailure(`the node is not ready (${error.message})`);
-        }
+        const why = await this.#reasonToLeave(signal);
+        if (why && !signal.aborted) return onFailure(why);
         await pause(PROBE_INTERVAL_MS, signal);
       }
     };
     void probe();
     return () => controller.abort();
+  }
+
+  async #reasonToLeave(signal: AbortSignal): Promise<string | undefined> {
+    const error = await this.#requireReady(signal).catch((error: unknown) => error);
+    if (!isRetryable(error)) return undefined; // a proxy may deny the path, which says nothing about the node
+    const why = `the node is not ready (${error.message})`;
+    if (error.reason === "network" || error instanceof NotSentError) return why;
+
+    // One shard without a leader makes all nodes unready, although they still serve the other shards.
+    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+    return anotherIsReady.then(() => why).catch(() => undefined);
+  }
+
+  async #requireReady(signal: AbortSignal): Promise<void> {
+    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
   }
 }
 

@@ -3,6 +3,7 @@
  * "answer_lost", it was.
  */
 export class KvdError extends Error {
+  override name = "KvdError";
   readonly reason: string;
   readonly retryable: boolean;
   /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */

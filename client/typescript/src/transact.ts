@@ -17,7 +17,7 @@ import type {
   Value,
 } from "./types.js";
 import { messageCall } from "./waits.js";
-import { settledMessages } from "./worker.js";
+import { requireNotLost, settledMessages } from "./worker.js";
 
 export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
@@ -80,6 +80,7 @@ class TransactionRun implements Transaction {
   }
 
   ack(queue: string, message: Message): void {
+    requireNotLost(message);
     this.#queueOps.push({
       ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
     });

@@ -95,14 +95,14 @@ export type Messages = {
   messages: (Message & { priority?: number; since?: string; due?: string })[];
   next_token?: string;
 };
-export type Depth = { waiting: number; taken: number; dead: number; delayed?: number; oldest_age_s?: number };
+export type Depth = { waiting: number; taken: number; dead: number; delayed: number; oldest_age_s?: number };
 export type Queues = { queues: (Depth & { queue: string })[]; more: boolean };
 export type Delivery = { priority?: number; delay?: Duration };
 export type PushOptions = CallOptions & Delivery;
 export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number };
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number };
 export type WorkOptions = {
-  /** Stops the worker once its current job has ended. */
+  /** Stops the worker once its current job has ended. A handler that gives up early must throw. */
   signal?: AbortSignal;
   /** How long the job of a crashed worker stays hidden. The default is 30 s. */
   visibility?: Duration;

@@ -9,8 +9,13 @@ import { messageCall, popMessage } from "./waits.js";
 const POP_RETRY_MS = 1_000;
 const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
 
-/** The messages that the application has acknowledged or returned, so that a worker does not do it again. */
+/** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 export const settledMessages = new WeakSet<Message>();
+
+/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
+export function requireNotLost(message: Message & Partial<Job>): void {
+  if (message.signal?.aborted && message.lost) throw message.signal.reason;
+}
 
 /** Runs a handler for the messages of a queue, one at a time. */
 export class QueueWorker {
@@ -80,8 +85,7 @@ export class QueueWorker {
     const job = newJob(message, claim);
     try {
       await this.#handler(job);
-      // A handler that was told may have stopped halfway, and an ack succeeds until another worker has the message.
-      if (job.signal.aborted && job.lost) throw loss;
+      requireNotLost(job);
     } catch (error) {
       claim.end();
       if (this.#stop?.aborted) return this.#settle(job, "release");

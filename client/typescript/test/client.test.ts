@@ -20,8 +20,8 @@ const PROXY = env("PROXY_ENDPOINT");
 const NAMES = ["a/b", "/a//b/", "a b+c", "100%", "%2F", ".", "..", "../x", "a?b=c&d#e", "q/pop", "ключ🔑", "a\r\nb: c"];
 
 // What the proxy does with a request: pass it on, close the connection before or after the node has executed it, or
-// never respond. A number is the status of an error that the proxy returns itself.
-type Action = "forward" | "drop request" | "drop response" | "hang" | number;
+// never respond, with or without passing it on. A number is the status of an error that the proxy returns itself.
+type Action = "forward" | "drop request" | "drop response" | "withhold response" | "hang" | number;
 
 function address(endpoint: string): { host: string; port: number } {
   const url = new URL(endpoint);
@@ -32,6 +32,7 @@ function address(endpoint: string): { host: string; port: number } {
 class FaultyProxy {
   script: Action[] = [];
   default: Action = "forward";
+  requests = 0;
   readonly connections: Socket[] = [];
   readonly listener = createServer((socket) => this.#serve(socket)).listen(address(PROXY));
 
@@ -45,11 +46,17 @@ class FaultyProxy {
     this.connections.push(socket);
     let action: Action = "forward";
     const node = connect(address(LAST_NODE));
-    node.on("data", (data) => (action === "drop response" ? socket.destroy() : socket.write(data)));
+    node.on("data", (data) => {
+      if (action === "drop response") socket.destroy();
+      else if (action !== "withhold response") socket.write(data);
+    });
     node.on("error", () => socket.destroy());
     socket.on("error", () => node.destroy()).on("close", () => node.destroy());
     socket.on("data", (data) => {
-      if (data.includes(" HTTP/1.1\r\n")) action = this.script.shift() ?? this.default;
+      if (data.includes(" HTTP/1.1\r\n")) {
+        this.requests++;
+        action = this.script.shift() ?? this.default;
+      }
       if (typeof action === "number") socket.end(`HTTP/1.1 ${action} Error\r\nConnection: close\r\n\r\n`);
       else if (action === "drop request") socket.destroy();
       else if (action !== "hang") node.write(data);
@@ -148,7 +155,29 @@ test("connections are reused", async ({ name }) => {
     assert.equal(await proxied.get("absent"), undefined);
     assert.equal(await proxied.pop("absent"), undefined);
   }
-  assert.equal(proxy.connections.length, 1);
+  // On a busy host, an attempt can time out, and its retry needs a new connection.
+  const retries = proxy.requests - 9;
+  assert.ok(proxy.connections.length <= 1 + retries, `${proxy.connections.length} connections, ${retries} retries`);
+});
+
+test("a canceled wait gives back what it got", { timeout: 120_000 }, async (t) => {
+  const { name } = t;
+  const stop = new AbortController();
+  const options = { wait: Infinity, signal: stop.signal };
+  proxy.default = "withhold response";
+  await client.push(name, "job");
+  const waits = [proxied.lock(name, { ttl: "1h", ...options }), proxied.pop(name, { visibility: "1h", ...options })];
+  while (!(await client.leader(name)) || (await client.depth(name)).taken === 0) await sleep(100);
+
+  // The clock stands still, so that the cleanup cannot time out on a busy host.
+  const now = performance.now();
+  t.mock.method(performance, "now", () => now);
+  proxy.default = "forward";
+  stop.abort();
+  await Promise.all(waits.map((wait) => assert.rejects(wait, { name: "AbortError" })));
+  t.mock.restoreAll();
+  assert.equal(await client.leader(name), undefined);
+  assert.equal((await pop(name)).attempts, 1);
 });
 
 test("a write is applied once on a closed connection", async ({ name }) => {

@@ -20,10 +20,11 @@ const client = new Client(ENDPOINTS);
 
 /** Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. */
 async function startProxy(t: TestContext) {
-  const state = { hangs: false, requests: [] as URL[], errors: [] as string[] };
+  const state = { hangs: false, readiness: 0, requests: [] as URL[], errors: [] as string[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", ENDPOINTS[0]);
     state.requests.push(url);
+    if (url.pathname === "/readyz" && state.readiness) return void res.writeHead(state.readiness).end();
     const reason = url.pathname !== "/readyz" && state.errors.shift();
     if (reason) return void res.writeHead(409).end(JSON.stringify({ error: { reason } }));
 
@@ -112,23 +113,28 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     assert.equal(await proxy.only.pop(t.name), undefined);
   });
 
-  test("a canceled wait gives back what it got", async (t) => {
-    const { name } = t;
-    const proxy = await startProxy(t);
-    const stop = new AbortController();
-    const options = { wait: Infinity, signal: stop.signal };
-    proxy.hangs = true;
-    await client.push(name, "job");
-    const waits = [proxy.only.lock(name, { ttl: 60, ...options }), proxy.only.pop(name, options)];
-    await until(async () => (await client.leader(name)) && (await client.depth(name)).taken === 1);
-    proxy.hangs = false;
-    stop.abort();
-    await Promise.all(waits.map(aborts));
+  test("a wait leaves an unready node only for a ready one", async (t) => {
+    const [first, second] = [await startProxy(t), await startProxy(t)];
+    const count = ({ requests }: typeof first, end: string) => requests.filter((r) => r.pathname.endsWith(end)).length;
+    first.hangs = true;
+    first.readiness = 503;
+    second.readiness = 503;
+    const message = new Client([first.url, second.url], { randomize: false }).pop(t.name, 290);
+    await until(() => count(first, "/readyz") >= 2);
+    assert.deepEqual([count(first, "/pop"), count(second, "/pop")], [1, 0]);
 
-    // The cleanup has 2 s, so only its first request is certain on a busy host.
-    await until(() => proxy.requests.filter((url) => url.searchParams.get("wait") === "0ms").length >= 2);
-    await client.lock(name, { wait: Infinity });
-    assert.equal((await pop(name)).text, "job");
+    second.readiness = 200;
+    await client.push(t.name, "job");
+    assert.equal((await message)?.text, "job");
+  });
+
+  test("an error names the HTTP port until a node has responded", async (t) => {
+    const wrong = new Client([process.env.GRPC_ENDPOINT ?? ""], { timeout: 10 });
+    await assert.rejects(wrong.get(t.name), { name: "KvdError", message: /HTTP port/ });
+    const proxy = await startProxy(t);
+    await proxy.only.get(t.name);
+    proxy.hangs = true;
+    await assert.rejects(proxy.only.get(t.name, { timeout: 0.2 }), /timed out$/);
   });
 
   test("deadlines and signals end every kind of call", async (t) => {
@@ -280,10 +286,13 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     assert.equal((await client.messages(name, "delayed")).messages[0]?.push_id, delayed);
     assert.ok((await client.queues()).queues.some(({ queue }) => queue === name));
     await client.cancelMessage(name, delayed);
+    const listed = (await client.queues()).queues.find(({ queue }) => queue === name);
+    assert.deepEqual([(await client.depth(name)).delayed satisfies number, listed?.delayed], [0, 0]);
 
     await client.release(name, await pop(name));
     const message = await pop(name);
-    assert.deepEqual([bytes(message), message.push_id, message.attempts], [BINARY, urgent, 1]);
+    const body: Uint8Array<ArrayBuffer> = bytes(message); // as fetch requires
+    assert.deepEqual([body, message.push_id, message.attempts], [BINARY, urgent, 1]);
     await client.renewMessage(name, message);
     await fails(client.cancelMessage(name, urgent), "in_flight");
 
@@ -332,7 +341,8 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     const handler = async (job: Job) => {
       await client.purge(name);
       await until(() => job.signal.aborted);
-      await client.transact((tx) => [tx.put(name, ""), tx.ack(name, job)]);
+      const { id, attempts, value_base64 } = job; // a plain message, which only kvd can reject
+      await client.transact((tx) => [tx.put(name, ""), tx.ack(name, { id, attempts, value_base64 })]);
     };
     const onError = (error: unknown) => {
       reported = error;
@@ -351,10 +361,22 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
       proxy.errors.push("internal"); // for the next renewal
       await until(() => job.lost);
       stop.abort();
+      await Promise.allSettled([client.ack(t.name, job), client.transact((tx) => tx.ack(t.name, job))]);
     };
     await client.push(t.name, "job");
     await proxy.only.work(t.name, handler, { visibility: 9, signal: stop.signal });
     assert.equal(await client.purge(t.name), 1);
+  });
+
+  test("a job whose release fails is not acknowledged", async ({ name }) => {
+    const stop = new AbortController();
+    const handler = async (job: Job) => {
+      stop.abort();
+      await aborts(client.release(name, job, { signal: stop.signal }));
+    };
+    await client.push(name, "job");
+    await client.work(name, handler, { signal: stop.signal });
+    assert.equal(await client.purge(name), 1);
   });
 
   test("a worker outlasts an outage, but not a permanent error", async (t) => {

@@ -209,7 +209,7 @@ export type Depth = {
     waiting: number;
     taken: number;
     dead: number;
-    delayed?: number;
+    delayed: number;
     oldest_age_s?: number;
 };
 export type Queues = {
@@ -233,7 +233,7 @@ export type NackOptions = CallOptions & {
     maxAttempts?: number;
 };
 export type WorkOptions = {
-    /** Stops the worker once its current job has ended. */
+    /** Stops the worker once its current job has ended. A handler that gives up early must throw. */
     signal?: AbortSignal;
     /** How long the job of a crashed worker stays hidden. The default is 30 s. */
     visibility?: Duration;
@@ -351,6 +351,7 @@ export type Params = Record<string, string | number | boolean | string[] | undef
  * "answer_lost", it was.
  */
 export declare class KvdError extends Error {
+    name: string;
     readonly reason: string;
     readonly retryable: boolean;
     /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
@@ -359,10 +360,13 @@ export declare class KvdError extends Error {
 }
 /** Reports whether an error is a KvdError with one of the reasons. */
 export declare function hasReason(error: unknown, ...reasons: string[]): boolean;
-/** Returns the value of a key, a change or a message as bytes. */
+/**
+ * Returns the value of a key, a change or a message as bytes. The type is the Uint8Array<ArrayBuffer> that fetch needs,
+ * in a spelling that also compiles before TypeScript 5.7.
+ */
 export declare function bytes(record: {
     value_base64?: string;
-}): Uint8Array;
+}): ReturnType<Uint8Array["slice"]>;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
@@ -465,7 +469,7 @@ export declare class Client {
     }): Promise<Queues>;
     /** Returns a page of messages, without taking them. */
     messages(queue: string, state: MessageState, options?: PageOptions): Promise<Messages>;
-    /** Requeues a dead letter, and resets its attempts. */
+    /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
     retryDead(queue: string, id: string, options?: CallOptions): Promise<void>;
     dropDead(queue: string, id: string, options?: CallOptions): Promise<void>;
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
