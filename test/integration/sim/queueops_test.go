@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -61,23 +60,9 @@ func storeBacklog(t *testing.T, cl *client.Client, name string, revision uint64,
 	noError(t, err)
 }
 
-// atBothQueueLayouts runs a test with a timer for each delivery, and with the shared timers of earlier releases.
-func atBothQueueLayouts(t *testing.T, test func(t *testing.T, cl *client.Client, s *concurrency.Session)) {
-	for name, bootstrapLevel := range map[string]*uint32{"own": nil, "shared": new(uint32(level.QueueTake - 1))} {
-		t.Run(name, func(t *testing.T) {
-			cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: bootstrapLevel}
-			withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
-				s := openSession(t, cl)
-				defer s.Close(t.Context())
-				test(t, cl, s)
-			})
-		})
-	}
-}
-
 // TestQueueOpsList: the pages of each state have each of its messages once, and none of a queue whose keys lie in between.
 func TestQueueOpsList(t *testing.T) {
-	atBothQueueLayouts(t, func(t *testing.T, _ *client.Client, s *concurrency.Session) {
+	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		q, _ := fillAllStates(t, s, "jobs", 4)
 		fillAllStates(t, s, "{jobs}/p/8", 1)
 		for _, state := range []concurrency.MessageState{"waiting", "delayed", "taken", "dead"} {
@@ -111,8 +96,8 @@ func TestQueueOpsList(t *testing.T) {
 
 // TestQueueOpsCancel: the ID of a push cancels exactly its message, wherever that has moved, unless a consumer has it.
 func TestQueueOpsCancel(t *testing.T) {
-	atBothQueueLayouts(t, func(t *testing.T, cl *client.Client, s *concurrency.Session) {
-		ctx := t.Context()
+	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		ctx, cl := t.Context(), s.Client()
 		q, pushIDs := fillAllStates(t, s, "jobs", 2)
 		for _, value := range []string{"waiting0", "delayed0", "dead0"} {
 			wantCancel(t, q, pushIDs[value], nil)
@@ -149,7 +134,8 @@ func TestQueueOpsCancel(t *testing.T) {
 
 // TestQueueOpsPurge: a purge deletes several batches, all states and the timers of delays, but nothing of another queue.
 func TestQueueOpsPurge(t *testing.T) {
-	atBothQueueLayouts(t, func(t *testing.T, cl *client.Client, s *concurrency.Session) {
+	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		cl := s.Client()
 		q, _ := fillAllStates(t, s, "jobs", 1)
 		nested, _ := fillAllStates(t, s, "{jobs}/p/8", 1)
 		storeBacklog(t, cl, "jobs", 1 /* revision */, 4500)
