@@ -161,6 +161,7 @@ func TestSettings(t *testing.T) {
 		{"hash in a value", "", "", "[default]\naws_access_key_id = A#B\naws_secret_access_key = s", "A#B/env"},
 		{"names in capitals", "", "", "[default]" + strings.ToUpper(profileKeys), "PROFILE/env"},
 		{"assumed role", "AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = base", "[base]" + profileKeys, "ASSUMED/env"},
+		{"role with the profile's own keys", "", "[default]\nrole_arn = r", "[default]" + profileKeys, "ASSUMED/env"},
 		{"web identity without a region", envWeb + "AWS_REGION=", "", "", "WEB/us-east-1"},
 		{"endpoint in services", envKeys + "AWS_ENDPOINT_URL=",
 			"[default]\nendpoint_url = invalid\nservices = s\n[services s]\ns3 =\n  endpoint_url = $URL", "", "ENV/env"},

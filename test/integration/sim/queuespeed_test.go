@@ -129,8 +129,13 @@ func TestQueueSpareConsumers(t *testing.T) {
 			time.Sleep(200 * time.Millisecond)
 			wantQueueDepth(t, s.Queue("jobs"), concurrency.Depth{})
 
+			counted := float64(requestCount(c, "Queue.Take"))
+			if counted == 0 {
+				t.Fatal("got no takes in the request metrics, want some")
+			}
+
 			// Each consumer also takes a message of the backlog, and may then find the queue empty.
-			takes := (float64(requestCount(c, "Queue.Take")) - float64(2*consumers)) / perSecond
+			takes := (counted - float64(2*consumers)) / perSecond
 			t.Logf("%d consumers: %.2f takes per message", consumers, takes)
 			if takes > 1.5 {
 				t.Errorf("got %.2f takes per message with %d consumers, want about 1", takes, consumers)

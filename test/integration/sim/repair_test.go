@@ -478,6 +478,7 @@ func TestIntactReplicaTooFarBehind(t *testing.T) {
 		for _, node := range []string{"n1", "n2"} {
 			rt.awaitWarning(node, "lack acknowledged writes", "on n3 is intact", "kvctl recover")
 		}
+		noError(rt.t, rt.Node("n3").Err())
 		put(rt.t, rt.client, rt.tags[2], "v")
 	})
 }
