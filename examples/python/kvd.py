@@ -1618,7 +1618,7 @@ _OUTAGE_PAUSE = 1  # seconds
 class _Worker:
     def __init__(
         self, transport: _Transport, queue: str, handler: Callable[[Job], Awaitable[object]],
-        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration,
+        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration | None,
     ) -> None:
         if not callable(handler):
             raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
@@ -1628,9 +1628,11 @@ class _Worker:
         self._visibility = _seconds("visibility", visibility)
         self._max_attempts = max_attempts
         self._backoff = _seconds("backoff", backoff)
-        self._max_backoff = _seconds("max_backoff", max_backoff)
+        self._max_backoff = max(self._backoff, 60) if max_backoff is None else _seconds("max_backoff", max_backoff)
         if self._visibility < 1:
             raise ValueError(f"visibility is {visibility!r}: must be at least a second")
+        if math.isinf(min(self._backoff, self._max_backoff)):
+            raise ValueError("backoff must be finite")
 
     async def run(self) -> None:
         calls = _QueueCalls(self._transport)
@@ -1733,7 +1735,8 @@ class AsyncClient(_AllCalls):
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None,
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
@@ -1836,7 +1839,8 @@ class Client:
 
     def work(
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None,
     ) -> None:
         """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
 

@@ -73,7 +73,8 @@ class AsyncClient(_AllCalls):
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None,
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
@@ -176,7 +177,8 @@ class Client:
 
     def work(
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1, max_backoff: Duration = 60,
+        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None,
     ) -> None:
         """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
 

@@ -23,7 +23,7 @@ _OUTAGE_PAUSE = 1  # seconds
 class _Worker:
     def __init__(
         self, transport: _Transport, queue: str, handler: Callable[[Job], Awaitable[object]],
-        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration,
+        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration | None,
     ) -> None:
         if not callable(handler):
             raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
@@ -33,9 +33,11 @@ class _Worker:
         self._visibility = _seconds("visibility", visibility)
         self._max_attempts = max_attempts
         self._backoff = _seconds("backoff", backoff)
-        self._max_backoff = _seconds("max_backoff", max_backoff)
+        self._max_backoff = max(self._backoff, 60) if max_backoff is None else _seconds("max_backoff", max_backoff)
         if self._visibility < 1:
             raise ValueError(f"visibility is {visibility!r}: must be at least a second")
+        if math.isinf(min(self._backoff, self._max_backoff)):
+            raise ValueError("backoff must be finite")
 
     async def run(self) -> None:
         calls = _QueueCalls(self._transport)
