@@ -221,6 +221,9 @@ func (s *shard) checkMajorityWithout(name string) error {
 			continue
 		case m.ID.Node == name:
 			// The lost replica still counts toward the quorum size.
+		case slices.ContainsFunc(s.members, func(r replica) bool { return r.ID == m.ID && r.lost }):
+			// It may still respond, or even lead, but stops as soon as it learns that its node was replaced.
+			missing = append(missing, m.ID.Node+" is being rebuilt")
 		case m.healthy() || m.ID == s.group.Leader:
 			healthy++
 		default:

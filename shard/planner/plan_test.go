@@ -123,6 +123,23 @@ func TestReplaceWipedNode(t *testing.T) {
 	s.expectSettled()
 }
 
+// TestReplacedReplicaIsNotHealthy: a node can come back with its old directory after the cluster has replaced it. Its replicas
+// respond until they learn that, but must not make a second node dispensable.
+func TestReplacedReplicaIsNotHealthy(t *testing.T) {
+	s := newSimulation(t, 3, 6, 3)
+	s.downFor["n1"] = 5 * time.Second
+	f := s.facts()
+	if err := CheckReplaceable(f, "n1"); err != nil {
+		t.Fatal(err)
+	}
+
+	s.join("n2")
+	f.Map = s.clusterMap
+	if err := CheckReplaceable(f, "n1"); err == nil || !strings.Contains(err.Error(), "n2 is being rebuilt") {
+		t.Errorf("got %v, want to wait for the rebuild of n2", err)
+	}
+}
+
 // TestOldReportAfterRecovery: a recovery sets Alone for the replica that continues a shard by itself. The planner
 // clears the field once this replica reports as the leader. A report from before the recovery must not have this
 // effect.

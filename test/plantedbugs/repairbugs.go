@@ -71,6 +71,10 @@ var repairBugs = []bug{
 		repairTest("TestFaultInApplyKeepsFile", "files in the quarantine"), []edit{{"shard", `
 			- if store.MayBeSoftwareFault(cause) {
 			+ if store.MayBeSoftwareFault(cause) && !BUG {`}}},
+	{"replaced-replica-counts", "Two of three nodes are replaced, because the old replicas of the first still respond.",
+		testRun{pkg: "shard/planner", pattern: "^TestReplacedReplicaIsNotHealthy$", wantMessage: "want to wait"}, []edit{{"shard/planner", `
+			- case slices.ContainsFunc(s.members, func(r replica) bool { return r.ID == m.ID && r.lost }):
+			+ case slices.ContainsFunc(s.members, func(r replica) bool { return r.ID == m.ID && r.lost && !BUG }):`}}},
 	{"closed-shard-fails-probe", "A single node with one closed shard drops out of its load balancer.",
 		repairTest("TestLastCopy", "want SERVING"), []edit{{"shard", `
 			- if n.servesAllOpenShards() {
