@@ -281,10 +281,11 @@ func (q *Queue) parseMessage(kv client.KeyValue) (Message, bool) {
 	return newMessage(m.ID, m.Attempts, m.Payload), true
 }
 
-// reader returns a linearizable reader of the queue's keys.
-func (q *Queue) reader(ctx context.Context) queue.Reader {
+// reader returns a reader of the queue's keys, which is linearizable unless the extra options set a revision.
+func (q *Queue) reader(ctx context.Context, extra ...client.RangeOption) queue.Reader {
 	return func(from, to string, limit int, withValues bool) (entries []queue.Entry, more bool, err error) {
 		opts := []client.RangeOption{client.Prefix(string(q.prefix)), client.From(from), client.To(to), client.Limit(limit)}
+		opts = append(opts, extra...)
 		if !withValues {
 			opts = append(opts, client.KeysOnly())
 		}

@@ -134,23 +134,11 @@ func (q *Queue) withSnapshot(ctx context.Context, use func(queue.Reader) error) 
 			return err
 		}
 
-		err = use(func(from, to string, limit int, withValues bool) (entries []queue.Entry, more bool, err error) {
-			if len(first.KVs) == 0 {
-				return nil, false, nil
-			}
-			opts := []client.RangeOption{wholeQueue, client.From(from), client.To(to), client.Limit(limit)}
-			opts = append(opts, client.AtRevision(first.Revision))
-			if !withValues {
-				opts = append(opts, client.KeysOnly())
-			}
-
-			page, err := cl.RangePage(ctx, opts...)
-			for _, kv := range page.KVs {
-				entries = append(entries, queue.Entry{Key: kv.Key, Value: kv.Value, ModRevision: kv.ModRevision, Lease: kv.Lease})
-			}
-			return entries, page.NextToken != "", err
-		})
-		if !errors.Is(err, client.ErrCompacted) {
+		read := q.reader(ctx, client.AtRevision(first.Revision))
+		if len(first.KVs) == 0 {
+			read = func(string, string, int, bool) ([]queue.Entry, bool, error) { return nil, false, nil }
+		}
+		if err := use(read); !errors.Is(err, client.ErrCompacted) {
 			return err
 		}
 	}

@@ -196,15 +196,14 @@ func IsDelayed(bucket string) bool { return bucket >= Delayed }
 // EndedEarly reports whether a delayed message without a running timer needs a new one, and for how long. A timer can be missing
 // or permanent before its time, for example during or after a restore. now is the cluster's time.
 func (m *Message) EndedEarly(now time.Time) (left time.Duration, early bool) {
-	digits := strings.TrimPrefix(m.Bucket(), Delayed)
-	nanos, err := strconv.ParseInt(digits[:min(len(digits), dueTimeDigits)], 16, 64)
-	if err != nil {
+	due := m.Due()
+	if due.IsZero() {
 		return 0, false
 	}
 
 	// The position has the time of the write by the producer's clock, and the mod revision has it by the cluster's.
 	producerAhead := revision.Time(RevisionOf(PositionOf(m.ID))).Sub(revision.Time(m.ModRevision))
-	left = time.Unix(0, nanos).Add(-max(producerAhead, 0)).Sub(now)
+	left = due.Add(-max(producerAhead, 0)).Sub(now)
 	return left, left > maxDueAhead
 }
 

@@ -40,28 +40,9 @@ func ReadStats(ctx context.Context, st *store.Store) (stats []Stats, untracked q
 	tally, _ := st.Tally()
 	for prefix, counts := range tally.Groups {
 		s := Stats{Prefix: queue.Prefix(prefix), Counts: queue.Counts(counts)}
-		s.WaitingSince, _ = s.Prefix.WaitingSince(snapshotReader(ctx, st), s.Counts)
+		state := st.State()
+		s.WaitingSince, _ = s.Prefix.WaitingSince(readerAt(ctx, st, max(state.Revision, state.CompactedRevision)), s.Counts)
 		stats = append(stats, s)
 	}
 	return stats, queue.Counts(tally.Overflow)
-}
-
-// snapshotReader returns a reader that keeps to the revision of its first read.
-func snapshotReader(ctx context.Context, st *store.Store) queue.Reader {
-	var revision uint64
-	return func(from, to string, limit int, withValues bool) (entries []queue.Entry, more bool, err error) {
-		page := store.RangePage{More: true, Next: []byte(from)}
-		for page.More && len(page.Versions) == 0 { // a page may only have skipped deleted keys
-			page, err = st.Range(ctx, store.RangeOptions{Start: page.Next, End: []byte(to), Revision: revision, Limit: limit, KeysOnly: !withValues})
-			if err != nil {
-				return nil, false, err
-			}
-			revision = page.Revision
-		}
-
-		for _, v := range page.Versions {
-			entries = append(entries, queue.Entry{Key: string(v.Key), Value: v.Value, ModRevision: v.ModRevision, Lease: v.Lease})
-		}
-		return entries, page.More, nil
-	}
 }
