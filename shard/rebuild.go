@@ -52,7 +52,7 @@ func (n *Node) openLogsOrRebuild(ctx context.Context) error {
 	return err
 }
 
-// openVerifiedLogs opens the logs, and verifies those of all replicas, before a peer can learn the node's incarnation.
+// openVerifiedLogs opens and verifies every replica's log, before a peer can learn the node's incarnation.
 func (n *Node) openVerifiedLogs() (*raftlog.Factory, error) {
 	logs, err := raftlog.OpenFactory(n.logConfig)
 	if err != nil {

@@ -18,8 +18,8 @@ const (
 // emptyRange is a range [start, end) that has no live key in any slot.
 type emptyRange struct{ start, end []byte }
 
-// emptyRanges belong to the active memtable, and only its writer changes them. It copies them first, because readers use those
-// of the published state. They are ordered from oldest to newest.
+// emptyRanges belong to the active memtable, and only its writer changes them. It copies them first, because readers use the
+// published ones. They are ordered from oldest to newest.
 type emptyRanges []emptyRange
 
 // skip returns the key at which a scan from start may begin.

@@ -233,9 +233,10 @@ func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError, shared *shar
 			if err != nil {
 				return err
 			}
-			if !settled.Executed || settled.Err != nil {
+			acquired := settled.Executed && settled.Err == nil
+			if !acquired {
 				m.session.dropSharedLease(shared)
-				return nil //nolint:nilerr // a request that has failed leaves nothing to release
+				return nil
 			}
 			h = m.newHeld(settled.Token, 0 /* lease */, shared)
 		}

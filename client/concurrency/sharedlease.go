@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// sharedLease is a lease that does not belong to a single lock: that of the session's keys, or that of its reentrant locks in
-// one slot. It is revoked when its last user drops it. Otherwise a long-lived session would renew a lease in every slot.
+// sharedLease is the lease for a session's keys, or for all its reentrant locks in one slot. It is revoked when its last user
+// drops it. Otherwise a long-lived session would renew a lease in every slot.
 type sharedLease struct {
 	slot uint16
 	// users counts the grant while it is in progress, and each acquisition from before its request until it is known to have

@@ -102,7 +102,7 @@ func (c *Controller) evictArchive(ctx context.Context, replica Replica, added *k
 }
 
 // supersededArchive returns the note of the oldest one-off backup, or nil if no other backup is at least as new. No alert
-// depends on such a note, whereas those of continuous backups, mirrors and restores each matter.
+// depends on such a note, whereas each continuous backup, mirror and restore needs its own.
 func supersededArchive(notes []*kvdpb.ArchiveNote, added *kvdpb.ArchiveNote) *kvdpb.ArchiveNote {
 	var oldest *kvdpb.ArchiveNote
 	for _, n := range notes {

@@ -119,7 +119,7 @@ func (c *call) namedTTLParam(param string) (time.Duration, error) {
 		return ttl, err
 	}
 	if ttl < client.MinLeaseTTL || ttl > client.MaxLeaseTTL {
-		err = badRequest("%s is %q: must be %v to %v", param, c.textParam(param), client.MinLeaseTTL, client.MaxLeaseTTL)
+		err = badRequest("%s is %q: must be 1s to 10 years", param, c.textParam(param))
 	}
 	return ttl, err
 }

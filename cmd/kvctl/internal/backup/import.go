@@ -56,7 +56,7 @@ func newImport(a *cli.App) *cobra.Command {
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.\n\n" +
 			"Keys keep the TTLs that the file has. In CSV, use a column named ttl (3600, 90m or 7d) or expires\n" +
-			"(2030-01-02T03:04:05Z). Expired keys, and keys with a lease but no TTL, are counted and skipped.",
+			"(a time in RFC 3339). Expired keys, and keys with a lease but no TTL, are counted and skipped.",
 		Example: "  kvctl import users.csv --dry-run\n" +
 			"  kvctl import snapshot.db --into '{etcd/default/1}k'\n" +
 			"  consul kv export | kvctl import -",
