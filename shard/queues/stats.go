@@ -40,8 +40,7 @@ func ReadStats(ctx context.Context, st *store.Store) (stats []Stats, untracked q
 	tally, _ := st.Tally()
 	for prefix, counts := range tally.Groups {
 		s := Stats{Prefix: queue.Prefix(prefix), Counts: queue.Counts(counts)}
-		state := st.State()
-		s.WaitingSince, _ = s.Prefix.WaitingSince(readerAt(ctx, st, max(state.Revision, state.CompactedRevision)), s.Counts)
+		s.WaitingSince, _ = s.Prefix.WaitingSince(readerAt(ctx, st, st.Revision()), s.Counts)
 		stats = append(stats, s)
 	}
 	return stats, queue.Counts(tally.Overflow)
