@@ -482,6 +482,11 @@ func wantClosedReplica(t *testing.T, c *cluster.Cluster, texts ...string) {
 	if kv, err := c.Client().Get(ctx, "k077"); err == nil || errors.Is(err, client.ErrNotFound) {
 		t.Errorf("got %.20q and error %v, want an unavailable shard", kv.Value, err)
 	}
+	ctx, cancel = context.WithTimeout(t.Context(), 500*time.Millisecond)
+	defer cancel()
+	if page, err := c.Client().RangePage(ctx); err == nil || len(page.KVs) > 0 {
+		t.Errorf("range: got %d keys and error %v, want an unavailable shard", len(page.KVs), err)
+	}
 	c.Stop(0)
 	wantExit(t, acceptCommand(t, c, "--shard", "1"), kvdStatusFailed, "cannot accept", "restore a backup")
 }
