@@ -66,7 +66,7 @@ func newCheck(a *cli.App) *cobra.Command {
 			"               which is useful during a rolling restart.\n" +
 			"  ready        Check that the nodes in --endpoints are ready. Suitable as a container health check.\n" +
 			"  disk         Verify every record and the Raft log on every node, and measure fsync latency. Reads all data.\n" +
-			"               Disk damage is repaired from other nodes. Any other finding is only reported.\n" +
+			"               Corruption is repaired from other nodes. Any other finding is only reported.\n" +
 			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, and may\n" +
 			"               briefly delay writes.\n\n" +
 			"If the check fails, the command prints the problems and exits with status 1.",
