@@ -17,8 +17,8 @@ var queueOpsBugs = []bug{
 			+ if !BUG { txn.If = append(txn.If, client.IfLease(timer, client.Equal, 0)) }`}}},
 	{"cancel-without-snapshot", "A cancel misses a message that moves to a part of the queue that it has already read.",
 		queueRacesTest, []edit{{"client/concurrency", `
-			- opts = append(opts, client.AtRevision(first.Revision))
-			+ if !BUG { opts = append(opts, client.AtRevision(first.Revision)) }`}}},
+			- read := q.reader(ctx, client.AtRevision(first.Revision))
+			+ read := q.reader(ctx, client.AtRevision(first.Revision)); if BUG { read = q.reader(ctx) }`}}},
 	{"purge-misses-moved", "A message survives a purge because a consumer has taken it meanwhile.",
 		queueOpsSwarm, []edit{{"client/concurrency", `
 			- if len(p.moved) == 0 {
