@@ -74,6 +74,9 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 // writes must be sequential, go to one slot, and depend only on the request and on each other's outcomes. Do not settle them.
 func (r *IdempotentRequest) Bind(ctx context.Context) context.Context { return r.sequence.Bind(ctx) }
 
+// IsRetry reports whether another run has claimed the key before this one.
+func (r *IdempotentRequest) IsRetry() bool { return r.isRetry }
+
 // IsIdempotent reports whether ctx comes from IdempotentRequest.Bind.
 //
 // Experimental: see [IdempotentRequest].

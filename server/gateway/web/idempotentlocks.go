@@ -44,24 +44,38 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 		return err
 	}
 
+	// A retry may have received the recorded outcome of an earlier run. For the first run, every outcome is newer than its start.
+	sawGrant := ticket.Granted && !c.idempotent.IsRetry()
+	if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL {
+		return c.respondWithGrant(ticket)
+	}
+
 	if !ticket.Granted {
-		if err := c.awaitDecision(ticket, wait, isRetry); err != nil {
+		sawGrant, err = c.awaitDecision(ticket, wait, isRetry)
+		if err != nil {
 			return err
 		}
 	}
-	if err := c.confirmGrant(ticket); err != nil {
+	if err := c.confirmGrant(ticket, sawGrant); err != nil {
 		return err
 	}
 	return c.respondWithGrant(ticket)
 }
 
-// awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report.
-func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
+// awaitDecision waits for the lock, and succeeds if the runs have agreed on a grant that this one may report. sawGrant is false
+// if only another run has seen the ticket hold the lock.
+func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) (sawGrant bool, err error) {
 	disconnectedAt := make(chan time.Time, 1)
 	stop := context.AfterFunc(c.request.Context(), func() { disconnectedAt <- time.Now() })
 	defer stop()
 
 	result := c.awaitGrant(c.stopCtx, ticket, wait, isRetry)
+	return result == nil, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)
+}
+
+// agreeOnResult proposes the result of this run's wait, and acts on the decision. Even the first run needs this write before it
+// reports a grant, because a retry may be about to withdraw the ticket.
+func (c *call) agreeOnResult(ticket client.LockGrant, result error, disconnectedAt <-chan time.Time, isRetry bool) error {
 	timedOut := errors.Is(result, client.ErrLockHeld)
 	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
 	disconnect := c.request.Context().Err()
@@ -129,13 +143,13 @@ func (c *call) lostPlaceError(ctx context.Context) error {
 	return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 }
 
-// confirmGrant renews the ticket's lease, and checks that the ticket still holds the lock. The grant may be the recorded
-// outcome of an earlier run, and the lock may have expired or been released since.
-func (c *call) confirmGrant(ticket client.LockGrant) error {
+// confirmGrant renews the ticket's lease, so that the caller gets a full TTL. Unless this run has seen the grant itself, it also
+// checks that the ticket still holds the lock, which may have been released since an earlier run.
+func (c *call) confirmGrant(ticket client.LockGrant, sawGrant bool) error {
 	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
 	_, err := c.client.KeepAlive(ctx, ticket.Lease)
-	if err == nil {
+	if err == nil && !sawGrant {
 		// This does not block, because a granted ticket never waits again.
 		err = c.client.AwaitLock(ctx, c.resourceName, ticket.Token)
 	}
