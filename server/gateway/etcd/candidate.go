@@ -15,7 +15,7 @@ import (
 //
 // For example, with the candidates A, B and C, created at revisions 10, 12 and 15, A is the leader, B watches A, and C
 // watches B. If B's lease expires, C has not won yet: it lists the candidates again, and now watches A. A candidate without
-// predecessors finally reads its own key, because its own lease may have expired while it waited.
+// predecessors must also find its own key in that list, because its own lease may have expired while it waited.
 //
 // A failed request should delete its candidate, which would otherwise block its successors. However, requests with the same
 // name and lease share one key, so the deletion could release a lock that a retry has acquired. Each request therefore
@@ -88,7 +88,7 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 func (s *Server) waitForTurn(
 	ctx context.Context, c *client.Client, name []byte, self candidate,
 ) (exists bool, revision uint64, err error) {
-	res, err := s.readAfterPredecessors(ctx, c, name, self)
+	place, err := s.waitForPredecessors(ctx, c, name, self)
 	if err != nil {
 		created := self.writeRevision == self.createRevision
 		s.leave(ctx, c, name, self.key, self.writeRevision, created)
@@ -98,28 +98,23 @@ func (s *Server) waitForTurn(
 		}
 		return false, 0, toEtcdError(err)
 	}
-
-	exists = res.Found && res.KV.CreateRevision == self.createRevision
-	return exists, res.Revision, nil
+	return place.exists, place.revision, nil
 }
 
-// readAfterPredecessors waits until the candidate has no predecessors, rechecks the caller's credentials, and reads the
-// candidate's key.
-func (s *Server) readAfterPredecessors(ctx context.Context, c *client.Client, name []byte, self candidate) (client.GetResult, error) {
+// waitForPredecessors waits until the candidate has no predecessors, and rechecks the caller's credentials.
+func (s *Server) waitForPredecessors(ctx context.Context, c *client.Client, name []byte, self candidate) (position, error) {
 	for {
-		waited, err := s.waitForPredecessor(ctx, c, name, self)
+		place, err := s.readPosition(ctx, c, name, self)
 		if err != nil {
-			return client.GetResult{}, err
+			return position{}, err
 		}
-		if !waited {
-			break
+		if place.predecessor.Key == "" {
+			return place, recheckLogin(ctx)
+		}
+		if err := waitForDeletion(ctx, c, place.predecessor.Key, place.revision); err != nil {
+			return position{}, err
 		}
 	}
-
-	if err := recheckLogin(ctx); err != nil {
-		return client.GetResult{}, err
-	}
-	return c.GetWithInfo(ctx, self.key, client.Instant())
 }
 
 // leave deletes a candidate after the request that wrote it at the given revision has failed. It keeps the candidate if a
@@ -159,40 +154,52 @@ func (s *Server) leaveUnknown(ctx context.Context, c *client.Client, name []byte
 	}
 }
 
-// waitForPredecessor waits until the candidate directly before this one is deleted. It returns false if there is none.
-func (s *Server) waitForPredecessor(ctx context.Context, c *client.Client, name []byte, self candidate) (bool, error) {
+// position is the place of a candidate among the others at a revision.
+type position struct {
+	revision    uint64
+	exists      bool
+	predecessor client.KeyValue // the candidate directly before it; zero if there is none
+}
+
+// readPosition lists the candidates, and returns the position of self.
+func (s *Server) readPosition(ctx context.Context, c *client.Client, name []byte, self candidate) (position, error) {
 	var (
-		predecessor client.KeyValue
-		info        client.RangeInfo
+		place position
+		info  client.RangeInfo
 	)
 	for kv, err := range c.Range(ctx, s.keyspace.selectCandidates(name), client.KeysOnly(), client.Info(&info)) {
 		if err != nil {
-			return false, err
+			return position{}, err
 		}
-		if kv.CreateRevision < self.createRevision && kv.CreateRevision > predecessor.CreateRevision {
-			predecessor = kv
+		if kv.Key == self.key {
+			place.exists = kv.CreateRevision == self.createRevision
+		}
+		if kv.CreateRevision < self.createRevision && kv.CreateRevision > place.predecessor.CreateRevision {
+			place.predecessor = kv
 		}
 	}
-	if predecessor.Key == "" {
-		return false, nil
-	}
+	place.revision = info.Revision
+	return place, nil
+}
 
-	for update, err := range c.Watch(ctx, client.Key(predecessor.Key), client.DeletesOnly(), client.FromRevision(info.Revision+1)) {
+// waitForDeletion waits until a key is deleted after a revision.
+func waitForDeletion(ctx context.Context, c *client.Client, key string, after uint64) error {
+	for update, err := range c.Watch(ctx, client.Key(key), client.DeletesOnly(), client.FromRevision(after+1)) {
 		if err != nil {
-			return false, err
+			return err
 		}
 		if len(update.Events) > 0 {
 			break
 		}
 	}
-	return true, ctx.Err()
+	return ctx.Err()
 }
 
 // deleteCandidate deletes a candidate, unless the lease has a newer one by now.
-func (s *Server) deleteCandidate(ctx context.Context, c *client.Client, self candidate) error {
-	_, err := c.Txn(ctx, client.Txn{
+func (s *Server) deleteCandidate(ctx context.Context, c *client.Client, self candidate) (revision uint64, err error) {
+	res, err := c.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfCreateRevision(self.key, client.Equal, self.createRevision)},
 		Then: []client.Op{client.OpDelete(self.key)},
 	})
-	return toEtcdError(err)
+	return res.Revision, toEtcdError(err)
 }

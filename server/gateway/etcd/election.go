@@ -107,12 +107,11 @@ func (s *electionServer) Resign(ctx context.Context, req *etcdpb.ResignRequest) 
 	if err != nil {
 		return nil, err
 	}
-	if err := s.deleteCandidate(ctx, c, self); err != nil {
+	revision, err := s.deleteCandidate(ctx, c, self)
+	if err != nil {
 		return nil, err
 	}
-
-	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.ResignResponse{Header: header}, errorAfterWrite(err)
+	return &etcdpb.ResignResponse{Header: s.header(revision)}, nil
 }
 
 // currentLeader returns the oldest candidate, or nil if there is none, and the revision of the read.

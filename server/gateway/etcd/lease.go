@@ -1,11 +1,13 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -45,19 +47,31 @@ func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequ
 	)
 	resp := &etcdpb.LeaseGrantResponse{ID: req.ID, TTL: min(max(req.TTL, minTTL), maxTTL)}
 	ttl := time.Duration(resp.TTL) * time.Second
+	var revision uint64
 	if req.ID != 0 {
-		err = s.grantWithChosenID(ctx, c, req.ID, ttl)
+		revision, err = s.grantWithChosenID(ctx, c, req.ID, ttl)
 	} else {
-		var lease uint64
-		lease, err = c.Grant(ctx, ttl, client.ForLock(s.keyspace.tag))
-		resp.ID = int64(lease)
+		resp.ID, revision, err = s.grantWithAssignedID(ctx, c, ttl)
 	}
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
 
-	resp.Header, err = s.currentHeader(ctx, c)
-	return resp, errorAfterWrite(err)
+	resp.Header = s.header(revision)
+	return resp, nil
+}
+
+// grantWithAssignedID grants a lease, and returns the revision for the response. A grant changes no key, so any revision that
+// was current during the request will do, and it is read concurrently.
+func (s *Server) grantWithAssignedID(ctx context.Context, c *client.Client, ttl time.Duration) (id int64, revision uint64, err error) {
+	var read errgroup.Group
+	read.Go(func() (err error) {
+		revision, err = s.currentRevision(ctx, c)
+		return err
+	})
+	lease, err := c.Grant(ctx, ttl, client.ForLock(s.keyspace.tag))
+	readErr := read.Wait()
+	return int64(lease), revision, cmp.Or(err, errorAfterWrite(readErr))
 }
 
 // currentHeader returns a header with a revision at or above all writes that were acknowledged before.

@@ -49,14 +49,14 @@ func (s Keyspace) leaseOwnerName() string {
 }
 
 // grantWithChosenID grants a lease with an ID that the client has chosen. IDs in the slot of the keyspace are rejected,
-// because kvd assigns them itself.
-func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int64, ttl time.Duration) error {
+// because kvd assigns them itself. It returns the revision at which the ID was recorded.
+func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int64, ttl time.Duration) (revision uint64, err error) {
 	if s.keyspace.ownsLease(uint64(id)) {
-		return errLeaseExists
+		return 0, errLeaseExists
 	}
 	lease, err := c.Grant(ctx, ttl, client.ForLock(s.keyspace.leaseOwnerName()))
 	if err != nil {
-		return err
+		return 0, err
 	}
 
 	// The ID is free if its record is missing or has no lease.
@@ -72,7 +72,7 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 	if err != nil {
 		_ = c.Revoke(ctx, lease) // if this fails, the lease expires
 	}
-	return err
+	return res.Revision, err
 }
 
 // storedLeaseID translates an etcd client's lease ID to the kvd lease ID.

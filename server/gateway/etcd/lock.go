@@ -48,9 +48,9 @@ func (s *lockServer) Unlock(ctx context.Context, req *etcdpb.UnlockRequest) (*et
 		return nil, err
 	}
 
-	if _, err := c.Delete(ctx, s.keyspace.storedKey(req.Key)); err != nil {
+	res, err := c.Delete(ctx, s.keyspace.storedKey(req.Key))
+	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	header, err := s.currentHeader(ctx, c)
-	return &etcdpb.UnlockResponse{Header: header}, errorAfterWrite(err)
+	return &etcdpb.UnlockResponse{Header: s.header(res.Revision)}, nil
 }

@@ -129,6 +129,46 @@ func TestCanceledLock(t *testing.T) {
 	wantError(t, "the call", <-ended, codes.NotFound, "etcdserver: requested lease not found")
 }
 
+// TestLockHeaderRevisions: the revision in the response to a grant, lock, unlock or resignation covers all earlier writes, and is
+// not ahead of a later read.
+func TestLockHeaderRevisions(t *testing.T) {
+	n := Start(t, Options{})
+	ctx := timeoutContext(t)
+	type response interface{ GetHeader() *etcdpb.ResponseHeader }
+	var last int64
+	inOrder := func(resp response, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := resp.GetHeader().GetRevision()
+		if got < last {
+			t.Errorf("%T: got revision %d, want at least %d", resp, got, last)
+		}
+		last = got
+	}
+	check := func(resp response, err error) {
+		t.Helper()
+		inOrder(resp, err)
+		inOrder(n.KV.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a"), Revision: last}))
+		inOrder(n.KV.Put(ctx, &etcdpb.PutRequest{Key: []byte("a")}))
+	}
+
+	check(n.KV.Put(ctx, &etcdpb.PutRequest{Key: []byte("a")}))
+	check(n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{TTL: 600}))
+	check(n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{ID: 7, TTL: 600}))
+	locked, err := n.Lock.Lock(ctx, &etcdpb.LockRequest{Name: []byte("door"), Lease: 7})
+	check(locked, err)
+	elected, err := n.Election.Campaign(ctx, &etcdpb.CampaignRequest{Name: []byte("chair"), Lease: 7})
+	check(elected, err)
+
+	// The second round deletes nothing.
+	for range 2 {
+		check(n.Lock.Unlock(ctx, &etcdpb.UnlockRequest{Key: locked.Key}))
+		check(n.Election.Resign(ctx, &etcdpb.ResignRequest{Leader: elected.Leader}))
+	}
+}
+
 // TestFullQuota: in a full keyspace, clients can still get locks, delete keys and compact.
 func TestFullQuota(t *testing.T) {
 	t.Parallel()
