@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -101,6 +102,31 @@ func TestLockDelayAfterSlowRenewal(t *testing.T) {
 			c.Net.Heal()
 			time.Sleep(2 * time.Second)
 		}
+	})
+}
+
+// TestLockDelayAfterSlowGrant: a new session has its full lock delay, even if its own lease is granted long after the other.
+func TestLockDelayAfterSlowGrant(t *testing.T) {
+	withSimCluster(t, sim.Config{Nodes: 1}, func(t *testing.T, c *simCluster) {
+		const ttl = 10 * time.Second
+		request := &call{Server: c.leader.server, ctx: t.Context(), client: c.Connect("app", client.Config{})}
+		grant := func(ttl time.Duration) uint64 {
+			lease, err := request.client.Grant(t.Context(), ttl, client.ForLock(string(request.keyLayout)))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return lease
+		}
+
+		s := &storedSession{session: session{ID: newUUID()}, Delay: grant(ttl + defaultLockDelay)}
+		time.Sleep(5 * time.Second)
+		s.lease = grant(ttl)
+		if err := request.storeSession(s); err != nil {
+			t.Fatal(err)
+		}
+
+		c.leader.put("kv/"+s.ID+"?acquire="+s.ID, "")
+		c.leader.wantLockDelays([]string{s.ID}, defaultLockDelay)
 	})
 }
 

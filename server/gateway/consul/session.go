@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/timing"
 )
@@ -131,20 +133,53 @@ func (c *call) createSession() (any, error) {
 		return nil, err
 	}
 
-	onKeyShard := client.ForLock(string(c.keyLayout))
-	lease, err := c.client.Grant(c.ctx, leaseTTL, onKeyShard)
-	if err == nil && s.LockDelay >= client.MinLeaseTTL {
-		s.Delay, err = c.client.Grant(c.ctx, leaseTTL+min(s.LockDelay, maxLockDelay), onKeyShard)
-	}
+	err = c.grantLeases(s, leaseTTL)
 	if err == nil {
-		_, err = c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(lease))
+		err = c.storeSession(s)
 	}
 	// Revoke the leases even if the outcome is unknown, because the caller does not learn the session's ID.
 	if err != nil {
-		c.revokeLeases(lease, s.Delay)
+		c.revokeLeases(s.lease, s.Delay)
 		return nil, err
 	}
 	return map[string]string{"ID": s.ID}, nil
+}
+
+// grantLeases grants the leases of a new session concurrently, so that they can share a log entry. After an error, s has
+// those that were granted.
+func (c *call) grantLeases(s *storedSession, leaseTTL time.Duration) error {
+	onKeyShard := client.ForLock(string(c.keyLayout))
+	var grants errgroup.Group
+	grants.Go(func() (err error) {
+		s.lease, err = c.client.Grant(c.ctx, leaseTTL, onKeyShard)
+		return err
+	})
+	if s.LockDelay >= client.MinLeaseTTL {
+		grants.Go(func() (err error) {
+			s.Delay, err = c.client.Grant(c.ctx, leaseTTL+min(s.LockDelay, maxLockDelay), onKeyShard)
+			return err
+		})
+	}
+	return grants.Wait()
+}
+
+// storeSession writes the record of a new session, which needs the IDs of its leases. Meanwhile, it renews the lease of the
+// lock delays: that one may have been granted first, and a stall between the two grants must not shorten the delays.
+func (c *call) storeSession(s *storedSession) error {
+	var renewal errgroup.Group
+	if s.Delay != 0 {
+		renewal.Go(func() error {
+			_, err := c.client.KeepAlive(c.ctx, s.Delay)
+			return err
+		})
+	}
+	_, err := c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(s.lease))
+
+	if renewErr := renewal.Wait(); renewErr != nil && err == nil {
+		// "No cluster leader" would mean that nothing has changed, but the record exists.
+		return fmt.Errorf("create session: %w: %w", client.ErrOutcomeUnknown, renewErr)
+	}
+	return err
 }
 
 // revokeLeases revokes the leases granted for a failed request, even if the request was canceled. Any that it cannot

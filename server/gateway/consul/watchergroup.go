@@ -41,6 +41,9 @@ type groupKey struct {
 //  3. If any query waits for that change, readLoop reads the span and publishes the snapshot, which wakes the queries.
 //  4. The queries respond and leave. The group stays for idleGroupTimeout, ready for the next ones.
 //
+// The read in step 3 costs two round trips, but the event cannot replace it. A response holds the whole span, and must include
+// every write that was acknowledged before its query arrived, while a watch may lag.
+//
 // A group that watches since revision 100 can serve a query since 120, but not one since 90, which would miss a change
 // at 95. That query starts a new group, which replaces the old one in watcherGroups. The old group keeps running until
 // its last query leaves.

@@ -21,7 +21,8 @@ import (
 // A delay key without a holder key thus marks a lost lock, which no other session may acquire yet.
 //
 // Most writes are optimistic: they read these keys into a txnKey, compute the changes (txnKey.execute), and commit them
-// only if the keys are unchanged. A plain put of a key without metadata needs no read (tryPutWithoutFlags).
+// only if the keys are unchanged. A plain put of a key without metadata needs no read (tryPutWithoutFlags), and neither
+// does a typical compare-and-swap (compareAndSwap).
 
 // kvOperation is an operation on a key, with the fields of /v1/txn.
 type kvOperation struct {
@@ -71,8 +72,13 @@ func (c *call) putKey() (any, error) {
 		return nil, err
 	}
 
-	if op.Verb == "set" {
+	switch op.Verb {
+	case "set":
 		return true, c.set(&op)
+	case "cas":
+		return c.compareAndSwap(&op)
+	case "lock":
+		return c.acquire(&op)
 	}
 	return c.executeSingle(&op)
 }
@@ -192,74 +198,11 @@ func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Co
 	return append(parts, tree), held, nil
 }
 
-// executeSingle executes an operation outside of /v1/txn. It returns false if the operation's condition does not hold.
-// A temporary failure has to be an error instead, because Consul's client waits for a long time after false.
-//
-// The transaction fails if others have written the key since it was read. It then returns the present state of the key,
-// from which the next attempt starts. So if many callers compete for a lock, the losers need no further read to learn
-// that it is held.
-func (c *call) executeSingle(op *kvOperation) (any, error) {
-	keys := suffixedKeySpan(c.keyLayout.kvKey(op.Key))
-	from, to := client.From(keys.from), client.To(keys.to)
-	snap, err := c.readKeys(keys)
-	for err == nil {
-		unchanged := client.IfNoneNewer(snap.revision, from, to).Exactly(uint64(len(snap.kvs)))
-		tx := &optimisticTxn{call: c, If: []client.Compare{unchanged}}
-		_, rejection, opErr := c.newTxnKey(tx, op.Key, snap.kvs).execute(op)
-		if opErr != nil || rejection != "" || len(tx.Then) == 0 {
-			return rejection == "", opErr
-		}
-
-		res, opErr := c.client.Txn(c.ctx, client.Txn{
-			If:   tx.If,
-			Then: tx.Then,
-			Else: []client.Op{client.OpRange(from, to)},
-		})
-		switch {
-		case errors.Is(opErr, client.ErrLeaseNotFound): // the session ended after it was read
-			snap, err = c.readKeys(keys)
-		case opErr != nil || res.Succeeded:
-			return true, opErr
-		case res.Results[0].More || res.Results[0].Err != nil:
-			snap, err = c.readKeys(keys)
-		default:
-			snap = snapshot{kvs: res.Results[0].KVs, revision: res.Revision}
-		}
-	}
-	return nil, err
-}
-
 // kvTxn is a transaction in which an operation reads and writes: a client.Tx, or an optimisticTxn.
 type kvTxn interface {
 	Get(key string) (client.KeyValue, error)
 	Put(key string, value []byte, opts ...client.PutOption) error
 	Delete(key string) error
-}
-
-// optimisticTxn collects the conditions and writes for a single client.Txn. Each further key that the operation reads
-// becomes a condition.
-type optimisticTxn struct {
-	*call
-	If   []client.Compare
-	Then []client.Op
-}
-
-func (t *optimisticTxn) Get(key string) (client.KeyValue, error) {
-	kv, err := t.client.Get(t.ctx, key)
-	if err == nil {
-		t.If = append(t.If, client.IfModRevision(key, client.Equal, kv.ModRevision))
-	}
-	return kv, err
-}
-
-func (t *optimisticTxn) Put(key string, value []byte, opts ...client.PutOption) error {
-	t.Then = append(t.Then, client.OpPut(key, value, opts...))
-	return nil
-}
-
-func (t *optimisticTxn) Delete(key string) error {
-	t.Then = append(t.Then, client.OpDelete(key))
-	return nil
 }
 
 // txnKey is a key in a transaction, with its metadata and its lock.

@@ -33,6 +33,9 @@ func TestFullQuota(t *testing.T) {
 	a.put(t, "/agent/check/pass/service:web", "")
 	a.fillQuota(t)
 
+	a.call(t, http.MethodPut, "/kv/released?cas=7", strings.Repeat("x", 10_000)).wantStatus(t, http.StatusOK, "false")
+	a.call(t, http.MethodPut, "/kv/new?cas=0", "x").wantStatus(t, http.StatusInsufficientStorage)
+
 	a.put(t, "/session/destroy/"+destroyed, "")
 	a.put(t, "/kv/released?release="+released, "x")
 	for _, key := range []string{"destroyed", "released"} {
