@@ -18,6 +18,9 @@ import (
 //  2. Otherwise the watcher enters the client's catchUpBatch. During a short pause, shard 2 may advance by itself.
 //  3. If it is still behind, catchUp requests its progress up to 107 (see shardProgress). The response wakes the consumer,
 //     which is the goroutine that iterates over the watch.
+//
+// Step 3 costs a round trip, and a log entry unless shard 2 has closed 107 already. The order needs both: without the entry, the
+// shard's next leader could still write at 105.
 
 // Idle shards are queried after catchUpPause. Each response wakes all waiting watches, so the delay grows with their
 // number, up to maxCatchUpPause.

@@ -158,6 +158,10 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 		}
 	}
 
+	if todo.request.allShards {
+		// Each shard may need a log entry, so the others start now rather than after this one.
+		f.stream.dispatchers.closedRevisions.requestClose(todo.request.revision)
+	}
 	rev = max(rev, todo.request.revision)
 	if err := f.dispatcher.closeRevisionsUpTo(ctx, rev); err != nil {
 		return err

@@ -206,7 +206,8 @@ func (c *conn) closeIfPartitioned(ctx context.Context) (stop func()) {
 	return cancel
 }
 
-// createSession opens a new session for the connection and returns its password.
+// createSession opens a new session for the connection and returns its password. It takes two writes in sequence: the key is
+// named after the lease, and must be committed before the response, so that the client can resume the session on any node.
 func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	t := c.tree
 	t.mu.RLock()
