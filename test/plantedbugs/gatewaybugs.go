@@ -114,4 +114,4 @@ var gatewayBugs = append([]bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostResponse$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
 			+ if BUG { return ticket, err }
 			  return ticket, c.withdrawUnknown(err)`}}},
-}, slices.Concat(apiBugs, lockBugs)...)
+}, slices.Concat(apiBugs, lockBugs, stepBugs)...)
