@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/invariant"
-	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -176,14 +175,13 @@ func (h *keyLatch) request(
 	return granted, err
 }
 
-// latchForTxn latches the keys that an attempt at a transaction has read and would write. If it fails, it returns no
-// latch. took is how long the last attempt lasted.
-func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, since uint64, took time.Duration) keyLatch {
+// latchForTxn latches the keys that an attempt at a transaction has read and would write. If it fails, it returns no latch.
+func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, since uint64, duration time.Duration) keyLatch {
 	if ctx.Err() != nil {
 		return keyLatch{}
 	}
 	// If the error persists, the next attempt at the transaction reports it.
-	opts := latchOptions{since: since, duration: timing.TxnLatch(took), exclusive: writes}
+	opts := latchOptions{since: since, duration: duration, exclusive: writes}
 	latch, _ := c.latchKeys(ctx, planForSpans(keys), opts)
 	return latch
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/timing"
 )
 
 // This file has the retry loop of Transact. A single attempt is a Tx (see tx.go).
@@ -151,7 +152,7 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 	retryNow = true
 	switch {
 	case len(tx.writes) > 0:
-		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, took)
+		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, timing.TransactLatch(took))
 		retryNow = n.latch.granted()
 	case attempt > attemptsBeforeDelay:
 		// The user may lack the permission to read the wider spans.
@@ -195,7 +196,7 @@ func (n *nextTx) protectReads(tx *Tx, spans spanSet, took time.Duration) bool {
 		n.snapshot = tx.snapshotOfShard(spans)
 	}
 	if n.snapshot == nil {
-		n.latch = n.client.latchForTxn(tx.ctx, spans, false /* writes */, n.seenRevision, took)
+		n.latch = n.client.latchForTxn(tx.ctx, spans, false /* writes */, n.seenRevision, timing.TxnLatch(took))
 	}
 	return n.snapshot != nil || n.latch.granted()
 }

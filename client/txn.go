@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -364,7 +365,7 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 		if since == 0 { // the client had seen no revision before
 			since = c.cluster.Revision()
 		}
-		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, time.Since(start))
+		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, timing.TxnLatch(time.Since(start)))
 		var backoffErr error
 		if !latch.granted() {
 			backoffErr = notify.Pause(ctx, retry.NextPause())

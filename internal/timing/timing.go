@@ -132,7 +132,7 @@ const (
 	ReadTimeSlice = 250 * time.Millisecond
 	// MinTxnLatch is the shortest latch that a transaction requests, so that earlier writers can finish first.
 	MinTxnLatch = 500 * time.Millisecond
-	// MaxLatch is the longest latch that a client requests and that a node grants.
+	// MaxLatch is the longest latch, except for that of TransactLatch.
 	MaxLatch = 2 * time.Second
 	// LatchFactor is how many times as long as the previous attempt a latch lasts, within these limits.
 	LatchFactor = 4
@@ -141,5 +141,11 @@ const (
 // TxnLatch returns how long a transaction latches its keys after an attempt that took the given time. The latch thus grows on a
 // slow network.
 func TxnLatch(took time.Duration) time.Duration {
-	return min(max(LatchFactor*took, MinTxnLatch), MaxLatch)
+	return min(TransactLatch(took), MaxLatch)
+}
+
+// TransactLatch is TxnLatch for a Transact that writes. Its latch must also outlast the function with all its reads, or else every
+// retry would conflict. The limit is as long as a blocked request waits, and no node grants more.
+func TransactLatch(took time.Duration) time.Duration {
+	return min(max(LatchFactor*took, MinTxnLatch), LockedKeyWait)
 }

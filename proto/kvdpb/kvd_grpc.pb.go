@@ -65,7 +65,7 @@ type KVClient interface {
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RangeResponse], error)
 	// History returns the versions of a key, newest first.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
-	// Hold latches keys, blocking writes to them for up to 2 s or until a Confirm or Txn releases the latch. Clients
+	// Hold latches keys, blocking writes to them for up to 4 s or until a Confirm or Txn releases the latch. Clients
 	// use it when a transaction or cross-shard read keeps conflicting with writers.
 	Hold(ctx context.Context, in *HoldRequest, opts ...grpc.CallOption) (*HoldResponse, error)
 	// Confirm reports whether keys have changed since the revision at which they were read. A cross-shard read calls it
@@ -296,7 +296,7 @@ type KVServer interface {
 	Range(*RangeRequest, grpc.ServerStreamingServer[RangeResponse]) error
 	// History returns the versions of a key, newest first.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)
-	// Hold latches keys, blocking writes to them for up to 2 s or until a Confirm or Txn releases the latch. Clients
+	// Hold latches keys, blocking writes to them for up to 4 s or until a Confirm or Txn releases the latch. Clients
 	// use it when a transaction or cross-shard read keeps conflicting with writers.
 	Hold(context.Context, *HoldRequest) (*HoldResponse, error)
 	// Confirm reports whether keys have changed since the revision at which they were read. A cross-shard read calls it

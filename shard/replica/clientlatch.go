@@ -9,13 +9,9 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
-	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/latch"
 )
-
-// MaxClientLatchTime is the maximum lifetime of a client latch.
-const MaxClientLatchTime = timing.MaxLatch
 
 // ClientLatch excludes others from keys for a short time. A client requests one with the Hold RPC, after writers
 // have repeatedly invalidated its read or transaction.
@@ -28,7 +24,7 @@ type ClientLatch struct {
 	// AlwaysWaits makes the latch wait for any conflicting latch, instead of failing. This cannot
 	// deadlock as long as the client's other latches are all in shards with lower ids. The protocol calls it HoldRequest.Patient.
 	AlwaysWaits bool
-	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
+	Duration    time.Duration // how long the latch lasts without ReleaseLatch; see latch.Table.ExpireAfter
 	JoinsSlice  bool          // see latch.Request
 }
 

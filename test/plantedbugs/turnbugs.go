@@ -18,6 +18,10 @@ var turnBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestGetManyOnOneShard$", wantMessage: "want the new value"}, []edit{{"client", `
 			  read.Request.Revision, read.Request.Since = 0, nil
 			+ if BUG { read.Request.Revision = seen }`}}},
+	{"transact-outlasts-latch", "A slow Transact loses its latch before each commit.",
+		servedInTime("TestSlowTransactOnHotKey"), []edit{{"client", `
+			  opts := latchOptions{since: since, duration: duration, exclusive: writes}
+			+ if BUG { opts.duration = min(duration, 2*time.Second) }`}}},
 
 	// The order of waiters
 	{"waiters-by-arrival", "A request that has lost its latch joins the end of the queue.",

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
@@ -119,14 +120,14 @@ func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Acce
 // slice is needed, because writers have just had their turn, and the read releases the latch once earlier transactions
 // finish.
 func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uint64 {
-	ctx, cancel := context.WithTimeout(ctx, replica.MaxClientLatchTime)
+	ctx, cancel := context.WithTimeout(ctx, timing.MaxLatch)
 	defer cancel()
 	clientLatch := replica.ClientLatch{
 		ID:          rand.Uint64() | 1, // never 0
 		Age:         fsm.Age{Revision: r.Store().Revision()},
 		Accesses:    keys,
 		AlwaysWaits: true,
-		Duration:    replica.MaxClientLatchTime,
+		Duration:    timing.MaxLatch,
 	}
 	if _, err := r.LatchKeys(ctx, clientLatch); err != nil {
 		return 0

@@ -40,7 +40,7 @@ const (
 	// waited for a slice of its own, reads would run one at a time.
 	minSliceTimeToJoin = 50 * time.Millisecond
 	// maxReadLatchPause bounds the pause after a slice.
-	maxReadLatchPause = replica.MaxClientLatchTime
+	maxReadLatchPause = timing.MaxLatch
 
 	// These bound the read latches that a user holds in a shard or waits for. While authentication is disabled, all clients
 	// count as one user who may write.
@@ -82,6 +82,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatc
 		ctx, cancel = context.WithDeadline(ctx, l.sliceEnd)
 		defer cancel()
 	}
+	clientLatch.Duration = min(clientLatch.Duration, timing.MaxLatch)
 	clientLatch.JoinsSlice = l.joins
 	released, err := r.LatchKeys(ctx, clientLatch)
 	if err != nil {
@@ -141,7 +142,7 @@ func (s *timeSlice) activate(l *readLatch, now time.Time) time.Time {
 	s.active++
 	l.active = true
 
-	end := now.Add(min(l.duration, replica.MaxClientLatchTime))
+	end := now.Add(min(l.duration, timing.MaxLatch))
 	if l.readOnly {
 		end = s.start.Add(readTimeSlice)
 	}

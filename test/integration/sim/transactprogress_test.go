@@ -53,6 +53,29 @@ func TestReadOnlyTransactOnHotKey(t *testing.T) {
 	}
 }
 
+// TestSlowTransactOnHotKey: the latch of a Transact that writes outlasts a slow attempt, so one retry is enough.
+func TestSlowTransactOnHotKey(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		hot := tagOnShard(m, 1) + "hot"
+		defer keepPutting(t, c, hot)()
+
+		for shard := uint32(1); shard <= 2; shard++ {
+			runs := 0
+			_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
+				runs++
+				if err := readPrefixIn(tx, hot); err != nil {
+					return err
+				}
+				time.Sleep(3500 * time.Millisecond)
+				return tx.Put(tagOnShard(m, shard), nil)
+			})
+			if err != nil || runs != 2 {
+				t.Errorf("a write to shard %d was not served in time: got %d runs and %v, want 2 and no error", shard, runs, err)
+			}
+		}
+	})
+}
+
 // TestTransactRetryReadsOtherKeys: a retry is validated if it reads keys that the first attempt did not.
 func TestTransactRetryReadsOtherKeys(t *testing.T) {
 	withSettledCluster(t, Config{}, func(t *testing.T, _ *Cluster, cl *client.Client, m *client.Map) {
