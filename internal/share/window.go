@@ -11,8 +11,11 @@ const windowSteps = 12
 // UnknownUser holds the units of a Window that any user may have taken.
 const UnknownUser = 0
 
-// smallShareDivisor defines the share, as a fraction of the free units, that a user gets even if it may hold all unknown ones.
-const smallShareDivisor = 4
+// A user who may hold all unknown units still gets a small share.
+const (
+	smallShareDivisor = 4 // its full size, as a fraction of the free units
+	minSmallShare     = 8 // enough for a few requests
+)
 
 // Window divides a resource whose units return by themselves, a fixed time after they were taken. The zero value is ready
 // for use, and it is safe for concurrent use.
@@ -21,6 +24,8 @@ type Window struct {
 	steps  []windowStep   // oldest first; at most windowSteps+1
 	byUser map[uint64]int // sums over steps; never zero
 	used   int
+	// lastUnknown is when the last unit of UnknownUser was taken.
+	lastUnknown time.Time
 }
 
 // windowStep has the units that were taken during one step.
@@ -38,7 +43,16 @@ func (w *Window) Allows(user uint64, limit int, length time.Duration) bool {
 	// The unknown units count against every user, or the one who took them would get most of the remainder too.
 	held := w.byUser[user] + 1
 	free := limit - w.used - 1
-	return WithinFairShare(held+w.byUser[UnknownUser], free) || held*smallShareDivisor <= free
+	return WithinFairShare(held+w.byUser[UnknownUser], free) || held <= w.smallShare(free, length)
+}
+
+// smallShare grows evenly during the length after the last unknown unit. If it were granted at once, a user would get all of it
+// again whenever its units became unknown ones, and could exceed the limit that way. mu must be held.
+func (w *Window) smallShare(free int, length time.Duration) int {
+	full := free / smallShareDivisor
+	elapsed := min(time.Since(w.lastUnknown), length)
+	earned := int(float64(full) * elapsed.Seconds() / length.Seconds())
+	return min(max(earned, minSmallShare), full)
 }
 
 // Take notes that a user took a unit at the given time, even if that exceeds its share. A unit that is noted out of order is
@@ -58,6 +72,9 @@ func (w *Window) Take(user uint64, at time.Time, length time.Duration) {
 	w.steps[len(w.steps)-1].byUser[user]++
 	w.byUser[user]++
 	w.used++
+	if user == UnknownUser {
+		w.lastUnknown = at
+	}
 }
 
 // expire returns the units of the steps that ended at least length ago. mu must be held.

@@ -7,7 +7,7 @@ import (
 )
 
 // TestWindow: a user gets three quarters of what others have left, and its units return after the window, not earlier.
-// Units of an unknown user leave everyone a small share.
+// Units of an unknown user leave everyone a small share, which grows with time.
 func TestWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var w Window
@@ -33,7 +33,11 @@ func TestWindow(t *testing.T) {
 		for range 300 {
 			w.Take(UnknownUser, time.Now(), time.Minute)
 		}
-		wantShare(1, 20)
+		wantShare(1, 8)
+		time.Sleep(30 * time.Second)
+		wantShare(1, 3)
+		time.Sleep(30 * time.Second)
+		wantShare(1, 9)
 		wantShare(2, 16)
 	})
 }

@@ -72,6 +72,10 @@ var lockBugs = []bug{
 		keyShareTest, []edit{{"shard/replica", `
 			- r.inheritRecords(shares.window)
 			+ if !BUG { r.inheritRecords(shares.window) }`}}},
+	{"small-key-share-per-leader", "Each new leader lets a user at its limit add a burst of idempotency keys.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeySharesOverLeaders$", wantMessage: "too many recent"}, []edit{{"internal/share", `
+			  full := free / smallShareDivisor
+			+ if BUG { return full }`}}},
 	{"key-shares-miss-moved-records", "The records that a slot move imports do not count against the shares of idempotency keys.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeySharesAfterMove$", wantMessage: "too many recent"}, []edit{{"shard/replica", `
 			- if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout {

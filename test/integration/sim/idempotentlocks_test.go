@@ -302,6 +302,31 @@ func TestIdempotencyKeyShares(t *testing.T) {
 	}
 }
 
+// TestIdempotencyKeySharesOverLeaders: many leader changes within a minute do not let one user fill the table.
+func TestIdempotencyKeySharesOverLeaders(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
+	cfg.Retention.DedupeRecords = 1024
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		flooder := addGatewayUser(t, admin, "flooder", "admin").Token
+		app := addGatewayUser(t, admin, "app", "admin").Token
+
+		for leader := range 20 {
+			for i := range cfg.Retention.DedupeRecords {
+				req := keyedRequest{key: fmt.Sprint(leader, "/", i), token: flooder, line: "PUT keys/a?timeout=200ms"}
+				if resp, _ := req.send(t.Context(), c, "n1"); resp.status != http.StatusOK {
+					break
+				}
+			}
+			keyedRequest{key: fmt.Sprint(leader), token: app, line: "POST keys/n?add=1&timeout=1s"}.wantNumber(t, c, fmt.Sprint(leader+1))
+
+			c.Crash("n1")
+			c.StartNode("n1")
+			c.WaitReady(time.Minute, "n1")
+		}
+	})
+}
+
 // TestIdempotencyKeySharesAfterMove: a user gets no second share in the shard to which its records have moved.
 func TestIdempotencyKeySharesAfterMove(t *testing.T) {
 	const records = 128
