@@ -16,7 +16,7 @@ var stepBugs = []bug{
 			- return result == nil, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)
 			+ return result == nil || BUG, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)`}}},
 	{"http-new-grant-rechecked", "A lock request with an idempotency key takes two round trips more than the manual states.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLatencyTable$", wantMessage: "keyed, acquire a free lock"}, []edit{{"server/gateway/web", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestLatencyTable$", wantMessage: "acquire a free lock: got"}, []edit{{"server/gateway/web", `
 			- if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL {
 			+ if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL && !BUG {`}}},
 	{"watch-closes-shards-in-turn", "A cross-shard watch waits for one idle shard of a node, and then for the others.",

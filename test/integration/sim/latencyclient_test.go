@@ -104,7 +104,7 @@ func (l *latencyLab) probeWatch(prefix string) latencyProbe {
 		}
 	}
 	return func() time.Duration {
-		return l.measureWakeup(awaitEvent, func() { l.put(writer, prefix+"a") })
+		return l.measureWakeup(awaitEvent, func() { l.put(writer, prefix+l.newKey()) })
 	}
 }
 
