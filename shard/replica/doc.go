@@ -11,7 +11,7 @@
 //
 // # A read
 //
-// [Replica.Linearize] proves that this replica still leads. Concurrent reads share one proof (readindex.go).
+// [Replica.Linearize] proves that this replica still leads. Reads that arrive together share a proof (readindex.go).
 // [Replica.CloseRevision] makes reads at a revision repeatable (closedrevision.go). [Replica.Staleness] returns how old
 // the data of a follower may be (staleness.go).
 //

@@ -3,30 +3,37 @@ package replica
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/overlap"
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
-// readIndex proves leadership for linearizable reads, by consensus.Leadership.Prove. Concurrent reads share a proof:
-// while one quorum check is under way, all new reads wait for the next. A read must not join the check under way, because that
-// may have started before a write that the read has to see.
+// readIndex proves leadership for linearizable reads, by consensus.Leadership.Prove. Reads that arrive together share a quorum
+// check. A read must not join a check under way, because that may have started before a write that the read has to see. It
+// does not wait for one either: checks overlap, as far as package overlap allows.
+//
+// Each check has its own term, commit index and acknowledgements, and completes only its own reads. So checks may end in any
+// order, and the leadership may change between them.
 type readIndex struct {
 	replica *Replica
 	wake    chan struct{}
 
 	mu        sync.Mutex   // guards what follows
-	next      *quorumCheck // the next check, or nil if no read is waiting
+	next      *quorumCheck // the next check, or nil if none is needed
+	running   int          // checks under way
 	provedAt  time.Time    // latest time at which this replica led; everything acknowledged by then is applied here
 	closedErr error        // set by close; fails all later checks
 }
 
 // quorumCheck is one proof of leadership, for the reads that arrived before it started.
 type quorumCheck struct {
-	done chan struct{} // closed when err is set
-	err  error
+	done  chan struct{} // closed when err is set
+	err   error
+	reads int // how many have joined; guarded by readIndex.mu
 
 	follower consensus.Follower // the follower that completed the quorum
 }
@@ -35,8 +42,8 @@ func newReadIndex(r *Replica) *readIndex {
 	return &readIndex{replica: r, wake: make(chan struct{}, 1)}
 }
 
-// joinNextCheck returns the next quorum check. After close it returns one that has failed.
-func (ri *readIndex) joinNextCheck() *quorumCheck {
+// joinNextCheck adds reads to the next quorum check, and returns it. After close it returns one that has failed.
+func (ri *readIndex) joinNextCheck(reads int) *quorumCheck {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
 	if ri.closedErr != nil {
@@ -47,8 +54,43 @@ func (ri *readIndex) joinNextCheck() *quorumCheck {
 	if ri.next == nil {
 		ri.next = &quorumCheck{done: make(chan struct{})}
 	}
-	notify.Wake(ri.wake)
+	ri.next.reads += reads
+	if ri.mayStartNext() {
+		notify.Wake(ri.wake)
+	}
 	return ri.next
+}
+
+// mayStartNext reports whether the next check may start. One that no read waits for does not overlap with earlier ones. The
+// caller holds mu.
+func (ri *readIndex) mayStartNext() bool {
+	return ri.next != nil && (ri.running == 0 || overlap.MayStart(ri.next.reads, ri.running))
+}
+
+// startNext closes the next check to further reads, and returns it. It returns nil if no check may start.
+func (ri *readIndex) startNext() *quorumCheck {
+	ri.mu.Lock()
+	defer ri.mu.Unlock()
+	if !ri.mayStartNext() {
+		return nil
+	}
+
+	check := ri.next
+	ri.next = nil
+	ri.running++
+	return check
+}
+
+// finish wakes the reads of a check that has its result.
+func (ri *readIndex) finish(check *quorumCheck) {
+	close(check.done)
+
+	ri.mu.Lock()
+	defer ri.mu.Unlock()
+	ri.running--
+	if ri.mayStartNext() {
+		notify.Wake(ri.wake)
+	}
 }
 
 // close makes the next check and all later ones fail.
@@ -71,7 +113,7 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 	}
 
 	defer CallOf(ctx).beginStep(StepFollowers)()
-	check := ri.joinNextCheck()
+	check := ri.joinNextCheck(1 /* reads */)
 	select {
 	case <-check.done:
 		CallOf(ctx).follower.Store(&check.follower)
@@ -83,8 +125,10 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 	}
 }
 
-// run runs one quorum check after another until ctx ends.
+// run starts quorum checks until ctx ends, and then waits for them.
 func (ri *readIndex) run(ctx context.Context) {
+	var checks sync.WaitGroup
+	defer checks.Wait()
 	for {
 		select {
 		case <-ctx.Done():
@@ -93,29 +137,30 @@ func (ri *readIndex) run(ctx context.Context) {
 		case <-ri.wake:
 		}
 
-		ri.mu.Lock()
-		check := ri.next
-		ri.next = nil
-		ri.mu.Unlock()
-		if check == nil {
-			continue
+		// Let the reads that the node has already received join first, so that checks get larger as the CPU gets busier.
+		runtime.Gosched()
+		if check := ri.startNext(); check != nil {
+			checks.Go(func() { ri.runCheck(ctx, check) })
 		}
-
-		start := time.Now()
-		check.err = ri.prove(ctx)
-		if check.err != nil && ctx.Err() != nil {
-			check.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
-		}
-
-		if check.err == nil {
-			check.follower = ri.replica.group.ProvingFollower()
-			ri.setProved(start)
-			ri.replica.metrics.readSeconds.Observe(time.Since(start).Seconds())
-		} else {
-			ri.replica.metrics.readFailures.Inc()
-		}
-		close(check.done)
 	}
+}
+
+// runCheck runs a check that startNext has returned.
+func (ri *readIndex) runCheck(ctx context.Context, check *quorumCheck) {
+	start := time.Now()
+	check.err = ri.prove(ctx)
+	if check.err != nil && ctx.Err() != nil {
+		check.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
+	}
+
+	if check.err == nil {
+		check.follower = ri.replica.group.ProvingFollower()
+		ri.setProved(start)
+		ri.replica.metrics.readSeconds.Observe(time.Since(start).Seconds())
+	} else {
+		ri.replica.metrics.readFailures.Inc()
+	}
+	ri.finish(check)
 }
 
 // prove proves leadership once. It fails with consensus.ErrNoQuorum after two election timeouts.
@@ -137,7 +182,7 @@ func (ri *readIndex) sinceProof() (age time.Duration, ok bool) {
 	ri.mu.Unlock()
 
 	if ri.replica.group.Leading() && time.Since(provedAt) > ri.replica.cfg.Timing.Heartbeat/10 {
-		ri.joinNextCheck()
+		ri.joinNextCheck(0 /* reads */)
 		// Heartbeats prove leadership too, and a sole voter needs no proof. A leader applies each entry before it
 		// acknowledges it.
 		if led, _ := ri.replica.group.LastLedAt(); led.After(provedAt) {

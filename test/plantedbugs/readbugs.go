@@ -1,7 +1,17 @@
 package main
 
-// readBugs return wrong results where reads meet slot moves, snapshots or transactions.
+// readBugs return wrong results where reads meet each other, slot moves, snapshots or transactions.
 var readBugs = []bug{
+	{"read-joins-earlier-check", "A read is confirmed by a quorum check that began before it arrived.",
+		testRun{pkg: "shard", pattern: "^TestReadNeedsALaterCheck$", wantMessage: "began before it arrived"}, []edit{{"shard/replica", `
+			+ if BUG && ri.running > 0 { return false }
+			  return ri.next != nil && (ri.running == 0 || overlap.MayStart(ri.next.reads, ri.running))`}, {"shard/replica", `
+			  ri.running--
+			+ if BUG && ri.next != nil && check.err == nil { close(ri.next.done); ri.next = nil }`}}},
+	{"reads-fill-stream", "Overlapping reads can take all messages that a node accepts from a stream.",
+		testRun{pkg: "client/internal/cluster", pattern: "^TestOnlyReadsOverlap$"}, []edit{{"client/internal/cluster", `
+			- if !q.kind.hasReads() || len(s.inFlight) >= overlap.MaxInFlight {
+			+ if !q.kind.hasReads() || (len(s.inFlight) >= overlap.MaxInFlight && !BUG) {`}}},
 	{"moved-keys-twice", "A range at a revision does not list its slots, so a lagging follower returns moved keys too.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPastRangeOnLaggingFollower$"}, []edit{{"client", `
 			- slotsHaveMoved := h.Layouts != 0

@@ -10,7 +10,7 @@ import (
 
 // A queue sends the first message immediately. While a message is in flight, further calls are batched into the next one,
 // which is sent when the response arrives or when it is full, as in Nagle's algorithm. This yields few, large messages. A
-// queue has at most maxInFlightBatches messages in flight.
+// queue has at most maxInFlightBatches messages in flight. Reads need not wait for a response: see sender.mayOverlap.
 const (
 	maxInFlightBatches = 4
 	// The queueTxns of a shard share maxInFlightTxns messages instead. Each can always have minInFlightTxns, because the others
@@ -68,6 +68,9 @@ func (k queueKind) hasWrites() bool {
 	return k == queueWrites || k == queueTxns || k == queueWritesBlockedByTxn
 }
 
+// hasReads reports whether the calls are gets or shard reads.
+func (k queueKind) hasReads() bool { return !k.hasWrites() && k != queueKeepAlive }
+
 type queueKey struct {
 	shard        uint32
 	kind         queueKind
@@ -123,6 +126,7 @@ type batchQueue struct {
 	count         int  // number of calls
 	approxBytes   int  // their total size
 	inFlight      int  // in-flight messages that count towards the window
+	lastCount     int  // number of calls in the last message
 	inReadyQueues bool // the queue is in sender.readyQueues or sender.heldBack
 	limit         streamLimit
 	// sharedInFlight is the sum of inFlight over the queues that differ from this one only in their participants.
@@ -225,6 +229,7 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 		return nil
 	}
 
+	q.lastCount = m.liveCalls
 	m.header.Shard = q.shard.ID
 	m.header.Revision = revision
 	m.req.Header = &m.header

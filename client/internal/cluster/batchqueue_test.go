@@ -1,6 +1,10 @@
 package cluster
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/kvd-io/kvd/internal/overlap"
+)
 
 // TestQueueBatchesCalls: while a message is in flight, only full ones follow it, up to maxInFlightBatches.
 func TestQueueBatchesCalls(t *testing.T) {
@@ -74,5 +78,43 @@ func TestHeldBackQueuesTakeTurns(t *testing.T) {
 		}
 		s.inFlightBlockedByTxn++
 		s.makeReady(q)
+	}
+}
+
+// TestOnlyReadsOverlap: reads follow a message in flight, unless the stream is crowded. A queue's first message never waits.
+func TestOnlyReadsOverlap(t *testing.T) {
+	for _, c := range []struct {
+		kind              queueKind
+		ofQueue, ofStream int // messages in flight
+		want              bool
+	}{
+		{queueGets, 1, 1, true},
+		{queueStaleGets, 1, 1, true},
+		{queueSlowReads, 1, 1, true},
+		{queueWrites, 1, 1, false},
+		{queueKeepAlive, 1, 1, false},
+		{queueGets, 1, overlap.MaxInFlight, false},
+		{queueGets, 0, overlap.MaxInFlight, true},
+	} {
+		s := &sender{inFlight: make(map[uint64]*message)}
+		for id := range c.ofStream {
+			s.inFlight[uint64(id)] = new(message)
+		}
+		q := &batchQueue{kind: c.kind, inFlight: c.ofQueue}
+		q.push(new(call))
+		if got := s.makeReady(q); got != c.want {
+			t.Errorf("%+v: got %v", c, got)
+		}
+	}
+}
+
+// TestReadMessagesShrinkGradually: a large message in flight is not followed by many small ones.
+func TestReadMessagesShrinkGradually(t *testing.T) {
+	q := &batchQueue{kind: queueGets, inFlight: 1, lastCount: 50}
+	for !new(sender).mayOverlap(q) && q.count < maxMessageOps {
+		q.push(new(call))
+	}
+	if q.count != 49 {
+		t.Errorf("the next message has %d calls, want 49", q.count)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/overlap"
 )
 
 // sender batches the calls of one user to one node. Each user of a proxy needs its own, because nodes authenticate streams.
@@ -106,12 +107,26 @@ func (s *sender) queueFor(sh *Shard, kind queueKind, participants ShardSet) *bat
 // makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
 // holds mu.
 func (s *sender) makeReady(q *batchQueue) bool {
-	if q.inReadyQueues || !q.maySend() {
+	if q.inReadyQueues || (!q.maySend() && !s.mayOverlap(q)) {
 		return false
 	}
 	q.inReadyQueues = true
 	s.readyQueues = append(s.readyQueues, q)
 	return true
+}
+
+// mayOverlap reports whether q has reads that may be sent beyond its window. Unlike writes, they would not have to wait for
+// the previous message at the leader. The caller holds mu.
+func (s *sender) mayOverlap(q *batchQueue) bool {
+	// The bound applies to the whole stream, so that reads of unavailable shards cannot fill it.
+	if !q.kind.hasReads() || len(s.inFlight) >= overlap.MaxInFlight {
+		return false
+	}
+
+	// Messages shrink only gradually. If the CPU is the bottleneck, calls arrive in bursts, which keep the messages large. If it
+	// is the network, they arrive one by one, and the messages soon become small. Without this rule, a get of a saturated client
+	// costs the nodes half as much again.
+	return q.count >= q.lastCount-1 && overlap.MayStart(q.count, q.inFlight)
 }
 
 // isAt reports whether the stream has reached a limit. The caller holds mu.

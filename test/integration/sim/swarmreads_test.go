@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -14,9 +15,12 @@ import (
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
-var _ = registerFeatures(feature{name: "chain", percent: 40, paths: []string{chainOverlap}, start: startChain})
+var _ = registerFeatures(feature{name: "chain", percent: 40, paths: []string{chainOverlap, chainGetsOverlap}, start: startChain})
 
-const chainOverlap = "a read overlaps two writes of a chain"
+const (
+	chainOverlap     = "a read overlaps two writes of a chain"
+	chainGetsOverlap = "gets of one client and key overlap"
+)
 
 // chain checks that short reads are linearizable. Step n writes key n modulo the number of keys, after step n-1 was
 // acknowledged to another client. So the versions in a read must match one number of completed steps.
@@ -38,10 +42,13 @@ func startChain(s *swarm) {
 		}
 		s.clients.run(func(ctx context.Context) { c.write(ctx, writers, s.random("chain writer", c.prefix)) })
 	}
-	const spreadReaders = 2
+	const spreadReaders, taggedReaders = 2, 3
 	s.runClients("chain", spreadReaders, spread.keepReading)
-	s.runClients("taggedchain", 3, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+	s.runClients("taggedchain", taggedReaders, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		tagged.keepReading(ctx, cl, spreadReaders+number, rng)
+	})
+	s.runClients("sharedchain", 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
+		spread.keepGetting(ctx, cl, spreadReaders+taggedReaders, rng)
 	})
 	s.runClients("chainwatcher", 4, spread.keepWatching) // enough for nodes to probe their peers
 }
@@ -101,6 +108,49 @@ func (c *chain) keepReading(ctx context.Context, cl *client.Client, number int, 
 			}
 		}
 	}
+}
+
+// keepGetting starts gets of the key that is written next, in such quick succession that their messages and quorum checks
+// overlap. Each get has to see the writes that were acknowledged before it began.
+func (c *chain) keepGetting(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+	for notify.Pause(ctx, time.Second) == nil {
+		select {
+		case <-c.burst.Wait():
+		case <-time.After(time.Second):
+		}
+
+		index := int(c.acknowledged.Load()) % len(c.keys)
+		var gets sync.WaitGroup
+		var inFlight atomic.Int32
+		for range 2 + rng.IntN(20) {
+			gets.Go(func() {
+				overlaps := inFlight.Add(1) > 1
+				defer inFlight.Add(-1)
+				err := c.checkGet(ctx, cl, index)
+				c.swarm.recorder.RecordCall("chain", number, history.CallGet, err)
+				if err == nil && overlaps {
+					c.swarm.reached(chainGetsOverlap)
+				}
+			})
+			time.Sleep(time.Duration(rng.Float64() * float64(c.swarm.config.Latency)))
+		}
+		gets.Wait()
+	}
+}
+
+// checkGet gets a key of the chain, and reports a stale result. It returns the error of the request.
+func (c *chain) checkGet(ctx context.Context, cl *client.Client, index int) error {
+	ctx, cancel := context.WithTimeout(ctx, c.swarm.callTimeout())
+	defer cancel()
+	before := int(c.acknowledged.Load())
+	kv, err := cl.Get(ctx, c.keys[index])
+	if err != nil && !errors.Is(err, client.ErrNotFound) {
+		return err
+	}
+	if nextWrite := int(kv.Version)*len(c.keys) + index; nextWrite < before {
+		c.swarm.report(fmt.Errorf("a get of %q after %d steps of its chain missed step %d", c.keys[index], before, nextWrite))
+	}
+	return nil
 }
 
 // read returns the versions of some keys, with 0 for those that it shows to be missing.
