@@ -2,6 +2,10 @@ package main
 
 // clientBugs are bugs in the responses that the client library gives after lost responses, moved slots and lost locks.
 var clientBugs = []bug{
+	{"redialed-link-passed", "An endpoint's link counts as verified although it has reconnected since the response.",
+		testRun{pkg: "client/internal/cluster", pattern: "^TestLinkPassesOnlyToItsMember$", wantMessage: "redialed"}, []edit{{"client/internal/cluster", `
+			- if n.currentLink != l || l.dialCount != r.dials {
+			+ if n.currentLink != l || (l.dialCount != r.dials && !BUG) {`}}},
 	{"count-added-twice", "A count that was sent again after its stream broke is added to the first one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestCountAfterBrokenStream$", wantMessage: "counted 400 keys of 200"}, []edit{{"client", `
 			+ if BUG { p.count += src.count }

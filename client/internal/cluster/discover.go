@@ -101,7 +101,11 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 	defer n.asEndpoint.requests.Add(-1)
 
 	ok := c.attemptGetMap(ctx, n, func(l *link) (err error) {
+		dials := l.dials()
 		resp, err = l.requestMap(ctx, onlyLeaders)
+		if err == nil {
+			n.asEndpoint.responder.Store(&responder{link: l, dials: dials, clusterID: resp.Map.ClusterId, nodeID: resp.Node})
+		}
 		if detail, _ := NodeErrorFromStatus(err); detail.GetReason() == kvdpb.Reason_REASON_UNAVAILABLE {
 			n.dropLink(l) // the node is not a member, and a load balancer may pick another one next time
 		}
@@ -111,6 +115,53 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 		n.resetConnection() // otherwise gRPC would redial an address that the client does not need
 	}
 	return resp
+}
+
+// responder identifies the process that has responded on an endpoint's link.
+type responder struct {
+	link              *link
+	dials             int // of the link, before the request
+	clusterID, nodeID string
+}
+
+// passLinkToMember gives an endpoint's link to the member that it leads to, which saves a new client a second handshake and
+// verification. It does so only if the link has passed every check that the member's own would have to. t is the client's first
+// table, and is not published yet. The caller holds Cluster.mu.
+func (n *Node) passLinkToMember(t *RoutingTable) {
+	r := n.asEndpoint.responder.Swap(nil)
+	if r == nil || r.clusterID != t.clusterMap.ClusterId {
+		return
+	}
+	member := t.Nodes[r.nodeID]
+	if member == nil || member.currentLink != nil || !n.connectsLike(member) {
+		return
+	}
+
+	l := r.link
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if n.currentLink != l || l.dialCount != r.dials {
+		return
+	}
+
+	n.currentLink = nil
+	member.currentLink = l
+	member.idleFor = idleTimeout // the first idle check closes the link, unless it is used by then
+	member.latency.observeMapRequest(n.cluster, n.recentLatency())
+	l.owner.Store(member)
+	l.verified = true
+	l.recordResponder(r.nodeID)
+}
+
+// connectsLike reports whether an endpoint has a member's address. With TLS, it must also have the same host name, because the
+// certificate was verified for that name. A proxy's connections depend on the target node, and not only on its address.
+func (n *Node) connectsLike(member *Node) bool {
+	if n.cluster.proxyNode != nil {
+		return false
+	}
+	return n.addr == member.addr || (n.cluster.tlsConfig() == nil && n.resolvedAddr == member.addr)
 }
 
 // mixedEndpointsErr returns ErrMixedClusters if the endpoints reported different clusters during discovery. Each

@@ -32,6 +32,8 @@ type endpoint struct {
 type endpointState struct {
 	// clusterID is the cluster that the endpoint last reported during discovery, or nil if it never responded.
 	clusterID atomic.Pointer[string]
+	// responder is the process that last returned a map to queryEndpoint, or nil.
+	responder atomic.Pointer[responder]
 	// requests counts the queryEndpoint calls and relays in progress. While there are any, a new map leaves the connection open.
 	requests atomic.Int32
 }

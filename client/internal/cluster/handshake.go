@@ -42,10 +42,10 @@ type linkCredentials struct {
 }
 
 func (l *link) credentials() credentials.TransportCredentials {
-	if l.node.adminSocket != "" {
+	if l.node().adminSocket != "" {
 		return linkCredentials{grpctls.ClientCredentials(nil), l} // plaintext
 	}
-	return linkCredentials{grpctls.ClientCredentials(l.node.cluster.tlsConfig()), l}
+	return linkCredentials{grpctls.ClientCredentials(l.node().cluster.tlsConfig()), l}
 }
 
 // Clone implements credentials.TransportCredentials.
@@ -55,9 +55,9 @@ func (h linkCredentials) Clone() credentials.TransportCredentials { return h }
 func (h linkCredentials) ClientHandshake(
 	ctx context.Context, _ string, conn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	secured, info, err := h.TransportCredentials.ClientHandshake(ctx, h.link.node.addr, conn)
+	secured, info, err := h.TransportCredentials.ClientHandshake(ctx, h.link.node().addr, conn)
 	h.link.private.Store(err == nil && isPrivate(conn, info))
-	exposesToken := err == nil && h.link.node.login().token != "" && !h.link.private.Load()
+	exposesToken := err == nil && h.link.node().login().token != "" && !h.link.private.Load()
 	if exposesToken {
 		_ = conn.Close()
 		err = secure.ErrTokenInClear
@@ -65,7 +65,7 @@ func (h linkCredentials) ClientHandshake(
 
 	if err != nil {
 		h.link.setConnectErr(err)
-		if source := h.link.node.cluster.certs; source != nil {
+		if source := h.link.node().cluster.certs; source != nil {
 			_ = source.Reload() // the files may have been renewed; Reload logs its own errors
 		}
 		return nil, nil, err

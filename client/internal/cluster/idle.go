@@ -186,9 +186,10 @@ func (n *Node) closeIfIdle() {
 }
 
 // countUnary is an interceptor that tracks unary RPCs in activeRPCs.
-func (n *Node) countUnary(
+func (l *link) countUnary(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
+	n := l.node()
 	n.activeRPCs.Add(1)
 	defer n.activeRPCs.Add(-1)
 	return invoke(ctx, method, req, reply, conn, opts...)
@@ -196,13 +197,14 @@ func (n *Node) countUnary(
 
 // countStream is an interceptor that tracks streams in activeRPCs. Batch streams stay open between requests, so their
 // messages are tracked instead.
-func (n *Node) countStream(
+func (l *link) countStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	if method == kvdpb.KV_Batch_FullMethodName {
 		return open(ctx, desc, conn, method, opts...)
 	}
 
+	n := l.node()
 	n.activeRPCs.Add(1)
 	finish := sync.OnceFunc(func() { n.activeRPCs.Add(-1) })
 	onFinish := grpc.OnFinish(func(error) { finish() })

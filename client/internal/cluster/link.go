@@ -38,7 +38,7 @@ import (
 // A link also records when bytes last arrived, so that sweep.go can tell a dead connection from a slow request. That file
 // explains ticks and probes.
 type link struct {
-	node       *Node
+	owner      atomic.Pointer[Node] // changes at most once, in Node.passLinkToMember
 	conn       *grpc.ClientConn
 	directOnly bool // never use a relay
 
@@ -65,6 +65,8 @@ type link struct {
 	connectErr error         // why the latest dial failed, or why the server is not a kvd node
 }
 
+func (l *link) node() *Node { return l.owner.Load() }
+
 // errLinkEnded is returned to gRPC when it tries to reconnect.
 var errLinkEnded = errors.New("the connection is closed")
 
@@ -84,7 +86,7 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 
 	var conn net.Conn
 	var err error
-	switch n := l.node; {
+	switch n := l.node(); {
 	case n.adminSocket != "":
 		conn, err = new(net.Dialer).DialContext(ctx, "unix", n.adminSocket)
 	case l.directOnly:
@@ -98,12 +100,12 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 	}
 
 	_, relayed := conn.(relayedConn)
-	mayFallBackToRelay := !relayed && !l.directOnly && l.node.canBeRelayed()
-	if mayFallBackToRelay && !l.node.addrHasResponded() {
-		l.node.Go(func() { l.abandonIfUnreachable(ctx) })
+	mayFallBackToRelay := !relayed && !l.directOnly && l.node().canBeRelayed()
+	if mayFallBackToRelay && !l.node().addrHasResponded() {
+		l.node().Go(func() { l.abandonIfUnreachable(ctx) })
 	}
 
-	if !l.node.cluster.cfg.DisableRawSyscalls {
+	if !l.node().cluster.cfg.DisableRawSyscalls {
 		conn = socket.Optimize(conn)
 	}
 	l.mu.Lock()
@@ -164,7 +166,7 @@ func (c *greetingCheckConn) observe(data []byte, err error) {
 // markReceived records that the node has sent bytes.
 func (l *link) markReceived() {
 	l.readCount.Add(1)
-	n := l.node
+	n := l.node()
 	if tick := n.cluster.tick.Load(); l.lastReceivedTick.Load() != tick {
 		l.lastReceivedTick.Store(tick)
 	}
@@ -189,7 +191,7 @@ func (l *link) checkGreeting(first []byte, err error) {
 	l.mu.Lock()
 	connectTime := time.Since(l.lastDial)
 	l.mu.Unlock()
-	c := l.node.cluster
+	c := l.node().cluster
 	deadAfter := min(2*connectTime, c.MaxAttemptTimeout())
 	l.deadAfterTicks.Store(c.ticks(deadAfter))
 
@@ -227,7 +229,7 @@ func (l *link) isOpening() bool {
 	if l.lastReceivedTick.Load() == 0 {
 		return true
 	}
-	return !l.verified && time.Since(l.lastDial) < l.node.firstResponseTimeout()
+	return !l.verified && time.Since(l.lastDial) < l.node().firstResponseTimeout()
 }
 
 func (n *Node) firstResponseTimeout() time.Duration {
@@ -255,7 +257,7 @@ const (
 // requestMap sends a GetMap request to the process. A client without a map gets the whole map with any query. Slot
 // owners that the node omits because they are unchanged are filled in.
 func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResponse, error) {
-	c := l.node.cluster
+	c := l.node().cluster
 	req := &kvdpb.GetMapRequest{
 		Header:      &kvdpb.Header{Revision: c.revision.Load()},
 		Newest:      query == newestMap,
@@ -273,7 +275,7 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	start := time.Now()
 	resp, err := l.sendGetMap(ctx, req, query)
 	if err == nil && query != newestMap {
-		l.node.latency.observeMapRequest(c, time.Since(start))
+		l.node().latency.observeMapRequest(c, time.Since(start))
 	}
 	switch {
 	// Every release implements GetMap, so this is a different gRPC service, such as the etcd port.
@@ -292,19 +294,23 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	return resp, nil
 }
 
+// dials returns the number of dials so far. If it changes, the link may lead to another process.
+func (l *link) dials() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.dialCount
+}
+
 // getMap calls requestMap and merges the response into the client's map. If the response only announces a newer map, that
 // map is downloaded in the background.
 func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResponse, error) {
-	c := l.node.cluster
-	l.mu.Lock()
-	dials := l.dialCount
-	l.mu.Unlock()
-
+	c := l.node().cluster
+	dials := l.dials()
 	resp, err := l.requestMap(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	err = c.applyMap(l.node.dialAddr(), resp)
+	err = c.applyMap(l.node().dialAddr(), resp)
 	partial := query < wholeMap && len(resp.SlotOwners) == 0
 	if partial && errors.Is(err, ErrOtherCluster) {
 		return l.getMap(ctx, wholeMap) // checkReplaced needs the other cluster's map
@@ -312,7 +318,7 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 	if err != nil {
 		return nil, err
 	}
-	l.node.observeEpoch(resp.Map.Epoch)
+	l.node().observeEpoch(resp.Map.Epoch)
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -343,7 +349,7 @@ func (l *link) verify(ctx context.Context) error {
 		l.mu.Unlock()
 
 		if first {
-			started := l.node.Go(func() { l.runVerification(v) })
+			started := l.node().Go(func() { l.runVerification(v) })
 			if !started {
 				v.err = errLinkEnded
 				close(v.done)
@@ -362,7 +368,7 @@ func (l *link) verify(ctx context.Context) error {
 }
 
 func (l *link) runVerification(v *verification) {
-	v.err = l.probeMap(onlyLeaders, l.node.firstResponseTimeout())
+	v.err = l.probeMap(onlyLeaders, l.node().firstResponseTimeout())
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.verifying = nil
@@ -372,15 +378,15 @@ func (l *link) runVerification(v *verification) {
 // probeMap is getMap for background use. If the node sends nothing at all, probeMap closes the link, and the next link
 // gets a longer timeout.
 func (l *link) probeMap(query mapQuery, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(l.node.cluster.ctx, timeout)
+	ctx, cancel := context.WithTimeout(l.node().cluster.ctx, timeout)
 	defer cancel()
 	reads := l.readCount.Load()
 	_, err := l.getMap(ctx, query)
 	if status.Code(err) == codes.DeadlineExceeded {
 		if l.readCount.Load() == reads {
-			l.node.closeDeadLink(l)
+			l.node().closeDeadLink(l)
 		}
-		l.node.latency.observe(l.node.cluster, timeout)
+		l.node().latency.observe(l.node().cluster, timeout)
 	}
 	return err
 }
@@ -459,7 +465,7 @@ func (n *Node) newUnreachableError(cause error) error {
 func (l *link) newConnectError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return fmt.Errorf("%w: %w", ErrNotSent, l.node.newUnreachableError(l.connectErr))
+	return fmt.Errorf("%w: %w", ErrNotSent, l.node().newUnreachableError(l.connectErr))
 }
 
 // Conn returns a connection to a process that belongs to the client's cluster, and not to another one at the same

@@ -36,7 +36,7 @@ func TestDisableRawSyscalls(t *testing.T) {
 			return writeCountingConn{conn.(*net.TCPConn), &writes}, nil
 		}}})
 
-		l := &link{node: c.newNode("", listener.Addr().String())}
+		l := unconnectedLink(c.newNode("", listener.Addr().String()))
 		conn, err := l.dial(t.Context(), "")
 		if err != nil {
 			t.Fatal(err)

@@ -172,6 +172,9 @@ func (c *Cluster) reconnectIfCertificateChanged() {
 	// Store this first, so that other rejected calls also retry.
 	c.certRotation.reconnectedAt.Store(int64(time.Since(c.started)))
 	if c.certRotation.oldest.CompareAndSwap(oldest, current) {
+		// Hold mu, so that no link escapes by passing from an endpoint to a member.
+		c.mu.Lock()
+		defer c.mu.Unlock()
 		for _, n := range c.AllNodes() {
 			n.resetConnection()
 		}
@@ -202,14 +205,14 @@ func (n *Node) LoginReplaced() <-chan struct{} { return n.login().replaced }
 
 // addLogin attaches the client's credentials to ctx or, in a proxy, the requesting user's credentials.
 func (l *link) addLogin(ctx context.Context) (context.Context, error) {
-	current := l.node.login()
-	if user, ok := ctx.Value(userKey{l.node.cluster}).(*login); ok {
+	current := l.node().login()
+	if user, ok := ctx.Value(userKey{l.node().cluster}).(*login); ok {
 		if user.token != "" && !l.private.Load() {
 			return nil, tokenInClearError()
 		}
 		current = user
 	}
-	if l.node.cluster.cfg.Restorer {
+	if l.node().cluster.cfg.Restorer {
 		ctx = metadata.AppendToOutgoingContext(ctx, restorerKey, "true")
 	}
 	return metadata.AppendToOutgoingContext(ctx, current.metadata...), nil

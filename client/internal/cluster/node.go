@@ -90,7 +90,8 @@ func (n *Node) dialAddr() string { return cmp.Or(n.resolvedAddr, n.addr) }
 
 // newLink returns a link that connects when it is first used.
 func (n *Node) newLink() (*link, error) {
-	l := &link{node: n}
+	l := new(link)
+	l.owner.Store(n)
 	var err error
 	l.conn, err = grpc.NewClient("passthrough:///"+url.PathEscape(n.addr), // escape the % of an IPv6 zone
 		grpc.WithTransportCredentials(l.credentials()),
@@ -99,8 +100,8 @@ func (n *Node) newLink() (*link, error) {
 		grpc.WithDisableRetry(), // handled by Retry
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0), // handled by closeIfIdle
-		grpc.WithChainUnaryInterceptor(n.countUnary, l.loginUnary),
-		grpc.WithChainStreamInterceptor(n.countStream, l.loginStream),
+		grpc.WithChainUnaryInterceptor(l.countUnary, l.loginUnary),
+		grpc.WithChainStreamInterceptor(l.countStream, l.loginStream),
 		grpc.WithInitialWindowSize(streamWindowBytes),
 		grpc.WithInitialConnWindowSize(connWindowBytes),
 		grpc.WithReadBufferSize(ioBufferBytes),

@@ -157,7 +157,7 @@ func (c *Cluster) headStart() time.Duration {
 // abandonIfUnreachable drops a direct link if a relay connects before the link's handshake completes. VPNs and transparent
 // proxies accept connections to any address, even if they cannot forward them. gRPC cancels dialCtx after the handshake.
 func (l *link) abandonIfUnreachable(dialCtx context.Context) {
-	n := l.node
+	n := l.node()
 	var latency time.Duration
 	for _, endpoint := range n.cluster.endpointNodes() {
 		latency = max(latency, endpoint.recentLatency())
@@ -220,9 +220,9 @@ func (l *link) recordResponder(id string) {
 	if l.relayed {
 		return
 	}
-	l.wrongNode = id != "" && id != l.node.id
+	l.wrongNode = id != "" && id != l.node().id
 
-	p := &l.node.path
+	p := &l.node().path
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.wasReached = true
@@ -233,7 +233,7 @@ func (l *link) recordResponder(id string) {
 // abandonIfMisdirected drops a direct link that leads to the wrong process, so that the next link is relayed. It reports
 // whether it did so. failed is true if the handshake or verification failed.
 func (l *link) abandonIfMisdirected(failed bool) bool {
-	n := l.node
+	n := l.node()
 	l.mu.Lock()
 	connectedDirectly := l.netConn != nil && !l.relayed
 	misdirected := connectedDirectly && (failed || l.wrongNode)

@@ -119,7 +119,7 @@ func (c *Cluster) isOccasionalRead() bool {
 // its node's credentials. If there are none, it takes the node's own map, and only checks that the link is alive. Nodes of
 // another cluster still reject its requests, based on their header.
 func (l *link) sendGetMap(ctx context.Context, req *kvdpb.GetMapRequest, query mapQuery) (*kvdpb.GetMapResponse, error) {
-	c := l.node.cluster
+	c := l.node().cluster
 	requestedByUser := query >= wholeMap && ctx.Value(userKey{c}) != nil
 	if c.proxyNode == nil || requestedByUser {
 		return kvdpb.NewClusterClient(l.conn).GetMap(ctx, req)

@@ -336,16 +336,22 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 	switch {
 	case keepTable:
 		c.observeRevision(resp.Header.GetRevision())
+		c.recordLeaders(table, resp)
 	case len(resp.SlotOwners) != slot.Count:
 		return fmt.Errorf("%w: the node returned a cluster map without slot owners", ErrUnavailable)
 	default:
 		table = c.buildTable(table, addr, m, resp.SlotOwners)
 		table.ownersHash = resp.OwnersHash
-		// Do this before publishing the table: operations that see it need a revision.
+		// Do this before publishing the table: operations that see it need a revision, and would have to guess the leaders.
 		c.observeRevision(resp.Header.GetRevision())
+		c.recordLeaders(table, resp)
 		c.publishTable(table)
 	}
+	return nil
+}
 
+// recordLeaders records the leaders that a response names. The caller holds mu.
+func (c *Cluster) recordLeaders(table *RoutingTable, resp *kvdpb.GetMapResponse) {
 	tick := c.tick.Load()
 	for _, l := range resp.Leaders {
 		sh := table.shards[l.Shard]
@@ -357,19 +363,23 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 			c.refresh.sawChange.Store(true)
 		}
 	}
-	return nil
 }
 
 // publishTable makes operations use the table, and wakes those that wait for a map. The caller holds mu.
 func (c *Cluster) publishTable(table *RoutingTable) {
 	c.assertMayPublish(table)
+	first := c.table.Load() == nil
 	for _, n := range c.endpointNodes() {
-		if n.asEndpoint.requests.Load() == 0 {
-			n.resetConnection() // the nodes in the map supersede the endpoints
+		if n.asEndpoint.requests.Load() > 0 {
+			continue
 		}
+		if first {
+			n.passLinkToMember(table)
+		}
+		n.resetConnection() // the nodes in the map supersede the endpoints
 	}
 
-	first := c.table.Swap(table) == nil
+	c.table.Store(table)
 	c.cfg.Logger.Info("cluster map", "epoch", table.clusterMap.Epoch, "nodes", len(table.Nodes), "shards", len(table.shards))
 	if first {
 		close(c.firstMapReceived)

@@ -116,7 +116,7 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 		if sh.PickReplica().Node == nodes["n3"] {
 			t.Error("picked the leader though it is avoided")
 		}
-		(&link{node: nodes["n3"]}).markReceived()
+		unconnectedLink(nodes["n3"]).markReceived()
 		expect("after the node has sent something", nodes["n3"])
 
 		for _, n := range nodes {

@@ -95,7 +95,7 @@ func (l *waitLink) connect(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	if err := l.verify(ctx); err != nil {
-		return fmt.Errorf("%w: cannot open another connection to %s: %w", ErrNotSent, l.node, err)
+		return fmt.Errorf("%w: cannot open another connection to %s: %w", ErrNotSent, l.node(), err)
 	}
 	return nil
 }
@@ -108,8 +108,8 @@ func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 	nw := w.byLink[main]
 	if nw == nil {
 		nw = &nodeWaits{main: waitLink{link: main}, shards: make(map[*routing]*shardWaits)}
-		loginReplaced := main.node.LoginReplaced()
-		started := main.node.Go(func() { w.monitor(nw, loginReplaced) })
+		loginReplaced := main.node().LoginReplaced()
+		started := main.node().Go(func() { w.monitor(nw, loginReplaced) })
 		if !started {
 			return nil, nil, ErrNotSent
 		}
@@ -153,7 +153,7 @@ func (nw *nodeWaits) linkWithCapacity() (*waitLink, error) {
 		}
 	}
 
-	n := nw.main.node
+	n := nw.main.node()
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	l, err := n.newLink()
@@ -168,7 +168,7 @@ func (nw *nodeWaits) linkWithCapacity() (*waitLink, error) {
 // monitor checks the waits at a node until none is left. One goroutine does so for all of them, so an idle wait costs
 // no CPU.
 func (w *Waits) monitor(nw *nodeWaits, loginReplaced <-chan struct{}) {
-	c := nw.main.node.cluster
+	c := nw.main.node().cluster
 	for {
 		interruptAll := true
 		select {
@@ -195,7 +195,7 @@ func (w *Waits) check(nw *nodeWaits, interruptAll bool) (unused []*waitLink, don
 	defer w.mu.Unlock()
 
 	for sh, shared := range nw.shards {
-		if interruptAll || shared.waits == 0 || sh.prefersOtherNode(nw.main.node) {
+		if interruptAll || shared.waits == 0 || sh.prefersOtherNode(nw.main.node()) {
 			shared.interrupt()
 			delete(nw.shards, sh)
 			continue
