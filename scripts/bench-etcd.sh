@@ -6,6 +6,7 @@
 #               the rows with more shards or a million keys, unless --only names them
 #   fleet       separate clients, YCSB A to F and fixed rates, compared with etcd (45, 10)
 #   etcd-api    etcd's tools/benchmark against both systems (20, 3)
+#   latency     gets and puts at equal rates over slow links and disks, compared with etcd (5, 2)
 #   scrub       throughput during a scrub, and restarts with 12 GiB per node
 #   many-keys   overwrites and crash recovery with 5 million keys; needs root and 24 GiB of memory (17)
 #   shards      1, 4, 16 and 64 shards, under load and idle
@@ -74,7 +75,7 @@ done
 
 build . kvd ./cmd/kvd
 case "${1:-compare}" in
--* | compare | fleet | etcd-api | queue | ttl | scale-out | grow) ;;
+-* | compare | fleet | etcd-api | latency | queue | ttl | scale-out | grow) ;;
 *) build . kvd-faults -tags faults ./cmd/kvd ;;
 esac
 if [ "${1:-}" = queue ]; then

@@ -44,7 +44,10 @@ func newEtcd(o options, dir string) (*etcd, error) {
 	}
 
 	peers := addrs[o.nodes:]
-	advertised := peers
+	advertised, err := o.distance.reach(peers)
+	if err != nil {
+		return nil, err
+	}
 	if o.useProxies {
 		e.proxies, err = newNetwork(names, func(links *proxy.Links) error {
 			advertised, err = sharedLinks(context.Background(), links, names, peers, e.processes)

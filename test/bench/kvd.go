@@ -38,12 +38,17 @@ func newKvd(o options, dir string, shards int) (*kvd, error) {
 		return nil, err
 	}
 
+	advertised, err := o.distance.reach(addrs[:2*size])
+	if err != nil {
+		return nil, err
+	}
+
 	k := &kvd{root: dir, names: nodeNames("n", size)}
-	k.endpoints = addrs[:size]
+	k.endpoints = advertised[:size]
 	k.httpAddrs = slices.Clone(addrs[2*size : 3*size])
 	k.etcdAddrs = addrs[3*size : 4*size]
 	k.consulAddrs = addrs[4*size:]
-	peers := addrs[size : 2*size]
+	peers := advertised[size:]
 
 	k.commonFlags = []string{"--initial-cluster", joinPairs(k.names, peers, "")}
 	if shards > 0 {
@@ -51,7 +56,11 @@ func newKvd(o options, dir string, shards int) (*kvd, error) {
 	}
 	k.commonFlags = append(k.commonFlags, o.nodeArgs...)
 	for i, name := range k.names {
-		k.processes = append(k.processes, k.newNode(o, name, k.endpoints[i], peers[i], k.httpAddrs[i]))
+		n := k.newNode(o, name, addrs[i], addrs[size+i], k.httpAddrs[i])
+		if o.distance != nil {
+			n.args = append(n.args, "--advertise-client", k.endpoints[i], "--advertise-peer", peers[i])
+		}
+		k.processes = append(k.processes, n)
 	}
 
 	if err := os.MkdirAll(dir, 0o700); err != nil || !o.useProxies {

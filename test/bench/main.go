@@ -46,6 +46,8 @@ type options struct {
 	ports *ports
 	// useProxies makes the nodes reach each other through proxies.
 	useProxies bool
+	// distance, if set, delays the connections to the addresses that nodes advertise to their peers and to kvd's clients.
+	distance *distance
 
 	// machine describes the host.
 	machine string
@@ -81,6 +83,7 @@ var commands = []command{
 	{"compare", "the table of ratios, kvd over etcd (the default)", runCompare},
 	{"fleet", "separate clients, YCSB A to F and fixed rates: server CPU time per operation and latency, compared with etcd", runFleet},
 	{"etcd-api", "the same comparison with etcd's own benchmark tool; kvd serves it with --listen-etcd", runEtcdAPI},
+	{"latency", "gets and puts at equal rates over slow links and disks, compared with etcd (--only zones, disks or regions)", runLatency},
 	{"scrub", "the throughput during a scrub, and restarts with 12 GiB per node (--only throughput or restarts)", runScrub},
 	{"many-keys", "overwrites and crash recovery with 5 million keys, compared with 100,000", runManyKeys},
 	{"shards", "1, 4, 16 and 64 shards under the same load, and idle", runShards},
@@ -163,7 +166,7 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.checkAims, "check", false, "exit with status 3 if an aim is missed")
 	flags.StringVar(&only, "only", "", "compare, fleet, etcd-api, failover, locks, scale-out, space (GiB): only these `rows`, separated by commas")
 	flags.IntVar(&o.rounds, "rounds", 0,
-		"rounds (compare, fleet, etcd-api, queue: default 3; watch, scale-out: 3, quick 1; failover: 5 of each fault, quick 2)")
+		"rounds (compare, fleet, etcd-api, queue: default 3; watch, scale-out, latency: 3, quick 1; failover: 5 of each fault, quick 2)")
 	flags.StringVar(&systems, "systems", "etcd,kvd", "`systems` to measure (shards: default kvd)")
 	flags.IntVar(&o.shards, "shards", 4, "shards of kvd")
 	flags.IntVar(&o.etcdClients, "etcd-clients", 1, "etcd clients that share the load")
@@ -178,7 +181,7 @@ func parseFlags(args []string) (options, error) {
 	flags.StringVar(&o.natsBinary, "nats", "bin/nats-server", "NATS server `binary` (queue)")
 	flags.StringVar(&nodeArgs, "kvd-args", "", "more `flags` for the kvd nodes, separated by spaces")
 	flags.Int64Var(&o.keys, "keys", 5_000_000, "many-keys, ttl, backup, compact, moves: keys to load")
-	flags.DurationVar(&o.duration, "duration", 0, "length of each measurement (fleet: default 20s; queue: 8s; quick 3s)")
+	flags.DurationVar(&o.duration, "duration", 0, "length of each measurement (fleet: default 20s; queue: 8s; latency and quick: 3s)")
 	flags.DurationVar(&o.faultTime, "fault-time", 25*time.Second, "slow-nodes: how long the nodes are slow")
 	flags.IntVar(&o.parallel, "parallel", 1, "slow-nodes: clusters to measure at the same time")
 	flags.IntVar(&o.ports.next, "first-port", 0, "give the nodes consecutive ports from this `port` on (default: the kernel chooses)")
