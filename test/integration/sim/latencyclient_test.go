@@ -116,7 +116,8 @@ func (l *latencyLab) probeNewClient(firstCall func(*client.Client)) latencyProbe
 		c := l.newClient()
 		defer c.Close()
 		firstCall(c)
-		return time.Since(start)
+		// The simulated network omits the last leg of the TCP handshake, which a real server awaits before its HTTP/2 preface.
+		return time.Since(start) + latencyRoundTrip/2
 	}
 }
 
