@@ -148,11 +148,23 @@ func (n *Node) passLinkToMember(t *RoutingTable) {
 
 	n.currentLink = nil
 	member.currentLink = l
-	member.idleFor = idleTimeout // the first idle check closes the link, unless it is used by then
+	member.hasSpareLink = true
 	member.latency.observeMapRequest(n.cluster, n.recentLatency())
 	l.owner.Store(member)
 	l.verified = true
 	l.recordResponder(r.nodeID)
+}
+
+// closeSpareLink closes the link from passLinkToMember, unless it has been used.
+func (n *Node) closeSpareLink() {
+	var spare *link
+	n.mu.Lock()
+	if n.hasSpareLink {
+		spare, n.currentLink = n.currentLink, nil
+		n.hasSpareLink = false
+	}
+	n.mu.Unlock()
+	spare.close()
 }
 
 // connectsLike reports whether an endpoint has a member's address. With TLS, it must also have the same host name, because the

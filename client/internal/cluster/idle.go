@@ -56,6 +56,7 @@ func (c *Cluster) idleLoop() {
 				n.Go(n.keepConnected)
 			}
 			for _, n := range c.AllNodes() {
+				n.closeSpareLink()
 				n.closeIfIdle()
 			}
 

@@ -399,6 +399,7 @@ func (n *Node) currentOrNewLink() (*link, error) {
 		return nil, ErrNotSent
 	}
 	n.idleFor = 0
+	n.hasSpareLink = false
 	if n.currentLink != nil && !n.currentLink.hasEnded() {
 		defer n.mu.Unlock()
 		return n.currentLink, nil

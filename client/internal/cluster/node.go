@@ -52,6 +52,7 @@ type Node struct {
 	closed            bool
 	currentLink       *link // nil until needed
 	formerLink        *link // the previous link, whose streams may still be draining
+	hasSpareLink      bool  // currentLink comes from an endpoint, and has not been used since
 	rpcs              map[*rpcAttempt]struct{}
 	runningProbe      *nodeProbe           // nil if there is none
 	leaderCheckedTick uint32               // tick of the last probe

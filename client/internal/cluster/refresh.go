@@ -256,6 +256,9 @@ func (c *Cluster) nodesToQuery() []*Node {
 // fetchMap requests the map from one node, and reports whether it returned a map of the client's cluster. The timeout
 // applies to connecting. The request gets longer, because on a busy node the next one would only queue up behind it.
 func (c *Cluster) fetchMap(n *Node, query mapQuery, timeout time.Duration) bool {
+	// The request often follows the failure of another link, whose cause may have silently broken a spare one too.
+	n.closeSpareLink()
+
 	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 	return c.attemptGetMap(ctx, n, func(l *link) error {
