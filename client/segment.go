@@ -12,7 +12,8 @@ import (
 type eventSegment struct {
 	events          []*Event
 	cumulativeBytes []int // prefix sums: element i is the total size of the events before i
-	hasPrev         bool  // some events may have a Prev
+	// stripped is set in a new segment if some events have a Prev. It caches the result of withoutPrev for all watches.
+	stripped *eventSegment
 }
 
 // newSegment returns a segment with the events.
@@ -21,7 +22,9 @@ func newSegment(events []*Event) eventSegment {
 	s := eventSegment{events: events, cumulativeBytes: make([]int, len(events)+1)}
 	for i, e := range events {
 		s.cumulativeBytes[i+1] = s.cumulativeBytes[i] + e.size()
-		s.hasPrev = s.hasPrev || e.Prev != nil
+		if e.Prev != nil && s.stripped == nil {
+			s.stripped = new(eventSegment)
+		}
 	}
 	return s
 }
@@ -31,7 +34,6 @@ func (s eventSegment) slice(i, j int) eventSegment {
 	return eventSegment{
 		events:          s.events[i:j:j],
 		cumulativeBytes: s.cumulativeBytes[i : j+1],
-		hasPrev:         s.hasPrev,
 	}
 }
 
@@ -54,15 +56,19 @@ func (e *Event) size() int {
 }
 
 // withoutPrev returns the segment with Prev stripped. Events carry Prev if any watch on the stream has requested it.
+// Only the goroutine that created the segment may call it, and not on a slice of the segment.
 func (s eventSegment) withoutPrev() eventSegment {
-	if !s.hasPrev {
+	if s.stripped == nil {
 		return s
 	}
-	stripped := make([]*Event, len(s.events))
-	for i, e := range s.events {
-		stripped[i] = &Event{KV: e.KV, Deleted: e.Deleted, Expired: e.Expired}
+	if s.stripped.events == nil {
+		events := make([]*Event, len(s.events))
+		for i, e := range s.events {
+			events[i] = &Event{KV: e.KV, Deleted: e.Deleted, Expired: e.Expired}
+		}
+		*s.stripped = newSegment(events)
 	}
-	return newSegment(stripped)
+	return *s.stripped
 }
 
 // inSlots returns the events whose keys are in the slots. There may be none.

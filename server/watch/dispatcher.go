@@ -269,8 +269,7 @@ func (d *dispatcher) dispatchPage(ctx context.Context) (more bool, resolved <-ch
 		page.UpToRevision = limit
 	}
 	d.wakeFeeds(page)
-	clear(page.Changes)
-	*buf = page.Changes[:0]
+	*buf = emptiedBuffer(page.Changes)
 	return page.More, resolved, nil
 }
 

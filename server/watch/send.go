@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 
 	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -32,9 +31,6 @@ const (
 	// maxWatchIDBytes each), or because of many events of one revision.
 	maxMessageBytes = 4 << 20
 	maxWatchIDBytes = 10
-
-	// maxConcurrentReads bounds the pages that are read but not charged yet. One write can wake thousands of feeds.
-	maxConcurrentReads = 16
 )
 
 // sendChanges sends a page of changes to the synced watches, and one to the unsynced ones. busy reports whether there are
@@ -187,57 +183,6 @@ func (s *sender) finishReports() {
 	s.reportedFeeds = s.reportedFeeds[:0]
 }
 
-// readChanges reads a page of changes, and waits for its memory if necessary. The caller releases s.pageMemory.
-func (s *sender) readChanges(ctx context.Context, opts store.ChangesOptions) (store.Changes, error) {
-	s.pageMemory = s.stream.account.Events.For(s.stream.account.User)
-	for {
-		page, size, fits, err := s.tryReadChanges(ctx, opts)
-		if err != nil || fits {
-			return page, err
-		}
-		if err := s.pageMemory.Resize(ctx, size); err != nil {
-			return store.Changes{}, err
-		}
-	}
-}
-
-// tryReadChanges reads and charges a page of changes. If the page does not fit, it returns only its size.
-func (s *sender) tryReadChanges(
-	ctx context.Context, opts store.ChangesOptions,
-) (page store.Changes, size int, fits bool, err error) {
-	slots := s.stream.dispatchers.readSlots
-	select {
-	case slots <- struct{}{}:
-		defer func() { <-slots }()
-	case <-ctx.Done():
-		return page, 0, false, ctx.Err()
-	}
-
-	page, err = s.shard.Store().Changes(ctx, opts)
-	if err != nil {
-		return page, 0, false, err
-	}
-	// The store omits slots that have moved away, so after a move not even an empty page may advance the cursor.
-	if err := s.checkLayout(); err != nil {
-		return store.Changes{}, 0, false, err
-	}
-
-	for i := range page.Changes {
-		c := &page.Changes[i]
-		size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
-	}
-	if s.pageMemory.TryResize(size) {
-		return page, size, true, nil
-	}
-
-	// The buffer would keep the values alive during the wait.
-	clear(opts.Buffer[:cap(opts.Buffer)])
-	return store.Changes{}, size, false, nil
-}
-
-// changeBuffers pools the slices for pages of changes.
-var changeBuffers = sync.Pool{New: func() any { return new([]store.Change) }}
-
 // readSynced reads a page of changes above the cursor, and adds the events for the synced watches to a message. It returns
 // the revision at which the page ends, and whether there are more changes.
 func (s *sender) readSynced(ctx context.Context, resp *kvdpb.WatchResponse) (upTo uint64, more bool, err error) {
@@ -256,8 +201,7 @@ func (s *sender) readSynced(ctx context.Context, resp *kvdpb.WatchResponse) (upT
 	}
 
 	err = s.appendEvents(ctx, s.syncedWatches, page.Changes, resp)
-	clear(page.Changes)
-	*buf = page.Changes[:0]
+	*buf = emptiedBuffer(page.Changes)
 	return page.UpToRevision, page.More, err
 }
 
@@ -362,8 +306,8 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 // only below that revision.
 func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []store.Change, resp *kvdpb.WatchResponse) error {
 	var (
-		slab    = make([]kvdpb.WatchEvent, len(changes))
-		kvs     = make([]kvdpb.KeyValue, len(changes))
+		slab    []kvdpb.WatchEvent
+		kvs     []kvdpb.KeyValue
 		prevIDs []uint64
 		size    int
 		group   = &s.group
@@ -373,7 +317,6 @@ func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []
 
 	for i := range changes {
 		change := &changes[i]
-		event := &slab[i]
 		group.setForChange(index, change)
 		if len(group.watchIDs) == 0 {
 			continue
@@ -390,6 +333,15 @@ func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []
 			size = 0
 		}
 
+		// Allocate in slabs, so that the parts that were sent can be freed.
+		if len(slab) == 0 {
+			slab = make([]kvdpb.WatchEvent, min(len(changes)-i, maxMessageEvents))
+			kvs = make([]kvdpb.KeyValue, len(slab))
+		}
+		event := &slab[0]
+		event.Kv = &kvs[0]
+		slab, kvs = slab[1:], kvs[1:]
+
 		// An event omits its watch IDs if they equal those of the previous event.
 		if !slices.Equal(group.watchIDs, prevIDs) {
 			event.Watches = slices.Clone(group.watchIDs)
@@ -397,14 +349,13 @@ func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []
 			size += len(prevIDs) * maxWatchIDBytes
 		}
 
-		event.Kv = &kvs[i]
 		event.Deleted = change.Deleted
 		event.Expired = change.Expired
 		keys.FillKeyValue(ctx, s.shard, event.Kv, &change.Version)
 		if group.withPrev && change.PrevVersion.ModRevision != 0 {
 			event.Prev = keys.ToKeyValue(ctx, s.shard, change.PrevVersion)
 		}
-		size += len(change.Key) + len(change.Value) + len(change.PrevVersion.Value)
+		size += eventOverheadBytes + len(change.Key) + len(change.Value) + len(change.PrevVersion.Value)
 		resp.Events = append(resp.Events, event)
 	}
 	return nil

@@ -210,6 +210,9 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 	}
 
 	w.retryDelay = 0
+	if len(update.Events) > 0 {
+		w.waitCount = 0
+	}
 	defer grpcmem.ConnOf(ctx).BeginSend(&d.reservation).End()
 	return w.sendUpdate(events, update.Revision)
 }

@@ -59,6 +59,7 @@ type watch struct {
 	source      *client.PolledWatch // nil until opened, and after a failure
 	reservation memory.Reservation
 	retryDelay  time.Duration // the last backoff; 0 after an update
+	waitCount   int           // waits for memory since the last events
 	established bool          // the watch has had an update, or was resumed
 
 	// The following fields are guarded by stream.mu.

@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// maxPrevVersionBytes bounds the total size of the previous versions that are read for one update. The remaining events
-// are sent without PrevKv, as etcd does after a compaction.
-const maxPrevVersionBytes = 64 << 20
+// The previous versions that are read for one update are bounded by the node's memory for responses, and by maxPrevVersionBytes,
+// which keeps a message below gRPC's 2 GiB. The remaining events are sent without PrevKv, as etcd does after a compaction.
+const maxPrevVersionBytes = 1 << 30
 
 // maxPrevVersionsPerRead bounds the previous versions that are read at a time.
 const maxPrevVersionsPerRead = 64
@@ -31,7 +31,7 @@ func (w *watch) readMissingPrev(
 	ctx context.Context, events []*client.Event, charge func(bytes int) error,
 ) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
-	budget := maxPrevVersionBytes
+	budget := min(w.stream.memory.Responses.Max(), maxPrevVersionBytes)
 	for len(events) > 0 && budget > 0 {
 		keys, revision, n := w.nextKeysWithoutPrev(events)
 		events = events[n:]
@@ -55,7 +55,7 @@ func (w *watch) readMissingPrev(
 				return nil, err
 			}
 			found[replacedVersion{key, revision}] = kv
-			budget -= len(key) + len(kv.Value)
+			budget -= gateway.SizeOf(&kv)
 		}
 	}
 	return found, nil

@@ -16,6 +16,9 @@ import (
 // it is blocked by a client that does not read.
 const grantTimeout = 3 * time.Second
 
+// maxGrantTimeout bounds that time for a watch that has waited repeatedly.
+const maxGrantTimeout = 10 * grantTimeout
+
 // memoryWaits queues the watches of a stream that are waiting for memory for their next update. They wait one at a time in
 // the background, so that other watches are not blocked. Only the delivery goroutine uses it.
 //
@@ -23,7 +26,7 @@ const grantTimeout = 3 * time.Second
 //
 //  1. add pauses the watch and queues its request.
 //  2. startNext makes it the current wait. Its goroutine reserves the memory and resumes the watch.
-//  3. The delivery goroutine claims the reservation with finish. If that takes longer than grantTimeout, the wait
+//  3. The delivery goroutine claims the reservation with finish. If that takes longer than its timeout, the wait
 //     releases the memory and expires, and startNext discards it.
 type memoryWaits struct {
 	current *memoryWait // nil if no wait is in progress
@@ -34,18 +37,26 @@ type memoryWaits struct {
 type memoryWait struct {
 	watch       *watch
 	bytes       int
+	timeout     time.Duration // see grantTimeout
 	cancel      context.CancelFunc
 	running     sync.WaitGroup
 	reservation memory.Reservation // owned by run until it returns
 	expired     atomic.Bool
 }
 
-// add pauses a watch until bytes are reserved for it.
+// add pauses a watch until bytes are reserved for it. If an earlier wait was in vain, the watch gets more memory and more time.
+// Otherwise the watches of a large revision could take the memory from each other forever.
 func (q *memoryWaits) add(w *watch, bytes int) {
+	w.waitCount++
+	if w.waitCount > 1 {
+		bytes = min(2*bytes, w.stream.memory.Responses.Max())
+	}
+
 	w.paused.Store(true)
 	q.queue = append(q.queue, &memoryWait{
 		watch:       w,
 		bytes:       bytes,
+		timeout:     min(time.Duration(w.waitCount)*grantTimeout, maxGrantTimeout),
 		reservation: w.stream.memory.Responses.For(w.stream.host),
 	})
 }
@@ -89,7 +100,7 @@ func (q *memoryWaits) startNext(ctx context.Context) {
 	m.running.Go(func() { m.run(waitCtx) })
 }
 
-// run reserves the memory and resumes the watch. It releases the memory if the delivery does not claim it within grantTimeout.
+// run reserves the memory and resumes the watch. It releases the memory if the delivery does not claim it in time.
 func (m *memoryWait) run(ctx context.Context) {
 	// Resize fails immediately if too many requests are waiting.
 	for m.reservation.Resize(ctx, m.bytes) != nil {
@@ -99,7 +110,7 @@ func (m *memoryWait) run(ctx context.Context) {
 	}
 
 	m.watch.resume()
-	if notify.Pause(ctx, grantTimeout) == nil {
+	if notify.Pause(ctx, m.timeout) == nil {
 		m.reservation.Release()
 		m.expired.Store(true)
 		m.watch.schedule()
