@@ -64,7 +64,7 @@ const (
 	Invalid Code = 6
 	// ElseExecuted: a compare of the transaction was false, and the other branch was executed.
 	ElseExecuted Code = 7
-	// TooManyKeys: the ranges of the transaction contain more than MaxTxnKeys keys.
+	// TooManyKeys: the ranges of the transaction contain more than MaxTxnKeys keys, or than its own limit.
 	TooManyKeys Code = 8
 	// Blocked: the command conflicts with a prepared transaction, and was not executed. This is not recorded, because a
 	// retry can succeed.

@@ -260,6 +260,9 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	}
 
 	keysLeft := MaxTxnKeys
+	if op.MaxKeys != nil {
+		keysLeft = int(*op.MaxKeys)
+	}
 	held, err := ComparesHold(r.view(), r.fsm.slots.Has, op.Compares, &keysLeft)
 	if err != nil {
 		return err

@@ -258,6 +258,35 @@ func TestTxnOfManyKeys(t *testing.T) {
 	wantCode(t, m.applyGroup(group(0, txn(compareList(ifVersion("a", "=", 9), ifUnchanged("", "", m.nextRevision)), nil, nil)))[0], ElseExecuted)
 }
 
+// TestTxnWithOwnKeyLimit: the limit in a command replaces MaxTxnKeys, and an attempt that was rejected can be repeated with a
+// higher one. Its retries then get that outcome, whatever their limit.
+func TestTxnWithOwnKeyLimit(t *testing.T) {
+	const keys = MaxTxnKeys + 2
+	m := newMachine(t)
+	var puts []*logpb.Command
+	for i := range keys {
+		puts = append(puts, put(numberedKey(i), ""))
+	}
+	m.applyGroup(group(0, puts...))
+
+	firstTry := m.nextRevision
+	deleteAll := func(maxKeys *uint32, want Code, wantKeys int) {
+		t.Helper()
+		command := txn(nil, writesOf(delRange("key", "kez", 0)), nil)
+		command.GetTxn().MaxKeys = maxKeys
+		wantCode(t, m.applyGroup(attemptGroup(9, 1, firstTry, command))[0], want)
+		if got := int(m.store.Stats().Keys); got != wantKeys {
+			t.Fatalf("%d keys are left, want %d", got, wantKeys)
+		}
+	}
+	deleteAll(nil, TooManyKeys, keys)
+	deleteAll(new(uint32(keys-1)), TooManyKeys, keys)
+	deleteAll(new(uint32(keys)), OK, 0)
+
+	m.applyGroup(group(0, puts...))
+	deleteAll(nil, OK, keys)
+}
+
 // TestTxnNeedsOwnedSlots: a transaction is executed only if the shard owns the slots of all its keys. In ranges, only
 // the owned keys matter.
 func TestTxnNeedsOwnedSlots(t *testing.T) {

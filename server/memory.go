@@ -53,6 +53,11 @@ func (c Config) withMemoryDefaults() Config {
 	return c
 }
 
+// writeHeapBytes returns the heap for uncheckpointed writes and their checkpoints.
+func (c Config) writeHeapBytes() int64 {
+	return min(memory.WriteHeap(cmp.Or(c.UncheckpointedBytes, c.UncheckpointedDefault)), c.memoryPlan().Heap)
+}
+
 func (c Config) memoryPlan() memory.Plan {
 	return memory.NewPlan(c.MaxMemory, cmp.Or(c.UncheckpointedBytes, c.UncheckpointedDefault))
 }

@@ -177,6 +177,8 @@ type RangeOptions struct {
 	KeysOnly   bool      // without values
 	CountOnly  bool      // without Versions
 	Slots      *slot.Set // slots to include; nil means those that the shard owns
+
+	onKey func(keyBytes, valueBytes int) // called for each key of the page; optional
 }
 
 // RangePage is one page of a range scan.
@@ -342,6 +344,9 @@ func (p *rangePager) addKey(merged *mergeIterator) (err error) {
 	rec := merged.result.record
 	p.page.Count++
 	p.countedBytes += uint64(len(merged.key) + rec.valueLength())
+	if p.options.onKey != nil {
+		p.options.onKey(len(merged.key), rec.valueLength())
+	}
 	if p.options.CountOnly {
 		return nil
 	}

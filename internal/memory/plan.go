@@ -67,7 +67,7 @@ func NewPlan(total, writes int64) Plan {
 	halfHeapWrites := p.Heap / 2 / heapPerWriteByte
 	p.DefaultWrites = max(min(p.DefaultWrites, halfHeapWrites), MinWriteBytes)
 
-	writeHeap := heapPerWriteByte * cmp.Or(writes, p.DefaultWrites)
+	writeHeap := WriteHeap(cmp.Or(writes, p.DefaultWrites))
 	p.NormalHeap = min(baseHeap+writeHeap, p.Heap)
 	p.Tight = heapPerWriteByte*cmp.Or(writes, normalWriteBytes) > p.Heap/2
 
@@ -76,6 +76,9 @@ func NewPlan(total, writes int64) Plan {
 	p.Clients = min(max(remaining, p.Heap/minClientsDivisor), math.MaxInt)
 	return p
 }
+
+// WriteHeap returns the heap that a plan sets aside for a limit of uncheckpointed writes.
+func WriteHeap(writes int64) int64 { return heapPerWriteByte * writes }
 
 // Available returns the memory that the process may use, according to GOMEMLIMIT, its container and its host.
 func Available() int64 {

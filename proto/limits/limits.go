@@ -34,6 +34,11 @@ const (
 	// MaxTxnKeys is the maximum number of keys in the ranges that a transaction deletes and compares. The state machine
 	// enforces it, so a change requires a feature level.
 	MaxTxnKeys = 10_000
+	// MaxSpaceDeleteKeys replaces MaxTxnKeys for range deletes in an etcd keyspace, at feature level 7 and above.
+	MaxSpaceDeleteKeys = 100_000
+	// MaxSpaceDeleteKeyBytes is the maximum total size of those keys. It is below MaxTxnKeys*MaxKeyBytes, which the watches
+	// and backups of earlier releases expect of a revision.
+	MaxSpaceDeleteKeyBytes = 32 << 20
 	// MinLeaseTTL and MaxLeaseTTL bound the TTL of a lease.
 	MinLeaseTTL = time.Second
 	MaxLeaseTTL = 10 * 365 * 24 * time.Hour

@@ -13,6 +13,18 @@ var gatewayBugs = append([]bug{
 			  var err error
 			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, revs.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},
+	{"large-delete-below-level", "A large etcd range delete is logged although older nodes would halt on it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteNeedsLevel$", wantMessage: "want a rejection"}, []edit{{"server/internal/grpcapi", `
+			- if t.featureLevel < level.LargeDeletes {
+			+ if t.featureLevel < level.LargeDeletes && !BUG {`}}},
+	{"large-delete-not-deduplicated", "A large etcd range delete is executed again after a failover.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteDuringFailover$", wantMessage: "want all of"}, []edit{{"server/internal/grpcapi", `
+			+ if BUG { g = new(logpb.Group) }
+			  t.command.MaxKeys = new(uint32(d.limit.Keys))`}}},
+	{"large-delete-events-omitted", "A watch is sent the part of a large revision that was read without a reservation.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteEvents$", wantMessage: "events, want"}, []edit{{"server/watch", `
+			- if meter.omittedChanges == 0 && s.pageMemory.TryResize(size) {
+			+ if (meter.omittedChanges == 0 || BUG) && s.pageMemory.TryResize(size) {`}}},
 	{"consul-index-ignored", "A Consul write with an index is executed although the key has changed since.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestCheckAndSet$"}, []edit{{"server/gateway/consul", `
 			- if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) {

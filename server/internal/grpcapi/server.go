@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/relaypb"
@@ -31,6 +32,9 @@ type Config struct {
 	FS       vfs.FS
 	SlowCall time.Duration
 	NoRelay  bool
+
+	WriteHeapBytes int64          // see memory.WriteHeap
+	ShrinkLimits   shrink.Divisor // for tests
 
 	Shards      *shard.Node
 	Budget      *memory.Budget

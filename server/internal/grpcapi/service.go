@@ -32,6 +32,7 @@ type service struct {
 	allShards    allShardLoad
 	callProblems callProblems
 	leaseLimits  *leaseLimits
+	largeDeletes *largeDeletes
 
 	watchDispatchers *watch.Dispatchers
 	watchMemory      *memory.Consumer
@@ -58,6 +59,7 @@ func newService(cfg Config) *service {
 		auditor:          cfg.Auditor,
 		slowCalls:        &slowCalls{threshold: cfg.SlowCall, log: cfg.Logger},
 		leaseLimits:      newLeaseLimits(cfg),
+		largeDeletes:     newLargeDeletes(cfg),
 		longReads:        newLongReads(),
 		memory:           newPortMemory(cfg),
 		rangeSemaphore:   share.NewPool(maxConcurrentRanges),

@@ -185,6 +185,8 @@ func (s *service) executeTxn(
 		batch := []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)}
 		res := r.Txns().ExecuteBatch(ctx, t.batchKey, batch)[0]
 		out, err = res.Outcome, res.Err
+	case t.mayBeLargeDelete():
+		out, err = s.proposeKeyspaceDelete(ctx, r, g, seq, t)
 	case len(t.partByShard) == 1:
 		out, err = proposeTxnInTurn(ctx, r, g, seq, t)
 	default:

@@ -156,7 +156,7 @@ func (t *txn) mayPut() bool {
 
 // needsOwnEntry reports whether the transaction cannot be one of several commands in a log entry.
 func (t *txn) needsOwnEntry() bool {
-	return len(t.partByShard) > 1 || t.req.Hold != 0 || t.attachesLeases
+	return len(t.partByShard) > 1 || t.req.Hold != 0 || t.attachesLeases || t.mayBeLargeDelete()
 }
 
 // allSlotsOwned reports whether `owns` returns true for the slots of all keys, and of all ranges within one slot.

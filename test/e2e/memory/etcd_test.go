@@ -22,6 +22,7 @@ var etcdCases = []loadCase{
 	{name: "etcd-put", load: etcdPutBurst, probe: probeEtcd},
 	{name: "etcd-watchers-unread", load: etcdWatchersUnread, probe: probeEtcd},
 	{name: "etcd-watcher-behind", load: etcdWatcherBehind, probe: probeEtcd},
+	{name: "etcd-large-delete", fill: fillEtcdDirectories, load: etcdLargeDeletes, probe: probeEtcd},
 	{name: "etcd-small-burst", load: etcdSmallBurst, probe: probeEtcd},
 	{name: "etcd-watches", load: etcdWatches, probe: probeEtcd},
 	{name: "etcd-idle", load: idleConnections(openEtcd), probe: probeEtcd},

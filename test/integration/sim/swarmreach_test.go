@@ -28,6 +28,7 @@ var rareMessages = []string{
 	"log is behind the installed snapshot",
 	"deleted a replica that is no longer assigned",
 	"took ownership of slots",
+	"deleting a large range of etcd keys",
 	"a log write is stalled",
 	"the disk is slow",
 	"wall clock is too far out of sync",

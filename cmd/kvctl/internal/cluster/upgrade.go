@@ -41,7 +41,7 @@ var levelFeatures = []string{
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
 	6: "TTLs stored with their keys, changing and keeping a TTL, queues that scale with their consumers, " +
 		"and protection against concurrent promotions",
-	7: "increments that restore a missing TTL; no delay for HTTP lock waiters that have exited;\n" +
+	7: "increments that restore a missing TTL; no delay for HTTP lock waiters that have exited; larger etcd range deletes;\n" +
 		"cross-shard transactions that keep their place in the queues of hot keys; faster queue pushes; the full length of TTLs on a standby",
 }
 
