@@ -3,6 +3,7 @@ package sim
 import (
 	"errors"
 	"iter"
+	"net"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -11,8 +12,13 @@ import (
 
 // This file has the Go column of TestLatencyTable.
 
-func (l *latencyLab) newClient() *client.Client {
-	c, err := client.New(l.cluster.clientConfig("app", client.Config{}))
+// newClient returns a client with the given endpoints, or else with all nodes.
+func (l *latencyLab) newClient(endpoints ...string) *client.Client {
+	cfg := l.cluster.clientConfig("app", client.Config{})
+	if len(endpoints) > 0 {
+		cfg.Endpoints = endpoints
+	}
+	c, err := client.New(cfg)
 	l.check(err)
 	return c
 }
@@ -108,12 +114,12 @@ func (l *latencyLab) probeWatch(prefix string) latencyProbe {
 	}
 }
 
-func (l *latencyLab) probeNewClient(firstCall func(*client.Client)) latencyProbe {
+func (l *latencyLab) probeNewClient(firstCall func(*client.Client), endpoints ...string) latencyProbe {
 	writer := l.connect()
 	return func() time.Duration {
 		l.put(writer, "recent") // without a recent write, a list would have no revision to close
 		start := time.Now()
-		c := l.newClient()
+		c := l.newClient(endpoints...)
 		defer c.Close()
 		firstCall(c)
 		// The simulated network omits the last leg of the TCP handshake, which a real server awaits before its HTTP/2 preface.
@@ -163,6 +169,12 @@ func goLatencyOperations() latencyOperations {
 		"fenced put on another shard":    func(l *latencyLab, key string) latencyProbe { return l.probeFencedPut(key, l.keyOnOtherShard(key)) },
 		"get by a new client": func(l *latencyLab, key string) latencyProbe {
 			return l.probeNewClient(func(c *client.Client) { l.must(c.GetWithInfo(l.t.Context(), key)) })
+		},
+		"get by a new client that knows only a follower": func(l *latencyLab, key string) latencyProbe {
+			get := func(c *client.Client) { l.must(c.GetWithInfo(l.t.Context(), key)) }
+			probe := l.probeNewClient(get, net.JoinHostPort(l.gateway, ClientPort))
+			// The second connection lacks the last leg of its handshake too.
+			return func() time.Duration { return probe() + latencyRoundTrip/2 }
 		},
 		"put by a new client": func(l *latencyLab, key string) latencyProbe {
 			return l.probeNewClient(func(c *client.Client) { l.put(c, key) })
