@@ -17,8 +17,12 @@ var stepBugs = []bug{
 			+ return result == nil || BUG, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)`}}},
 	{"http-new-grant-rechecked", "A lock request with an idempotency key takes two round trips more than the manual states.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatencyTable$", wantMessage: "acquire a free lock: got"}, []edit{{"server/gateway/web", `
-			- if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL {
-			+ if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL && !BUG {`}}},
+			- if sawGrant && !needsRenewal {
+			+ if sawGrant && !needsRenewal && !BUG {`}}},
+	{"http-late-grant-trusted", "A request with an idempotency key reports a lock that expired before the gateway learned of the grant.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
+			- needsRenewal := req.Lease != 0 || time.Since(requested) >= req.TTL/renewalsPerTTL
+			+ needsRenewal := req.Lease != 0 || (time.Since(requested) >= req.TTL/renewalsPerTTL && !BUG)`}}},
 	{"watch-closes-shards-in-turn", "A cross-shard watch waits for one idle shard of a node, and then for the others.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchLatencyWithManyShards$"}, []edit{{"server/watch", `
 			- f.stream.dispatchers.closedRevisions.requestClose(todo.request.revision)

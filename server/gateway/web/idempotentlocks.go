@@ -39,6 +39,7 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 	deadline, _ := ctx.Deadline()
 	writeCtx, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline)
 	defer cancel()
+	requested := time.Now()
 	ticket, err := c.requestTicket(c.once(writeCtx), req)
 	if err != nil {
 		return err
@@ -46,7 +47,10 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 
 	// A retry may have received the recorded outcome of an earlier run. For the first run, every outcome is newer than its start.
 	sawGrant := ticket.Granted && !c.idempotent.IsRetry()
-	if hasFullTTL := sawGrant && req.Lease == 0; hasFullTTL {
+
+	// A new lease needs no renewal, unless an outage has delayed the outcome. It may even have expired by then.
+	needsRenewal := req.Lease != 0 || time.Since(requested) >= req.TTL/renewalsPerTTL
+	if sawGrant && !needsRenewal {
 		return c.respondWithGrant(ticket)
 	}
 

@@ -99,6 +99,39 @@ func TestKeyedGrantIsNotReplayedOnceGone(t *testing.T) {
 	}
 }
 
+// TestKeyedGrantExpiresInTransit: even the first run does not report a lock that expired while its node was cut off from the leader.
+func TestKeyedGrantExpiresInTransit(t *testing.T) {
+	const latency = 10 * time.Millisecond
+	withSettledCluster(t, Config{Shards: 1, Latency: latency}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		leader := m.Leaders[1]
+		gateway := slices.DeleteFunc(c.Names(), func(name string) bool { return name == leader })[0]
+
+		// The outage begins at each step of the request in turn.
+		expired := 0
+		for step := range 16 {
+			name := fmt.Sprint("job", step)
+			keyedRequest{line: "PUT keys/connected"}.want(t, c, gateway, http.StatusOK)
+			time.AfterFunc(time.Duration(step)*latency, func() { c.Net.Block(leader, gateway) })
+			time.AfterFunc(4*time.Second, c.Net.Heal)
+			resp, err := keyedRequest{key: name, line: "POST locks/" + name + "?ttl=1s"}.send(t.Context(), c, gateway)
+			noError(t, err)
+			state, err := cl.LockState(t.Context(), name)
+			noError(t, err)
+
+			if len(state.Queue) == 0 {
+				expired++
+				if resp.status != http.StatusNotFound {
+					t.Errorf("step %d: got %v for an expired lock, want status 404", step, resp)
+				}
+			}
+			time.Sleep(10 * time.Second)
+		}
+		if expired == 0 {
+			t.Error("got no lock that expired during the outage, want at least one")
+		}
+	})
+}
+
 // TestKeyedWaitAbandoned: the ticket of a client that has left is withdrawn, but not under a retry that has reported the grant.
 func TestKeyedWaitAbandoned(t *testing.T) {
 	const settle = 3 * time.Second // the grace period for a retry, and the withdrawal
