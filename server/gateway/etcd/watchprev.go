@@ -8,9 +8,11 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// The previous versions that are read for one update are bounded by the node's memory for responses, and by maxPrevVersionBytes,
-// which keeps a message below gRPC's 2 GiB. The remaining events are sent without PrevKv, as etcd does after a compaction.
-const maxPrevVersionBytes = 1 << 30
+// See prevVersionBudget.
+const (
+	minPrevVersionBytes = 66 << 20 // the 64 MiB that 1.2.0 sends on any node, and the structs of 10,000 keys
+	maxPrevVersionBytes = 1 << 30  // keeps a message below gRPC's 2 GiB
+)
 
 // maxPrevVersionsPerRead bounds the previous versions that are read at a time.
 const maxPrevVersionsPerRead = 64
@@ -25,13 +27,34 @@ func prevVersionOf(e *client.Event) replacedVersion {
 	return replacedVersion{e.KV.Key, e.KV.ModRevision}
 }
 
+// prevVersionBudget bounds the previous versions that are read for one update. The remaining events are sent without PrevKv, as
+// etcd does after a compaction.
+func (w *watch) prevVersionBudget(events []*client.Event) int {
+	budget := min(w.stream.memory.Responses.Max(), maxPrevVersionBytes)
+	if hasLargeDelete(events) {
+		return budget // its checkpoint may need all other memory of a small node
+	}
+	return max(budget, minPrevVersionBytes)
+}
+
+// hasLargeDelete reports whether one revision has more events than an ordinary transaction can cause.
+func hasLargeDelete(events []*client.Event) bool {
+	const maxOrdinary = client.MaxTxnKeys + maxTxnOps
+	for i := maxOrdinary; i < len(events); i++ {
+		if events[i].KV.ModRevision == events[i-maxOrdinary].KV.ModRevision {
+			return true
+		}
+	}
+	return false
+}
+
 // readMissingPrev reads the previous versions that kvd omits from events when a single revision replaces too much data. It
 // calls charge with the size of each.
 func (w *watch) readMissingPrev(
 	ctx context.Context, events []*client.Event, charge func(bytes int) error,
 ) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
-	budget := min(w.stream.memory.Responses.Max(), maxPrevVersionBytes)
+	budget := w.prevVersionBudget(events)
 	for len(events) > 0 && budget > 0 {
 		keys, revision, n := w.nextKeysWithoutPrev(events)
 		events = events[n:]

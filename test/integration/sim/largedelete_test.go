@@ -405,3 +405,32 @@ func TestLargeDeleteDuringFailover(t *testing.T) {
 		})
 	}
 }
+
+// TestPrevValuesOnSmallNode: as in earlier releases, an etcd watch gets 64 MiB of previous values for an ordinary delete, however
+// small the node is.
+func TestPrevValuesOnSmallNode(t *testing.T) {
+	cfg := Config{Nodes: 1, ConfigureNode: func(cfg *server.Config) { cfg.MaxMemory = 256 << 20 }}
+	withEtcdDir(t, cfg, func(t *testing.T, d *etcdDir) {
+		const keys = 10_000
+		putNumberedKeys(t, d.app, d.prefix, keys, 7000)
+		deleted := d.deleteAll(keys)
+		d.watchDeletes(&etcdpb.WatchCreateRequest{StartRevision: deleted.Header.Revision, PrevKv: true, Fragment: true})(deleted)
+	})
+}
+
+// TestLargeDeleteEmptiesCache: a Cache follows a large delete.
+func TestLargeDeleteEmptiesCache(t *testing.T) {
+	withEtcdDir(t, Config{Nodes: 1}, func(t *testing.T, d *etcdDir) {
+		putNumberedKeys(t, d.app, d.prefix, largeDeleteKeys(), 1)
+		cache, err := d.app.NewCache(t.Context(), d.prefix)
+		noError(t, err)
+		defer cache.Close()
+
+		d.deleteAll(largeDeleteKeys())
+		put(t, d.app, d.prefix+"new", "1")
+		noError(t, cache.Sync(timeoutContext(t, recoverTimeout)))
+		if got := cache.Len(); got != 1 {
+			t.Errorf("the cache has %d keys, want only the new one", got)
+		}
+	})
+}
