@@ -97,8 +97,8 @@ func TestDocRules(t *testing.T) {
 	}
 
 	stale := &repository{pages: []page{
-		{"README.md", figuresHeading + "\n| put | 6 times |\n| get | 7 times |\n"},
-		{"docs/internals/benchmarks.md", "| put | 5 | 6 times |\n| get | 8 times |\n"},
+		{"README.md", figuresHeading + "\n| put | 6 times |\n| put, explained | 5 for etcd |\n| get | 7 times |\n"},
+		{"docs/internals/benchmarks.md", "| put | 5 / 7 | 6 times |\n| get | 7.5 times |\n"},
 	}}
 	if got := stale.checkFigures(); len(got) != 1 || !strings.Contains(got[0], "7 times") {
 		t.Errorf("headline figures: complaints %q, want one of 7 times", got)
@@ -353,7 +353,10 @@ func (h *repository) hasFile(name string) bool {
 // figuresHeading is the heading of the README's section with benchmark results.
 const figuresHeading = "## Performance"
 
-// checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell.
+var numberPattern = regexp.MustCompile(`\d+([,.]\d+)*`)
+
+// checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell. The README
+// may append an explanation to that cell, because it combines rows of several tables.
 func (h *repository) checkFigures() (mistakes []string) {
 	rows := make(map[string][]string)
 	var section string
@@ -362,7 +365,7 @@ func (h *repository) checkFigures() (mistakes []string) {
 		case "docs/internals/benchmarks.md":
 			for _, line := range strings.Split(p.text, "\n") {
 				if c := tableCells(line); len(c) > 0 {
-					rows[c[0]] = append(rows[c[0]], c[1:]...)
+					rows[c[0]] = append(rows[c[0]], numberPattern.FindAllString(strings.Join(c[1:], " "), -1)...)
 				}
 			}
 		case "README.md":
@@ -378,8 +381,14 @@ func (h *repository) checkFigures() (mistakes []string) {
 			continue
 		}
 		n++
+
+		label := c[0]
+		for len(label) > 1 && rows[label] == nil {
+			label = label[:len(label)-1]
+		}
+		isMissing := func(number string) bool { return !slices.Contains(rows[label], number) }
 		for _, figure := range c[1:] {
-			if !slices.Contains(rows[c[0]], figure) {
+			if slices.ContainsFunc(numberPattern.FindAllString(figure, -1), isMissing) {
 				mistakes = append(mistakes, fmt.Sprintf("README.md: %q of %q is not in that row of docs/internals/benchmarks.md", figure, c[0]))
 			}
 		}

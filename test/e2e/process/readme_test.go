@@ -12,18 +12,10 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestReadmeExample pastes the README's example into a shell, and checks what the README says about it.
+// TestReadmeExample pastes the examples of the README and of the guide that follows it into a shell, and checks what they say
+// about them. The README's Go code is tested in examples/quickstart.
 func TestReadmeExample(t *testing.T) {
 	t.Parallel()
-	readme, err := os.ReadFile("../../../README.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	example := regexp.MustCompile("(?s)```sh\n(.*?)```").FindSubmatch(readme)
-	if example == nil {
-		t.Fatal("the README has no shell example")
-	}
-
 	dir, port := t.TempDir(), fmt.Sprint(cluster.FreeBase(t))
 	if err := os.Symlink(filepath.Dir(cluster.Build(t)), filepath.Join(dir, "bin")); err != nil {
 		t.Fatal(err)
@@ -43,13 +35,32 @@ func TestReadmeExample(t *testing.T) {
 		return string(out)
 	}
 
-	want := regexp.MustCompile(`(?s)^\d+\n[^\n]*fenced off[^\n]*\nsucceeded.*\n30\n?$`)
-	if got := shell(string(example[1])); !want.MatchString(got) {
-		t.Errorf("the example printed\n%s\nwant a match for %s", got, want)
+	for _, step := range []struct{ script, want string }{
+		{shellExample(t, "README.md"), `^\d+\nhello\n?\d+\npushed 1\n$`},
+		{"bin/kvctl queue pop jobs -- cat", `^sales are up$`},
+		{"PATH=$PWD/bin:$PATH\n" + shellExample(t, "docs/using/getting-started.md"), `(?s)^\d+\n[^\n]*fenced off[^\n]*\nsucceeded.*\n30\n?$`},
+	} {
+		if got := shell(step.script); !regexp.MustCompile(step.want).MatchString(got) {
+			t.Errorf("%s\nprinted\n%s\nwant a match for %s", step.script, got, step.want)
+		}
 	}
 
 	traces := shell("bin/kvctl get alice --trace && bin/kvctl get bob --trace")
 	if shards := regexp.MustCompile(`on shard \d+`).FindAllString(traces, -1); len(shards) != 2 || shards[0] == shards[1] {
 		t.Errorf("the keys are not on two different shards:\n%s", traces)
 	}
+}
+
+// shellExample returns the first code block of a page that is marked as sh.
+func shellExample(t *testing.T, page string) string {
+	t.Helper()
+	text, err := os.ReadFile("../../../" + page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	example := regexp.MustCompile("(?s)```sh\n(.*?)```").FindSubmatch(text)
+	if example == nil {
+		t.Fatalf("%s has no shell example", page)
+	}
+	return string(example[1])
 }
