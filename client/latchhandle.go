@@ -48,7 +48,7 @@ func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration) (L
 	if _, err := t.fillRequest(new(kvdpb.TxnRequest)); err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}
-	held, err := c.awaitLatch(ctx, t.spans(), latchOptions{duration: timing.TxnLatch(min(expected, timing.MaxLatch)), exclusive: t.mayWrite()})
+	held, err := c.awaitLatch(ctx, t.spans(), latchOptions{duration: timing.TransactLatch(min(expected, timing.LockedKeyWait)), exclusive: t.mayWrite()})
 	if err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}

@@ -206,7 +206,7 @@ paths:
         while you read them again and commit with ?latch=. A latch can be lost, so keep the comparisons. Each request acquires a
         new latch, even with the same Idempotency-Key.
       parameters:
-        - {name: expected, in: query, schema: {type: string}, description: "How long the last attempt took. The latch lasts four times as long, within 0.5 to 2 seconds", example: 40ms}
+        - {name: expected, in: query, schema: {type: string}, description: "How long the last attempt took. The latch lasts four times as long, within 0.5 to 4 seconds", example: 40ms}
         - {$ref: "#/components/parameters/idempotency-key"}
       requestBody:
         required: true

@@ -130,6 +130,7 @@ func TestLatchOverHTTP(t *testing.T) {
 
 		acquire := keyedRequest{line: "POST latches?expected=1s" + txn}
 		commit := "POST txn?latch=" + acquire.want(t, c, "n2", http.StatusOK).field("latch") + prepare()
+		time.Sleep(3 * time.Second)
 		wantCommit(commit, "true")
 		wantCommit(commit, "true") // a replay
 
