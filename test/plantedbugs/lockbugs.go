@@ -16,8 +16,8 @@ var lockBugs = []bug{
 			+ if !BUG { setSubreaper(1) }`}}},
 	{"http-lost-grant-replayed", "A retry with an idempotency key reports a lock that has been released.",
 		narrowSwarm("keyed-locks,no-faults", "a released grant was replayed"), []edit{{"server/gateway/web", `
-			- if err := c.confirmGrant(ticket, sawGrant); err != nil {
-			+ if err := c.confirmGrant(ticket, sawGrant); err != nil && !BUG {`}}},
+			- if err := c.confirmGrant(ticket); err != nil {
+			+ if err := c.confirmGrant(ticket); err != nil && !BUG {`}}},
 	{"http-abandoned-ticket-stays", "The ticket of a wait with an idempotency key remains after its client has exited.",
 		narrowSwarm("keyed-locks,no-faults", "an abandoned wait left"), []edit{{"server/gateway/web", `
 			- if c.yieldToRetry(<-disconnectedAt) != nil {

@@ -9,20 +9,24 @@ var (
 var stepBugs = []bug{
 	{"http-retry-trusts-grant", "A retry with an idempotency key treats a recorded grant as a new one.",
 		keyedReplayTest, []edit{{"server/gateway/web", `
-			- sawGrant := ticket.Granted && !c.idempotent.IsRetry()
-			+ sawGrant := ticket.Granted && (!c.idempotent.IsRetry() || BUG)`}}},
+			- isNewGrant := ticket.Granted && !c.idempotent.IsRetry()
+			+ isNewGrant := ticket.Granted && (!c.idempotent.IsRetry() || BUG)`}}},
 	{"http-waiter-trusts-decision", "A waiter reports a released lock, because an earlier run has seen the grant.",
 		keyedReplayTest, []edit{{"server/gateway/web", `
-			- return result == nil, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)
-			+ return result == nil || BUG, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)`}}},
+			- err = cmp.Or(err, check.Wait())
+			+ if held := check.Wait(); !BUG { err = cmp.Or(err, held) }`}}},
 	{"http-new-grant-rechecked", "A lock request with an idempotency key takes two round trips more than the manual states.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatencyTable$", wantMessage: "acquire a free lock: got"}, []edit{{"server/gateway/web", `
-			- if sawGrant && !needsRenewal {
-			+ if sawGrant && !needsRenewal && !BUG {`}}},
+			- if isNewGrant && !needsRenewal {
+			+ if isNewGrant && !needsRenewal && !BUG {`}}},
 	{"http-late-grant-trusted", "A request with an idempotency key reports a lock that expired before the gateway learned of the grant.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
-			- needsRenewal := req.Lease != 0 || time.Since(requested) >= req.TTL/renewalsPerTTL
-			+ needsRenewal := req.Lease != 0 || (time.Since(requested) >= req.TTL/renewalsPerTTL && !BUG)`}}},
+			  ticket, err := c.requestTicket(c.once(writeCtx), req)
+			+ if BUG { c.claimStart = time.Now() }`}}},
+	{"http-late-claim-trusted", "A request whose claim was delayed reports the expired grant of a concurrent run.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
+			- ticket, err := c.requestTicket(c.once(writeCtx), req)
+			+ if BUG { c.claimStart = time.Now() }; ticket, err := c.requestTicket(c.once(writeCtx), req)`}}},
 	{"watch-closes-shards-in-turn", "A cross-shard watch waits for one idle shard of a node, and then for the others.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchLatencyWithManyShards$"}, []edit{{"server/watch", `
 			- f.stream.dispatchers.closedRevisions.requestClose(todo.request.revision)

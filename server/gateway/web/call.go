@@ -31,6 +31,7 @@ type call struct {
 	timeout      time.Duration
 	body         []byte
 	idempotent   *client.IdempotentRequest // nil without an Idempotency-Key
+	claimStart   time.Time                 // when this run began to claim that key
 	statusSent   bool                      // too late to send an error status
 
 	waitCtx   context.Context //nolint:containedctx // canceled when the client disconnects or the server stops

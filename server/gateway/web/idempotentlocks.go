@@ -1,10 +1,13 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -39,47 +42,39 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 	deadline, _ := ctx.Deadline()
 	writeCtx, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline)
 	defer cancel()
-	requested := time.Now()
 	ticket, err := c.requestTicket(c.once(writeCtx), req)
 	if err != nil {
 		return err
 	}
 
-	// A retry may have received the recorded outcome of an earlier run. For the first run, every outcome is newer than its start.
-	sawGrant := ticket.Granted && !c.idempotent.IsRetry()
+	// A retry may have received the recorded outcome of an earlier run. For the first run, every outcome is newer than its claim.
+	isNewGrant := ticket.Granted && !c.idempotent.IsRetry()
 
-	// A new lease needs no renewal, unless an outage has delayed the outcome. It may even have expired by then.
-	needsRenewal := req.Lease != 0 || time.Since(requested) >= req.TTL/renewalsPerTTL
-	if sawGrant && !needsRenewal {
+	// A new lease needs no renewal, unless an outage has delayed this run. It may even have expired by then.
+	needsRenewal := req.Lease != 0 || time.Since(c.claimStart) >= req.TTL/renewalsPerTTL
+	if isNewGrant && !needsRenewal {
 		return c.respondWithGrant(ticket)
 	}
 
 	if !ticket.Granted {
-		sawGrant, err = c.awaitDecision(ticket, wait, isRetry)
-		if err != nil {
+		if err := c.awaitDecision(ticket, wait, isRetry); err != nil {
 			return err
 		}
 	}
-	if err := c.confirmGrant(ticket, sawGrant); err != nil {
+	if err := c.confirmGrant(ticket); err != nil {
 		return err
 	}
 	return c.respondWithGrant(ticket)
 }
 
-// awaitDecision waits for the lock, and succeeds if the runs have agreed on a grant that this one may report. sawGrant is false
-// if only another run has seen the ticket hold the lock.
-func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) (sawGrant bool, err error) {
+// awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report. Even the first
+// run has to record the decision, because a retry may be about to withdraw the ticket.
+func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
 	disconnectedAt := make(chan time.Time, 1)
 	stop := context.AfterFunc(c.request.Context(), func() { disconnectedAt <- time.Now() })
 	defer stop()
 
 	result := c.awaitGrant(c.stopCtx, ticket, wait, isRetry)
-	return result == nil, c.agreeOnResult(ticket, result, disconnectedAt, isRetry)
-}
-
-// agreeOnResult proposes the result of this run's wait, and acts on the decision. Even the first run needs this write before it
-// reports a grant, because a retry may be about to withdraw the ticket.
-func (c *call) agreeOnResult(ticket client.LockGrant, result error, disconnectedAt <-chan time.Time, isRetry bool) error {
 	timedOut := errors.Is(result, client.ErrLockHeld)
 	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
 	disconnect := c.request.Context().Err()
@@ -147,16 +142,17 @@ func (c *call) lostPlaceError(ctx context.Context) error {
 	return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 }
 
-// confirmGrant renews the ticket's lease, so that the caller gets a full TTL. Unless this run has seen the grant itself, it also
-// checks that the ticket still holds the lock, which may have been released since an earlier run.
-func (c *call) confirmGrant(ticket client.LockGrant, sawGrant bool) error {
+// confirmGrant renews the ticket's lease, so that the caller gets a full TTL. It concurrently checks that the ticket still holds
+// the lock, which may have been released since an earlier run, or while the decision was recorded.
+func (c *call) confirmGrant(ticket client.LockGrant) error {
 	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
+
+	// This does not block, because a granted ticket never waits again.
+	var check errgroup.Group
+	check.Go(func() error { return c.client.AwaitLock(ctx, c.resourceName, ticket.Token) })
 	_, err := c.client.KeepAlive(ctx, ticket.Lease)
-	if err == nil && !sawGrant {
-		// This does not block, because a granted ticket never waits again.
-		err = c.client.AwaitLock(ctx, c.resourceName, ticket.Token)
-	}
+	err = cmp.Or(err, check.Wait())
 
 	switch {
 	case isLockGone(err):

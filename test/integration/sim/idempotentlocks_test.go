@@ -106,14 +106,20 @@ func TestKeyedGrantExpiresInTransit(t *testing.T) {
 		leader := m.Leaders[1]
 		gateway := slices.DeleteFunc(c.Names(), func(name string) bool { return name == leader })[0]
 
-		// The outage begins at each step of the request in turn.
+		// The outage begins at each step of the request in turn, first without and then with a concurrent run on the leader.
+		const steps = 16
 		expired := 0
-		for step := range 16 {
-			name := fmt.Sprint("job", step)
+		for i := range 2 * steps {
+			step := i % steps
+			name := fmt.Sprint("job", i)
+			req := keyedRequest{key: name, line: "POST locks/" + name + "?ttl=1s"}
+			if i >= steps {
+				time.AfterFunc(time.Second, func() { _, _ = req.send(t.Context(), c, leader) })
+			}
 			keyedRequest{line: "PUT keys/connected"}.want(t, c, gateway, http.StatusOK)
 			time.AfterFunc(time.Duration(step)*latency, func() { c.Net.Block(leader, gateway) })
 			time.AfterFunc(4*time.Second, c.Net.Heal)
-			resp, err := keyedRequest{key: name, line: "POST locks/" + name + "?ttl=1s"}.send(t.Context(), c, gateway)
+			resp, err := req.send(t.Context(), c, gateway)
 			noError(t, err)
 			state, err := cl.LockState(t.Context(), name)
 			noError(t, err)
