@@ -27,6 +27,11 @@ var stepBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
 			- ticket, err := c.requestTicket(c.once(writeCtx), req)
 			+ if BUG { c.claimStart = time.Now() }; ticket, err := c.requestTicket(c.once(writeCtx), req)`}}},
+	{"relay-left-mid-call", "A client that returns to the direct path interrupts the calls on its relay.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLeavingRelayInterruptsNoCall$", wantMessage: "was interrupted"},
+		[]edit{{"client/internal/cluster", `
+			  n.Go(func() { n.drainLink(current) })
+			+ if BUG { n.dropLink(current) }`}}},
 	{"watch-closes-shards-in-turn", "A cross-shard watch waits for one idle shard of a node, and then for the others.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchLatencyWithManyShards$"}, []edit{{"server/watch", `
 			- f.stream.dispatchers.closedRevisions.requestClose(todo.request.revision)

@@ -413,8 +413,11 @@ func (n *Node) currentOrNewLink() (*link, error) {
 
 	// If the node has sent GOAWAY, streams of currentLink may still be in progress, so keep it open as formerLink. Only
 	// one is kept: any streams left on the previous formerLink fail, and are retried as after any broken connection.
-	oldest := n.formerLink
-	n.formerLink, n.currentLink = n.currentLink, l
+	var oldest *link
+	if n.currentLink != nil {
+		oldest, n.formerLink = n.formerLink, n.currentLink
+	}
+	n.currentLink = l
 	n.mu.Unlock()
 	oldest.close()
 	return l, nil

@@ -303,6 +303,22 @@ func (n *Node) retryDirect() {
 	ctx, cancel := context.WithTimeout(n.cluster.ctx, n.cluster.MaxAttemptTimeout())
 	defer cancel()
 	if err := trial.verify(ctx); err == nil && n.isDirect() {
-		n.dropLink(current)
+		n.Go(func() { n.drainLink(current) })
 	}
+}
+
+// drainLink is dropLink for a link that still works. Its calls get the time to finish, because some cannot be retried, such as
+// the creation of a token.
+func (n *Node) drainLink(l *link) {
+	var oldest *link
+	n.mu.Lock()
+	if n.currentLink == l {
+		oldest = n.formerLink
+		n.currentLink, n.formerLink = nil, l
+	}
+	n.mu.Unlock()
+	oldest.close()
+
+	_ = notify.Pause(n.cluster.ctx, n.cluster.MaxAttemptTimeout()) // a closed client has no calls left
+	l.close()
 }

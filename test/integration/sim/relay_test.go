@@ -425,3 +425,34 @@ func TestRelayPastOtherCluster(t *testing.T) {
 		putEverywhere(t, cl, 10*time.Second)
 	})
 }
+
+// TestLeavingRelayInterruptsNoCall: a call that cannot be retried survives the client's return to the direct path.
+func TestLeavingRelayInterruptsNoCall(t *testing.T) {
+	config := Config{Shards: 1, Latency: 50 * time.Millisecond, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, config, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		c.Token = c.enableAuthentication(t.Context())
+		var reachable, dialedDirectly atomic.Bool
+		c.cfg.ConfigureClient = func(_ string, cfg *client.Config) {
+			dial := cfg.Dial
+			restrictedPath{backends: cfg.Endpoints, elsewhere: func(ctx context.Context, addr string) (net.Conn, error) {
+				if !reachable.Load() {
+					return nil, syscall.ECONNREFUSED
+				}
+				dialedDirectly.Store(true)
+				return dial(ctx, addr)
+			}}.apply(cfg)
+		}
+		admin := c.Connect("outside", client.Config{}).Admin()
+
+		for i, end := 0, time.Now().Add(time.Minute); time.Now().Before(end); i++ {
+			user := client.UserChange{Name: fmt.Sprint("user", i), Create: true, Token: new(client.NewToken)}
+			if _, err := admin.UpdateUser(t.Context(), user); err != nil {
+				t.Fatalf("a call was interrupted: %v", err)
+			}
+			reachable.Store(true)
+		}
+		if !dialedDirectly.Load() {
+			t.Error("got no direct connection, want the client to leave its relay")
+		}
+	})
+}
