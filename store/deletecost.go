@@ -22,7 +22,7 @@ type DeleteCost struct {
 	HeapBytes int64 // estimated peak, during the next checkpoint
 }
 
-// Exceeds reports whether any field is above that of limit.
+// Exceeds reports whether any field is above its limit.
 func (c DeleteCost) Exceeds(limit DeleteCost) bool {
 	return c.Keys > limit.Keys || c.KeyBytes > limit.KeyBytes || c.HeapBytes > limit.HeapBytes
 }

@@ -132,7 +132,7 @@ const (
 	ReadTimeSlice = 250 * time.Millisecond
 	// MinTxnLatch is the shortest latch that a transaction requests, so that earlier writers can finish first.
 	MinTxnLatch = 500 * time.Millisecond
-	// MaxLatch is the longest latch, except for that of TransactLatch.
+	// MaxLatch is the longest latch. Only TransactLatch exceeds it.
 	MaxLatch = 2 * time.Second
 	// LatchFactor is how many times as long as the previous attempt a latch lasts, within these limits.
 	LatchFactor = 4
