@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -66,6 +67,11 @@ func (s *swarm) tokenForPrefix(user, prefix string) string {
 // startTokenRotation creates, uses and revokes tokens. A token works only within its permissions, and only until it is revoked.
 func startTokenRotation(s *swarm) {
 	token := s.tokenForPrefix("visitor", "visitor/")
+	for _, key := range []string{"visitor/listed", "unlisted"} {
+		_, err := s.admin.Put(s.deadline(recoverTimeout), key, nil)
+		s.report(err)
+	}
+
 	cfg := s.cluster.clientConfig("visitor", s.clientConfig("visitor"))
 	cfg.Timeout = s.callTimeout()
 	s.disturb("issuer", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
@@ -83,7 +89,7 @@ func startTokenRotation(s *swarm) {
 	})
 }
 
-// checkVisitorListing checks that the visitor can list the root directory, and finds nothing there but its own.
+// checkVisitorListing checks that the visitor can list the root directory, and finds its own directory and nothing else.
 func (s *swarm) checkVisitorListing(ctx context.Context, token string) error {
 	cfg := s.cluster.clientConfig("visitor", client.Config{})
 	cfg.Token = token
@@ -97,13 +103,15 @@ func (s *swarm) checkVisitorListing(ctx context.Context, token string) error {
 	if err != nil {
 		return err
 	}
+	var names []string
 	for entry, err := range keys.List(ctx, "" /* prefix */, "" /* after */) {
 		if err != nil {
 			return err
 		}
-		if entry.Name != "visitor/" {
-			return fmt.Errorf("the visitor's listing includes %q", entry.Name)
-		}
+		names = append(names, entry.Name)
+	}
+	if want := []string{"visitor/"}; !slices.Equal(names, want) {
+		return fmt.Errorf("the visitor's listing is %q, want %q", names, want)
 	}
 	return nil
 }
