@@ -12,7 +12,7 @@ def campaign(client: kvd.Client, name: str, stop: threading.Event, lead: Callabl
             with client.with_options(cancel=stop).hold("app/leader", ttl=10, wait=math.inf, owner=name) as held:
                 lead(held)
         except kvd.Error as error:
-            if error.reason not in ("lock_lost", "fenced", "unavailable", "canceled"):
+            if error.reason not in ("lock_lost", "fenced", "unavailable", "outcome_unknown", "canceled"):
                 raise
             stop.wait(1)
 
