@@ -28,6 +28,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, AsyncContextManager, Concatenate, Literal, ParamSpec, Protocol, TypeVar, TypedDict, Union, cast
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -963,9 +964,13 @@ def _mark_settled(message: Message) -> None:
 
 @asynccontextmanager
 async def _renewing(
-    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float
+    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float,
+    is_released: Callable[[_Transport], Awaitable[bool]] | None = None,
 ) -> AsyncIterator[None]:
-    """Renews a claim during a with block. Its TTL has begun at some time after it was requested."""
+    """Renews a claim during a with block. Its TTL has begun at some time after it was requested.
+
+    is_released runs after each periodic renewal, to detect a loss that does not make the renewal fail.
+    """
     transport = replace(transport, cancel=(claim,), attempt_timeout=ttl * _RENEWAL_TIMEOUT)
 
     async def renew() -> float:
@@ -989,6 +994,8 @@ async def _renewing(
                 return
             renewed = await renew()
             claim.set_deadline(renewed + ttl * _LOST_AFTER)
+            if is_released and not transport.canceled and await is_released(transport):
+                claim.set_deadline(-math.inf)
 
     try:
         if time.monotonic() - requested > ttl * _RENEW_AFTER:
@@ -1290,10 +1297,11 @@ class _LockCalls(_Calls):
         requested = time.monotonic()
         held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
         renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+        is_released = partial(_is_released, held.lock)
 
         time_left = 0.0
         try:
-            async with _renewing(self._transport, held._claim, renewal, ttl, requested):
+            async with _renewing(self._transport, held._claim, renewal, ttl, requested, is_released):
                 if held.lost:
                     raise _lock_lost(name)
                 try:
@@ -1315,6 +1323,15 @@ class _LockCalls(_Calls):
             if error.reason == "not_held":
                 return False
         return time_left > 0
+
+
+async def _is_released(lock: Lock, transport: _Transport) -> bool:
+    """A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again."""
+    try:
+        lease = await transport.attempt(transport.nodes.current, _Request("GET", _path("leases", lock["lease"])))
+    except Error:
+        return False
+    return not lease["locks"]
 
 
 def _unlock(lock: Json) -> _Request:

@@ -792,6 +792,9 @@ const RENEW_AFTER = 1 / 3;
 const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
 const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
 
+/** Runs after each periodic renewal, to detect a loss that does not make the renewal fail. It must not throw. */
+type ReleaseCheck = (scope: Scope) => Promise<boolean>;
+
 /** Renews a lock or a message, and tracks until when it is certain to be held. */
 class Claim {
   readonly silenceMs: number;
@@ -799,16 +802,18 @@ class Claim {
   readonly #renewal: Attempt;
   readonly #ttlMs: number;
   readonly #loss: KvdError;
+  readonly #isReleased: ReleaseCheck | undefined;
   readonly #controller = new AbortController();
   #deadline = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError) {
+  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError, isReleased?: ReleaseCheck) {
     this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
     this.#cluster = cluster;
     this.#renewal = { ...renewal, silenceMs: this.silenceMs };
     this.#ttlMs = ttlMs;
     this.#loss = loss;
+    this.#isReleased = isReleased;
   }
 
   get signal(): AbortSignal {
@@ -845,6 +850,7 @@ class Claim {
       this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
       this.#cancelTimer();
       this.#cancelTimer = atTime(this.#deadline, () => this.end());
+      if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal)))) this.end();
       if (!this.lost) await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
     }
   }
@@ -880,7 +886,8 @@ async function holdLock<T>(
 
   const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
   const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
-  const claim = new Claim(cluster, renewal, toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL), loss);
+  const ttlMs = toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL);
+  const claim = new Claim(cluster, renewal, ttlMs, loss, (scope) => isLockReleased(cluster, lock, scope));
 
   // The caller's signal tells the work to stop, but the lock is renewed until it has.
   const stop = new AbortController();
@@ -908,6 +915,17 @@ async function holdLock<T>(
   }
   if (!wasHeld) throw loss;
   return result;
+}
+
+/** A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again. */
+async function isLockReleased(cluster: Cluster, lock: Lock, scope: Scope): Promise<boolean> {
+  try {
+    const query = { method: "GET", route: toRoute("leases", lock.lease) };
+    const { locks } = await cluster.current.send<{ locks: string[] }>(query, scope);
+    return locks.length === 0;
+  } catch {
+    return false;
+  }
 }
 
 /** Returns whether the lock was held until now. If the release fails, the lock expires instead. */

@@ -4,7 +4,7 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
@@ -104,9 +104,13 @@ def _mark_settled(message: Message) -> None:
 
 @asynccontextmanager
 async def _renewing(
-    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float
+    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float,
+    is_released: Callable[[_Transport], Awaitable[bool]] | None = None,
 ) -> AsyncIterator[None]:
-    """Renews a claim during a with block. Its TTL has begun at some time after it was requested."""
+    """Renews a claim during a with block. Its TTL has begun at some time after it was requested.
+
+    is_released runs after each periodic renewal, to detect a loss that does not make the renewal fail.
+    """
     transport = replace(transport, cancel=(claim,), attempt_timeout=ttl * _RENEWAL_TIMEOUT)
 
     async def renew() -> float:
@@ -130,6 +134,8 @@ async def _renewing(
                 return
             renewed = await renew()
             claim.set_deadline(renewed + ttl * _LOST_AFTER)
+            if is_released and not transport.canceled and await is_released(transport):
+                claim.set_deadline(-math.inf)
 
     try:
         if time.monotonic() - requested > ttl * _RENEW_AFTER:

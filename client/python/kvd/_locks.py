@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar, cast
 
 from ._arguments import Duration, Json, _path, _seconds
@@ -14,7 +15,7 @@ from ._claims import _RENEWAL_TIMEOUT, _Held, _renewing
 from ._errors import _TRANSIENT, Error, _NotSent
 from ._keys import _Calls
 from ._results import Contender, Lock, _contenders
-from ._transport import _MAX_WAIT, _Request
+from ._transport import _MAX_WAIT, _Request, _Transport
 
 _H = TypeVar("_H", bound=_Held)
 
@@ -90,10 +91,11 @@ class _LockCalls(_Calls):
         requested = time.monotonic()
         held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
         renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+        is_released = partial(_is_released, held.lock)
 
         time_left = 0.0
         try:
-            async with _renewing(self._transport, held._claim, renewal, ttl, requested):
+            async with _renewing(self._transport, held._claim, renewal, ttl, requested, is_released):
                 if held.lost:
                     raise _lock_lost(name)
                 try:
@@ -115,6 +117,15 @@ class _LockCalls(_Calls):
             if error.reason == "not_held":
                 return False
         return time_left > 0
+
+
+async def _is_released(lock: Lock, transport: _Transport) -> bool:
+    """A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again."""
+    try:
+        lease = await transport.attempt(transport.nodes.current, _Request("GET", _path("leases", lock["lease"])))
+    except Error:
+        return False
+    return not lease["locks"]
 
 
 def _unlock(lock: Json) -> _Request:

@@ -1,8 +1,12 @@
 """Locks that renew themselves. The TTLs leave several seconds for a slow host."""
 
+import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 from support import Case
+
+KVCTL = [os.environ["KVCTL"], "--endpoints", os.environ["GRPC_ENDPOINT"].removeprefix("http://")]
 
 
 class TestLocks(Case):
@@ -32,6 +36,18 @@ class TestLocks(Case):
             self.assertTrue(held.wait_lost(12))
         with self.assert_fails("lock_lost"), self.client.hold(self.name, 600) as held:
             self.client.unlock(held.lock)
+
+    def test_forced_release(self) -> None:
+        self.assert_notices_forced_release()
+
+    def test_forced_release_after_a_wait(self) -> None:
+        self.client.lock(self.name, 2)
+        self.assert_notices_forced_release()
+
+    def assert_notices_forced_release(self) -> None:
+        with self.assert_fails("lock_lost"), self.client.hold(self.name, 12, wait=60) as held:
+            subprocess.run([*KVCTL, "lock", "release", self.name, "--force"], check=True)
+            self.assertTrue(held.wait_lost(30))
 
     def test_released_after_an_exception(self) -> None:
         with self.assertRaises(KeyError), self.client.hold(self.name, 600):

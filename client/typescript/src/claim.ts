@@ -8,6 +8,9 @@ const RENEW_AFTER = 1 / 3;
 const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
 const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
 
+/** Runs after each periodic renewal, to detect a loss that does not make the renewal fail. It must not throw. */
+type ReleaseCheck = (scope: Scope) => Promise<boolean>;
+
 /** Renews a lock or a message, and tracks until when it is certain to be held. */
 export class Claim {
   readonly silenceMs: number;
@@ -15,16 +18,18 @@ export class Claim {
   readonly #renewal: Attempt;
   readonly #ttlMs: number;
   readonly #loss: KvdError;
+  readonly #isReleased: ReleaseCheck | undefined;
   readonly #controller = new AbortController();
   #deadline = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError) {
+  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError, isReleased?: ReleaseCheck) {
     this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
     this.#cluster = cluster;
     this.#renewal = { ...renewal, silenceMs: this.silenceMs };
     this.#ttlMs = ttlMs;
     this.#loss = loss;
+    this.#isReleased = isReleased;
   }
 
   get signal(): AbortSignal {
@@ -61,6 +66,7 @@ export class Claim {
       this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
       this.#cancelTimer();
       this.#cancelTimer = atTime(this.#deadline, () => this.end());
+      if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal)))) this.end();
       if (!this.lost) await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
     }
   }

@@ -21,7 +21,8 @@ export async function holdLock<T>(
 
   const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
   const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
-  const claim = new Claim(cluster, renewal, toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL), loss);
+  const ttlMs = toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL);
+  const claim = new Claim(cluster, renewal, ttlMs, loss, (scope) => isLockReleased(cluster, lock, scope));
 
   // The caller's signal tells the work to stop, but the lock is renewed until it has.
   const stop = new AbortController();
@@ -49,6 +50,17 @@ export async function holdLock<T>(
   }
   if (!wasHeld) throw loss;
   return result;
+}
+
+/** A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again. */
+async function isLockReleased(cluster: Cluster, lock: Lock, scope: Scope): Promise<boolean> {
+  try {
+    const query = { method: "GET", route: toRoute("leases", lock.lease) };
+    const { locks } = await cluster.current.send<{ locks: string[] }>(query, scope);
+    return locks.length === 0;
+  } catch {
+    return false;
+  }
 }
 
 /** Returns whether the lock was held until now. If the release fails, the lock expires instead. */

@@ -2,6 +2,7 @@
 // test/e2e/languages runs this file, and describes the environment variables.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { globalAgent } from "node:https";
@@ -273,6 +274,19 @@ test("a release by another client is a loss", async ({ name }) => {
   const unnoticed = client.hold(name, 600, 0, ({ lock }) => client.unlock(lock));
   await fails(unnoticed, "lock_lost");
 });
+
+for (const grant of ["an immediate grant", "a wait"]) {
+  test(`a forced release after ${grant} is a loss`, async ({ name }) => {
+    if (grant === "a wait") await client.lock(name, 2);
+    const result = client.hold(name, 12, 60, async ({ signal }) => {
+      const node = new URL(env("GRPC_ENDPOINT")).host;
+      execFileSync(env("KVCTL"), ["--endpoints", node, "lock", "release", name, "--force"]);
+      await sleep(30_000, undefined, { signal });
+      assert.fail("the signal has not aborted");
+    });
+    await fails(result, "lock_lost");
+  });
+}
 
 test("a lock is released after an exception", async ({ name }) => {
   const result = client.hold(name, 600, 0, () => Promise.reject(new RangeError()));

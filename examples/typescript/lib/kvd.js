@@ -604,15 +604,17 @@ class Claim {
     #renewal;
     #ttlMs;
     #loss;
+    #isReleased;
     #controller = new AbortController();
     #deadline = Infinity;
     #cancelTimer = () => { };
-    constructor(cluster, renewal, ttlMs, loss) {
+    constructor(cluster, renewal, ttlMs, loss, isReleased) {
         this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
         this.#cluster = cluster;
         this.#renewal = { ...renewal, silenceMs: this.silenceMs };
         this.#ttlMs = ttlMs;
         this.#loss = loss;
+        this.#isReleased = isReleased;
     }
     get signal() {
         return this.#controller.signal;
@@ -645,6 +647,8 @@ class Claim {
             this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
             this.#cancelTimer();
             this.#cancelTimer = atTime(this.#deadline, () => this.end());
+            if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal))))
+                this.end();
             if (!this.lost)
                 await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
         }
@@ -673,7 +677,8 @@ async function holdLock(cluster, name, options, work) {
     const lock = await acquireLock(cluster, name, options);
     const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
     const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
-    const claim = new Claim(cluster, renewal, toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL), loss);
+    const ttlMs = toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL);
+    const claim = new Claim(cluster, renewal, ttlMs, loss, (scope) => isLockReleased(cluster, lock, scope));
     // The caller's signal tells the work to stop, but the lock is renewed until it has.
     const stop = new AbortController();
     const ignoreCaller = onAbort(options.signal, (reason) => stop.abort(reason));
@@ -702,6 +707,17 @@ async function holdLock(cluster, name, options, work) {
     if (!wasHeld)
         throw loss;
     return result;
+}
+/** A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again. */
+async function isLockReleased(cluster, lock, scope) {
+    try {
+        const query = { method: "GET", route: toRoute("leases", lock.lease) };
+        const { locks } = await cluster.current.send(query, scope);
+        return locks.length === 0;
+    }
+    catch {
+        return false;
+    }
 }
 /** Returns whether the lock was held until now. If the release fails, the lock expires instead. */
 async function releaseClaim(cluster, lock, claim, { timeout }) {

@@ -234,6 +234,8 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
 	flushKeyTTLIntents(ctx, r, id)
 	info, key, ok, err := r.Lessor().Find(ctx, id)
+	// Read the locks before checking the slot, or those that have just moved would look released.
+	locks := r.Locks().NamesOfLease(req.Lease)
 	if err := cmp.Or(err, s.checkSlotOwner(r, slot.OfLease(req.Lease), layout)); err != nil {
 		return nil, s.statusError(err, r)
 	}
@@ -246,7 +248,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 		pb.LeftMs = info.TTLMs - info.ElapsedMs
 	}
 	pb.Slots = slices.Clone(info.Slots)
-	for _, name := range r.Locks().NamesOfLease(req.Lease) {
+	for _, name := range locks {
 		pb.Locks = append(pb.Locks, []byte(name))
 	}
 	pb.Locks = pb.Locks[:countFitting(pb.Locks)]

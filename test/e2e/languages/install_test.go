@@ -24,6 +24,7 @@ import (
 //	ENDPOINTS        the URLs of three nodes, separated by commas
 //	FIRST_NODE_PID   the process of the first node, which the tests kill
 //	GRPC_ENDPOINT    a URL that wrongly names the gRPC port of a node
+//	KVCTL            the path of kvctl
 //	PROXY_ENDPOINT   the URL of a free port, on which the tests run a faulty proxy
 //	TLS_ENDPOINT     the URL of a proxy that terminates TLS
 //	TLS_CA           the file with its certificate
@@ -37,6 +38,7 @@ func startServers(t *testing.T) {
 	t.Setenv("ENDPOINTS", strings.Join(endpoints, ","))
 	t.Setenv("FIRST_NODE_PID", strconv.Itoa(c.Node(0).PID()))
 	t.Setenv("GRPC_ENDPOINT", "http://"+c.Node(2).ClientAddr)
+	t.Setenv("KVCTL", filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"))
 	t.Setenv("PROXY_ENDPOINT", "http://"+loopback.Free(t, 1)[0])
 
 	secure := httptest.NewUnstartedServer(httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: c.Node(2).HTTPAddr}))
