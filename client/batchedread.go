@@ -141,6 +141,21 @@ func (set *readSet) shardReads() (reads []*cluster.ShardRead) {
 	return reads
 }
 
+// checkOnlyReads returns batched reads that close rev for the keys of the sets, but fetch nothing. Unless since is nil, they
+// also report changes above it.
+func checkOnlyReads(sets []readSet, rev uint64, since *uint64) (reads []*cluster.ShardRead) {
+	for i := range sets {
+		reads = append(reads, sets[i].shardReads()...)
+	}
+	for _, read := range reads {
+		read.Request.Revision = rev
+		read.Request.Since = since
+		read.Request.CheckOnly = true
+		read.IsIsolated = true // the caller must not wait for the shards of other callers
+	}
+	return reads
+}
+
 // beginBatchedAt starts a scan whose revisions need no validation. revisionOf returns the revision at which to read a group,
 // or 0 for the latest.
 func (s *scan) beginBatchedAt(groups []slotGroup, revisionOf func(slotGroup) uint64) error {

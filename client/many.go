@@ -106,19 +106,50 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 		}
 	}
 
-	err = c.readAtOneRevision(ctx, r.Deadline, multiShardRead{
-		readAt: func(rev uint64, _ *readSet) (err error) {
-			o.AtRevision = rev
-			res, err = c.getParallel(ctx, keys, o)
-			return err
-		},
-		endRead:     func() {},
-		readSet:     set,
-		skipConfirm: o.snapshot,
-		contended:   contended,
-		began:       began,
-	})
-	return res, err
+	// A latch may be too short for several rounds of gets. Such a read only closes the revision, and fetches the keys after the
+	// confirmation.
+	fetchLater := contended && len(keys) > maxParallelGets
+	for {
+		var fetched bool
+		err = c.readAtOneRevision(ctx, r.Deadline, multiShardRead{
+			readAt: func(rev uint64, _ *readSet) (err error) {
+				o.AtRevision = rev
+				if fetchLater {
+					err = c.closeRevision(ctx, r, keys, rev)
+				}
+				fetched = !fetchLater || cluster.NeedsUnbatchedRead(err)
+				if fetched {
+					res, err = c.getParallel(ctx, keys, o)
+				}
+				return err
+			},
+			endRead:     func() {},
+			readSet:     set,
+			skipConfirm: o.snapshot,
+			contended:   contended,
+			began:       began,
+		})
+		if err != nil || fetched {
+			return res, err
+		}
+
+		res, err = c.getParallel(ctx, keys, o)
+		if !errors.Is(err, ErrCompacted) {
+			return res, err
+		}
+		if err := backOffAfterError(ctx, r, err); err != nil {
+			return res, err
+		}
+	}
+}
+
+// closeRevision makes the shards promise not to write the keys at or below rev. It does not follow moved slots.
+func (c *Client) closeRevision(ctx context.Context, r *cluster.Retry, keys []string, rev uint64) error {
+	sets, err := c.readSetsOf(ctx, r, slices.Values(keys), nil /* ranges */)
+	if err != nil {
+		return err
+	}
+	return c.cluster.ReadShards(ctx, r.Deadline, checkOnlyReads(sets, rev, nil /* since */))
 }
 
 // getBatched is getAtOneRevision with batched reads. The keys of each shard must be sorted.

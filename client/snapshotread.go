@@ -79,6 +79,31 @@ func newKeyReadSet(t *cluster.RoutingTable, keys iter.Seq[string]) (readSet, err
 	return set, nil
 }
 
+// readSetsOf returns one read set for all keys, and one for each range that is not empty.
+func (c *Client) readSetsOf(ctx context.Context, r *cluster.Retry, keys iter.Seq[string], ranges []span) ([]readSet, error) {
+	t, err := c.cluster.WaitForTable(ctx, r.TimeLeft())
+	if err != nil {
+		return nil, err
+	}
+	keySet, err := newKeyReadSet(t, keys)
+	if err != nil {
+		return nil, err
+	}
+
+	sets := []readSet{keySet}
+	for _, sp := range ranges {
+		if sp.empty() {
+			continue
+		}
+		groups, err := c.groupsFor(ctx, r, sp)
+		if err != nil {
+			return nil, err
+		}
+		sets = append(sets, readSet{groups: groups, span: sp})
+	}
+	return sets, nil
+}
+
 // regroupKeys assigns the keys of the set to their shards in t, if that table is newer. Gets find moved keys without updating
 // the groups, so a latch would miss the new owner, and the old one would reject the confirmation.
 func (set *readSet) regroupKeys(t *cluster.RoutingTable) {

@@ -14,13 +14,13 @@ import (
 //
 // The first attempt is purely optimistic. To keep a transaction from starving, retries may get one of two protections. A latch
 // (keyLatch) briefly keeps other writers away from the keys. A snapshot (txSnapshot) delays no writer, and spares a read-only
-// attempt its validation, but works only on one shard and without fences. The choice depends on the attempt that conflicted:
+// attempt its validation, but works only without fences. The choice depends on the attempt that conflicted:
 //
 //   - If it had writes, the next attempt gets an exclusive latch on everything that it read or wrote.
 //   - If it was read-only and among the first attemptsBeforeDelay, the next one reads at a newer revision, from a snapshot
-//     where that helps.
-//   - After that, it gets a snapshot or else a shared latch. Both are widened to nearby keys, in case the function reads
-//     different keys each time.
+//     if it is on one shard.
+//   - After that, it gets such a snapshot or else a shared latch. Both are widened to nearby keys, in case the function reads
+//     different keys each time. Once they need no widening, the latch only serves to take a snapshot across shards.
 
 // Transact runs fn as an optimistic transaction: it commits the writes of fn atomically, provided that nothing fn has
 // read has changed. Otherwise it retries fn after a backoff, so fn must have no side effects that are unsafe to repeat.
@@ -155,9 +155,14 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, timing.TransactLatch(took))
 		retryNow = n.latch.granted()
 	case attempt > attemptsBeforeDelay:
-		// The user may lack the permission to read the wider spans.
+		isPredictable := n.readSpans.coversAll(tx.spans())
 		n.readSpans = n.readSpans.widenedBy(tx.spans())
-		retryNow = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
+		if !n.protectReads(tx, n.readSpans, took) {
+			// The user may lack the permission to read the wider spans.
+			retryNow = n.protectReads(tx, newSpanSet(tx.spans()), took)
+		} else if isPredictable {
+			n.tradeLatchForSnapshot(tx)
+		}
 	default:
 		n.readSpans = newSpanSet(tx.spans())
 		snapshotHelps := tx.readsChanged && tx.readCount() > 1
@@ -199,4 +204,18 @@ func (n *nextTx) protectReads(tx *Tx, spans spanSet, took time.Duration) bool {
 		n.latch = n.client.latchForTxn(tx.ctx, spans, false /* writes */, n.seenRevision, timing.TxnLatch(took))
 	}
 	return n.snapshot != nil || n.latch.granted()
+}
+
+// tradeLatchForSnapshot takes a snapshot of readSpans under their latch, and then releases the latch. The function can then take
+// longer than any latch lasts, and delays no writer.
+func (n *nextTx) tradeLatchForSnapshot(tx *Tx) {
+	if n.latch.latestRevision == 0 || len(tx.fences) > 0 { // no shard is latched, or the attempt is validated anyway
+		return
+	}
+	n.snapshot = tx.snapshotAt(max(tx.latestRevision, n.latch.latestRevision), n.readSpans)
+	if n.snapshot != nil {
+		n.client.cluster.ObserveReadRevision(n.snapshot.revision)
+		n.latch.release(tx.ctx)
+		n.latch = keyLatch{}
+	}
 }

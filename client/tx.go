@@ -503,25 +503,13 @@ func (tx *Tx) readCount() int { return len(tx.readKeys) + len(tx.readRanges) }
 func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	c := tx.client
 	r.ClusterEra = tx.clusterEra
-	t, err := c.cluster.WaitForTable(tx.ctx, r.TimeLeft())
-	if err != nil {
-		return err
-	}
-
-	keys, err := newKeyReadSet(t, maps.Keys(tx.readKeys))
-	if err != nil {
-		return err
-	}
-	sets := []readSet{keys}
+	var ranges []span
 	for _, read := range tx.readRanges {
-		if read.span.empty() {
-			continue
-		}
-		groups, err := c.groupsFor(tx.ctx, r, read.span)
-		if err != nil {
-			return err
-		}
-		sets = append(sets, readSet{groups: groups, span: read.span})
+		ranges = append(ranges, read.span)
+	}
+	sets, err := c.readSetsOf(tx.ctx, r, maps.Keys(tx.readKeys), ranges)
+	if err != nil {
+		return err
 	}
 
 	if c.cluster.BatchesReads() {
@@ -546,16 +534,7 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 // checkBatched validates all sets in one round trip. Unlike readValidated it needs no read marks: the earlier reads have closed
 // readRevision on their shards, which means that these no longer write at or below it.
 func (tx *Tx) checkBatched(sets []readSet) error {
-	var reads []*cluster.ShardRead
-	for i := range sets {
-		reads = append(reads, sets[i].shardReads()...)
-	}
-	for _, read := range reads {
-		read.Request.Revision = tx.readRevision
-		read.Request.Since = new(tx.readRevision)
-		read.Request.CheckOnly = true
-		read.IsIsolated = true // a transaction must not wait for the shards of other callers
-	}
+	reads := checkOnlyReads(sets, tx.readRevision, new(tx.readRevision))
 	if err := tx.client.cluster.ReadShards(tx.ctx, tx.client.cluster.Deadline(tx.ctx), reads); err != nil {
 		return err
 	}

@@ -14,9 +14,9 @@ import (
 // txSnapshot is a revision at which some spans were current at one point in time during the call of Transact.
 //
 // A read-only attempt is normally validated after its last read, so a slow one on frequently written keys would conflict
-// every time. A snapshot moves the proof to the start: one read-only Txn over the spans that the attempt is expected to
-// read returns a revision at which all of them were current. If the attempt reads only these spans at that revision, it is
-// linearized at that Txn, and later writes cannot invalidate it. If it reads anything else, it is validated as usual.
+// every time. A snapshot moves the proof to the start, for the spans that the attempt is expected to read. If the attempt reads
+// only these spans at that revision, it is linearized at the proof, and later writes cannot invalidate it. If it reads anything
+// else, it is validated as usual.
 type txSnapshot struct {
 	revision uint64
 	spans    spanSet
@@ -47,13 +47,41 @@ func (tx *Tx) snapshotOfShard(spans spanSet) *txSnapshot {
 	return &txSnapshot{revision: res.Revision, spans: spans}
 }
 
+// snapshotAt obtains a snapshot of spans on any shards, with the two phases of readAtOneRevision but without fetching keys. It
+// returns nil if that fails, or if the spans have changed above rev. A latch prevents such changes.
+func (tx *Tx) snapshotAt(rev uint64, spans spanSet) *txSnapshot {
+	c := tx.client.cluster
+	if !c.BatchesReads() {
+		return nil
+	}
+
+	var keys []string
+	for _, sp := range spans {
+		if sp.isKey() {
+			keys = append(keys, string(sp.start))
+		}
+	}
+	r := c.NewRetry(tx.ctx)
+	sets, err := tx.client.readSetsOf(tx.ctx, r, slices.Values(keys), slices.DeleteFunc(slices.Clone(spans), span.isKey))
+	if err != nil {
+		return nil
+	}
+
+	// In this order (R7): all shards close the revision before any of them confirms it.
+	closes := checkOnlyReads(sets, rev, nil /* since */)
+	if err := c.ReadShards(tx.ctx, r.Deadline, closes); err != nil {
+		return nil
+	}
+	confirms := checkOnlyReads(sets, rev, &rev)
+	if err := c.ReadShards(tx.ctx, r.Deadline, confirms); err != nil || !noneChanged(confirms) {
+		return nil
+	}
+	return &txSnapshot{revision: rev, spans: spans}
+}
+
 // covers reports whether an attempt has read only from the snapshot, which may be nil.
 func (s *txSnapshot) covers(tx *Tx) bool {
-	if s == nil || s.revision != tx.readRevision {
-		return false
-	}
-	uncovered := func(sp span) bool { return !s.spans.covers(sp) }
-	return !slices.ContainsFunc(tx.spans(), uncovered)
+	return s != nil && s.revision == tx.readRevision && s.spans.coversAll(tx.spans())
 }
 
 // spanSet is a sorted list of disjoint, non-empty spans.
@@ -115,6 +143,10 @@ func (set spanSet) indexAfter(key []byte) int {
 func (set spanSet) covers(sp span) bool {
 	i := set.indexAfter(sp.start)
 	return i > 0 && set[i-1].covers(sp)
+}
+
+func (set spanSet) coversAll(spans []span) bool {
+	return !slices.ContainsFunc(spans, func(sp span) bool { return !set.covers(sp) })
 }
 
 // widenedBy returns the set extended by the reads of another attempt. A function that reads different keys each time

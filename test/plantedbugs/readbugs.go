@@ -54,6 +54,22 @@ var readBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactBelowMark$", wantMessage: "acknowledged keys"}, []edit{{"client", `
 			+ if BUG { read.Request.Since = &mark.Revision }
 			  err := c.ReadShards(tx.ctx, c.Deadline(tx.ctx), []*cluster.ShardRead{read})`}}},
+	{"snapshot-not-closed", "A Transact confirms a cross-shard snapshot before all shards have closed its revision.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSnapshotAfterLostLatch$", wantMessage: "first write"}, []edit{{"client", `
+			  closes := checkOnlyReads(sets, rev, nil /* since */)
+			+ if BUG { closes = nil }`}}},
+	{"snapshot-trusts-latch", "A Transact takes a cross-shard snapshot without checking that its latch has held.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSnapshotAfterLostLatch$", wantMessage: "first write"}, []edit{{"client", `
+			  confirms := checkOnlyReads(sets, rev, &rev)
+			+ if BUG { confirms = nil }`}}},
+	{"slow-reader-starves", "The function of a read-only Transact across shards has to fit into a latch.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLongReadsOfReadOnlyUser$", wantMessage: "Transact of"}, []edit{{"client", `
+			- } else if isPredictable {
+			+ } else if isPredictable && !BUG {`}}},
+	{"large-get-many-starves", "All gets of a GetMany have to fit into a latch.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLongReadsOfReadOnlyUser$", wantMessage: "GetMany of"}, []edit{{"client", `
+			+ fetched = fetched || BUG
+			  if fetched {`}}},
 	{"gone-lease-returns", "A lease is reported gone before its expiry commits.",
 		testRun{pkg: "shard/leases", pattern: "^TestRenewalBeforeExpiryCommits$"}, []edit{{"shard/leases", `
 			  if l := t.leases[id]; l != nil && l.expiring {

@@ -16,8 +16,8 @@ var txnBugs = []bug{
 			+ if !isCommit(out) && !(BUG && out != nil && tookEffect(out.Code)) {`}}},
 	{"one-shard-not-validated", "A read-only Transact is not validated if all its keys are on one shard.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactSeesUnresolvedWrite$", wantMessage: "balance"}, []edit{{"client", `
-			+ if BUG && len(keys.groups) == 1 && len(tx.readRanges)+len(tx.fences) == 0 && !tx.skipLeaderProof { return nil }
-			  sets := []readSet{keys}`}}},
+			  sets, err := c.readSetsOf(tx.ctx, r, maps.Keys(tx.readKeys), ranges)
+			+ if BUG && err == nil && len(sets[0].groups) == 1 && len(ranges)+len(tx.fences) == 0 && !tx.skipLeaderProof { return nil }`}}},
 	{"read-below-commit", "A read of one shard chooses its revision while its keys have an intent.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSingleShardReadOrder$", wantMessage: "first write"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { return rev, r.AwaitIntents(ctx, keys, rev) }

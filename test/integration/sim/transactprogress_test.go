@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestReadOnlyTransactOnHotKey: a read-only Transact succeeds although one of its keys keeps changing. On one shard it
-// needs one retry at most, even if it outlasts any latch.
+// TestReadOnlyTransactOnHotKey: a read-only Transact succeeds although one of its keys keeps changing, even if it
+// outlasts any latch. On one shard it needs one retry at most.
 func TestReadOnlyTransactOnHotKey(t *testing.T) {
 	for _, tc := range []struct {
 		name      string
@@ -22,6 +22,7 @@ func TestReadOnlyTransactOnHotKey(t *testing.T) {
 		{"one shard", 1, 0, 2},
 		{"one shard, slow", 1, 2500 * time.Millisecond, 2},
 		{"two shards", 2, 0, 4},
+		{"two shards, slow", 2, 2500 * time.Millisecond, 4},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
@@ -30,7 +31,7 @@ func TestReadOnlyTransactOnHotKey(t *testing.T) {
 				put(t, cl, tagOnShard(m, 1), "")
 
 				runs := 0
-				_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
+				_, err := cl.Transact(timeoutContext(t, 10*time.Second+4*tc.pause), func(tx *client.Tx) error {
 					runs++
 					if _, err := tx.Get(tagOnShard(m, 1)); err != nil {
 						return err
