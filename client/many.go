@@ -97,7 +97,8 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 
 	began := time.Now()
 	contended := false
-	if !o.snapshot && c.cluster.BatchesReads() {
+	batched := !o.snapshot && c.cluster.BatchesReads()
+	if batched {
 		res, err = c.getBatched(ctx, r.Deadline, &set)
 		contended = errors.Is(err, errContended)
 		needsFallback := contended || cluster.NeedsUnbatchedRead(err) || errors.Is(err, ErrCompacted)
@@ -106,18 +107,17 @@ func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptio
 		}
 	}
 
-	// A latch may be too short for several rounds of gets. Such a read only closes the revision, and fetches the keys after the
-	// confirmation.
-	fetchLater := contended && len(keys) > maxParallelGets
+	// A latch may be too short for many keys or large values. So where it can, an attempt only closes the revision, and the keys
+	// are fetched after the confirmation.
 	for {
 		var fetched bool
 		err = c.readAtOneRevision(ctx, r.Deadline, multiShardRead{
 			readAt: func(rev uint64, _ *readSet) (err error) {
 				o.AtRevision = rev
-				if fetchLater {
+				if batched {
 					err = c.closeRevision(ctx, r, keys, rev)
 				}
-				fetched = !fetchLater || cluster.NeedsUnbatchedRead(err)
+				fetched = !batched || cluster.NeedsUnbatchedRead(err)
 				if fetched {
 					res, err = c.getParallel(ctx, keys, o)
 				}

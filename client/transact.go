@@ -159,7 +159,8 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 		n.readSpans = n.readSpans.widenedBy(tx.spans())
 		if !n.protectReads(tx, n.readSpans, took) {
 			// The user may lack the permission to read the wider spans.
-			retryNow = n.protectReads(tx, newSpanSet(tx.spans()), took)
+			n.readSpans = newSpanSet(tx.spans())
+			retryNow = n.protectReads(tx, n.readSpans, took)
 		} else if isPredictable {
 			n.tradeLatchForSnapshot(tx)
 		}

@@ -125,11 +125,10 @@ func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Ra
 	revision := uint64(0)
 	var err error
 
-	switch rng.IntN(5) {
+	switch rng.IntN(4) {
 	case 0:
 		call, source = history.CallGetMany, "single reads"
-		// With enough keys, a contended read fetches them only after its confirmation.
-		keys := make([]string, w.Accounts+drawFrom(rng, 0, 0, 0, 300))
+		keys := make([]string, w.Accounts)
 		for i := range keys {
 			keys[i] = w.accountKey(i)
 		}
@@ -149,20 +148,6 @@ func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Ra
 					return err
 				}
 				accounts = append(accounts, kv)
-			}
-			return nil
-		})
-
-	case 2:
-		source = "a transaction of gets" // among transfers, it needs a snapshot across shards
-		_, err = cl.Transact(ctx, func(tx *client.Tx) error {
-			accounts = accounts[:0]
-			for i := range w.Accounts {
-				if kv, err := tx.Get(w.accountKey(i)); err == nil {
-					accounts = append(accounts, kv)
-				} else if !errors.Is(err, client.ErrNotFound) {
-					return err
-				}
 			}
 			return nil
 		})

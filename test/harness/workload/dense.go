@@ -21,6 +21,7 @@ import (
 // The cluster must keep the history from NeededRevision on, and the outcomes of writes until they are settled.
 type Dense struct {
 	Recorder    *history.Recorder
+	Reached     func(path string)
 	Pause       time.Duration // maximum pause between two calls of a goroutine
 	TTL         time.Duration // of the keys that expire during a run, and of the lock
 	CallTimeout time.Duration

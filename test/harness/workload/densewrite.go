@@ -148,6 +148,9 @@ func (d *Dense) txn(ctx context.Context, o *denseOp, rng *rand.Rand) error {
 	return err
 }
 
+// PathLatchedSnapshot is the rare path that Dense reports.
+const PathLatchedSnapshot = "read-only Transact needed a latch"
+
 // transact reads some keys and a range in a Transact, and may then write.
 func (d *Dense) transact(ctx context.Context, o *denseOp, rng *rand.Rand, writes bool) (err error) {
 	o.name = "transact"
@@ -158,7 +161,14 @@ func (d *Dense) transact(ctx context.Context, o *denseOp, rng *rand.Rand, writes
 	}
 	declines := !writes && rng.IntN(4) == 0
 
+	const runsWithoutLatch = 3
+	runs := 0
 	o.revision, err = o.client.Transact(ctx, func(tx *client.Tx) error {
+		runs++
+		if runs > runsWithoutLatch && !writes && o.token == 0 {
+			d.Reached(PathLatchedSnapshot)
+		}
+
 		o.reads, o.writes = nil, nil
 		if o.token != 0 {
 			if err := tx.Fence(denseLock, o.token); err != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -16,50 +17,103 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// TestLongReadsOfReadOnlyUser: cross-shard reads of keys that keep changing succeed although they take longer than the user's
-// longest latch, and delay writers only for a few round trips.
-func TestLongReadsOfReadOnlyUser(t *testing.T) {
+// hotKeyTest has keys below "k/", the first of which keeps changing, and a distant user who may only read "j/" and "k/".
+type hotKeyTest struct {
+	t             *testing.T
+	admin, reader *client.Client
+	keys          []string
+}
+
+func withHotKeyTest(t *testing.T, latency, maxWriteTime time.Duration, test func(*hotKeyTest)) {
+	t.Helper()
 	withSettledCluster(t, Config{Shards: 3, Latency: time.Millisecond}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
-		keys := putNumbered(t, cl, "k/", 50, "")
-		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
-		_, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "reader", Grant: []client.Permission{{Kind: "read", Prefix: "k/"}}})
+		h := &hotKeyTest{t: t, keys: putNumbered(t, cl, "k/", 50, "")}
+		h.admin = c.EnableAccessControl(timeoutContext(t, recoverTimeout))
+		_, err := h.admin.Admin().UpdateRole(t.Context(),
+			client.RoleChange{Name: "reader", Grant: []client.Permission{{Kind: "read", Prefix: "j/"}, {Kind: "read", Prefix: "k/"}}})
 		noError(t, err)
-		user, err := admin.Admin().UpdateUser(t.Context(),
+		user, err := h.admin.Admin().UpdateUser(t.Context(),
 			client.UserChange{Name: "reader", Create: true, AddRoles: []string{"reader"}, Token: new(client.NewToken)})
 		noError(t, err)
 
-		reader := c.Connect("reader", client.Config{Token: user.Token})
+		h.reader = c.Connect("reader", client.Config{Token: user.Token})
 		for _, name := range c.Names() {
-			c.Net.SetLatency("reader", name, 20*time.Millisecond)
+			c.Net.SetLatency("reader", name, latency)
 		}
+		h.checkGetMany(len(h.keys)) // connects to the leaders
 
 		ctx, cancel := context.WithCancel(t.Context())
 		var writer sync.WaitGroup
 		defer func() { cancel(); writer.Wait() }()
 		writer.Go(func() {
-			for ctx.Err() == nil {
-				checkInTime(ctx, t, "a write", 200*time.Millisecond, func() error {
-					_, err := admin.Put(ctx, keys[len(keys)-1], nil)
+			for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
+				checkInTime(ctx, t, "a write", maxWriteTime, func() error {
+					_, err := h.admin.Put(ctx, h.keys[0], nil)
 					return err
 				})
 			}
 		})
+		test(h)
+	})
+}
 
-		var found []string
-		_, err = reader.Transact(t.Context(), func(tx *client.Tx) (err error) {
-			found, err = existingKeysIn(tx, keys)
-			return err
-		})
-		if err != nil || !slices.Equal(found, keys) {
-			t.Errorf("Transact of %d gets: found %d keys (%v), want all", len(keys), len(found), err)
+// checkTransact gets all keys in a Transact, and from its third run on also some missing ones.
+func (h *hotKeyTest) checkTransact(missing ...string) {
+	var found []string
+	keys, runs := h.keys, 0
+	_, err := h.reader.Transact(h.t.Context(), func(tx *client.Tx) (err error) {
+		runs++
+		if runs == 3 {
+			keys = slices.Concat(keys, missing)
 		}
+		found, err = existingKeysIn(tx, keys)
+		return err
+	})
+	if err != nil || !slices.Equal(found, h.keys) {
+		h.t.Errorf("Transact of %d gets: found %d keys (%v), want %d", len(keys), len(found), err, len(h.keys))
+	}
+}
 
-		many := slices.Clone(keys)
-		for len(many) < client.MaxGetMany {
-			many = append(many, fmt.Sprint("k/missing/", len(many)))
+// checkGetMany gets all keys, and missing ones up to a total of count.
+func (h *hotKeyTest) checkGetMany(count int) {
+	keys := slices.Clone(h.keys)
+	for len(keys) < count {
+		keys = append(keys, fmt.Sprint("k/missing/", len(keys)))
+	}
+	if res, err := h.reader.GetMany(h.t.Context(), keys); err != nil || len(res.KVs) != len(h.keys) {
+		h.t.Errorf("GetMany of %d keys: found %d (%v), want %d", count, len(res.KVs), err, len(h.keys))
+	}
+}
+
+// TestLongReadsOfReadOnlyUser: cross-shard reads of keys that keep changing succeed although they take longer than the user's
+// longest latch, and delay writers only for a few round trips.
+func TestLongReadsOfReadOnlyUser(t *testing.T) {
+	withHotKeyTest(t, 20*time.Millisecond, 200*time.Millisecond, func(h *hotKeyTest) {
+		h.checkTransact()
+		h.checkGetMany(client.MaxGetMany)
+	})
+}
+
+// TestLongTransactWithoutCommonPrefix: the function's keys change once, and the user may not read their common prefix.
+func TestLongTransactWithoutCommonPrefix(t *testing.T) {
+	withHotKeyTest(t, 20*time.Millisecond, time.Second, func(h *hotKeyTest) { h.checkTransact("j/x") })
+}
+
+func TestLongGetManyOfLargeValues(t *testing.T) {
+	withHotKeyTest(t, 60*time.Millisecond, time.Second, func(h *hotKeyTest) {
+		for _, key := range h.keys[1:] {
+			put(h.t, h.admin, key, strings.Repeat("v", 512<<10))
 		}
-		if res, err := reader.GetMany(t.Context(), many); err != nil || len(res.KVs) != len(keys) {
-			t.Errorf("GetMany of %d keys: found %d (%v), want %d", len(many), len(res.KVs), err, len(keys))
+		h.checkGetMany(len(h.keys))
+	})
+}
+
+func TestLongGetManyWhileSlotsMove(t *testing.T) {
+	withHotKeyTest(t, 40*time.Millisecond, 5*time.Second, func(h *hotKeyTest) {
+		_, _, err := h.admin.Admin().Reshard(h.t.Context(), client.ShardChange{Add: 1}, false /* dryRun */)
+		noError(h.t, err)
+		for began := time.Now(); time.Since(began) < 8*time.Second; time.Sleep(500 * time.Millisecond) {
+			h.checkGetMany(2000)
 		}
 	})
 }

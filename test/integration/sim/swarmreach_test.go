@@ -75,6 +75,7 @@ var pathConditions = map[string][]string{
 	"write over quota":                                   {"quotas"},
 	"watch overflowed its buffer":                        {"small-pages"},
 	"long lease expired":                                 {noFaults},
+	"read-only Transact needed a latch":                  {blindBursts},
 	pathSettledIncrement:                                 {"client-partitions"},
 	pathLeaseCheckpoint:                                  {"long-leases"},
 }

@@ -54,6 +54,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 	w.rooms = &workload.Rooms{Recorder: &s.recorder, Rooms: 3, Pause: pause, CallTimeout: s.callTimeout()}
 	w.dense = &workload.Dense{
 		Recorder:    &s.recorder,
+		Reached:     s.reached,
 		Pause:       s.scaled(time.Duration(oneOf(s.random(denseKeys), 100, 100, 100, 100, 300, 1000)) * time.Millisecond),
 		TTL:         s.scaled(time.Second).Round(time.Second),
 		CallTimeout: s.longCallTimeout(),
@@ -76,7 +77,13 @@ var _ = registerFeatures(
 	// The values of the owners are so large that two fill the first page of a range.
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	// Its checker needs every version of the keys, and the outcome of every write.
-	feature{name: denseKeys, percent: 150, excludes: []string{"short-history", "short-dedupe", "disk-faults"}, start: startDense},
+	feature{
+		name:     denseKeys,
+		percent:  150,
+		excludes: []string{"short-history", "short-dedupe", "disk-faults"},
+		paths:    []string{workload.PathLatchedSnapshot},
+		start:    startDense,
+	},
 	feature{name: blindBursts, percent: 60, needs: []string{denseKeys}, excludes: []string{"slow-network"}, configure: useNearbyNodes, start: startBlindBursts},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
