@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// hotKeyTest has keys below "k/", the first of which keeps changing, and a distant user who may only read "j/" and "k/".
+// hotKeyTest has keys below "k/", the last of which keeps changing, and a distant user who may only read "j/" and "k/".
 type hotKeyTest struct {
 	t             *testing.T
 	admin, reader *client.Client
@@ -48,7 +48,7 @@ func withHotKeyTest(t *testing.T, latency, maxWriteTime time.Duration, test func
 		writer.Go(func() {
 			for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 				checkInTime(ctx, t, "a write", maxWriteTime, func() error {
-					_, err := h.admin.Put(ctx, h.keys[0], nil)
+					_, err := h.admin.Put(ctx, h.keys[len(h.keys)-1], nil)
 					return err
 				})
 			}
@@ -101,7 +101,7 @@ func TestLongTransactWithoutCommonPrefix(t *testing.T) {
 
 func TestLongGetManyOfLargeValues(t *testing.T) {
 	withHotKeyTest(t, 60*time.Millisecond, time.Second, func(h *hotKeyTest) {
-		for _, key := range h.keys[1:] {
+		for _, key := range h.keys {
 			put(h.t, h.admin, key, strings.Repeat("v", 512<<10))
 		}
 		h.checkGetMany(len(h.keys))

@@ -138,7 +138,7 @@ func TestMovePause(t *testing.T) {
 	})
 }
 
-// TestCanceledCopyRestarts fills a disk of the old owner while slots are copied, so that it drops the history that the copy
+// TestCanceledCopyRestarts fills most disks of the old owner while slots are copied, so that it drops the history that the copy
 // needs. The move finishes within seconds once there is space again. Reads, a watch and a backup see the changes that were
 // made between the two attempts, and no leftovers of the first.
 func TestCanceledCopyRestarts(t *testing.T) {
@@ -150,16 +150,17 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			Nodes:     4,
 			Shards:    2,
 			Latency:   time.Millisecond,
-			DiskSizes: map[string]int64{"n4": diskSize}, // n4 has a replica of shard 2, but none of shard 1
+			DiskSizes: map[string]int64{"n3": diskSize, "n4": diskSize}, // a majority of shard 2, but not of shard 1
 			OnTxnStep: func(_ string, step shard.TxnStep) {
 				if step == replica.StepCopied && pieces.Add(1) == 4 {
 					close(copied)
-					time.Sleep(fullFor + 5*time.Second) // the test fills the disk now
+					time.Sleep(fullFor + 5*time.Second) // the test fills the disks now
 				}
 			},
 		})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes; a new leader would continue the paused copy
 		cl, ctx := c.Connect("app", client.Config{}), timeoutContext(t, 5*time.Minute)
 
 		want := make(map[string]int) // lengths of the values
@@ -191,15 +192,17 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			put(fmt.Sprint("key", i+1), 3)
 		}
 
-		// Without the pause, the replica would leave the full node before the history is dropped.
+		// Without the pause, the replicas would leave the full nodes before the history is dropped.
 		setPaused := func(paused bool) {
 			if _, _, err := cl.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false); err != nil {
 				t.Fatal(err)
 			}
 		}
 		setPaused(true)
-		c.Occupy("n4", diskSize-8<<20)
+		c.Occupy("n3", diskSize-32<<20)
+		c.Occupy("n4", diskSize-32<<20)
 		time.Sleep(fullFor)
+		c.Occupy("n3", 0)
 		c.Occupy("n4", 0)
 		setPaused(false)
 
