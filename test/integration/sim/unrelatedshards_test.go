@@ -78,7 +78,7 @@ func TestTransactPassesSlowShard(t *testing.T) {
 				defer f.setSyncDelays(0)
 				time.Sleep(2 * time.Second)
 				put(t, cl, a, "") // the slow shard has not closed this revision
-				for range 80 { // more than the messages of reads that can overlap
+				for range 80 {    // more than the messages of reads that can overlap
 					f.running.Go(func() { _, _ = cl.GetMany(f.ctx, others) })
 					time.Sleep(5 * time.Millisecond)
 				}
