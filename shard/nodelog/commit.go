@@ -20,6 +20,14 @@ const (
 	maxBatchDelay     = 20 * time.Millisecond
 )
 
+// BatchDelay returns how long a log waits for more requests after a commit that took the given time.
+func BatchDelay(took time.Duration) time.Duration {
+	if took < slowCommitTime {
+		return 0
+	}
+	return min(took/batchDelayDivisor, maxBatchDelay)
+}
+
 // errEntriesMoved fails a move whose entries have been dropped or moved meanwhile.
 var errEntriesMoved = errors.New("the entries have moved")
 
@@ -65,9 +73,7 @@ func (l *Log) submit(req *request) error {
 	batch := l.takeBatch()
 	began := time.Now()
 	l.commit(batch)
-	if took := time.Since(began); took >= slowCommitTime {
-		l.nextCommitAt = time.Now().Add(min(took/batchDelayDivisor, maxBatchDelay))
-	}
+	l.nextCommitAt = time.Now().Add(BatchDelay(time.Since(began)))
 
 	// Pass the turn on, and wake the other requests in the batch.
 	l.queueMu.Lock()

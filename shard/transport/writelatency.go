@@ -29,6 +29,11 @@ func (t *Transport) WriteLatency(node string) latency.Summary {
 	return p.writeLatency.Summary(0 /* running */)
 }
 
+// RoundTripTime returns the latest round-trip time to a follower.
+func (r *Replica) RoundTripTime(id string) time.Duration {
+	return r.remote(id).peer.heartbeats.measuredRoundTrip()
+}
+
 // WritesQuickly reports whether a follower is reachable, has responded to recent appends quickly, and has no overdue
 // append.
 func (r *Replica) WritesQuickly(id string) bool {

@@ -10,6 +10,14 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader_and_follower$/500ms", wantMessage: "times, not 0"}, []edit{{"shard", `
 			- if len(faster) <= len(r.Group().VoterNodes())/2 {
 			+ if len(faster) <= len(r.Group().VoterNodes())/2 && !BUG {`}}},
+	{"next-step-misses-entry", "On slow disks, an entry is formed just before the callers of the previous one return.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStepsOnSlowDisks$", wantMessage: "syncs, want"}, []edit{{"shard/replica", `
+			- p.awaitNextSteps(f)
+			+ if !BUG { p.awaitNextSteps(f) }`}}},
+	{"open-entry-misses-sync", "An entry stays open for so long that it misses the next sync of a distant follower.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestEntriesOnDistantSlowDisks$", wantMessage: "on average"}, []edit{{"shard/consensus", `
+			+ if BUG { continue }
+			  roundTrip = max(roundTrip, e.peers.RoundTripTime(id))`}}},
 	{"no-probation", "A node leads again as soon as its disk is briefly fast.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader$/500ms", wantMessage: "moved|led again after"}, []edit{{"shard", `
 			- case now.Sub(s.lastSlow) >= s.probation:
