@@ -77,7 +77,8 @@ func TestTiersLeaveNoGap(t *testing.T) {
 // packagesRunBy returns the package patterns in those commands of a make target that do not select tests by name.
 func packagesRunBy(t *testing.T, target string) (patterns []string) {
 	t.Helper()
-	for command := range strings.Lines(commandOutput(t, "make", "-n", target)) {
+	// Make would inherit TEST_ARGS from a make that runs this test.
+	for command := range strings.Lines(commandOutput(t, "make", "-n", target, "TEST_ARGS=")) {
 		if strings.Contains(command, " -run ") || strings.Contains(command, " -skip ") {
 			continue
 		}
