@@ -67,7 +67,9 @@ func (g *Group) SyncSlack(took time.Duration) time.Duration {
 		return 0
 	}
 
-	var write, roundTrip time.Duration
+	// The leader's own log counts too, because a fast follower commits the first slow entry before a slow one has reported.
+	write := g.cfg.Log.LongestWrite()
+	var roundTrip time.Duration
 	e := g.engine.Load()
 	for _, id := range e.voters() {
 		if id != g.id {

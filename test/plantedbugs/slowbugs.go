@@ -14,6 +14,10 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestStepsOnSlowDisks$", wantMessage: "syncs, want"}, []edit{{"shard/replica", `
 			- p.awaitNextSteps(f)
 			+ if !BUG { p.awaitNextSteps(f) }`}}},
+	{"slack-ignores-own-log", "A slow leader forms its second entry too early for a slow follower, which then stays an entry behind.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStepsOnSlowDisks$", wantMessage: "syncs, want"}, []edit{{"shard/consensus", `
+			  write := g.cfg.Log.LongestWrite()
+			+ if BUG { write = 0 }`}}},
 	{"open-entry-misses-sync", "An entry stays open for so long that it misses the next sync of a distant follower.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestEntriesOnDistantSlowDisks$", wantMessage: "on average"}, []edit{{"shard/consensus", `
 			+ if BUG { continue }

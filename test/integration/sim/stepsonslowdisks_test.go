@@ -5,11 +5,12 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
+
+// These tests need logs that begin their syncs together, so no leadership transfer may be writing when the disks become slow.
 
 // TestStepsOnSlowDisks: each step of a client takes one sync, although other clients' puts always wait for the shard's next
 // entry. Two disks are slow, so every quorum has one.
@@ -17,11 +18,8 @@ func TestStepsOnSlowDisks(t *testing.T) {
 	const syncTime, calls = 1100 * time.Millisecond, 5
 	for fast := range 3 {
 		t.Run(fmt.Sprint("fast node ", fast), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				c := Start(t, Config{Shards: 2, Latency: 100 * time.Microsecond})
-				defer c.Close()
-				c.WaitReady(recoverTimeout, c.Names()...)
-				app, other := c.Connect("app", client.Config{}), c.Connect("other", client.Config{Unary: true})
+			withSettledCluster(t, Config{Shards: 2, Latency: 100 * time.Microsecond}, func(t *testing.T, c *Cluster, app *client.Client, _ *client.Map) {
+				other := c.Connect("other", client.Config{Unary: true})
 				keys := keysByLeader(t, app, 2)
 				for i, name := range c.Names() {
 					if i != fast {
@@ -70,11 +68,8 @@ func TestEntriesOnDistantSlowDisks(t *testing.T) {
 	for syncTime, roundTrip := range map[time.Duration]time.Duration{30 * ms: ms, 100 * ms: 3 * ms, 400 * ms: 14 * ms, 900 * ms: 14 * ms} {
 		for _, slowDisks := range []int{2, 3} {
 			t.Run(fmt.Sprint(slowDisks, " disks at ", syncTime), func(t *testing.T) {
-				synctest.Test(t, func(t *testing.T) {
-					c := Start(t, Config{Shards: 3, Latency: roundTrip / 2})
-					defer c.Close()
-					c.WaitReady(recoverTimeout, c.Names()...)
-					app, ctx := c.Connect("app", client.Config{Unary: true}), timeoutContext(t, 2*time.Minute)
+				withSettledCluster(t, Config{Shards: 3, Latency: roundTrip / 2}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+					app, ctx := c.Connect("unary", client.Config{Unary: true}), timeoutContext(t, 2*time.Minute)
 					keys := keysByLeader(t, app, 3)
 					for _, name := range c.Names()[:slowDisks] {
 						c.Disk(name).SetSyncDelay(syncTime)
