@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"sync"
@@ -25,9 +26,9 @@ const (
 
 // verdict collects what one run has found.
 type verdict struct {
-	mu       sync.Mutex // guards the fields below
-	violated bool
-	misses   []error
+	mu        sync.Mutex // guards the fields below
+	violation error      // the first one
+	misses    []error
 }
 
 // report fails the run with a safety violation if err is not nil.
@@ -40,7 +41,7 @@ func (s *swarm) report(err error) {
 
 	s.verdict.mu.Lock()
 	defer s.verdict.mu.Unlock()
-	s.verdict.violated = true
+	s.verdict.violation = cmp.Or(s.verdict.violation, err)
 }
 
 // reportMiss notes a missed bound if err is not nil. The run fails only in conclude, because a failure in the bubble would skip
@@ -66,17 +67,17 @@ func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
 
 	run := s.filesToKeep()
 	keepsData := false
-	add := func(kind string) {
-		count := failures.add(kind, run.Command)
+	add := func(kind string, cause error) {
+		count := failures.add(kind, withCause(run.Command, cause))
 		keepsData = keepsData || count <= maxKeptRuns
 	}
-	if v.violated {
-		add(safetyViolations)
+	if v.violation != nil {
+		add(safetyViolations, v.violation)
 	} else if t.Failed() {
-		add(otherFailures)
+		add(otherFailures, nil)
 	}
 	if len(v.misses) > 0 {
-		add(missedBounds)
+		add(missedBounds, v.misses[0])
 	}
 	for _, err := range v.misses {
 		t.Errorf("progress violation: %v", err)
@@ -86,6 +87,14 @@ func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
 		run.Dirs = nil
 	}
 	results.KeepFailure(t, run)
+}
+
+// withCause adds a shell comment to a command. A rerun may well pass, and CI systems may keep only the end of a long log.
+func withCause(command string, cause error) string {
+	if cause == nil {
+		return command
+	}
+	return fmt.Sprintf("%s\n# %.500q", command, cause)
 }
 
 // failedRuns has the commands that repeat the failed runs of a search. It is safe for concurrent use.
