@@ -90,6 +90,11 @@ func (l *Log) LongestWrite() time.Duration {
 	return l.writeWatch.latency.Summary(l.writeWatch.elapsed()).Longest
 }
 
+// LatestWrite returns how long the last write to the logs of this node took, or the running one if that is longer.
+func (l *Log) LatestWrite() time.Duration {
+	return max(l.writeWatch.latency.Summary(0 /* running */).LastDuration, l.writeWatch.elapsed())
+}
+
 // Hung reports whether the log has failed, or the running write has taken so long that it may never end.
 func (l *Log) Hung() bool {
 	hungAfter := time.Duration(hungStallFactor) * l.writeWatch.stallAfter

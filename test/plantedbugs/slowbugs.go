@@ -77,8 +77,12 @@ var slowDiskBugs = []bug{
 			+ if g.cfg.Log.Hung() && !BUG || g.engine.Load() == nil {`}}},
 	{"reluctant-never-stands", "Nodes that decline leadership wait for Raft's timeout, although no other node can lead.",
 		testRun{pkg: "shard", pattern: "^TestFailoverToReluctantNode$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
-			- func (g *Group) waitsForOthers(e *engine) bool { return g.lostLeaderFor(e) < g.electionTimeout()/2 }
-			+ func (g *Group) waitsForOthers(e *engine) bool { return BUG || g.lostLeaderFor(e) < g.electionTimeout()/2 }`}}},
+			- return g.lostLeaderFor(e) < election/2
+			+ return BUG || g.lostLeaderFor(e) < election/2`}}},
+	{"reluctant-waits-for-past-writes", "Nodes whose disks have recovered wait for each other for seconds before they replace a leader.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLeaderLostAfterSlowDisks$", wantMessage: "no put succeeded"}, []edit{{"shard/consensus", `
+			- if g.cfg.Log.LatestWrite() < timing.SlowWrite {
+			+ if g.cfg.Log.LatestWrite() < timing.SlowWrite && !BUG {`}}},
 	{"slots-move-on-slow-disks", "Slots are handed over although that takes seconds, in which no shard owns them.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMoveOnSlowDisks$/^1.1s$", wantMessage: "the slots have moved"}, []edit{{"shard/replica", `
 			- if v.waitsForLog() {

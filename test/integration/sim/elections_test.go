@@ -158,6 +158,37 @@ func TestLeaderLostWithSlowFollower(t *testing.T) {
 	}
 }
 
+// TestLeaderLostAfterSlowDisks: both followers decline leadership, and their disks were slow a moment ago. They still replace
+// a lost leader promptly.
+func TestLeaderLostAfterSlowDisks(t *testing.T) {
+	const syncDelay, limit = 3 * time.Second, 2 * time.Second
+	for name, fault := range map[string]func(c *Cluster, leader string){
+		"crash":     func(c *Cluster, leader string) { c.Crash(leader) },
+		"partition": func(c *Cluster, leader string) { c.Net.Partition([]string{leader}, c.NamesExcept(leader)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := startSettled(t, Config{Shards: 1, Latency: time.Millisecond})
+				defer s.Close()
+				defer s.Net.Heal()
+				leader := s.leader()
+				for _, name := range s.NamesExcept(leader) {
+					noError(t, shardNodeOf(s.Node(name)).HandOverBeforeClose(timeoutContext(t, time.Minute)))
+					s.outageDuring(func() {
+						s.Disk(name).SetSyncDelay(syncDelay)
+						time.Sleep(time.Second)
+						s.Disk(name).SetSyncDelay(0)
+					}, syncDelay)
+				}
+
+				if got := s.outageDuring(func() { fault(s.Cluster, leader) }, 10*time.Second); got > limit {
+					t.Errorf("no put succeeded for %v, want at most %v", got, limit)
+				}
+			})
+		})
+	}
+}
+
 // TestFailedTransferAfterHiccup: a leadership transfer to a node that was just partitioned blocks writes only briefly,
 // even if that node had one long write some seconds earlier.
 func TestFailedTransferAfterHiccup(t *testing.T) {
