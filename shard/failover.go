@@ -60,9 +60,9 @@ func newFailover(n *Node) *failover {
 // endorsement is the last candidacy for a shard that this node has endorsed, which may be its own. It endorses no other for
 // some time, because the winner needs that time to be elected.
 type endorsement struct {
-	node  string
-	term  uint64
-	until time.Time
+	node      string
+	candidacy consensus.Candidacy
+	until     time.Time
 }
 
 // excludes reports whether the endorsement keeps this node from endorsing another one.
@@ -210,7 +210,7 @@ func (f *failover) campaign(p *pendingCandidacy) {
 	if !ok || current != p.candidacy {
 		return
 	}
-	if reserved := f.reserveEndorsement(p.replica, f.node, p.candidacy.Term); !reserved {
+	if reserved := f.reserveEndorsement(p.replica, f.node, p.candidacy); !reserved {
 		return
 	}
 
@@ -247,12 +247,12 @@ func (f *failover) endorse(from string, c consensus.Candidacy) bool {
 	if !ok || !r.Group().Endorses(from, c, f.isReluctant(r)) {
 		return false
 	}
-	return f.reserveEndorsement(r, from, c.Term)
+	return f.reserveEndorsement(r, from, c)
 }
 
 // reserveEndorsement gives this node's endorsement for a shard to a node. It returns false while another node has it.
-func (f *failover) reserveEndorsement(r *Replica, to string, term uint64) bool {
-	return f.reserve(r.ID(), endorsement{node: to, term: term, until: f.endorsementEnd(r)})
+func (f *failover) reserveEndorsement(r *Replica, to string, c consensus.Candidacy) bool {
+	return f.reserve(r.ID(), endorsement{node: to, candidacy: c, until: f.endorsementEnd(r)})
 }
 
 // endorsementEnd returns when an endorsement that is given now expires.
@@ -271,17 +271,18 @@ func (f *failover) reserve(shard uint32, e endorsement) bool {
 }
 
 // expireEndorsements drops the endorsements for shards that have elected a leader since, because that leader may be lost
-// soon too. It shortens endorsements that allow for slow disks once a faster quorum is available.
+// soon too, and those for candidates that can no longer get this node's vote. It shortens endorsements that allow for slow
+// disks once a faster quorum is available.
 func (f *failover) expireEndorsements() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for shard, e := range f.endorsed {
 		r, ok := f.replicas.get(shard)
-		if !ok {
+		if !ok || r.Group().IsAheadOf(e.candidacy) {
 			delete(f.endorsed, shard)
 			continue
 		}
-		if leader, term := r.Leader(); leader != "" && term > e.term {
+		if leader, term := r.Leader(); leader != "" && term > e.candidacy.Term {
 			delete(f.endorsed, shard)
 			continue
 		}

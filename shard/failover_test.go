@@ -157,9 +157,42 @@ func TestOneEndorsementAtATime(t *testing.T) {
 			{1, "n1", 0, false},
 		} {
 			time.Sleep(step.wait)
-			if got := s.reserve(step.shard, endorsement{step.to, 5, time.Now().Add(endorseTimeout)}); got != step.want {
+			if got := s.reserve(step.shard, endorsement{node: step.to, until: time.Now().Add(endorseTimeout)}); got != step.want {
 				t.Errorf("%+v: %v", step, got)
 			}
+		}
+	})
+}
+
+// TestLateEntryEndsEndorsement: a node is free to endorse another candidate as soon as its log is ahead of the endorsed one.
+func TestLateEntryEndsEndorsement(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
+		r := c.leader(1)
+		node, term := r.Leader()
+		first, second := c.otherNodes(node)[0], c.otherNodes(node)[1]
+		f := newFailover(c.nodes[node])
+		f.endorseTimeout = time.Hour
+		upToDate := func() consensus.Candidacy {
+			last, lastTerm, err := r.Log().LastEntry()
+			if err != nil {
+				t.Fatal(err)
+			}
+			return consensus.Candidacy{Shard: 1, Term: term, LastTerm: lastTerm, LastIndex: last}
+		}
+
+		f.reserveEndorsement(r, first, upToDate())
+		f.expireEndorsements()
+		if f.reserveEndorsement(r, second, upToDate()) {
+			t.Fatal("a candidate with an equal log lost its endorsement")
+		}
+
+		c.put(1, c.keyInShard(1, 0), []byte("late"))
+		f.expireEndorsements()
+		if !f.reserveEndorsement(r, second, upToDate()) {
+			t.Error("a candidate with a shorter log keeps its endorsement")
 		}
 	})
 }

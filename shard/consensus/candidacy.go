@@ -38,8 +38,7 @@ type Candidacy struct {
 }
 
 // Candidacy returns this replica's candidacy. ok is false if it still has a leader or is unable to lead. A reluctant
-// replica waits an extra half election timeout, which gives the other eligible replicas time to finish their writes and
-// campaign.
+// replica first gives the others time to campaign.
 func (g *Group) Candidacy(reluctant bool) (c Candidacy, ok bool) {
 	e := g.engine.Load()
 	if e.raft.State() != raft.Follower || !g.lostLeader(e) {
@@ -103,6 +102,13 @@ func (g *Group) Endorses(node string, c Candidacy, reluctant bool) bool {
 	}
 	defersToOthers := reluctant && g.waitsForOthers(e)
 	return defersToOthers || g.cfg.Log.Stalled()
+}
+
+// IsAheadOf reports whether this replica's log is more up to date than the candidate's. That can become true after an
+// endorsement, if an entry from the lost leader was still in flight.
+func (g *Group) IsAheadOf(c Candidacy) bool {
+	last, lastTerm, err := g.cfg.Log.LastEntry()
+	return err == nil && c.compareLog(lastTerm, last) < 0
 }
 
 // compareLog compares the end of the candidate's log with the end of another one.

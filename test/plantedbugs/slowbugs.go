@@ -83,6 +83,10 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaderLostAfterSlowDisks$", wantMessage: "no put succeeded"}, []edit{{"shard/consensus", `
 			- if g.cfg.Log.LatestWrite() < timing.SlowWrite {
 			+ if g.cfg.Log.LatestWrite() < timing.SlowWrite && !BUG {`}}},
+	{"outdated-candidate-stays-endorsed", "A candidate that can no longer win keeps the others from campaigning.",
+		testRun{pkg: "shard", pattern: "^TestLateEntryEndsEndorsement$", wantMessage: "keeps its endorsement"}, []edit{{"shard", `
+			- if !ok || r.Group().IsAheadOf(e.candidacy) {
+			+ if !ok || r.Group().IsAheadOf(e.candidacy) && !BUG {`}}},
 	{"slots-move-on-slow-disks", "Slots are handed over although that takes seconds, in which no shard owns them.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMoveOnSlowDisks$/^1.1s$", wantMessage: "the slots have moved"}, []edit{{"shard/replica", `
 			- if v.waitsForLog() {
