@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -275,21 +276,34 @@ func (f *failover) reserve(shard uint32, e endorsement) bool {
 // disks once a faster quorum is available.
 func (f *failover) expireEndorsements() {
 	f.mu.Lock()
-	defer f.mu.Unlock()
-	for shard, e := range f.endorsed {
+	endorsed := maps.Clone(f.endorsed) // IsAheadOf may read from disk, so it runs without the lock
+	f.mu.Unlock()
+
+	for shard, e := range endorsed {
 		r, ok := f.replicas.get(shard)
 		if !ok || r.Group().IsAheadOf(e.candidacy) {
-			delete(f.endorsed, shard)
-			continue
+			f.shorten(shard, e, time.Now())
+		} else if leader, term := r.Leader(); leader != "" && term > e.candidacy.Term {
+			f.shorten(shard, e, time.Now())
+		} else {
+			f.shorten(shard, e, f.endorsementEnd(r))
 		}
-		if leader, term := r.Leader(); leader != "" && term > e.candidacy.Term {
-			delete(f.endorsed, shard)
-			continue
-		}
-		if end := f.endorsementEnd(r); end.Before(e.until) {
-			e.until = end
-			f.endorsed[shard] = e
-		}
+	}
+}
+
+// shorten makes e expire no later than end, and drops it once it has expired. It does nothing if e has been replaced.
+func (f *failover) shorten(shard uint32, e endorsement, end time.Time) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.endorsed[shard] != e {
+		return
+	}
+	if end.Before(e.until) {
+		e.until = end
+		f.endorsed[shard] = e
+	}
+	if !time.Now().Before(e.until) {
+		delete(f.endorsed, shard)
 	}
 }
 
