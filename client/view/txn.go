@@ -55,6 +55,9 @@ type Compare struct {
 	Keys           `yaml:",inline"`
 	NoneNewer      *uint64 `json:"none_newer" yaml:"none_newer"`
 	Count          *uint64 `json:"count"      yaml:"count"`
+	// StartBase64 and EndBase64 replace Start and End. A partly read range ends at a stored key, which need not be UTF-8.
+	StartBase64 *string `json:"start_base64" yaml:"start_base64"`
+	EndBase64   *string `json:"end_base64"   yaml:"end_base64"`
 }
 
 // Op is one operation. Only one of its fields is set.
@@ -287,7 +290,7 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 		return out, err
 	}
 
-	hasRangeFields := len(c.toSelectOptions()) > 0 || c.Count != nil
+	hasRangeFields := len(c.toSelectOptions()) > 0 || c.StartBase64 != nil || c.EndBase64 != nil || c.Count != nil
 	if targets != 1 || hasRangeFields {
 		err = errors.New("use either key with one of value, version, create_revision, mod_revision and lease, " +
 			"or none_newer with prefix, start and end")
@@ -295,8 +298,33 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 	return out, err
 }
 
+// selectedKeys returns the options that select the range of the compare.
+func (c *Compare) selectedKeys() ([]client.SelectOption, error) {
+	keys := c.Keys
+	start, hasStart, err := decodeTextOrBase64("start", c.Start, c.StartBase64)
+	if err != nil {
+		return nil, err
+	}
+	if hasStart {
+		keys.Start = new(string(start))
+	}
+
+	end, hasEnd, err := decodeTextOrBase64("end", c.End, c.EndBase64)
+	if err != nil {
+		return nil, err
+	}
+	if hasEnd {
+		keys.End = new(string(end))
+	}
+	return keys.toSelectOptions(), nil
+}
+
 func (c *Compare) compareRange() (out client.Compare, err error) {
-	keys := c.toSelectOptions()
+	keys, err := c.selectedKeys()
+	if err != nil {
+		return out, err
+	}
+
 	hasKey := c.Key != nil || c.KeyBase64 != nil
 	hasValue := c.Text != nil || c.Value != nil || c.ValueBase64 != nil
 	hasMetadata := c.Version != nil || c.CreateRevision != nil || c.ModRevision != nil || c.Lease != nil

@@ -489,7 +489,7 @@ components:
     stale: {name: stale, in: query, schema: {type: boolean}, description: Allows a stale read from any replica}
     fence: {name: fence, in: query, schema: {type: array, items: {type: string}}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
     prev: {name: prev, in: query, schema: {type: boolean}, description: Returns the previous value as well}
-    timeout: {name: timeout, in: query, schema: {type: string}, description: "The deadline, excluding waits and watches. The default is 10s and the maximum 5m"}
+    timeout: {name: timeout, in: query, schema: {type: string}, description: "The deadline, including the upload of the body but excluding waits and watches. The default is 10s and the maximum 5m"}
     idempotency-key:
       name: Idempotency-Key
       in: header
@@ -617,7 +617,9 @@ components:
         token: {type: integer, format: int64}
     Compare:
       type: object
-      description: Compares one property of a key, or checks a range with none_newer
+      description: >
+        Compares one property of a key, or checks a range with none_newer. `start` and `end` narrow `prefix`. To validate a
+        partly read range, set `end` to the last key followed by a NUL byte, or after a reverse read `start` to the last key
       properties:
         key: {type: string}
         key_base64: {type: string}
@@ -632,6 +634,8 @@ components:
         prefix: {type: string}
         start: {type: string}
         end: {type: string, description: Exclusive}
+        start_base64: {type: string, description: Replaces start for a bound that is not UTF-8}
+        end_base64: {type: string, description: Replaces end for a bound that is not UTF-8}
         none_newer: {type: integer, format: int64, description: No key in the range was written after this revision}
         count: {type: integer, format: int64, description: The number of keys in the range}
     Op:

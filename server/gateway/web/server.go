@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"strings"
 	"time"
 
@@ -268,12 +269,9 @@ func credentialsOf(r *http.Request) gateway.Credentials {
 	return creds
 }
 
-// bodyTimeout bounds reading a body, unless the request's timeout is shorter.
-const bodyTimeout = 30 * time.Second
-
-// readBody reads at most limit bytes into c.body.
+// readBody reads at most limit bytes into c.body, within the request's timeout.
 func (c *call) readBody(ctx context.Context, limit int) (err error) {
-	c.body, err = c.ReadBody(ctx, limit, min(c.timeout, bodyTimeout))
+	c.body, err = c.ReadBody(ctx, limit, c.timeout)
 	if err == nil || errors.Is(err, memory.ErrOverloaded) {
 		return err
 	}
@@ -282,6 +280,14 @@ func (c *call) readBody(ctx context.Context, limit int) (err error) {
 			HTTPStatus: http.StatusRequestEntityTooLarge,
 			Reason:     "value_too_large",
 			Message:    fmt.Sprintf("the request body exceeds %d bytes", limit),
+		}
+	}
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return &apiError{
+			HTTPStatus: http.StatusServiceUnavailable,
+			Reason:     "deadline",
+			Message: fmt.Sprintf("only %d bytes of the request body arrived within the timeout of %v: retry with a longer ?timeout= (at most %v)",
+				len(c.body), c.timeout, maxTimeout),
 		}
 	}
 	return badRequest("incomplete request body: %v", err)
