@@ -5,7 +5,8 @@ import { readFileSync, writeFileSync } from "node:fs";
 import ts from "typescript";
 
 // In dependency order. The modules become one file that users can copy, so their top-level names must be unique.
-const MODULES = "types errors arguments scope endpoint cluster waits claim hold worker streams reads transact client";
+const MODULES =
+  "types errors keys arguments outage scope endpoint cluster waits claim hold worker streams reads txrange transact client";
 // The types in types.ts are public too.
 const PUBLIC = ["Client", "KvdError", "bytes", "hasReason"];
 const HEADER = '// Code generated from kvd\'s client/typescript/src by "npm run generate". DO NOT EDIT.\n\n';
@@ -34,14 +35,17 @@ function joinModules() {
 const source = joinModules();
 const options = (module) => ({ compilerOptions: { target: "es2022", module, strict: true, newLine: "lf" } });
 const declarations = ts.transpileDeclaration(source, options("es2022")).outputText;
+const esm = ts.transpileModule(source, options("es2022")).outputText;
 const files = {
   "lib/kvd.cjs": ts.transpileModule(source, options("commonjs")).outputText,
   "lib/kvd.d.cts": declarations,
   // ESM wraps CommonJS, so that instanceof works in an application that loads both.
   "lib/kvd.js": `export { ${PUBLIC.join(", ")} } from "./kvd.cjs";\n`,
   "lib/kvd.d.ts": 'export * from "./kvd.cjs";\n',
+  // In an ESM bundle, CommonJS cannot require Node's modules. Bundlers use this file for both import and require.
+  "lib/kvd.mjs": esm,
   [`${EXAMPLES}/kvd.ts`]: source,
-  [`${EXAMPLES}/lib/kvd.js`]: ts.transpileModule(source, options("es2022")).outputText,
+  [`${EXAMPLES}/lib/kvd.js`]: esm,
   [`${EXAMPLES}/lib/kvd.d.ts`]: declarations,
 };
 

@@ -1,13 +1,13 @@
 // Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
 
+import { isUtf8 } from "node:buffer";
 import { inspect, types } from "node:util";
 import { setMaxListeners } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setTimeout as sleep, setImmediate as nextTurn } from "node:timers/promises";
 import * as http from "node:http";
 import * as https from "node:https";
 import { randomInt, randomUUID } from "node:crypto";
 import { hostname } from "node:os";
-import { isUtf8 } from "node:buffer";
 
 // Results are the JSON objects of the HTTP API, so their fields are in snake case. Options are in camel case.
 
@@ -26,6 +26,8 @@ export type ClientOptions = {
   timeout?: Duration;
   /** If false, the client starts at the first endpoint instead of a random one. */
   randomize?: boolean;
+  /** Is told when a watch or a wait reaches no node, once per outage and cause. The default prints the message. */
+  onOutage?: (error: KvdError) => void;
 };
 export type CallOptions = {
   /** Limits the call with all its retries, in addition to any `wait`. The default is 45 s, or 10 s with a wait. */
@@ -36,8 +38,9 @@ export type CallOptions = {
 
 /** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
 export type KeyValue = {
+  /** Each byte that is not UTF-8 is a lone surrogate. The client accepts such a string as a key. */
   key: string;
-  /** Replaces `key` if that is not UTF-8. */
+  /** Is present only if the key is not UTF-8. */
   key_base64?: string;
   text?: string;
   value_base64?: string;
@@ -50,6 +53,8 @@ export type KeyValue = {
   staleness_ms?: number;
 };
 export type Change = KeyValue & { type: "put" | "delete"; prev?: KeyValue; initial?: boolean; expired?: boolean };
+/** All changes of one revision, or with `initial`, all keys that existed at that revision. */
+export type Revision = { revision: number; changes: Change[]; initial: boolean };
 /** Pass `revision` to `watch` to get every later change. */
 export type Listing = { kvs: KeyValue[]; revision: number; next_token?: string; staleness_ms?: number };
 export type KeyHistory = { versions: (Change & { time: string })[]; more: boolean };
@@ -152,10 +157,11 @@ export type TxnResult = {
     error?: string;
   }[];
 };
+export type TxListOptions = { limit?: number; reverse?: boolean; keysOnly?: boolean };
 /** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
 export type Transaction = {
   get(key: string): Promise<KeyValue | undefined>;
-  list(prefix: string): Promise<KeyValue[]>;
+  list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
   put(key: string, value: Value, options?: Expiry): void;
   delete(key: string): void;
   push(queue: string, value: Value, options?: Delivery): void;
@@ -185,6 +191,16 @@ export class KvdError extends Error {
 
 /** An attempt that failed before a node could read the request. */
 class NotSentError extends KvdError {}
+
+/** An attempt that has no complete response. */
+class NetworkError extends KvdError {
+  constructor(message: string) {
+    super("network", message, true);
+  }
+}
+
+/** An attempt that the client has given up on. */
+class AbandonedError extends NetworkError {}
 
 /** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
 class InconclusiveError extends KvdError {}
@@ -217,6 +233,50 @@ function responseError(status: number, body: string): KvdError {
   if ([502, 503, 504].includes(status)) return new KvdError(reason, message, true);
   if (reason === "http" || [401, 403, 500].includes(status)) return new InconclusiveError(reason, message);
   return new KvdError(reason, message, false, revision);
+}
+
+// Keys are bytes, and other APIs can write keys that are not UTF-8. In the string of such a key, each invalid byte is a
+// lone surrogate from U+DC80 to U+DCFF, as in Python's surrogateescape.
+
+const ESCAPE_BASE = 0xdc00;
+
+function isWellFormed(text: string): boolean {
+  return !/\p{Surrogate}/u.test(text);
+}
+
+function keyBytes(key: string): Buffer {
+  if (isWellFormed(key)) return Buffer.from(key);
+  const encode = (char: string) =>
+    isWellFormed(char) ? Buffer.from(char) : Buffer.of(char.charCodeAt(0) - ESCAPE_BASE);
+  return Buffer.concat([...key].map(encode));
+}
+
+function keyText(key: Buffer): string {
+  let text = "";
+  for (let start = 0; start < key.length; ) {
+    const char = [1, 2, 3, 4].map((length) => key.subarray(start, start + length)).find((part) => isUtf8(part));
+    text += char?.toString() ?? String.fromCharCode(ESCAPE_BASE + key.readUInt8(start));
+    start += char?.length ?? 1;
+  }
+  return text;
+}
+
+/** Orders keys by their bytes, as kvd does. JavaScript orders strings by UTF-16 code units. */
+function compareKeys(a: string, b: string): number {
+  return keyBytes(a).compare(keyBytes(b));
+}
+
+function percentEncode(text: string): string {
+  return isWellFormed(text) ? encodeURIComponent(text) : keyBytes(text).toString("hex").replace(/../g, "%$&");
+}
+
+/** Parses a response, and adds `key` wherever it has only `key_base64`. */
+function parseResponse<T>(json: string): T {
+  if (!json.includes('"key_base64"')) return JSON.parse(json);
+  return JSON.parse(json, (_, field) => {
+    if (field?.key_base64) field.key ??= keyText(Buffer.from(field.key_base64, "base64"));
+    return field;
+  });
 }
 
 // Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
@@ -258,8 +318,14 @@ function toDuration(name: string, value: unknown): string {
 function toName(name: string, value: unknown): string {
   if (typeof value === "number" && Number.isFinite(value)) return String(value);
   if (typeof value !== "string") throw invalid(name, value, "a string");
-  if (/\p{Surrogate}/u.test(value)) throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
+  if (!isWellFormed(value)) throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
   return value;
+}
+
+/** Like toName, but also accepts the string of a key that is not UTF-8. */
+function toKey(name: string, value: unknown): string {
+  const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
+  return isEscaped ? value : toName(name, value);
 }
 
 function toCount(name: string, value: unknown): number {
@@ -332,9 +398,27 @@ function checkOptions(options: unknown, allowed: string[]): void {
   }
 }
 
+/** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
+function rejectExtraOptions(method: string, extra: unknown[]): void {
+  const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+  if (!options) return;
+  const name = inspect(Object.keys(options)[0]);
+  throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);
+}
+
 /** Checks the options of a call, and returns those that are query parameters. */
 function toParams<T extends object>(options: T, ...allowed: (keyof T & string)[]): Params {
   checkOptions(options, [...allowed, "timeout", "signal"]);
+  return convertOptions(options, allowed);
+}
+
+/** Like toParams, for a method of a transaction, which has no timeout or signal of its own. */
+function toTxParams<T extends object>(options: T, ...allowed: (keyof T & string)[]): Params {
+  checkOptions(options, allowed);
+  return convertOptions(options, allowed);
+}
+
+function convertOptions<T extends object>(options: T, allowed: (keyof T & string)[]): Params {
   const params: Params = {};
   for (const name of allowed) {
     const parameter = PARAMETERS[name];
@@ -349,9 +433,9 @@ function toOptions<T extends object>(argument: T | Duration | undefined, name: k
 }
 
 function rangeParams(range: KeyRange | { key: string }, allowed = ["start", "end"]): Params {
-  if (typeof range !== "object") return { prefix: toName("the prefix", range) };
+  if (typeof range !== "object") return { prefix: toKey("the prefix", range) };
   checkOptions(range, allowed);
-  return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toName(name, value)]));
+  return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
 }
 
 function conditionHeaders({ ifRevision, ifExists = false }: Conditions): Record<string, string> {
@@ -362,10 +446,10 @@ function conditionHeaders({ ifRevision, ifExists = false }: Conditions): Record<
 
 function toRoute(...segments: string[]): string {
   const escaped = segments.map((segment) => {
-    const name = toName("a name or ID", segment);
+    const name = (segments[0] === "history" ? toKey : toName)("a name or ID", segment);
     if (name === "") throw invalid("a name or ID", name, "non-empty");
     // Unescaped, "." and ".." would be relative paths.
-    return name === "." || name === ".." ? "%2E".repeat(name.length) : encodeURIComponent(name);
+    return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
   });
   return `/v1/${escaped.join("/")}`;
 }
@@ -382,8 +466,70 @@ function encodeTxnField(name: string, field: unknown): unknown {
   if (["key", "prefix", "start", "end", "queue"].includes(name)) return toName(name, field);
   if (name === "text" && typeof field !== "string") throw invalid(name, field, "a string");
   if (typeof field === "number") return toCount(name, field);
-  if (typeof field !== "object" || field === null || !("value" in field)) return field;
-  return { ...field, value: undefined, value_base64: toBuffer(field.value).toString("base64") };
+  if (typeof field !== "object" || field === null || Array.isArray(field)) return field;
+
+  const encoded: Record<string, unknown> = { ...field };
+  if ("value" in field) {
+    encoded.value = undefined;
+    encoded.value_base64 = toBuffer(field.value).toString("base64");
+  }
+  if (typeof encoded.key === "string" && !isWellFormed(encoded.key)) {
+    encoded.key_base64 = keyBytes(toKey("key", encoded.key)).toString("base64");
+    encoded.key = undefined;
+  }
+  return encoded;
+}
+
+/** Tells the application that a wait reaches no node, once per outage and cause. */
+class OutageReporter {
+  readonly #onOutage: (error: KvdError) => void;
+  readonly #nodeCount: number;
+  /** The failures since the last complete round over the nodes. */
+  readonly #round: KvdError[] = [];
+  readonly #reported = new Set<string>();
+
+  constructor(nodeCount: number, onOutage: (error: KvdError) => void) {
+    this.#nodeCount = nodeCount;
+    this.#onOutage = onOutage;
+  }
+
+  /** Ends the outage, so that the next one is reported again. */
+  reset(): void {
+    this.#round.length = 0;
+    this.#reported.clear();
+  }
+
+  /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */
+  recordFailure(error: KvdError, wasServed: boolean, hint = ""): void {
+    if (wasServed) {
+      // A ready node may keep failing slowly in the same way, which is not a new outage.
+      const isRepeated = this.#reported.has(causeOf(error));
+      this.reset();
+      // Proxies and restarts routinely cut long waits.
+      if (error instanceof NetworkError) return;
+      if (isRepeated) this.#reported.add(causeOf(error));
+    }
+
+    this.#round.push(error);
+    if (this.#round.length < this.#nodeCount) return;
+    const errors = this.#round.splice(0);
+    const causes = new Set(errors.map(({ message }) => message.replace(/^unavailable: /, "")));
+    const summary = `no node is available, still retrying: ${[...causes].join("; ")}${hint}`;
+    this.report(new KvdError("unavailable", summary, true), errors);
+  }
+
+  /** Reports an error, unless all of its causes have been reported during this outage. */
+  report(error: KvdError, causes = [error]): void {
+    const known = this.#reported.size;
+    for (const cause of causes) this.#reported.add(causeOf(cause));
+    if (this.#reported.size > known) this.#onOutage(error);
+  }
+}
+
+/** Leaves out what varies between attempts: the details of a response, and numbers such as ports. */
+function causeOf(error: KvdError): string {
+  const isResponse = !(error instanceof NetworkError || error instanceof NotSentError);
+  return isResponse ? error.reason : error.message.replace(/\d+/g, "");
 }
 
 // Deadlines and cancellation. All times are in milliseconds, on the clock of performance.now.
@@ -399,6 +545,8 @@ class Scope {
   wasSent = false;
   /** Whether to keep trying while no node accepts connections. */
   outlastsOutages = false;
+  /** Is set for waits, whose caller would otherwise not learn of an outage. */
+  outage?: OutageReporter;
 
   constructor(timeoutMs: number, signal?: AbortSignal, waitMs = 0) {
     if (signal !== undefined && !(signal instanceof AbortSignal)) throw invalid("signal", signal, "an AbortSignal");
@@ -452,7 +600,6 @@ function onAbort(signal: AbortSignal | undefined, action: (reason: unknown) => v
 
 const ATTEMPT_TIMEOUT_MS = 5_000;
 const PROBE_INTERVAL_MS = 2_000;
-const PROBE_TIMEOUT_MS = 3_000;
 
 type Attempt = {
   method: string;
@@ -464,6 +611,10 @@ type Attempt = {
   silenceMs?: number;
   /** How much longer it may stay silent, as long as it responds to probes. */
   patienceMs?: number;
+  /** The patience begins only once the node starts to read the body, which proves that the connection works. */
+  isUpload?: boolean;
+  /** Is called after each probe that finds the node ready. */
+  onReady?: () => void;
 };
 
 /**
@@ -481,6 +632,13 @@ class Endpoint {
   constructor(url: string, headers: Record<string, string>, peers: () => Endpoint[], agent?: https.Agent) {
     this.#peers = peers;
     this.#url = new URL(url);
+    const { pathname, search, hash } = this.#url;
+    // Every route begins with /v1, so that path is harmless.
+    if (!/^(\/v1)?\/*$/.test(pathname) || search || hash) {
+      throw new TypeError(
+        `the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`,
+      );
+    }
     this.#headers = headers;
     this.#agent = agent;
   }
@@ -490,9 +648,9 @@ class Endpoint {
     const response = await this.open(attempt, scope);
     const text = await readText(response);
     try {
-      return response.statusCode === 204 ? (undefined as T) : JSON.parse(text);
-    } catch (error) {
-      throw new KvdError("network", `the response is incomplete or not JSON: ${error}`, true);
+      return response.statusCode === 204 ? (undefined as T) : parseResponse<T>(text);
+    } catch {
+      throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
     }
   }
 
@@ -507,27 +665,32 @@ class Endpoint {
     const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
       let isConnected = false;
       let received: http.IncomingMessage | undefined;
-      const fail = (error: NodeJS.ErrnoException) => {
+      const fail = (error: NodeJS.ErrnoException, Failure = NetworkError) => {
         const cause = `${this.#url.host}: ${error.message || error.code}`;
         // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
         const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
-        if (wasSent) reject(new KvdError("network", cause, true));
+        if (wasSent) reject(new Failure(cause));
         else reject(new NotSentError("unavailable", `cannot connect to ${cause}`, true));
       };
       const abandon = (why: string) => {
-        fail(new Error(why));
+        fail(new Error(why), AbandonedError);
         // The socket of a complete response is about to return to the pool.
         if (!received?.complete) request.destroy();
       };
       const timeOut = () => abandon("timed out");
 
       const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
+      const bePatient = () => {
+        request.setTimeout(Math.ceil(silenceMs + patienceMs));
+        request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+      };
       const onConnect = () => {
         isConnected = true;
         cancelConnectTimer();
-        request.setTimeout(Math.ceil(silenceMs + patienceMs), timeOut);
+        request.setTimeout(Math.ceil(silenceMs), timeOut);
+        if (attempt.isUpload) request.setHeader("Expect", "100-continue").once("continue", bePatient);
+        else if (patienceMs > 0) bePatient();
         request.end(body);
-        if (patienceMs > 0) request.once("close", this.#monitor(abandon));
       };
       request.on("socket", (socket) => {
         if (socket.connecting) socket.once(isTLS ? "secureConnect" : "connect", onConnect);
@@ -550,14 +713,14 @@ class Endpoint {
     return response;
   }
 
-  /** Probes the node until the result is called, because a wait cannot tell a hung node from one without news. */
-  #monitor(onFailure: (why: string) => void): () => void {
+  /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
+  #monitor(silenceMs: number, onFailure: (why: string) => void, onReady?: () => void): () => void {
     const controller = new AbortController();
     const { signal } = controller;
     const probe = async () => {
       await pause(PROBE_INTERVAL_MS, signal);
       while (!signal.aborted) {
-        const why = await this.#reasonToLeave(signal);
+        const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
         if (why && !signal.aborted) return onFailure(why);
         await pause(PROBE_INTERVAL_MS, signal);
       }
@@ -566,25 +729,30 @@ class Endpoint {
     return () => controller.abort();
   }
 
-  async #reasonToLeave(signal: AbortSignal): Promise<string | undefined> {
-    const error = await this.#requireReady(signal).catch((error: unknown) => error);
-    if (!isRetryable(error)) return undefined; // a proxy may deny the path, which says nothing about the node
+  async #reasonToLeave(timeoutMs: number, signal: AbortSignal, onReady?: () => void): Promise<string | undefined> {
+    const error = await this.#requireReady(timeoutMs, signal).catch((error: unknown) => error);
+    // A proxy may deny the path, which says nothing against the node.
+    if (!isRetryable(error)) {
+      onReady?.();
+      return undefined;
+    }
     const why = `the node is not ready (${error.message})`;
-    if (error.reason === "network" || error instanceof NotSentError) return why;
+    if (error instanceof NetworkError || error instanceof NotSentError) return why;
 
     // One shard without a leader makes all nodes unready, although they still serve the other shards.
-    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
     return anotherIsReady.then(() => why).catch(() => undefined);
   }
 
-  async #requireReady(signal: AbortSignal): Promise<void> {
-    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
+  async #requireReady(timeoutMs: number, signal: AbortSignal): Promise<void> {
+    const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
+    await readText(await this.open(probe, new Scope(timeoutMs, signal)));
   }
 }
 
 function requestTarget({ route, params = {} }: Attempt): string {
   const pairs = Object.entries(params).flatMap(([name, values]) =>
-    [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`),
+    [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${percentEncode(String(value))}`),
   );
   return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
 }
@@ -594,7 +762,7 @@ async function* chunks(response: http.IncomingMessage): AsyncGenerator<string> {
   try {
     yield* response.setEncoding("utf8");
   } catch (error) {
-    throw new KvdError("network", `the response is incomplete: ${error}`, true);
+    throw new NetworkError(`the response is incomplete: ${error}`);
   }
 }
 
@@ -607,6 +775,7 @@ async function readText(response: http.IncomingMessage): Promise<string> {
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 
 type Call = Attempt & {
@@ -615,6 +784,8 @@ type Call = Attempt & {
   waits?: boolean;
   /** The request writes nothing, although it is not a GET. */
   isRead?: boolean;
+  /** The duration grows with the data, so one attempt may use the whole timeout. */
+  isBulk?: boolean;
 };
 
 /** Chooses a node for each request, and retries on the others. */
@@ -622,9 +793,10 @@ class Cluster {
   readonly endpoints: Endpoint[];
   #current: Endpoint;
   readonly #timeoutMs?: number;
+  readonly #onOutage: (error: KvdError) => void;
 
   constructor(urls: string[], options: ClientOptions) {
-    checkOptions(options, ["token", "tls", "timeout", "randomize"]);
+    checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
     const { token, tls, timeout, randomize = true } = options;
     if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
       throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
@@ -640,6 +812,14 @@ class Cluster {
     this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
+    this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
+    checkFunction("onOutage", this.#onOutage);
+  }
+
+  /** Returns advice to append to the error of a request that was sent, or else "". */
+  get portHint(): string {
+    if (this.endpoints.some((endpoint) => endpoint.hasResponded)) return "";
+    return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
   }
 
   get current(): Endpoint {
@@ -656,7 +836,13 @@ class Cluster {
   scope({ timeout, signal }: CallOptions = {}, wait: Duration = 0): Scope {
     const waitMs = toMs("wait", wait);
     const defaultMs = this.#timeoutMs ?? (waitMs > 0 ? TIMEOUT_AFTER_WAIT_MS : RETRY_WINDOW_MS);
-    return new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+    const scope = new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+    if (waitMs > 0 || scope.deadline === Infinity) scope.outage = this.newOutageReporter();
+    return scope;
+  }
+
+  newOutageReporter(onOutage = this.#onOutage): OutageReporter {
+    return new OutageReporter(this.endpoints.length, onOutage);
   }
 
   /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
@@ -668,47 +854,98 @@ class Cluster {
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
+    let abandoned = 0;
     let cause = "the call has timed out";
 
     for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
-      const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
-      const wait = call.waits && { params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+      // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
+      const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
+      const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
+      const slowRounds = Math.floor(abandoned / this.endpoints.length);
+      const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
+
       let wasSent = true;
+      let wasReady = false;
+      let failure: KvdError;
       try {
-        return await node.send({ ...call, headers, ...wait }, scope);
+        const result = await node.send<T>({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+        scope.outage?.reset();
+        return result;
       } catch (error) {
         if (mayBeApplied && error instanceof InconclusiveError) {
           throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
         }
-        // An abandoned attempt to move a message can stop its successor when its node resumes.
-        const wasStopped = call.route.startsWith("/v1/queues/") && hasReason(error, "attempt_void");
-        if (!wasStopped && !isRetryable(error)) throw error;
-
-        cause = (error as KvdError).message;
+        if (!isRetryable(error)) {
+          if (wasReady) scope.outage?.reset();
+          throw error;
+        }
+        failure = error;
         wasSent = !(error instanceof NotSentError);
       } finally {
         scope.wasSent ||= wasSent;
-        scope.outlastsOutages ||= wasSent && waitMs > 0;
+        scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
       }
 
       // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
       node = this.failOver(node);
+      cause = failure.message;
       mayBeApplied ||= wasSent && isWrite;
       unreachable = wasSent ? 0 : unreachable + 1;
-      if (unreachable % this.endpoints.length !== 0) continue;
+      if (failure instanceof AbandonedError) abandoned++;
+      const backsOff = unreachable % this.endpoints.length === 0;
 
       // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-      if (!wasSent && !mayBeApplied && !scope.outlastsOutages) break;
-      await scope.backOff(attempts);
+      if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages) break;
+      if (!scope.isOver) scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
+      if (backsOff) await scope.backOff(attempts);
     }
 
     scope.signal?.throwIfAborted();
-    if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
-      cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
-    }
+    if (scope.wasSent) cause += this.portHint;
     if (mayBeApplied) throw new KvdError("outcome_unknown", cause);
     throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
   }
+
+  /**
+   * Sends a count or a search. Probes cannot tell a slow one from a dropped connection, so once an ordinary attempt
+   * would have timed out, a second request races the first.
+   */
+  async scan<T>(call: Call, scope: Scope): Promise<T> {
+    const done = new AbortController();
+    const ignoreCaller = onAbort(scope.signal, (reason) => done.abort(reason));
+    const run = () => {
+      const racing = new Scope(scope.leftMs, done.signal);
+      racing.outage = scope.outage;
+      return this.send<T>({ ...call, isBulk: true }, racing);
+    };
+
+    try {
+      return await Promise.race([run(), pause(ATTEMPT_TIMEOUT_MS, done.signal).then(run)]);
+    } finally {
+      ignoreCaller();
+      done.abort();
+    }
+  }
+}
+
+function waitingAttempt(call: Call, scope: Scope): Attempt {
+  const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
+  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+}
+
+/**
+ * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
+ * node may stay silent. A bulk request or an upload may also use all the time that is left, while its node is ready.
+ */
+function limitedAttempt(call: Call, leftMs: number, slowRounds: number): Attempt {
+  const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, MAX_REQUEST_MS);
+  const isUpload = (call.body?.length ?? 0) > UPLOAD_BYTES;
+  const patienceMs = call.isBulk || isUpload ? Math.min(leftMs, MAX_REQUEST_MS) : 0;
+
+  // A node's own default of 10 s, which includes reading the body, would end a longer attempt.
+  const isExtended = patienceMs > 0 || slowRounds > 0;
+  const timeout = isExtended ? formatMs(patienceMs || Math.min(silenceMs, leftMs)) : undefined;
+  return { ...call, params: { timeout, ...call.params }, silenceMs, patienceMs, isUpload };
 }
 
 // Waiting for a lock or a message. Cluster.send moves a request between nodes. The loops here start a new request when
@@ -750,10 +987,21 @@ async function acquireLock(cluster: Cluster, name: string, options: LockOptions)
   }
 }
 
-async function popMessage(cluster: Cluster, queue: string, options: PopOptions): Promise<Message | undefined> {
+/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
+async function popMessage(
+  cluster: Cluster,
+  queue: string,
+  options: PopOptions,
+  outage?: OutageReporter,
+): Promise<Message | undefined> {
   const params = toParams(options, "wait", "visibility", "maxAttempts");
   const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
   const scope = cluster.scope(options, options.wait);
+  if (outage) {
+    scope.outage = outage;
+    scope.outlastsOutages = true;
+  }
+
   const release = (message: Message) => messageCall(queue, message, "release");
   for (;;) {
     const message = await waitOnce<Message | undefined>(cluster, call, scope, release);
@@ -962,6 +1210,7 @@ class QueueWorker {
   readonly #backoffMs: number;
   readonly #maxBackoffMs: number;
   readonly #onError: NonNullable<WorkOptions["onError"]>;
+  readonly #outage: OutageReporter;
 
   constructor(cluster: Cluster, queue: string, handler: (job: Job) => unknown, options: WorkOptions) {
     checkFunction("the handler", handler);
@@ -975,6 +1224,7 @@ class QueueWorker {
     this.#backoffMs = toMs("backoff", options.backoff ?? 1);
     this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
     this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
+    this.#outage = cluster.newOutageReporter(this.#onError);
 
     checkFunction("onError", this.#onError);
     if (this.#visibilityMs < 1000) throw invalid("visibility", options.visibility, "at least 1 second");
@@ -991,16 +1241,17 @@ class QueueWorker {
 
   async #pop(): Promise<Message | undefined> {
     try {
-      return await popMessage(this.#cluster, this.#queue, {
+      const options = {
         wait: Infinity,
         visibility: this.#visibilityMs / 1000,
         maxAttempts: this.#maxAttempts,
         signal: this.#stop,
-      });
+      };
+      return await popMessage(this.#cluster, this.#queue, options, this.#outage);
     } catch (error) {
       if (this.#stop?.aborted) return undefined;
       if (!hasReason(error, ...TRANSIENT_REASONS)) throw error;
-      this.#onError(error);
+      this.#outage.report(error as KvdError);
       await pause(POP_RETRY_MS, this.#stop);
       return undefined;
     }
@@ -1091,10 +1342,13 @@ function stoppable<T>(options: CallOptions, generate: (scope: Scope) => AsyncGen
   return generator;
 }
 
-async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
+async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
   const attempt = { method: "GET", route: "/v1/watch", params };
+  const outage = cluster.newOutageReporter();
   let node = cluster.current;
   for (let attempts = 1; !scope.isOver; attempts++) {
+    let wasServed = false;
+    let failure: KvdError = new NetworkError("the node has ended the watch");
     try {
       // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
       const response = await node.open(attempt, scope);
@@ -1104,20 +1358,29 @@ async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): A
       const pending: Change[] = [];
       for await (const { id, event, data } of serverSentEvents(chunks(response))) {
         if (event === "error") break; // a permanent one recurs as a status
-        if (event === "put" || event === "delete") pending.push(JSON.parse(data));
-        if (id) {
-          attempt.params = { ...params, initial: undefined, revision: Number(id) + 1 };
-          yield* pending.splice(0);
-        }
+        if (event === "put" || event === "delete") pending.push(parseResponse(data));
+        if (!id) continue;
+
+        const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+        attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+        wasServed = true;
+        if (group.initial || group.changes.length > 0) yield group;
       }
     } catch (error) {
       if (!isRetryable(error)) throw error;
       scope.wasSent ||= !(error instanceof NotSentError);
       if (!scope.wasSent && attempts === cluster.endpoints.length) throw error;
+      failure = error;
     }
+
+    if (!scope.isOver) outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
     node = cluster.failOver(node);
     await scope.backOff(1);
   }
+}
+
+async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
+  for await (const { changes } of streamRevisions(cluster, params, scope)) yield* changes;
 }
 
 type ServerSentEvent = { id?: string; event: string; data: string };
@@ -1142,6 +1405,7 @@ async function* streamLeaders(
   route: string,
   scope: Scope,
 ): AsyncGenerator<Ticket | undefined> {
+  scope.outage = cluster.newOutageReporter();
   let holder: number | undefined;
   for (;;) {
     const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
@@ -1177,6 +1441,69 @@ async function readRange(cluster: Cluster, params: Params, scope: Scope): Promis
   return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
 }
 
+// Reads a range within a transaction.
+
+const MAX_PAGE_KEYS = 10_000;
+
+type Bounds = { prefix?: string; start?: string; end?: string };
+/** The values that a transaction has written. A delete is undefined. */
+type OwnWrites = Map<string, { value: Buffer } | undefined>;
+
+function ownKeyValue(key: string, value: Buffer): KeyValue {
+  const text = isUtf8(value) ? value.toString() : undefined;
+  return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+}
+
+/** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
+async function readMerged(
+  cluster: Cluster,
+  bounds: Bounds,
+  options: Params,
+  writes: OwnWrites,
+  scope: Scope,
+): Promise<{ kvs: KeyValue[]; compare: Compare }> {
+  const limit = Number(options.limit) || Infinity;
+  const order = (a: KeyValue, b: KeyValue) => (options.reverse ? -1 : 1) * compareKeys(a.key, b.key);
+  const own = new Map([...writes].filter(([key]) => isWithin(bounds, key)));
+
+  // Each of the transaction's own writes can hide one stored key.
+  const { stored, revision } = await readAtLeast(cluster, { ...bounds, ...options }, limit + own.size, scope);
+  const merged = stored.filter(({ key }) => !own.has(key));
+  for (const [key, put] of own) {
+    if (put) merged.push(options.keys_only ? { key, mod_revision: 0, version: 0 } : ownKeyValue(key, put.value));
+  }
+  const kvs = merged.sort(order).slice(0, limit);
+
+  // A bound in JSON must be UTF-8, so the comparison extends to the next such key, or else to the end of the range.
+  const last = kvs[limit - 1];
+  const edge = last && [last, ...stored].find((kv) => order(kv, last) >= 0 && isWellFormed(kv.key));
+  const cut = edge && (options.reverse ? { start: edge.key } : { end: `${edge.key}\0` });
+  const count = edge ? stored.filter((kv) => order(kv, edge) <= 0).length : stored.length;
+  return { kvs, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count } };
+}
+
+/** Reads until the range ends, or until it has enough keys and the last one is UTF-8. */
+async function readAtLeast(
+  cluster: Cluster,
+  params: Params,
+  count: number,
+  scope: Scope,
+): Promise<{ stored: KeyValue[]; revision: number }> {
+  const limit = count === Infinity ? undefined : Math.min(count, MAX_PAGE_KEYS);
+  let { kvs: stored, revision, next_token } = await readRange(cluster, { ...params, limit }, scope);
+  while (next_token && (stored.length < count || !isWellFormed(stored.at(-1)?.key ?? ""))) {
+    const page = await readRange(cluster, { ...params, limit, token: next_token }, scope);
+    stored.push(...page.kvs);
+    next_token = page.next_token;
+  }
+  return { stored, revision };
+}
+
+function isWithin({ prefix = "", start = "", end = "" }: Bounds, key: string): boolean {
+  const hasPrefix = keyBytes(key).subarray(0, Buffer.byteLength(prefix)).equals(Buffer.from(prefix));
+  return hasPrefix && compareKeys(start, key) <= 0 && (end === "" || compareKeys(key, end) < 0);
+}
+
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
 
@@ -1190,37 +1517,63 @@ class TransactionRun implements Transaction {
   /** A delete is undefined. */
   readonly #writes = new Map<string, BufferedPut | undefined>();
   readonly #queueOps: Op[] = [];
+  #pendingReads = 0;
   #hasEnded = false;
+  #wasUsedLate = false;
 
   constructor(cluster: Cluster, scope: Scope) {
     this.#cluster = cluster;
     this.#scope = scope;
   }
 
-  async get(name: string): Promise<KeyValue | undefined> {
-    const key = this.#check("the key", name);
-    if (this.#writes.has(key)) return this.#written(key);
-    if (!this.#reads.has(key)) this.#reads.set(key, this.#read(key));
+  /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
+  async run<T>(fn: TransactionBody<T>): Promise<T> {
+    let result: T;
+    try {
+      result = await fn(this);
+    } finally {
+      this.#hasEnded = true;
+    }
+
+    // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
+    const hasPendingReads = this.#pendingReads > 0;
+    await nextTurn();
+    if (hasPendingReads || this.#wasUsedLate) {
+      throw new TypeError(
+        "the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback",
+      );
+    }
+    return result;
+  }
+
+  async get(name: string, ...extra: never[]): Promise<KeyValue | undefined> {
+    this.#requireActive();
+    rejectExtraOptions("tx.get", extra);
+    const key = toKey("the key", name);
+    if (this.#writes.has(key)) {
+      const put = this.#writes.get(key);
+      return put && ownKeyValue(key, put.value);
+    }
+    if (!this.#reads.has(key)) this.#reads.set(key, this.#track(this.#read(key)));
     return this.#reads.get(key);
   }
 
-  async list(name: string): Promise<KeyValue[]> {
-    const prefix = this.#check("the prefix", name);
-    const { kvs, revision } = await readRange(this.#cluster, { prefix }, this.#scope);
-    this.compares.push({ prefix, none_newer: revision, count: kvs.length });
+  async list(range: KeyRange, options: TxListOptions = {}): Promise<KeyValue[]> {
+    this.#requireActive();
+    const params = toTxParams(options, "limit", "reverse", "keysOnly");
+    const bounds = rangeParams(range);
+    // The bounds become part of a comparison, in which they must be UTF-8.
+    for (const [name, bound] of Object.entries(bounds)) toName(name, bound);
 
-    const own = [...this.#writes.keys()].filter((key) => key.startsWith(prefix));
-    const merged = [
-      ...kvs.filter(({ key }) => !this.#writes.has(key)),
-      ...own.flatMap((key) => this.#written(key) ?? []),
-    ];
-    const keyBytes = (kv: KeyValue) => (kv.key_base64 ? Buffer.from(kv.key_base64, "base64") : Buffer.from(kv.key));
-    return merged.sort((a, b) => keyBytes(a).compare(keyBytes(b)));
+    const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, this.#writes, this.#scope));
+    this.compares.push(compare);
+    return kvs;
   }
 
   put(name: string, value: Value, options: Expiry = {}): void {
-    const key = this.#check("the key", name);
-    if (Object.values(toParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
+    this.#requireActive();
+    const key = toKey("the key", name);
+    if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
       throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
     }
     // Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
@@ -1228,26 +1581,27 @@ class TransactionRun implements Transaction {
     this.#writes.set(key, { ...expiry, value: toBuffer(value) });
   }
 
-  delete(key: string): void {
-    this.#writes.set(this.#check("the key", key), undefined);
+  delete(key: string, ...extra: never[]): void {
+    this.#requireActive();
+    rejectExtraOptions("tx.delete", extra);
+    this.#writes.set(toKey("the key", key), undefined);
   }
 
   push(queue: string, value: Value, options: Delivery = {}): void {
-    const delivery = toParams(options, "priority", "delay");
-    this.#queueOps.push({ push: { queue: this.#check("the queue", queue), value: toBuffer(value), ...delivery } });
+    this.#requireActive();
+    const delivery = toTxParams(options, "priority", "delay");
+    this.#queueOps.push({ push: { queue: toName("the queue", queue), value: toBuffer(value), ...delivery } });
   }
 
-  ack(queue: string, message: Message): void {
+  ack(queue: string, message: Message, ...extra: never[]): void {
+    this.#requireActive();
+    rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
-    this.#queueOps.push({
-      ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
-    });
+    this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
     this.acks.push({ queue, message });
   }
 
-  /** Returns the writes. */
-  end(): Op[] {
-    this.#hasEnded = true;
+  get ops(): Op[] {
     const writes = [...this.#writes].map(([key, put]): Op => {
       if (!put) return { delete: { key } };
       return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
@@ -1255,22 +1609,25 @@ class TransactionRun implements Transaction {
     return [...writes, ...this.#queueOps];
   }
 
-  #check(what: string, name: string): string {
-    if (this.#hasEnded) throw new TypeError("the transaction has ended: await all of its work within its function");
-    return toName(what, name);
+  #requireActive(): void {
+    if (!this.#hasEnded) return;
+    this.#wasUsedLate = true;
+    throw new TypeError("the transaction has ended: await all of its work within its function");
+  }
+
+  async #track<T>(read: Promise<T>): Promise<T> {
+    this.#pendingReads++;
+    try {
+      return await read;
+    } finally {
+      this.#pendingReads--;
+    }
   }
 
   async #read(key: string): Promise<KeyValue | undefined> {
     const kv = await readKey(this.#cluster, { key }, this.#scope);
     this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
     return kv;
-  }
-
-  #written(key: string): KeyValue | undefined {
-    const value = this.#writes.get(key)?.value;
-    if (!value) return undefined;
-    const text = isUtf8(value) ? value.toString() : undefined;
-    return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
   }
 }
 
@@ -1285,12 +1642,11 @@ async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>, optio
   for (let conflicts = 0; ; conflicts++) {
     const started = performance.now();
     const tx = new TransactionRun(cluster, scope);
-    const result = (async () => fn(tx))();
+    const result = tx.run(fn);
     const [{ status }] = await Promise.allSettled([result]);
 
     // An exception may stem from reads that never held together, so it counts only if they are still current.
-    const writes = tx.end();
-    const ops = status === "fulfilled" ? writes : [];
+    const ops = status === "fulfilled" ? tx.ops : [];
     const acks = status === "fulfilled" ? tx.acks : [];
     if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
       // If this fails, the latch expires.
@@ -1330,9 +1686,12 @@ function conflictError(conflicts: number): KvdError {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster: Cluster, body: Buffer, tookMs: number, scope: Scope): Promise<string | undefined> {
   const node = cluster.current;
-  const params = { expected: formatMs(tookMs) };
+  // A new request would lose its place, so this one lasts as long as the call may, unless the node hangs.
+  const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+  const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs) };
+  const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
   try {
-    return (await node.send<{ latch: string }>({ method: "POST", route: "/v1/latches", params, body }, scope)).latch;
+    return (await node.send<{ latch: string }>(attempt, scope)).latch;
   } catch (error) {
     if (isRetryable(error)) cluster.failOver(node);
     return undefined;
@@ -1344,18 +1703,23 @@ function withDelayed<T extends Depth>(depth: T): T {
   return { ...depth, delayed: depth.delayed ?? 0 };
 }
 
+function watchParams(range: KeyRange | { key: string }, options: WatchOptions): Params {
+  return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
+}
+
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
 export class Client {
   readonly #cluster: Cluster;
 
   /** A string as the second argument is the token. */
-  constructor(endpoints: string[], options?: ClientOptions | string) {
+  constructor(endpoints: string[], options?: ClientOptions | string, ...extra: never[]) {
+    rejectExtraOptions("Client", extra);
     this.#cluster = new Cluster(endpoints, toOptions<ClientOptions>(options, "token"));
   }
 
   /** Returns undefined if the key does not exist. */
   async get(key: string, options: ReadOptions = {}): Promise<KeyValue | undefined> {
-    const params = { key: toName("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+    const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
     return readKey(this.#cluster, params, this.#cluster.scope(options));
   }
 
@@ -1367,14 +1731,14 @@ export class Client {
 
   async count(range: KeyRange, options: ReadOptions = {}): Promise<number> {
     const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
-    return (await this.#send<{ count: number }>({ method: "GET", route: "/v1/keys", params }, options)).count;
+    return (await this.#scan<{ count: number }>(params, options)).count;
   }
 
   /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
   async names(prefix: string, options: PageOptions & { contains?: string } = {}): Promise<Names> {
     const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
     if (options.contains === undefined) params.folders = true;
-    return this.#send({ method: "GET", route: "/v1/keys", params }, options);
+    return this.#scan(params, options);
   }
 
   /** Returns the versions of a key, newest first. */
@@ -1383,7 +1747,8 @@ export class Client {
   }
 
   /** A duration as the third argument is the TTL. */
-  async put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions): Promise<Written> {
+  async put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions, ...extra: never[]): Promise<Written> {
+    rejectExtraOptions("put", extra);
     const options = toOptions<PutOptions>(ttlOrOptions, "ttl");
     const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
     return this.#write("PUT", key, params, options, toBuffer(value));
@@ -1395,7 +1760,9 @@ export class Client {
     value: Value,
     revision: number,
     ttlOrOptions?: Duration | SwapOptions,
+    ...extra: never[]
   ): Promise<Written | undefined> {
+    rejectExtraOptions("compareAndSwap", extra);
     const options = toOptions<SwapOptions>(ttlOrOptions, "ttl");
     toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
     const ifRevision = toCount("the revision", revision);
@@ -1441,11 +1808,31 @@ export class Client {
    * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
    * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
    */
-  watch(range: KeyRange | { key: string }, afterOrOptions?: number | WatchOptions): AsyncGenerator<Change> {
+  watch(
+    range: KeyRange | { key: string },
+    afterOrOptions?: number | WatchOptions,
+    ...extra: never[]
+  ): AsyncGenerator<Change> {
     const options = toOptions<WatchOptions>(afterOrOptions, "after");
     return stoppable(options, (scope) => {
-      const keys = rangeParams(range, ["key", "start", "end"]);
-      return streamChanges(this.#cluster, { ...keys, ...toParams(options, "after", "initial", "prev") }, scope);
+      rejectExtraOptions("watch", extra);
+      return streamChanges(this.#cluster, watchParams(range, options), scope);
+    });
+  }
+
+  /**
+   * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
+   * option `initial`, the first result has all existing keys, even if there are none.
+   */
+  watchRevisions(
+    range: KeyRange | { key: string },
+    afterOrOptions?: number | WatchOptions,
+    ...extra: never[]
+  ): AsyncGenerator<Revision> {
+    const options = toOptions<WatchOptions>(afterOrOptions, "after");
+    return stoppable(options, (scope) => {
+      rejectExtraOptions("watchRevisions", extra);
+      return streamRevisions(this.#cluster, watchParams(range, options), scope);
     });
   }
 
@@ -1471,7 +1858,9 @@ export class Client {
   /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
   lock(name: string, options?: LockOptions): Promise<Lock>;
   lock(name: string, ttl: Duration, wait?: Duration): Promise<Lock>;
-  lock(name: string, ttl?: Duration | LockOptions, wait?: Duration): Promise<Lock> {
+  async lock(name: string, ttl?: Duration | LockOptions, wait?: Duration, ...extra: never[]): Promise<Lock> {
+    rejectExtraOptions("lock", [wait, ...extra]);
+    if (typeof ttl === "object" && wait !== undefined) throw invalid("the wait", wait, "one of the options");
     return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
   }
 
@@ -1538,7 +1927,8 @@ export class Client {
   }
 
   /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
-  pop(queue: string, waitOrOptions?: Duration | PopOptions): Promise<Message | undefined> {
+  async pop(queue: string, waitOrOptions?: Duration | PopOptions, ...extra: never[]): Promise<Message | undefined> {
+    rejectExtraOptions("pop", extra);
     return popMessage(this.#cluster, queue, toOptions<PopOptions>(waitOrOptions, "wait"));
   }
 
@@ -1549,7 +1939,13 @@ export class Client {
   }
 
   /** Returns a message to its queue, which delivers it again after the delay. */
-  async nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void> {
+  async nack(
+    queue: string,
+    message: Message,
+    delayOrOptions?: Duration | NackOptions,
+    ...extra: never[]
+  ): Promise<void> {
+    rejectExtraOptions("nack", extra);
     const options = toOptions<NackOptions>(delayOrOptions, "delay");
     const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
     await this.#giveBack(message, call, options);
@@ -1635,7 +2031,8 @@ export class Client {
     };
     const scope = this.#cluster.scope(options, all.wait as Duration | undefined);
     if (scope.waitLeftMs > MAX_REQUEST_MS) throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
-    return this.#cluster.send(call, scope);
+    const isScan = call.method === "GET" && ["count_only", "contains", "folders"].some((name) => name in all);
+    return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
   }
 
   #send<T>(call: Call, options: CallOptions): Promise<T> {
@@ -1653,7 +2050,7 @@ export class Client {
   }
 
   #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
-    const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
+    const call = { method, route: "/v1/keys", params: { key: toKey("the key", key), ...params }, body };
     return this.#send({ ...call, headers: conditionHeaders(options) }, options);
   }
 
@@ -1663,14 +2060,12 @@ export class Client {
     return this.#send(call, options);
   }
 
-  /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
   #sendBulk<T>(call: Call, options: CallOptions): Promise<T> {
     toParams(options);
-    const scope = this.#cluster.scope(options);
-    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
-    return this.#cluster.send(
-      { ...call, params: { ...call.params, timeout: formatMs(patienceMs) }, patienceMs },
-      scope,
-    );
+    return this.#send({ ...call, isBulk: true }, options);
+  }
+
+  #scan<T>(params: Params, options: CallOptions): Promise<T> {
+    return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
   }
 }

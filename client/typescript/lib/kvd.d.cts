@@ -21,6 +21,8 @@ export type ClientOptions = {
     timeout?: Duration;
     /** If false, the client starts at the first endpoint instead of a random one. */
     randomize?: boolean;
+    /** Is told when a watch or a wait reaches no node, once per outage and cause. The default prints the message. */
+    onOutage?: (error: KvdError) => void;
 };
 export type CallOptions = {
     /** Limits the call with all its retries, in addition to any `wait`. The default is 45 s, or 10 s with a wait. */
@@ -30,8 +32,9 @@ export type CallOptions = {
 };
 /** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
 export type KeyValue = {
+    /** Each byte that is not UTF-8 is a lone surrogate. The client accepts such a string as a key. */
     key: string;
-    /** Replaces `key` if that is not UTF-8. */
+    /** Is present only if the key is not UTF-8. */
     key_base64?: string;
     text?: string;
     value_base64?: string;
@@ -48,6 +51,12 @@ export type Change = KeyValue & {
     prev?: KeyValue;
     initial?: boolean;
     expired?: boolean;
+};
+/** All changes of one revision, or with `initial`, all keys that existed at that revision. */
+export type Revision = {
+    revision: number;
+    changes: Change[];
+    initial: boolean;
 };
 /** Pass `revision` to `watch` to get every later change. */
 export type Listing = {
@@ -336,10 +345,15 @@ export type TxnResult = {
         error?: string;
     }[];
 };
+export type TxListOptions = {
+    limit?: number;
+    reverse?: boolean;
+    keysOnly?: boolean;
+};
 /** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
 export type Transaction = {
     get(key: string): Promise<KeyValue | undefined>;
-    list(prefix: string): Promise<KeyValue[]>;
+    list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
     put(key: string, value: Value, options?: Expiry): void;
     delete(key: string): void;
     push(queue: string, value: Value, options?: Delivery): void;
@@ -373,7 +387,7 @@ type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 export declare class Client {
     #private;
     /** A string as the second argument is the token. */
-    constructor(endpoints: string[], options?: ClientOptions | string);
+    constructor(endpoints: string[], options?: ClientOptions | string, ...extra: never[]);
     /** Returns undefined if the key does not exist. */
     get(key: string, options?: ReadOptions): Promise<KeyValue | undefined>;
     /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
@@ -388,9 +402,9 @@ export declare class Client {
         limit?: number;
     }): Promise<KeyHistory>;
     /** A duration as the third argument is the TTL. */
-    put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions): Promise<Written>;
+    put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions, ...extra: never[]): Promise<Written>;
     /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
-    compareAndSwap(key: string, value: Value, revision: number, ttlOrOptions?: Duration | SwapOptions): Promise<Written | undefined>;
+    compareAndSwap(key: string, value: Value, revision: number, ttlOrOptions?: Duration | SwapOptions, ...extra: never[]): Promise<Written | undefined>;
     /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
     setTtl(key: string, ttl: Duration | null, options?: TtlOptions): Promise<Written | undefined>;
     delete(key: string, options?: DeleteOptions): Promise<Deleted>;
@@ -412,7 +426,14 @@ export declare class Client {
      */
     watch(range: KeyRange | {
         key: string;
-    }, afterOrOptions?: number | WatchOptions): AsyncGenerator<Change>;
+    }, afterOrOptions?: number | WatchOptions, ...extra: never[]): AsyncGenerator<Change>;
+    /**
+     * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
+     * option `initial`, the first result has all existing keys, even if there are none.
+     */
+    watchRevisions(range: KeyRange | {
+        key: string;
+    }, afterOrOptions?: number | WatchOptions, ...extra: never[]): AsyncGenerator<Revision>;
     /** To hold a lock, a lease must be granted with that lock's name. */
     grantLease(ttl: Duration, options?: CallOptions & {
         lock?: string;
@@ -448,10 +469,10 @@ export declare class Client {
      */
     work(queue: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;
     /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
-    pop(queue: string, waitOrOptions?: Duration | PopOptions): Promise<Message | undefined>;
+    pop(queue: string, waitOrOptions?: Duration | PopOptions, ...extra: never[]): Promise<Message | undefined>;
     ack(queue: string, message: Message, options?: CallOptions): Promise<void>;
     /** Returns a message to its queue, which delivers it again after the delay. */
-    nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void>;
+    nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions, ...extra: never[]): Promise<void>;
     /** Returns a message to its place in the queue, without using up an attempt. */
     release(queue: string, message: Message, options?: CallOptions): Promise<void>;
     /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */

@@ -2,7 +2,7 @@ import { type Client, hasReason } from "kvd";
 
 type Config = ReadonlyMap<string, string | undefined>;
 
-/** Yields all settings under a prefix, at the start and after each change of a key. */
+/** Yields all settings under a prefix, at the start and after each transaction that changes them. */
 export async function* watchConfig(client: Client, prefix: string, signal: AbortSignal): AsyncGenerator<Config> {
   while (!signal.aborted) {
     const { kvs, revision } = await client.list(prefix);
@@ -10,9 +10,11 @@ export async function* watchConfig(client: Client, prefix: string, signal: Abort
     yield new Map(config);
 
     try {
-      for await (const change of client.watch(prefix, { after: revision, signal })) {
-        if (change.type === "put") config.set(change.key, change.text);
-        else config.delete(change.key);
+      for await (const { changes } of client.watchRevisions(prefix, { after: revision, signal })) {
+        for (const change of changes) {
+          if (change.type === "put") config.set(change.key, change.text);
+          else config.delete(change.key);
+        }
         yield new Map(config);
       }
     } catch (error) {

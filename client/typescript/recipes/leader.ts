@@ -5,12 +5,16 @@ type Candidate = { owner: string; signal: AbortSignal; lead(held: HeldLock): Pro
 
 /** Calls lead in each term of this candidate. It must fence its writes, and end when held.signal aborts. */
 export async function campaign(client: Client, name: string, { owner, signal, lead }: Candidate): Promise<void> {
+  let reported = "";
   while (!signal.aborted) {
     try {
       await client.hold(name, { ttl: "10s", wait: Infinity, owner, signal }, lead);
+      reported = "";
     } catch (error) {
       if (error === signal.reason) return;
       if (!hasReason(error, "lock_lost", "fenced", "unavailable", "outcome_unknown")) throw error;
+      if (String(error) !== reported) console.error("campaign for %s: %s", name, String(error));
+      reported = String(error);
       await sleep(1000);
     }
   }

@@ -1,6 +1,7 @@
 // Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
 
 import { inspect, types } from "node:util";
+import { isWellFormed, keyBytes, keyText, percentEncode } from "./keys.js";
 import type { Conditions, Duration, Fence, KeyRange, Op, Params, TxnOptions } from "./types.js";
 
 const UNIT_MS: Record<string, number> = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
@@ -40,8 +41,14 @@ export function toDuration(name: string, value: unknown): string {
 export function toName(name: string, value: unknown): string {
   if (typeof value === "number" && Number.isFinite(value)) return String(value);
   if (typeof value !== "string") throw invalid(name, value, "a string");
-  if (/\p{Surrogate}/u.test(value)) throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
+  if (!isWellFormed(value)) throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
   return value;
+}
+
+/** Like toName, but also accepts the string of a key that is not UTF-8. */
+export function toKey(name: string, value: unknown): string {
+  const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
+  return isEscaped ? value : toName(name, value);
 }
 
 export function toCount(name: string, value: unknown): number {
@@ -114,9 +121,27 @@ export function checkOptions(options: unknown, allowed: string[]): void {
   }
 }
 
+/** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
+export function rejectExtraOptions(method: string, extra: unknown[]): void {
+  const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+  if (!options) return;
+  const name = inspect(Object.keys(options)[0]);
+  throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);
+}
+
 /** Checks the options of a call, and returns those that are query parameters. */
 export function toParams<T extends object>(options: T, ...allowed: (keyof T & string)[]): Params {
   checkOptions(options, [...allowed, "timeout", "signal"]);
+  return convertOptions(options, allowed);
+}
+
+/** Like toParams, for a method of a transaction, which has no timeout or signal of its own. */
+export function toTxParams<T extends object>(options: T, ...allowed: (keyof T & string)[]): Params {
+  checkOptions(options, allowed);
+  return convertOptions(options, allowed);
+}
+
+function convertOptions<T extends object>(options: T, allowed: (keyof T & string)[]): Params {
   const params: Params = {};
   for (const name of allowed) {
     const parameter = PARAMETERS[name];
@@ -131,9 +156,9 @@ export function toOptions<T extends object>(argument: T | Duration | undefined, 
 }
 
 export function rangeParams(range: KeyRange | { key: string }, allowed = ["start", "end"]): Params {
-  if (typeof range !== "object") return { prefix: toName("the prefix", range) };
+  if (typeof range !== "object") return { prefix: toKey("the prefix", range) };
   checkOptions(range, allowed);
-  return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toName(name, value)]));
+  return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
 }
 
 export function conditionHeaders({ ifRevision, ifExists = false }: Conditions): Record<string, string> {
@@ -144,10 +169,10 @@ export function conditionHeaders({ ifRevision, ifExists = false }: Conditions): 
 
 export function toRoute(...segments: string[]): string {
   const escaped = segments.map((segment) => {
-    const name = toName("a name or ID", segment);
+    const name = (segments[0] === "history" ? toKey : toName)("a name or ID", segment);
     if (name === "") throw invalid("a name or ID", name, "non-empty");
     // Unescaped, "." and ".." would be relative paths.
-    return name === "." || name === ".." ? "%2E".repeat(name.length) : encodeURIComponent(name);
+    return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
   });
   return `/v1/${escaped.join("/")}`;
 }
@@ -164,6 +189,16 @@ function encodeTxnField(name: string, field: unknown): unknown {
   if (["key", "prefix", "start", "end", "queue"].includes(name)) return toName(name, field);
   if (name === "text" && typeof field !== "string") throw invalid(name, field, "a string");
   if (typeof field === "number") return toCount(name, field);
-  if (typeof field !== "object" || field === null || !("value" in field)) return field;
-  return { ...field, value: undefined, value_base64: toBuffer(field.value).toString("base64") };
+  if (typeof field !== "object" || field === null || Array.isArray(field)) return field;
+
+  const encoded: Record<string, unknown> = { ...field };
+  if ("value" in field) {
+    encoded.value = undefined;
+    encoded.value_base64 = toBuffer(field.value).toString("base64");
+  }
+  if (typeof encoded.key === "string" && !isWellFormed(encoded.key)) {
+    encoded.key_base64 = keyBytes(toKey("key", encoded.key)).toString("base64");
+    encoded.key = undefined;
+  }
+  return encoded;
 }

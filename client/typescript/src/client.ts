@@ -1,12 +1,13 @@
 import {
   conditionHeaders,
   encodeTxn,
-  formatMs,
   invalid,
   rangeParams,
+  rejectExtraOptions,
   toBuffer,
   toCount,
   toDuration,
+  toKey,
   toName,
   toOptions,
   toParams,
@@ -16,7 +17,7 @@ import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
 import { readKey, readRange } from "./reads.js";
-import { firstHolder, stoppable, streamChanges, streamLeaders } from "./streams.js";
+import { firstHolder, stoppable, streamChanges, streamLeaders, streamRevisions } from "./streams.js";
 import { runTransaction, type TransactionBody } from "./transact.js";
 import type {
   CallOptions,
@@ -53,6 +54,7 @@ import type {
   PutOptions,
   Queues,
   ReadOptions,
+  Revision,
   SwapOptions,
   Ticket,
   TtlOptions,
@@ -71,18 +73,23 @@ function withDelayed<T extends Depth>(depth: T): T {
   return { ...depth, delayed: depth.delayed ?? 0 };
 }
 
+function watchParams(range: KeyRange | { key: string }, options: WatchOptions): Params {
+  return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
+}
+
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
 export class Client {
   readonly #cluster: Cluster;
 
   /** A string as the second argument is the token. */
-  constructor(endpoints: string[], options?: ClientOptions | string) {
+  constructor(endpoints: string[], options?: ClientOptions | string, ...extra: never[]) {
+    rejectExtraOptions("Client", extra);
     this.#cluster = new Cluster(endpoints, toOptions<ClientOptions>(options, "token"));
   }
 
   /** Returns undefined if the key does not exist. */
   async get(key: string, options: ReadOptions = {}): Promise<KeyValue | undefined> {
-    const params = { key: toName("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+    const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
     return readKey(this.#cluster, params, this.#cluster.scope(options));
   }
 
@@ -94,14 +101,14 @@ export class Client {
 
   async count(range: KeyRange, options: ReadOptions = {}): Promise<number> {
     const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
-    return (await this.#send<{ count: number }>({ method: "GET", route: "/v1/keys", params }, options)).count;
+    return (await this.#scan<{ count: number }>(params, options)).count;
   }
 
   /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
   async names(prefix: string, options: PageOptions & { contains?: string } = {}): Promise<Names> {
     const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
     if (options.contains === undefined) params.folders = true;
-    return this.#send({ method: "GET", route: "/v1/keys", params }, options);
+    return this.#scan(params, options);
   }
 
   /** Returns the versions of a key, newest first. */
@@ -110,7 +117,8 @@ export class Client {
   }
 
   /** A duration as the third argument is the TTL. */
-  async put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions): Promise<Written> {
+  async put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions, ...extra: never[]): Promise<Written> {
+    rejectExtraOptions("put", extra);
     const options = toOptions<PutOptions>(ttlOrOptions, "ttl");
     const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
     return this.#write("PUT", key, params, options, toBuffer(value));
@@ -122,7 +130,9 @@ export class Client {
     value: Value,
     revision: number,
     ttlOrOptions?: Duration | SwapOptions,
+    ...extra: never[]
   ): Promise<Written | undefined> {
+    rejectExtraOptions("compareAndSwap", extra);
     const options = toOptions<SwapOptions>(ttlOrOptions, "ttl");
     toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
     const ifRevision = toCount("the revision", revision);
@@ -168,11 +178,31 @@ export class Client {
    * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
    * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
    */
-  watch(range: KeyRange | { key: string }, afterOrOptions?: number | WatchOptions): AsyncGenerator<Change> {
+  watch(
+    range: KeyRange | { key: string },
+    afterOrOptions?: number | WatchOptions,
+    ...extra: never[]
+  ): AsyncGenerator<Change> {
     const options = toOptions<WatchOptions>(afterOrOptions, "after");
     return stoppable(options, (scope) => {
-      const keys = rangeParams(range, ["key", "start", "end"]);
-      return streamChanges(this.#cluster, { ...keys, ...toParams(options, "after", "initial", "prev") }, scope);
+      rejectExtraOptions("watch", extra);
+      return streamChanges(this.#cluster, watchParams(range, options), scope);
+    });
+  }
+
+  /**
+   * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
+   * option `initial`, the first result has all existing keys, even if there are none.
+   */
+  watchRevisions(
+    range: KeyRange | { key: string },
+    afterOrOptions?: number | WatchOptions,
+    ...extra: never[]
+  ): AsyncGenerator<Revision> {
+    const options = toOptions<WatchOptions>(afterOrOptions, "after");
+    return stoppable(options, (scope) => {
+      rejectExtraOptions("watchRevisions", extra);
+      return streamRevisions(this.#cluster, watchParams(range, options), scope);
     });
   }
 
@@ -198,7 +228,9 @@ export class Client {
   /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
   lock(name: string, options?: LockOptions): Promise<Lock>;
   lock(name: string, ttl: Duration, wait?: Duration): Promise<Lock>;
-  lock(name: string, ttl?: Duration | LockOptions, wait?: Duration): Promise<Lock> {
+  async lock(name: string, ttl?: Duration | LockOptions, wait?: Duration, ...extra: never[]): Promise<Lock> {
+    rejectExtraOptions("lock", [wait, ...extra]);
+    if (typeof ttl === "object" && wait !== undefined) throw invalid("the wait", wait, "one of the options");
     return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
   }
 
@@ -265,7 +297,8 @@ export class Client {
   }
 
   /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
-  pop(queue: string, waitOrOptions?: Duration | PopOptions): Promise<Message | undefined> {
+  async pop(queue: string, waitOrOptions?: Duration | PopOptions, ...extra: never[]): Promise<Message | undefined> {
+    rejectExtraOptions("pop", extra);
     return popMessage(this.#cluster, queue, toOptions<PopOptions>(waitOrOptions, "wait"));
   }
 
@@ -276,7 +309,13 @@ export class Client {
   }
 
   /** Returns a message to its queue, which delivers it again after the delay. */
-  async nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions): Promise<void> {
+  async nack(
+    queue: string,
+    message: Message,
+    delayOrOptions?: Duration | NackOptions,
+    ...extra: never[]
+  ): Promise<void> {
+    rejectExtraOptions("nack", extra);
     const options = toOptions<NackOptions>(delayOrOptions, "delay");
     const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
     await this.#giveBack(message, call, options);
@@ -362,7 +401,8 @@ export class Client {
     };
     const scope = this.#cluster.scope(options, all.wait as Duration | undefined);
     if (scope.waitLeftMs > MAX_REQUEST_MS) throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
-    return this.#cluster.send(call, scope);
+    const isScan = call.method === "GET" && ["count_only", "contains", "folders"].some((name) => name in all);
+    return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
   }
 
   #send<T>(call: Call, options: CallOptions): Promise<T> {
@@ -380,7 +420,7 @@ export class Client {
   }
 
   #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
-    const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
+    const call = { method, route: "/v1/keys", params: { key: toKey("the key", key), ...params }, body };
     return this.#send({ ...call, headers: conditionHeaders(options) }, options);
   }
 
@@ -390,14 +430,12 @@ export class Client {
     return this.#send(call, options);
   }
 
-  /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
   #sendBulk<T>(call: Call, options: CallOptions): Promise<T> {
     toParams(options);
-    const scope = this.#cluster.scope(options);
-    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
-    return this.#cluster.send(
-      { ...call, params: { ...call.params, timeout: formatMs(patienceMs) }, patienceMs },
-      scope,
-    );
+    return this.#send({ ...call, isBulk: true }, options);
+  }
+
+  #scan<T>(params: Params, options: CallOptions): Promise<T> {
+    return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
   }
 }

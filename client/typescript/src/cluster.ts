@@ -1,14 +1,16 @@
 import { randomInt, randomUUID } from "node:crypto";
 import * as https from "node:https";
-import { checkOptions, formatMs, toMs } from "./arguments.js";
-import { type Attempt, Endpoint } from "./endpoint.js";
-import { hasReason, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
-import { Scope } from "./scope.js";
+import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
+import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint } from "./endpoint.js";
+import { AbandonedError, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
+import { OutageReporter } from "./outage.js";
+import { onAbort, pause, Scope } from "./scope.js";
 import type { CallOptions, ClientOptions, Duration } from "./types.js";
 
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 export const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 
 export type Call = Attempt & {
@@ -17,6 +19,8 @@ export type Call = Attempt & {
   waits?: boolean;
   /** The request writes nothing, although it is not a GET. */
   isRead?: boolean;
+  /** The duration grows with the data, so one attempt may use the whole timeout. */
+  isBulk?: boolean;
 };
 
 /** Chooses a node for each request, and retries on the others. */
@@ -24,9 +28,10 @@ export class Cluster {
   readonly endpoints: Endpoint[];
   #current: Endpoint;
   readonly #timeoutMs?: number;
+  readonly #onOutage: (error: KvdError) => void;
 
   constructor(urls: string[], options: ClientOptions) {
-    checkOptions(options, ["token", "tls", "timeout", "randomize"]);
+    checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
     const { token, tls, timeout, randomize = true } = options;
     if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
       throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
@@ -42,6 +47,14 @@ export class Cluster {
     this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
+    this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
+    checkFunction("onOutage", this.#onOutage);
+  }
+
+  /** Returns advice to append to the error of a request that was sent, or else "". */
+  get portHint(): string {
+    if (this.endpoints.some((endpoint) => endpoint.hasResponded)) return "";
+    return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
   }
 
   get current(): Endpoint {
@@ -58,7 +71,13 @@ export class Cluster {
   scope({ timeout, signal }: CallOptions = {}, wait: Duration = 0): Scope {
     const waitMs = toMs("wait", wait);
     const defaultMs = this.#timeoutMs ?? (waitMs > 0 ? TIMEOUT_AFTER_WAIT_MS : RETRY_WINDOW_MS);
-    return new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+    const scope = new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+    if (waitMs > 0 || scope.deadline === Infinity) scope.outage = this.newOutageReporter();
+    return scope;
+  }
+
+  newOutageReporter(onOutage = this.#onOutage): OutageReporter {
+    return new OutageReporter(this.endpoints.length, onOutage);
   }
 
   /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
@@ -70,45 +89,96 @@ export class Cluster {
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
+    let abandoned = 0;
     let cause = "the call has timed out";
 
     for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
-      const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
-      const wait = call.waits && { params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+      // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
+      const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
+      const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
+      const slowRounds = Math.floor(abandoned / this.endpoints.length);
+      const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
+
       let wasSent = true;
+      let wasReady = false;
+      let failure: KvdError;
       try {
-        return await node.send({ ...call, headers, ...wait }, scope);
+        const result = await node.send<T>({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+        scope.outage?.reset();
+        return result;
       } catch (error) {
         if (mayBeApplied && error instanceof InconclusiveError) {
           throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
         }
-        // An abandoned attempt to move a message can stop its successor when its node resumes.
-        const wasStopped = call.route.startsWith("/v1/queues/") && hasReason(error, "attempt_void");
-        if (!wasStopped && !isRetryable(error)) throw error;
-
-        cause = (error as KvdError).message;
+        if (!isRetryable(error)) {
+          if (wasReady) scope.outage?.reset();
+          throw error;
+        }
+        failure = error;
         wasSent = !(error instanceof NotSentError);
       } finally {
         scope.wasSent ||= wasSent;
-        scope.outlastsOutages ||= wasSent && waitMs > 0;
+        scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
       }
 
       // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
       node = this.failOver(node);
+      cause = failure.message;
       mayBeApplied ||= wasSent && isWrite;
       unreachable = wasSent ? 0 : unreachable + 1;
-      if (unreachable % this.endpoints.length !== 0) continue;
+      if (failure instanceof AbandonedError) abandoned++;
+      const backsOff = unreachable % this.endpoints.length === 0;
 
       // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-      if (!wasSent && !mayBeApplied && !scope.outlastsOutages) break;
-      await scope.backOff(attempts);
+      if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages) break;
+      if (!scope.isOver) scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
+      if (backsOff) await scope.backOff(attempts);
     }
 
     scope.signal?.throwIfAborted();
-    if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
-      cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
-    }
+    if (scope.wasSent) cause += this.portHint;
     if (mayBeApplied) throw new KvdError("outcome_unknown", cause);
     throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
   }
+
+  /**
+   * Sends a count or a search. Probes cannot tell a slow one from a dropped connection, so once an ordinary attempt
+   * would have timed out, a second request races the first.
+   */
+  async scan<T>(call: Call, scope: Scope): Promise<T> {
+    const done = new AbortController();
+    const ignoreCaller = onAbort(scope.signal, (reason) => done.abort(reason));
+    const run = () => {
+      const racing = new Scope(scope.leftMs, done.signal);
+      racing.outage = scope.outage;
+      return this.send<T>({ ...call, isBulk: true }, racing);
+    };
+
+    try {
+      return await Promise.race([run(), pause(ATTEMPT_TIMEOUT_MS, done.signal).then(run)]);
+    } finally {
+      ignoreCaller();
+      done.abort();
+    }
+  }
+}
+
+function waitingAttempt(call: Call, scope: Scope): Attempt {
+  const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
+  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+}
+
+/**
+ * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
+ * node may stay silent. A bulk request or an upload may also use all the time that is left, while its node is ready.
+ */
+function limitedAttempt(call: Call, leftMs: number, slowRounds: number): Attempt {
+  const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, MAX_REQUEST_MS);
+  const isUpload = (call.body?.length ?? 0) > UPLOAD_BYTES;
+  const patienceMs = call.isBulk || isUpload ? Math.min(leftMs, MAX_REQUEST_MS) : 0;
+
+  // A node's own default of 10 s, which includes reading the body, would end a longer attempt.
+  const isExtended = patienceMs > 0 || slowRounds > 0;
+  const timeout = isExtended ? formatMs(patienceMs || Math.min(silenceMs, leftMs)) : undefined;
+  return { ...call, params: { timeout, ...call.params }, silenceMs, patienceMs, isUpload };
 }

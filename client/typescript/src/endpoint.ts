@@ -1,12 +1,12 @@
 import * as http from "node:http";
 import * as https from "node:https";
-import { isRetryable, KvdError, NotSentError, responseError } from "./errors.js";
+import { AbandonedError, isRetryable, NetworkError, NotSentError, responseError } from "./errors.js";
+import { parseResponse, percentEncode } from "./keys.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { Params } from "./types.js";
 
 export const ATTEMPT_TIMEOUT_MS = 5_000;
 const PROBE_INTERVAL_MS = 2_000;
-const PROBE_TIMEOUT_MS = 3_000;
 
 export type Attempt = {
   method: string;
@@ -18,6 +18,10 @@ export type Attempt = {
   silenceMs?: number;
   /** How much longer it may stay silent, as long as it responds to probes. */
   patienceMs?: number;
+  /** The patience begins only once the node starts to read the body, which proves that the connection works. */
+  isUpload?: boolean;
+  /** Is called after each probe that finds the node ready. */
+  onReady?: () => void;
 };
 
 /**
@@ -35,6 +39,13 @@ export class Endpoint {
   constructor(url: string, headers: Record<string, string>, peers: () => Endpoint[], agent?: https.Agent) {
     this.#peers = peers;
     this.#url = new URL(url);
+    const { pathname, search, hash } = this.#url;
+    // Every route begins with /v1, so that path is harmless.
+    if (!/^(\/v1)?\/*$/.test(pathname) || search || hash) {
+      throw new TypeError(
+        `the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`,
+      );
+    }
     this.#headers = headers;
     this.#agent = agent;
   }
@@ -44,9 +55,9 @@ export class Endpoint {
     const response = await this.open(attempt, scope);
     const text = await readText(response);
     try {
-      return response.statusCode === 204 ? (undefined as T) : JSON.parse(text);
-    } catch (error) {
-      throw new KvdError("network", `the response is incomplete or not JSON: ${error}`, true);
+      return response.statusCode === 204 ? (undefined as T) : parseResponse<T>(text);
+    } catch {
+      throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
     }
   }
 
@@ -61,27 +72,32 @@ export class Endpoint {
     const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
       let isConnected = false;
       let received: http.IncomingMessage | undefined;
-      const fail = (error: NodeJS.ErrnoException) => {
+      const fail = (error: NodeJS.ErrnoException, Failure = NetworkError) => {
         const cause = `${this.#url.host}: ${error.message || error.code}`;
         // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
         const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
-        if (wasSent) reject(new KvdError("network", cause, true));
+        if (wasSent) reject(new Failure(cause));
         else reject(new NotSentError("unavailable", `cannot connect to ${cause}`, true));
       };
       const abandon = (why: string) => {
-        fail(new Error(why));
+        fail(new Error(why), AbandonedError);
         // The socket of a complete response is about to return to the pool.
         if (!received?.complete) request.destroy();
       };
       const timeOut = () => abandon("timed out");
 
       const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
+      const bePatient = () => {
+        request.setTimeout(Math.ceil(silenceMs + patienceMs));
+        request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+      };
       const onConnect = () => {
         isConnected = true;
         cancelConnectTimer();
-        request.setTimeout(Math.ceil(silenceMs + patienceMs), timeOut);
+        request.setTimeout(Math.ceil(silenceMs), timeOut);
+        if (attempt.isUpload) request.setHeader("Expect", "100-continue").once("continue", bePatient);
+        else if (patienceMs > 0) bePatient();
         request.end(body);
-        if (patienceMs > 0) request.once("close", this.#monitor(abandon));
       };
       request.on("socket", (socket) => {
         if (socket.connecting) socket.once(isTLS ? "secureConnect" : "connect", onConnect);
@@ -104,14 +120,14 @@ export class Endpoint {
     return response;
   }
 
-  /** Probes the node until the result is called, because a wait cannot tell a hung node from one without news. */
-  #monitor(onFailure: (why: string) => void): () => void {
+  /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
+  #monitor(silenceMs: number, onFailure: (why: string) => void, onReady?: () => void): () => void {
     const controller = new AbortController();
     const { signal } = controller;
     const probe = async () => {
       await pause(PROBE_INTERVAL_MS, signal);
       while (!signal.aborted) {
-        const why = await this.#reasonToLeave(signal);
+        const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
         if (why && !signal.aborted) return onFailure(why);
         await pause(PROBE_INTERVAL_MS, signal);
       }
@@ -120,25 +136,30 @@ export class Endpoint {
     return () => controller.abort();
   }
 
-  async #reasonToLeave(signal: AbortSignal): Promise<string | undefined> {
-    const error = await this.#requireReady(signal).catch((error: unknown) => error);
-    if (!isRetryable(error)) return undefined; // a proxy may deny the path, which says nothing about the node
+  async #reasonToLeave(timeoutMs: number, signal: AbortSignal, onReady?: () => void): Promise<string | undefined> {
+    const error = await this.#requireReady(timeoutMs, signal).catch((error: unknown) => error);
+    // A proxy may deny the path, which says nothing against the node.
+    if (!isRetryable(error)) {
+      onReady?.();
+      return undefined;
+    }
     const why = `the node is not ready (${error.message})`;
-    if (error.reason === "network" || error instanceof NotSentError) return why;
+    if (error instanceof NetworkError || error instanceof NotSentError) return why;
 
     // One shard without a leader makes all nodes unready, although they still serve the other shards.
-    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+    const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
     return anotherIsReady.then(() => why).catch(() => undefined);
   }
 
-  async #requireReady(signal: AbortSignal): Promise<void> {
-    await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
+  async #requireReady(timeoutMs: number, signal: AbortSignal): Promise<void> {
+    const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
+    await readText(await this.open(probe, new Scope(timeoutMs, signal)));
   }
 }
 
 function requestTarget({ route, params = {} }: Attempt): string {
   const pairs = Object.entries(params).flatMap(([name, values]) =>
-    [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`),
+    [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${percentEncode(String(value))}`),
   );
   return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
 }
@@ -148,7 +169,7 @@ export async function* chunks(response: http.IncomingMessage): AsyncGenerator<st
   try {
     yield* response.setEncoding("utf8");
   } catch (error) {
-    throw new KvdError("network", `the response is incomplete: ${error}`, true);
+    throw new NetworkError(`the response is incomplete: ${error}`);
   }
 }
 

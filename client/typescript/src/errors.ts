@@ -20,6 +20,16 @@ export class KvdError extends Error {
 /** An attempt that failed before a node could read the request. */
 export class NotSentError extends KvdError {}
 
+/** An attempt that has no complete response. */
+export class NetworkError extends KvdError {
+  constructor(message: string) {
+    super("network", message, true);
+  }
+}
+
+/** An attempt that the client has given up on. */
+export class AbandonedError extends NetworkError {}
+
 /** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
 export class InconclusiveError extends KvdError {}
 

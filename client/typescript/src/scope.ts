@@ -3,6 +3,7 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { invalid } from "./arguments.js";
+import type { OutageReporter } from "./outage.js";
 
 const MAX_TIMER_MS = 2 ** 31 - 1; // a longer timer fires immediately
 
@@ -15,6 +16,8 @@ export class Scope {
   wasSent = false;
   /** Whether to keep trying while no node accepts connections. */
   outlastsOutages = false;
+  /** Is set for waits, whose caller would otherwise not learn of an outage. */
+  outage?: OutageReporter;
 
   constructor(timeoutMs: number, signal?: AbortSignal, waitMs = 0) {
     if (signal !== undefined && !(signal instanceof AbortSignal)) throw invalid("signal", signal, "an AbortSignal");

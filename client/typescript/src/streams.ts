@@ -3,9 +3,10 @@
 import { toMs } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { chunks } from "./endpoint.js";
-import { isRetryable, NotSentError } from "./errors.js";
+import { isRetryable, type KvdError, NetworkError, NotSentError } from "./errors.js";
+import { parseResponse } from "./keys.js";
 import { onAbort, Scope } from "./scope.js";
-import type { CallOptions, Change, LockState, Params, Ticket } from "./types.js";
+import type { CallOptions, Change, LockState, Params, Revision, Ticket } from "./types.js";
 
 /** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
 export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => AsyncGenerator<T>): AsyncGenerator<T> {
@@ -35,10 +36,13 @@ export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => A
   return generator;
 }
 
-export async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
+export async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
   const attempt = { method: "GET", route: "/v1/watch", params };
+  const outage = cluster.newOutageReporter();
   let node = cluster.current;
   for (let attempts = 1; !scope.isOver; attempts++) {
+    let wasServed = false;
+    let failure: KvdError = new NetworkError("the node has ended the watch");
     try {
       // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
       const response = await node.open(attempt, scope);
@@ -48,20 +52,29 @@ export async function* streamChanges(cluster: Cluster, params: Params, scope: Sc
       const pending: Change[] = [];
       for await (const { id, event, data } of serverSentEvents(chunks(response))) {
         if (event === "error") break; // a permanent one recurs as a status
-        if (event === "put" || event === "delete") pending.push(JSON.parse(data));
-        if (id) {
-          attempt.params = { ...params, initial: undefined, revision: Number(id) + 1 };
-          yield* pending.splice(0);
-        }
+        if (event === "put" || event === "delete") pending.push(parseResponse(data));
+        if (!id) continue;
+
+        const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+        attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+        wasServed = true;
+        if (group.initial || group.changes.length > 0) yield group;
       }
     } catch (error) {
       if (!isRetryable(error)) throw error;
       scope.wasSent ||= !(error instanceof NotSentError);
       if (!scope.wasSent && attempts === cluster.endpoints.length) throw error;
+      failure = error;
     }
+
+    if (!scope.isOver) outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
     node = cluster.failOver(node);
     await scope.backOff(1);
   }
+}
+
+export async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
+  for await (const { changes } of streamRevisions(cluster, params, scope)) yield* changes;
 }
 
 type ServerSentEvent = { id?: string; event: string; data: string };
@@ -86,6 +99,7 @@ export async function* streamLeaders(
   route: string,
   scope: Scope,
 ): AsyncGenerator<Ticket | undefined> {
+  scope.outage = cluster.newOutageReporter();
   let holder: number | undefined;
   for (;;) {
     const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };

@@ -1,18 +1,33 @@
-import { isUtf8 } from "node:buffer";
-import { checkFunction, encodeTxn, formatMs, toBuffer, toName, toParams, toRoute } from "./arguments.js";
-import type { Cluster } from "./cluster.js";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import {
+  checkFunction,
+  encodeTxn,
+  formatMs,
+  rangeParams,
+  rejectExtraOptions,
+  toBuffer,
+  toKey,
+  toName,
+  toParams,
+  toRoute,
+  toTxParams,
+} from "./arguments.js";
+import { type Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { hasReason, isRetryable, KvdError } from "./errors.js";
-import { readKey, readRange } from "./reads.js";
+import { readKey } from "./reads.js";
 import type { Scope } from "./scope.js";
+import { ownKeyValue, readMerged } from "./txrange.js";
 import type {
   Compare,
   Delivery,
   Expiry,
   FenceOptions,
+  KeyRange,
   KeyValue,
   Message,
   Op,
   Transaction,
+  TxListOptions,
   TxnResult,
   Value,
 } from "./types.js";
@@ -32,37 +47,63 @@ class TransactionRun implements Transaction {
   /** A delete is undefined. */
   readonly #writes = new Map<string, BufferedPut | undefined>();
   readonly #queueOps: Op[] = [];
+  #pendingReads = 0;
   #hasEnded = false;
+  #wasUsedLate = false;
 
   constructor(cluster: Cluster, scope: Scope) {
     this.#cluster = cluster;
     this.#scope = scope;
   }
 
-  async get(name: string): Promise<KeyValue | undefined> {
-    const key = this.#check("the key", name);
-    if (this.#writes.has(key)) return this.#written(key);
-    if (!this.#reads.has(key)) this.#reads.set(key, this.#read(key));
+  /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
+  async run<T>(fn: TransactionBody<T>): Promise<T> {
+    let result: T;
+    try {
+      result = await fn(this);
+    } finally {
+      this.#hasEnded = true;
+    }
+
+    // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
+    const hasPendingReads = this.#pendingReads > 0;
+    await nextTurn();
+    if (hasPendingReads || this.#wasUsedLate) {
+      throw new TypeError(
+        "the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback",
+      );
+    }
+    return result;
+  }
+
+  async get(name: string, ...extra: never[]): Promise<KeyValue | undefined> {
+    this.#requireActive();
+    rejectExtraOptions("tx.get", extra);
+    const key = toKey("the key", name);
+    if (this.#writes.has(key)) {
+      const put = this.#writes.get(key);
+      return put && ownKeyValue(key, put.value);
+    }
+    if (!this.#reads.has(key)) this.#reads.set(key, this.#track(this.#read(key)));
     return this.#reads.get(key);
   }
 
-  async list(name: string): Promise<KeyValue[]> {
-    const prefix = this.#check("the prefix", name);
-    const { kvs, revision } = await readRange(this.#cluster, { prefix }, this.#scope);
-    this.compares.push({ prefix, none_newer: revision, count: kvs.length });
+  async list(range: KeyRange, options: TxListOptions = {}): Promise<KeyValue[]> {
+    this.#requireActive();
+    const params = toTxParams(options, "limit", "reverse", "keysOnly");
+    const bounds = rangeParams(range);
+    // The bounds become part of a comparison, in which they must be UTF-8.
+    for (const [name, bound] of Object.entries(bounds)) toName(name, bound);
 
-    const own = [...this.#writes.keys()].filter((key) => key.startsWith(prefix));
-    const merged = [
-      ...kvs.filter(({ key }) => !this.#writes.has(key)),
-      ...own.flatMap((key) => this.#written(key) ?? []),
-    ];
-    const keyBytes = (kv: KeyValue) => (kv.key_base64 ? Buffer.from(kv.key_base64, "base64") : Buffer.from(kv.key));
-    return merged.sort((a, b) => keyBytes(a).compare(keyBytes(b)));
+    const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, this.#writes, this.#scope));
+    this.compares.push(compare);
+    return kvs;
   }
 
   put(name: string, value: Value, options: Expiry = {}): void {
-    const key = this.#check("the key", name);
-    if (Object.values(toParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
+    this.#requireActive();
+    const key = toKey("the key", name);
+    if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
       throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
     }
     // Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
@@ -70,26 +111,27 @@ class TransactionRun implements Transaction {
     this.#writes.set(key, { ...expiry, value: toBuffer(value) });
   }
 
-  delete(key: string): void {
-    this.#writes.set(this.#check("the key", key), undefined);
+  delete(key: string, ...extra: never[]): void {
+    this.#requireActive();
+    rejectExtraOptions("tx.delete", extra);
+    this.#writes.set(toKey("the key", key), undefined);
   }
 
   push(queue: string, value: Value, options: Delivery = {}): void {
-    const delivery = toParams(options, "priority", "delay");
-    this.#queueOps.push({ push: { queue: this.#check("the queue", queue), value: toBuffer(value), ...delivery } });
+    this.#requireActive();
+    const delivery = toTxParams(options, "priority", "delay");
+    this.#queueOps.push({ push: { queue: toName("the queue", queue), value: toBuffer(value), ...delivery } });
   }
 
-  ack(queue: string, message: Message): void {
+  ack(queue: string, message: Message, ...extra: never[]): void {
+    this.#requireActive();
+    rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
-    this.#queueOps.push({
-      ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
-    });
+    this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
     this.acks.push({ queue, message });
   }
 
-  /** Returns the writes. */
-  end(): Op[] {
-    this.#hasEnded = true;
+  get ops(): Op[] {
     const writes = [...this.#writes].map(([key, put]): Op => {
       if (!put) return { delete: { key } };
       return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
@@ -97,22 +139,25 @@ class TransactionRun implements Transaction {
     return [...writes, ...this.#queueOps];
   }
 
-  #check(what: string, name: string): string {
-    if (this.#hasEnded) throw new TypeError("the transaction has ended: await all of its work within its function");
-    return toName(what, name);
+  #requireActive(): void {
+    if (!this.#hasEnded) return;
+    this.#wasUsedLate = true;
+    throw new TypeError("the transaction has ended: await all of its work within its function");
+  }
+
+  async #track<T>(read: Promise<T>): Promise<T> {
+    this.#pendingReads++;
+    try {
+      return await read;
+    } finally {
+      this.#pendingReads--;
+    }
   }
 
   async #read(key: string): Promise<KeyValue | undefined> {
     const kv = await readKey(this.#cluster, { key }, this.#scope);
     this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
     return kv;
-  }
-
-  #written(key: string): KeyValue | undefined {
-    const value = this.#writes.get(key)?.value;
-    if (!value) return undefined;
-    const text = isUtf8(value) ? value.toString() : undefined;
-    return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
   }
 }
 
@@ -127,12 +172,11 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
   for (let conflicts = 0; ; conflicts++) {
     const started = performance.now();
     const tx = new TransactionRun(cluster, scope);
-    const result = (async () => fn(tx))();
+    const result = tx.run(fn);
     const [{ status }] = await Promise.allSettled([result]);
 
     // An exception may stem from reads that never held together, so it counts only if they are still current.
-    const writes = tx.end();
-    const ops = status === "fulfilled" ? writes : [];
+    const ops = status === "fulfilled" ? tx.ops : [];
     const acks = status === "fulfilled" ? tx.acks : [];
     if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
       // If this fails, the latch expires.
@@ -172,9 +216,12 @@ function conflictError(conflicts: number): KvdError {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster: Cluster, body: Buffer, tookMs: number, scope: Scope): Promise<string | undefined> {
   const node = cluster.current;
-  const params = { expected: formatMs(tookMs) };
+  // A new request would lose its place, so this one lasts as long as the call may, unless the node hangs.
+  const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+  const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs) };
+  const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
   try {
-    return (await node.send<{ latch: string }>({ method: "POST", route: "/v1/latches", params, body }, scope)).latch;
+    return (await node.send<{ latch: string }>(attempt, scope)).latch;
   } catch (error) {
     if (isRetryable(error)) cluster.failOver(node);
     return undefined;

@@ -1,5 +1,7 @@
 // Results are the JSON objects of the HTTP API, so their fields are in snake case. Options are in camel case.
 
+import type { KvdError } from "./errors.js";
+
 /** A number of seconds, or text such as "500ms", "1m30s" or "7d". */
 export type Duration = number | string;
 /** A string is stored as UTF-8. */
@@ -15,6 +17,8 @@ export type ClientOptions = {
   timeout?: Duration;
   /** If false, the client starts at the first endpoint instead of a random one. */
   randomize?: boolean;
+  /** Is told when a watch or a wait reaches no node, once per outage and cause. The default prints the message. */
+  onOutage?: (error: KvdError) => void;
 };
 export type CallOptions = {
   /** Limits the call with all its retries, in addition to any `wait`. The default is 45 s, or 10 s with a wait. */
@@ -25,8 +29,9 @@ export type CallOptions = {
 
 /** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
 export type KeyValue = {
+  /** Each byte that is not UTF-8 is a lone surrogate. The client accepts such a string as a key. */
   key: string;
-  /** Replaces `key` if that is not UTF-8. */
+  /** Is present only if the key is not UTF-8. */
   key_base64?: string;
   text?: string;
   value_base64?: string;
@@ -39,6 +44,8 @@ export type KeyValue = {
   staleness_ms?: number;
 };
 export type Change = KeyValue & { type: "put" | "delete"; prev?: KeyValue; initial?: boolean; expired?: boolean };
+/** All changes of one revision, or with `initial`, all keys that existed at that revision. */
+export type Revision = { revision: number; changes: Change[]; initial: boolean };
 /** Pass `revision` to `watch` to get every later change. */
 export type Listing = { kvs: KeyValue[]; revision: number; next_token?: string; staleness_ms?: number };
 export type KeyHistory = { versions: (Change & { time: string })[]; more: boolean };
@@ -141,10 +148,11 @@ export type TxnResult = {
     error?: string;
   }[];
 };
+export type TxListOptions = { limit?: number; reverse?: boolean; keysOnly?: boolean };
 /** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
 export type Transaction = {
   get(key: string): Promise<KeyValue | undefined>;
-  list(prefix: string): Promise<KeyValue[]>;
+  list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
   put(key: string, value: Value, options?: Expiry): void;
   delete(key: string): void;
   push(queue: string, value: Value, options?: Delivery): void;

@@ -6,6 +6,7 @@ import { hostname } from "node:os";
 import { toCount, toParams, toRoute } from "./arguments.js";
 import type { Call, Cluster } from "./cluster.js";
 import { hasReason } from "./errors.js";
+import type { OutageReporter } from "./outage.js";
 import { Scope } from "./scope.js";
 import type { Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
 
@@ -45,10 +46,21 @@ export async function acquireLock(cluster: Cluster, name: string, options: LockO
   }
 }
 
-export async function popMessage(cluster: Cluster, queue: string, options: PopOptions): Promise<Message | undefined> {
+/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
+export async function popMessage(
+  cluster: Cluster,
+  queue: string,
+  options: PopOptions,
+  outage?: OutageReporter,
+): Promise<Message | undefined> {
   const params = toParams(options, "wait", "visibility", "maxAttempts");
   const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
   const scope = cluster.scope(options, options.wait);
+  if (outage) {
+    scope.outage = outage;
+    scope.outlastsOutages = true;
+  }
+
   const release = (message: Message) => messageCall(queue, message, "release");
   for (;;) {
     const message = await waitOnce<Message | undefined>(cluster, call, scope, release);

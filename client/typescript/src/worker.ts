@@ -2,6 +2,7 @@ import { checkFunction, checkOptions, formatMs, invalid, toMs } from "./argument
 import { Claim } from "./claim.js";
 import type { Cluster } from "./cluster.js";
 import { hasReason, KvdError } from "./errors.js";
+import type { OutageReporter } from "./outage.js";
 import { onAbort, pause } from "./scope.js";
 import type { Job, Message, Params, WorkOptions } from "./types.js";
 import { messageCall, popMessage } from "./waits.js";
@@ -28,6 +29,7 @@ export class QueueWorker {
   readonly #backoffMs: number;
   readonly #maxBackoffMs: number;
   readonly #onError: NonNullable<WorkOptions["onError"]>;
+  readonly #outage: OutageReporter;
 
   constructor(cluster: Cluster, queue: string, handler: (job: Job) => unknown, options: WorkOptions) {
     checkFunction("the handler", handler);
@@ -41,6 +43,7 @@ export class QueueWorker {
     this.#backoffMs = toMs("backoff", options.backoff ?? 1);
     this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
     this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
+    this.#outage = cluster.newOutageReporter(this.#onError);
 
     checkFunction("onError", this.#onError);
     if (this.#visibilityMs < 1000) throw invalid("visibility", options.visibility, "at least 1 second");
@@ -57,16 +60,17 @@ export class QueueWorker {
 
   async #pop(): Promise<Message | undefined> {
     try {
-      return await popMessage(this.#cluster, this.#queue, {
+      const options = {
         wait: Infinity,
         visibility: this.#visibilityMs / 1000,
         maxAttempts: this.#maxAttempts,
         signal: this.#stop,
-      });
+      };
+      return await popMessage(this.#cluster, this.#queue, options, this.#outage);
     } catch (error) {
       if (this.#stop?.aborted) return undefined;
       if (!hasReason(error, ...TRANSIENT_REASONS)) throw error;
-      this.#onError(error);
+      this.#outage.report(error as KvdError);
       await pause(POP_RETRY_MS, this.#stop);
       return undefined;
     }

@@ -1,10 +1,8 @@
 // Tests the installed client and the recipes against the nodes in ENDPOINTS. The tests mostly wait, so they overlap.
 
 import assert from "node:assert/strict";
-import { getEventListeners, once } from "node:events";
-import { createServer, request } from "node:http";
-import type { AddressInfo } from "node:net";
-import { describe, type TestContext, test } from "node:test";
+import { getEventListeners } from "node:events";
+import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { bytes, Client, type Job, type Message } from "kvd";
 import { watchConfig } from "../recipes/config.js";
@@ -13,46 +11,9 @@ import { campaign } from "../recipes/leader.js";
 import { countRequest } from "../recipes/ratelimit.js";
 import { createSession, loadSession, saveSession } from "../recipes/sessions.js";
 import { transfer } from "../recipes/transfer.js";
+import { aborts, client, fails, startProxy, text, until } from "./helpers.js";
 
-const ENDPOINTS = process.env.ENDPOINTS?.split(",") ?? assert.fail("ENDPOINTS is not set");
 const BINARY = Buffer.from([0, 0xff, 0x80]);
-const client = new Client(ENDPOINTS);
-
-/** Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. */
-async function startProxy(t: TestContext) {
-  const state = { hangs: false, readiness: 0, requests: [] as URL[], errors: [] as string[] };
-  const server = createServer((req, res) => {
-    const url = new URL(req.url ?? "", ENDPOINTS[0]);
-    state.requests.push(url);
-    if (url.pathname === "/readyz" && state.readiness) return void res.writeHead(state.readiness).end();
-    const reason = url.pathname !== "/readyz" && state.errors.shift();
-    if (reason) return void res.writeHead(409).end(JSON.stringify({ error: { reason } }));
-
-    const upstream = request(url, { method: req.method, headers: req.headers, agent: false }, (response) => {
-      res.writeHead(response.statusCode ?? 500);
-      response.on("data", (data) => state.hangs || res.write(data)).on("end", () => state.hangs || res.end());
-    });
-    req.pipe(upstream.on("error", () => res.destroy()));
-    res.on("close", () => upstream.destroy());
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  const close = () => server.close().closeAllConnections();
-  t.after(close);
-
-  const { port } = server.address() as AddressInfo;
-  const url = `http://127.0.0.1:${port}`;
-  /** Returns a client that starts at the proxy, and can fail over. */
-  const first = () => new Client([url, ...ENDPOINTS], { randomize: false });
-  return Object.assign(state, { url, close, first, only: new Client([url]) });
-}
-
-async function until(condition: () => unknown): Promise<void> {
-  while (!(await condition())) await sleep(100);
-}
-
-const fails = (result: Promise<unknown>, reason: string) => assert.rejects(result, { reason });
-const aborts = (result: Promise<unknown>) => assert.rejects(result, { name: "AbortError" });
-const text = async (key: string) => (await client.get(key))?.text;
 const ttlMs = async (key: string) => (await client.get(key))?.ttl_ms;
 const tickets = async (lock: string) => (await client.lockState(lock)).queue;
 const pop = async (queue: string) => (await client.pop(queue, { wait: 60, visibility: "1h" })) as Message;
@@ -109,8 +70,6 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     proxy.errors.push("not_held", "locked", "lease_not_found", "request_expired");
     await proxy.only.lock(t.name, { ttl: "1h", wait: "1d" });
     await fails(proxy.only.lock(t.name, { wait: "100ms", timeout: 60 }), "locked");
-    proxy.errors.push("attempt_void");
-    assert.equal(await proxy.only.pop(t.name), undefined);
   });
 
   test("a wait leaves an unready node only for a ready one", async (t) => {
@@ -390,9 +349,13 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     const down = await startProxy(t);
     down.close();
     const stop = new AbortController();
-    let errors = 0;
-    await down.only.work(t.name, () => {}, { signal: stop.signal, onError: () => ++errors === 2 && stop.abort() });
-    assert.equal(errors, 2);
+    const errors: unknown[] = [];
+    const worker = down.only.work(t.name, () => {}, { signal: stop.signal, onError: (error) => errors.push(error) });
+    await until(() => errors.length > 0);
+    assert.equal(await Promise.race([worker, sleep(2500, "running")]), "running");
+    stop.abort();
+    await worker;
+    assert.equal(errors.length, 1);
   });
 
   test("a transaction sees its writes, and repeats after stale reads", async ({ name }) => {

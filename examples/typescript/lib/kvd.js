@@ -1,13 +1,13 @@
 // Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
 
+import { isUtf8 } from "node:buffer";
 import { inspect, types } from "node:util";
 import { setMaxListeners } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setTimeout as sleep, setImmediate as nextTurn } from "node:timers/promises";
 import * as http from "node:http";
 import * as https from "node:https";
 import { randomInt, randomUUID } from "node:crypto";
 import { hostname } from "node:os";
-import { isUtf8 } from "node:buffer";
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
  * "answer_lost", it was.
@@ -27,6 +27,15 @@ export class KvdError extends Error {
 }
 /** An attempt that failed before a node could read the request. */
 class NotSentError extends KvdError {
+}
+/** An attempt that has no complete response. */
+class NetworkError extends KvdError {
+    constructor(message) {
+        super("network", message, true);
+    }
+}
+/** An attempt that the client has given up on. */
+class AbandonedError extends NetworkError {
 }
 /** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
 class InconclusiveError extends KvdError {
@@ -59,6 +68,44 @@ function responseError(status, body) {
     if (reason === "http" || [401, 403, 500].includes(status))
         return new InconclusiveError(reason, message);
     return new KvdError(reason, message, false, revision);
+}
+// Keys are bytes, and other APIs can write keys that are not UTF-8. In the string of such a key, each invalid byte is a
+// lone surrogate from U+DC80 to U+DCFF, as in Python's surrogateescape.
+const ESCAPE_BASE = 0xdc00;
+function isWellFormed(text) {
+    return !/\p{Surrogate}/u.test(text);
+}
+function keyBytes(key) {
+    if (isWellFormed(key))
+        return Buffer.from(key);
+    const encode = (char) => isWellFormed(char) ? Buffer.from(char) : Buffer.of(char.charCodeAt(0) - ESCAPE_BASE);
+    return Buffer.concat([...key].map(encode));
+}
+function keyText(key) {
+    let text = "";
+    for (let start = 0; start < key.length;) {
+        const char = [1, 2, 3, 4].map((length) => key.subarray(start, start + length)).find((part) => isUtf8(part));
+        text += char?.toString() ?? String.fromCharCode(ESCAPE_BASE + key.readUInt8(start));
+        start += char?.length ?? 1;
+    }
+    return text;
+}
+/** Orders keys by their bytes, as kvd does. JavaScript orders strings by UTF-16 code units. */
+function compareKeys(a, b) {
+    return keyBytes(a).compare(keyBytes(b));
+}
+function percentEncode(text) {
+    return isWellFormed(text) ? encodeURIComponent(text) : keyBytes(text).toString("hex").replace(/../g, "%$&");
+}
+/** Parses a response, and adds `key` wherever it has only `key_base64`. */
+function parseResponse(json) {
+    if (!json.includes('"key_base64"'))
+        return JSON.parse(json);
+    return JSON.parse(json, (_, field) => {
+        if (field?.key_base64)
+            field.key ??= keyText(Buffer.from(field.key_base64, "base64"));
+        return field;
+    });
 }
 // Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
 const UNIT_MS = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
@@ -98,9 +145,14 @@ function toName(name, value) {
         return String(value);
     if (typeof value !== "string")
         throw invalid(name, value, "a string");
-    if (/\p{Surrogate}/u.test(value))
+    if (!isWellFormed(value))
         throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
     return value;
+}
+/** Like toName, but also accepts the string of a key that is not UTF-8. */
+function toKey(name, value) {
+    const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
+    return isEscaped ? value : toName(name, value);
 }
 function toCount(name, value) {
     const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value;
@@ -172,9 +224,25 @@ function checkOptions(options, allowed) {
             throw new TypeError(`unknown option ${inspect(name)}: use ${allowed.join(", ")}`);
     }
 }
+/** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
+function rejectExtraOptions(method, extra) {
+    const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+    if (!options)
+        return;
+    const name = inspect(Object.keys(options)[0]);
+    throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);
+}
 /** Checks the options of a call, and returns those that are query parameters. */
 function toParams(options, ...allowed) {
     checkOptions(options, [...allowed, "timeout", "signal"]);
+    return convertOptions(options, allowed);
+}
+/** Like toParams, for a method of a transaction, which has no timeout or signal of its own. */
+function toTxParams(options, ...allowed) {
+    checkOptions(options, allowed);
+    return convertOptions(options, allowed);
+}
+function convertOptions(options, allowed) {
     const params = {};
     for (const name of allowed) {
         const parameter = PARAMETERS[name];
@@ -189,9 +257,9 @@ function toOptions(argument, name) {
 }
 function rangeParams(range, allowed = ["start", "end"]) {
     if (typeof range !== "object")
-        return { prefix: toName("the prefix", range) };
+        return { prefix: toKey("the prefix", range) };
     checkOptions(range, allowed);
-    return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toName(name, value)]));
+    return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
 }
 function conditionHeaders({ ifRevision, ifExists = false }) {
     if (ifRevision === undefined)
@@ -202,11 +270,11 @@ function conditionHeaders({ ifRevision, ifExists = false }) {
 }
 function toRoute(...segments) {
     const escaped = segments.map((segment) => {
-        const name = toName("a name or ID", segment);
+        const name = (segments[0] === "history" ? toKey : toName)("a name or ID", segment);
         if (name === "")
             throw invalid("a name or ID", name, "non-empty");
         // Unescaped, "." and ".." would be relative paths.
-        return name === "." || name === ".." ? "%2E".repeat(name.length) : encodeURIComponent(name);
+        return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
     });
     return `/v1/${escaped.join("/")}`;
 }
@@ -227,9 +295,68 @@ function encodeTxnField(name, field) {
         throw invalid(name, field, "a string");
     if (typeof field === "number")
         return toCount(name, field);
-    if (typeof field !== "object" || field === null || !("value" in field))
+    if (typeof field !== "object" || field === null || Array.isArray(field))
         return field;
-    return { ...field, value: undefined, value_base64: toBuffer(field.value).toString("base64") };
+    const encoded = { ...field };
+    if ("value" in field) {
+        encoded.value = undefined;
+        encoded.value_base64 = toBuffer(field.value).toString("base64");
+    }
+    if (typeof encoded.key === "string" && !isWellFormed(encoded.key)) {
+        encoded.key_base64 = keyBytes(toKey("key", encoded.key)).toString("base64");
+        encoded.key = undefined;
+    }
+    return encoded;
+}
+/** Tells the application that a wait reaches no node, once per outage and cause. */
+class OutageReporter {
+    #onOutage;
+    #nodeCount;
+    /** The failures since the last complete round over the nodes. */
+    #round = [];
+    #reported = new Set();
+    constructor(nodeCount, onOutage) {
+        this.#nodeCount = nodeCount;
+        this.#onOutage = onOutage;
+    }
+    /** Ends the outage, so that the next one is reported again. */
+    reset() {
+        this.#round.length = 0;
+        this.#reported.clear();
+    }
+    /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */
+    recordFailure(error, wasServed, hint = "") {
+        if (wasServed) {
+            // A ready node may keep failing slowly in the same way, which is not a new outage.
+            const isRepeated = this.#reported.has(causeOf(error));
+            this.reset();
+            // Proxies and restarts routinely cut long waits.
+            if (error instanceof NetworkError)
+                return;
+            if (isRepeated)
+                this.#reported.add(causeOf(error));
+        }
+        this.#round.push(error);
+        if (this.#round.length < this.#nodeCount)
+            return;
+        const errors = this.#round.splice(0);
+        const causes = new Set(errors.map(({ message }) => message.replace(/^unavailable: /, "")));
+        const summary = `no node is available, still retrying: ${[...causes].join("; ")}${hint}`;
+        this.report(new KvdError("unavailable", summary, true), errors);
+    }
+    /** Reports an error, unless all of its causes have been reported during this outage. */
+    report(error, causes = [error]) {
+        const known = this.#reported.size;
+        for (const cause of causes)
+            this.#reported.add(causeOf(cause));
+        if (this.#reported.size > known)
+            this.#onOutage(error);
+    }
+}
+/** Leaves out what varies between attempts: the details of a response, and numbers such as ports. */
+function causeOf(error) {
+    const isResponse = !(error instanceof NetworkError || error instanceof NotSentError);
+    return isResponse ? error.reason : error.message.replace(/\d+/g, "");
 }
 // Deadlines and cancellation. All times are in milliseconds, on the clock of performance.now.
 const MAX_TIMER_MS = 2 ** 31 - 1; // a longer timer fires immediately
@@ -242,6 +369,8 @@ class Scope {
     wasSent = false;
     /** Whether to keep trying while no node accepts connections. */
     outlastsOutages = false;
+    /** Is set for waits, whose caller would otherwise not learn of an outage. */
+    outage;
     constructor(timeoutMs, signal, waitMs = 0) {
         if (signal !== undefined && !(signal instanceof AbortSignal))
             throw invalid("signal", signal, "an AbortSignal");
@@ -292,7 +421,6 @@ function onAbort(signal, action) {
 }
 const ATTEMPT_TIMEOUT_MS = 5_000;
 const PROBE_INTERVAL_MS = 2_000;
-const PROBE_TIMEOUT_MS = 3_000;
 /**
  * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
  * names "." and ".." in a path even if they are escaped.
@@ -307,6 +435,11 @@ class Endpoint {
     constructor(url, headers, peers, agent) {
         this.#peers = peers;
         this.#url = new URL(url);
+        const { pathname, search, hash } = this.#url;
+        // Every route begins with /v1, so that path is harmless.
+        if (!/^(\/v1)?\/*$/.test(pathname) || search || hash) {
+            throw new TypeError(`the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`);
+        }
         this.#headers = headers;
         this.#agent = agent;
     }
@@ -315,10 +448,10 @@ class Endpoint {
         const response = await this.open(attempt, scope);
         const text = await readText(response);
         try {
-            return response.statusCode === 204 ? undefined : JSON.parse(text);
+            return response.statusCode === 204 ? undefined : parseResponse(text);
         }
-        catch (error) {
-            throw new KvdError("network", `the response is incomplete or not JSON: ${error}`, true);
+        catch {
+            throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
         }
     }
     /** The scope also limits reading the response. Its end looks like a network error. */
@@ -331,30 +464,36 @@ class Endpoint {
         const response = await new Promise((resolve, reject) => {
             let isConnected = false;
             let received;
-            const fail = (error) => {
+            const fail = (error, Failure = NetworkError) => {
                 const cause = `${this.#url.host}: ${error.message || error.code}`;
                 // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
                 const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
                 if (wasSent)
-                    reject(new KvdError("network", cause, true));
+                    reject(new Failure(cause));
                 else
                     reject(new NotSentError("unavailable", `cannot connect to ${cause}`, true));
             };
             const abandon = (why) => {
-                fail(new Error(why));
+                fail(new Error(why), AbandonedError);
                 // The socket of a complete response is about to return to the pool.
                 if (!received?.complete)
                     request.destroy();
             };
             const timeOut = () => abandon("timed out");
             const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
+            const bePatient = () => {
+                request.setTimeout(Math.ceil(silenceMs + patienceMs));
+                request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+            };
             const onConnect = () => {
                 isConnected = true;
                 cancelConnectTimer();
-                request.setTimeout(Math.ceil(silenceMs + patienceMs), timeOut);
+                request.setTimeout(Math.ceil(silenceMs), timeOut);
+                if (attempt.isUpload)
+                    request.setHeader("Expect", "100-continue").once("continue", bePatient);
+                else if (patienceMs > 0)
+                    bePatient();
                 request.end(body);
-                if (patienceMs > 0)
-                    request.once("close", this.#monitor(abandon));
             };
             request.on("socket", (socket) => {
                 if (socket.connecting)
@@ -377,14 +516,14 @@ class Endpoint {
             throw responseError(status, await readText(response));
         return response;
     }
-    /** Probes the node until the result is called, because a wait cannot tell a hung node from one without news. */
-    #monitor(onFailure) {
+    /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
+    #monitor(silenceMs, onFailure, onReady) {
         const controller = new AbortController();
         const { signal } = controller;
         const probe = async () => {
             await pause(PROBE_INTERVAL_MS, signal);
             while (!signal.aborted) {
-                const why = await this.#reasonToLeave(signal);
+                const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
                 if (why && !signal.aborted)
                     return onFailure(why);
                 await pause(PROBE_INTERVAL_MS, signal);
@@ -393,23 +532,27 @@ class Endpoint {
         void probe();
         return () => controller.abort();
     }
-    async #reasonToLeave(signal) {
-        const error = await this.#requireReady(signal).catch((error) => error);
-        if (!isRetryable(error))
-            return undefined; // a proxy may deny the path, which says nothing about the node
+    async #reasonToLeave(timeoutMs, signal, onReady) {
+        const error = await this.#requireReady(timeoutMs, signal).catch((error) => error);
+        // A proxy may deny the path, which says nothing against the node.
+        if (!isRetryable(error)) {
+            onReady?.();
+            return undefined;
+        }
         const why = `the node is not ready (${error.message})`;
-        if (error.reason === "network" || error instanceof NotSentError)
+        if (error instanceof NetworkError || error instanceof NotSentError)
             return why;
         // One shard without a leader makes all nodes unready, although they still serve the other shards.
-        const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(signal)));
+        const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
         return anotherIsReady.then(() => why).catch(() => undefined);
     }
-    async #requireReady(signal) {
-        await readText(await this.open({ method: "GET", route: "/readyz" }, new Scope(PROBE_TIMEOUT_MS, signal)));
+    async #requireReady(timeoutMs, signal) {
+        const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
+        await readText(await this.open(probe, new Scope(timeoutMs, signal)));
     }
 }
 function requestTarget({ route, params = {} }) {
-    const pairs = Object.entries(params).flatMap(([name, values]) => [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`));
+    const pairs = Object.entries(params).flatMap(([name, values]) => [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${percentEncode(String(value))}`));
     return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
 }
 /** The connection is reused only if the caller reads all chunks, and is closed otherwise. */
@@ -418,7 +561,7 @@ async function* chunks(response) {
         yield* response.setEncoding("utf8");
     }
     catch (error) {
-        throw new KvdError("network", `the response is incomplete: ${error}`, true);
+        throw new NetworkError(`the response is incomplete: ${error}`);
     }
 }
 async function readText(response) {
@@ -430,14 +573,16 @@ async function readText(response) {
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 /** Chooses a node for each request, and retries on the others. */
 class Cluster {
     endpoints;
     #current;
     #timeoutMs;
+    #onOutage;
     constructor(urls, options) {
-        checkOptions(options, ["token", "tls", "timeout", "randomize"]);
+        checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
         const { token, tls, timeout, randomize = true } = options;
         if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
             throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
@@ -455,6 +600,14 @@ class Cluster {
         this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
         this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0];
         this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
+        this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
+        checkFunction("onOutage", this.#onOutage);
+    }
+    /** Returns advice to append to the error of a request that was sent, or else "". */
+    get portHint() {
+        if (this.endpoints.some((endpoint) => endpoint.hasResponded))
+            return "";
+        return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
     }
     get current() {
         return this.#current;
@@ -469,7 +622,13 @@ class Cluster {
     scope({ timeout, signal } = {}, wait = 0) {
         const waitMs = toMs("wait", wait);
         const defaultMs = this.#timeoutMs ?? (waitMs > 0 ? TIMEOUT_AFTER_WAIT_MS : RETRY_WINDOW_MS);
-        return new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+        const scope = new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+        if (waitMs > 0 || scope.deadline === Infinity)
+            scope.outage = this.newOutageReporter();
+        return scope;
+    }
+    newOutageReporter(onOutage = this.#onOutage) {
+        return new OutageReporter(this.endpoints.length, onOutage);
     }
     /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
     async send(call, scope) {
@@ -480,48 +639,98 @@ class Cluster {
         let node = this.#current;
         let mayBeApplied = false;
         let unreachable = 0;
+        let abandoned = 0;
         let cause = "the call has timed out";
         for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
-            const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
-            const wait = call.waits && { params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+            // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
+            const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
+            const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
+            const slowRounds = Math.floor(abandoned / this.endpoints.length);
+            const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
             let wasSent = true;
+            let wasReady = false;
+            let failure;
             try {
-                return await node.send({ ...call, headers, ...wait }, scope);
+                const result = await node.send({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+                scope.outage?.reset();
+                return result;
             }
             catch (error) {
                 if (mayBeApplied && error instanceof InconclusiveError) {
                     throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
                 }
-                // An abandoned attempt to move a message can stop its successor when its node resumes.
-                const wasStopped = call.route.startsWith("/v1/queues/") && hasReason(error, "attempt_void");
-                if (!wasStopped && !isRetryable(error))
+                if (!isRetryable(error)) {
+                    if (wasReady)
+                        scope.outage?.reset();
                     throw error;
-                cause = error.message;
+                }
+                failure = error;
                 wasSent = !(error instanceof NotSentError);
             }
             finally {
                 scope.wasSent ||= wasSent;
-                scope.outlastsOutages ||= wasSent && waitMs > 0;
+                scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
             }
             // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
             node = this.failOver(node);
+            cause = failure.message;
             mayBeApplied ||= wasSent && isWrite;
             unreachable = wasSent ? 0 : unreachable + 1;
-            if (unreachable % this.endpoints.length !== 0)
-                continue;
+            if (failure instanceof AbandonedError)
+                abandoned++;
+            const backsOff = unreachable % this.endpoints.length === 0;
             // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-            if (!wasSent && !mayBeApplied && !scope.outlastsOutages)
+            if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages)
                 break;
-            await scope.backOff(attempts);
+            if (!scope.isOver)
+                scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
+            if (backsOff)
+                await scope.backOff(attempts);
         }
         scope.signal?.throwIfAborted();
-        if (scope.wasSent && !this.endpoints.some((endpoint) => endpoint.hasResponded)) {
-            cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
-        }
+        if (scope.wasSent)
+            cause += this.portHint;
         if (mayBeApplied)
             throw new KvdError("outcome_unknown", cause);
         throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
     }
+    /**
+     * Sends a count or a search. Probes cannot tell a slow one from a dropped connection, so once an ordinary attempt
+     * would have timed out, a second request races the first.
+     */
+    async scan(call, scope) {
+        const done = new AbortController();
+        const ignoreCaller = onAbort(scope.signal, (reason) => done.abort(reason));
+        const run = () => {
+            const racing = new Scope(scope.leftMs, done.signal);
+            racing.outage = scope.outage;
+            return this.send({ ...call, isBulk: true }, racing);
+        };
+        try {
+            return await Promise.race([run(), pause(ATTEMPT_TIMEOUT_MS, done.signal).then(run)]);
+        }
+        finally {
+            ignoreCaller();
+            done.abort();
+        }
+    }
+}
+function waitingAttempt(call, scope) {
+    const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
+    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+}
+/**
+ * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
+ * node may stay silent. A bulk request or an upload may also use all the time that is left, while its node is ready.
+ */
+function limitedAttempt(call, leftMs, slowRounds) {
+    const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, MAX_REQUEST_MS);
+    const isUpload = (call.body?.length ?? 0) > UPLOAD_BYTES;
+    const patienceMs = call.isBulk || isUpload ? Math.min(leftMs, MAX_REQUEST_MS) : 0;
+    // A node's own default of 10 s, which includes reading the body, would end a longer attempt.
+    const isExtended = patienceMs > 0 || slowRounds > 0;
+    const timeout = isExtended ? formatMs(patienceMs || Math.min(silenceMs, leftMs)) : undefined;
+    return { ...call, params: { timeout, ...call.params }, silenceMs, patienceMs, isUpload };
 }
 // Waiting for a lock or a message. Cluster.send moves a request between nodes. The loops here start a new request when
 // one has ended before the caller's wait.
@@ -559,10 +768,15 @@ async function acquireLock(cluster, name, options) {
         await scope.backOff(0);
     }
 }
-async function popMessage(cluster, queue, options) {
+/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
+async function popMessage(cluster, queue, options, outage) {
     const params = toParams(options, "wait", "visibility", "maxAttempts");
     const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
     const scope = cluster.scope(options, options.wait);
+    if (outage) {
+        scope.outage = outage;
+        scope.outlastsOutages = true;
+    }
     const release = (message) => messageCall(queue, message, "release");
     for (;;) {
         const message = await waitOnce(cluster, call, scope, release);
@@ -752,6 +966,7 @@ class QueueWorker {
     #backoffMs;
     #maxBackoffMs;
     #onError;
+    #outage;
     constructor(cluster, queue, handler, options) {
         checkFunction("the handler", handler);
         checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
@@ -764,6 +979,7 @@ class QueueWorker {
         this.#backoffMs = toMs("backoff", options.backoff ?? 1);
         this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
         this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
+        this.#outage = cluster.newOutageReporter(this.#onError);
         checkFunction("onError", this.#onError);
         if (this.#visibilityMs < 1000)
             throw invalid("visibility", options.visibility, "at least 1 second");
@@ -780,19 +996,20 @@ class QueueWorker {
     }
     async #pop() {
         try {
-            return await popMessage(this.#cluster, this.#queue, {
+            const options = {
                 wait: Infinity,
                 visibility: this.#visibilityMs / 1000,
                 maxAttempts: this.#maxAttempts,
                 signal: this.#stop,
-            });
+            };
+            return await popMessage(this.#cluster, this.#queue, options, this.#outage);
         }
         catch (error) {
             if (this.#stop?.aborted)
                 return undefined;
             if (!hasReason(error, ...TRANSIENT_REASONS))
                 throw error;
-            this.#onError(error);
+            this.#outage.report(error);
             await pause(POP_RETRY_MS, this.#stop);
             return undefined;
         }
@@ -884,10 +1101,13 @@ function stoppable(options, generate) {
     };
     return generator;
 }
-async function* streamChanges(cluster, params, scope) {
+async function* streamRevisions(cluster, params, scope) {
     const attempt = { method: "GET", route: "/v1/watch", params };
+    const outage = cluster.newOutageReporter();
     let node = cluster.current;
     for (let attempts = 1; !scope.isOver; attempts++) {
+        let wasServed = false;
+        let failure = new NetworkError("the node has ended the watch");
         try {
             // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
             const response = await node.open(attempt, scope);
@@ -898,11 +1118,14 @@ async function* streamChanges(cluster, params, scope) {
                 if (event === "error")
                     break; // a permanent one recurs as a status
                 if (event === "put" || event === "delete")
-                    pending.push(JSON.parse(data));
-                if (id) {
-                    attempt.params = { ...params, initial: undefined, revision: Number(id) + 1 };
-                    yield* pending.splice(0);
-                }
+                    pending.push(parseResponse(data));
+                if (!id)
+                    continue;
+                const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+                attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+                wasServed = true;
+                if (group.initial || group.changes.length > 0)
+                    yield group;
             }
         }
         catch (error) {
@@ -911,10 +1134,17 @@ async function* streamChanges(cluster, params, scope) {
             scope.wasSent ||= !(error instanceof NotSentError);
             if (!scope.wasSent && attempts === cluster.endpoints.length)
                 throw error;
+            failure = error;
         }
+        if (!scope.isOver)
+            outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
         node = cluster.failOver(node);
         await scope.backOff(1);
     }
+}
+async function* streamChanges(cluster, params, scope) {
+    for await (const { changes } of streamRevisions(cluster, params, scope))
+        yield* changes;
 }
 async function* serverSentEvents(stream) {
     let partial = "";
@@ -930,6 +1160,7 @@ function firstHolder(state) {
     return state.queue.find((ticket) => ticket.held);
 }
 async function* streamLeaders(cluster, route, scope) {
+    scope.outage = cluster.newOutageReporter();
     let holder;
     for (;;) {
         const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
@@ -960,6 +1191,47 @@ async function readRange(cluster, params, scope) {
     }
     return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
 }
+// Reads a range within a transaction.
+const MAX_PAGE_KEYS = 10_000;
+function ownKeyValue(key, value) {
+    const text = isUtf8(value) ? value.toString() : undefined;
+    return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+}
+/** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
+async function readMerged(cluster, bounds, options, writes, scope) {
+    const limit = Number(options.limit) || Infinity;
+    const order = (a, b) => (options.reverse ? -1 : 1) * compareKeys(a.key, b.key);
+    const own = new Map([...writes].filter(([key]) => isWithin(bounds, key)));
+    // Each of the transaction's own writes can hide one stored key.
+    const { stored, revision } = await readAtLeast(cluster, { ...bounds, ...options }, limit + own.size, scope);
+    const merged = stored.filter(({ key }) => !own.has(key));
+    for (const [key, put] of own) {
+        if (put)
+            merged.push(options.keys_only ? { key, mod_revision: 0, version: 0 } : ownKeyValue(key, put.value));
+    }
+    const kvs = merged.sort(order).slice(0, limit);
+    // A bound in JSON must be UTF-8, so the comparison extends to the next such key, or else to the end of the range.
+    const last = kvs[limit - 1];
+    const edge = last && [last, ...stored].find((kv) => order(kv, last) >= 0 && isWellFormed(kv.key));
+    const cut = edge && (options.reverse ? { start: edge.key } : { end: `${edge.key}\0` });
+    const count = edge ? stored.filter((kv) => order(kv, edge) <= 0).length : stored.length;
+    return { kvs, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count } };
+}
+/** Reads until the range ends, or until it has enough keys and the last one is UTF-8. */
+async function readAtLeast(cluster, params, count, scope) {
+    const limit = count === Infinity ? undefined : Math.min(count, MAX_PAGE_KEYS);
+    let { kvs: stored, revision, next_token } = await readRange(cluster, { ...params, limit }, scope);
+    while (next_token && (stored.length < count || !isWellFormed(stored.at(-1)?.key ?? ""))) {
+        const page = await readRange(cluster, { ...params, limit, token: next_token }, scope);
+        stored.push(...page.kvs);
+        next_token = page.next_token;
+    }
+    return { stored, revision };
+}
+function isWithin({ prefix = "", start = "", end = "" }, key) {
+    const hasPrefix = keyBytes(key).subarray(0, Buffer.byteLength(prefix)).equals(Buffer.from(prefix));
+    return hasPrefix && compareKeys(start, key) <= 0 && (end === "" || compareKeys(key, end) < 0);
+}
 /** One run of a transaction's function. Each read adds a comparison that its result is still current. */
 class TransactionRun {
     compares = [];
@@ -970,57 +1242,81 @@ class TransactionRun {
     /** A delete is undefined. */
     #writes = new Map();
     #queueOps = [];
+    #pendingReads = 0;
     #hasEnded = false;
+    #wasUsedLate = false;
     constructor(cluster, scope) {
         this.#cluster = cluster;
         this.#scope = scope;
     }
-    async get(name) {
-        const key = this.#check("the key", name);
-        if (this.#writes.has(key))
-            return this.#written(key);
+    /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
+    async run(fn) {
+        let result;
+        try {
+            result = await fn(this);
+        }
+        finally {
+            this.#hasEnded = true;
+        }
+        // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
+        const hasPendingReads = this.#pendingReads > 0;
+        await nextTurn();
+        if (hasPendingReads || this.#wasUsedLate) {
+            throw new TypeError("the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback");
+        }
+        return result;
+    }
+    async get(name, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.get", extra);
+        const key = toKey("the key", name);
+        if (this.#writes.has(key)) {
+            const put = this.#writes.get(key);
+            return put && ownKeyValue(key, put.value);
+        }
         if (!this.#reads.has(key))
-            this.#reads.set(key, this.#read(key));
+            this.#reads.set(key, this.#track(this.#read(key)));
         return this.#reads.get(key);
     }
-    async list(name) {
-        const prefix = this.#check("the prefix", name);
-        const { kvs, revision } = await readRange(this.#cluster, { prefix }, this.#scope);
-        this.compares.push({ prefix, none_newer: revision, count: kvs.length });
-        const own = [...this.#writes.keys()].filter((key) => key.startsWith(prefix));
-        const merged = [
-            ...kvs.filter(({ key }) => !this.#writes.has(key)),
-            ...own.flatMap((key) => this.#written(key) ?? []),
-        ];
-        const keyBytes = (kv) => (kv.key_base64 ? Buffer.from(kv.key_base64, "base64") : Buffer.from(kv.key));
-        return merged.sort((a, b) => keyBytes(a).compare(keyBytes(b)));
+    async list(range, options = {}) {
+        this.#requireActive();
+        const params = toTxParams(options, "limit", "reverse", "keysOnly");
+        const bounds = rangeParams(range);
+        // The bounds become part of a comparison, in which they must be UTF-8.
+        for (const [name, bound] of Object.entries(bounds))
+            toName(name, bound);
+        const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, this.#writes, this.#scope));
+        this.compares.push(compare);
+        return kvs;
     }
     put(name, value, options = {}) {
-        const key = this.#check("the key", name);
-        if (Object.values(toParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
+        this.#requireActive();
+        const key = toKey("the key", name);
+        if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
             throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
         }
         // Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
         const expiry = options.keepTtl && this.#writes.has(key) ? this.#writes.get(key) : options;
         this.#writes.set(key, { ...expiry, value: toBuffer(value) });
     }
-    delete(key) {
-        this.#writes.set(this.#check("the key", key), undefined);
+    delete(key, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.delete", extra);
+        this.#writes.set(toKey("the key", key), undefined);
     }
     push(queue, value, options = {}) {
-        const delivery = toParams(options, "priority", "delay");
-        this.#queueOps.push({ push: { queue: this.#check("the queue", queue), value: toBuffer(value), ...delivery } });
+        this.#requireActive();
+        const delivery = toTxParams(options, "priority", "delay");
+        this.#queueOps.push({ push: { queue: toName("the queue", queue), value: toBuffer(value), ...delivery } });
     }
-    ack(queue, message) {
+    ack(queue, message, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.ack", extra);
         requireNotLost(message);
-        this.#queueOps.push({
-            ack: { queue: this.#check("the queue", queue), id: toName("the message's ID", message.id) },
-        });
+        this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
         this.acks.push({ queue, message });
     }
-    /** Returns the writes. */
-    end() {
-        this.#hasEnded = true;
+    get ops() {
         const writes = [...this.#writes].map(([key, put]) => {
             if (!put)
                 return { delete: { key } };
@@ -1028,22 +1324,25 @@ class TransactionRun {
         });
         return [...writes, ...this.#queueOps];
     }
-    #check(what, name) {
-        if (this.#hasEnded)
-            throw new TypeError("the transaction has ended: await all of its work within its function");
-        return toName(what, name);
+    #requireActive() {
+        if (!this.#hasEnded)
+            return;
+        this.#wasUsedLate = true;
+        throw new TypeError("the transaction has ended: await all of its work within its function");
+    }
+    async #track(read) {
+        this.#pendingReads++;
+        try {
+            return await read;
+        }
+        finally {
+            this.#pendingReads--;
+        }
     }
     async #read(key) {
         const kv = await readKey(this.#cluster, { key }, this.#scope);
         this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
         return kv;
-    }
-    #written(key) {
-        const value = this.#writes.get(key)?.value;
-        if (!value)
-            return undefined;
-        const text = isUtf8(value) ? value.toString() : undefined;
-        return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
     }
 }
 async function runTransaction(cluster, fn, options) {
@@ -1056,11 +1355,10 @@ async function runTransaction(cluster, fn, options) {
     for (let conflicts = 0;; conflicts++) {
         const started = performance.now();
         const tx = new TransactionRun(cluster, scope);
-        const result = (async () => fn(tx))();
+        const result = tx.run(fn);
         const [{ status }] = await Promise.allSettled([result]);
         // An exception may stem from reads that never held together, so it counts only if they are still current.
-        const writes = tx.end();
-        const ops = status === "fulfilled" ? writes : [];
+        const ops = status === "fulfilled" ? tx.ops : [];
         const acks = status === "fulfilled" ? tx.acks : [];
         if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
             // If this fails, the latch expires.
@@ -1100,9 +1398,12 @@ function conflictError(conflicts) {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster, body, tookMs, scope) {
     const node = cluster.current;
-    const params = { expected: formatMs(tookMs) };
+    // A new request would lose its place, so this one lasts as long as the call may, unless the node hangs.
+    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+    const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs) };
+    const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
     try {
-        return (await node.send({ method: "POST", route: "/v1/latches", params, body }, scope)).latch;
+        return (await node.send(attempt, scope)).latch;
     }
     catch (error) {
         if (isRetryable(error))
@@ -1114,16 +1415,20 @@ async function acquireLatch(cluster, body, tookMs, scope) {
 function withDelayed(depth) {
     return { ...depth, delayed: depth.delayed ?? 0 };
 }
+function watchParams(range, options) {
+    return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
+}
 /** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
 export class Client {
     #cluster;
     /** A string as the second argument is the token. */
-    constructor(endpoints, options) {
+    constructor(endpoints, options, ...extra) {
+        rejectExtraOptions("Client", extra);
         this.#cluster = new Cluster(endpoints, toOptions(options, "token"));
     }
     /** Returns undefined if the key does not exist. */
     async get(key, options = {}) {
-        const params = { key: toName("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+        const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
         return readKey(this.#cluster, params, this.#cluster.scope(options));
     }
     /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
@@ -1133,27 +1438,29 @@ export class Client {
     }
     async count(range, options = {}) {
         const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
-        return (await this.#send({ method: "GET", route: "/v1/keys", params }, options)).count;
+        return (await this.#scan(params, options)).count;
     }
     /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
     async names(prefix, options = {}) {
         const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
         if (options.contains === undefined)
             params.folders = true;
-        return this.#send({ method: "GET", route: "/v1/keys", params }, options);
+        return this.#scan(params, options);
     }
     /** Returns the versions of a key, newest first. */
     async history(key, options = {}) {
         return this.#call("GET", ["history", key], options, "limit");
     }
     /** A duration as the third argument is the TTL. */
-    async put(key, value, ttlOrOptions) {
+    async put(key, value, ttlOrOptions, ...extra) {
+        rejectExtraOptions("put", extra);
         const options = toOptions(ttlOrOptions, "ttl");
         const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
         return this.#write("PUT", key, params, options, toBuffer(value));
     }
     /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
-    async compareAndSwap(key, value, revision, ttlOrOptions) {
+    async compareAndSwap(key, value, revision, ttlOrOptions, ...extra) {
+        rejectExtraOptions("compareAndSwap", extra);
         const options = toOptions(ttlOrOptions, "ttl");
         toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
         const ifRevision = toCount("the revision", revision);
@@ -1194,11 +1501,22 @@ export class Client {
      * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
      * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
      */
-    watch(range, afterOrOptions) {
+    watch(range, afterOrOptions, ...extra) {
         const options = toOptions(afterOrOptions, "after");
         return stoppable(options, (scope) => {
-            const keys = rangeParams(range, ["key", "start", "end"]);
-            return streamChanges(this.#cluster, { ...keys, ...toParams(options, "after", "initial", "prev") }, scope);
+            rejectExtraOptions("watch", extra);
+            return streamChanges(this.#cluster, watchParams(range, options), scope);
+        });
+    }
+    /**
+     * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
+     * option `initial`, the first result has all existing keys, even if there are none.
+     */
+    watchRevisions(range, afterOrOptions, ...extra) {
+        const options = toOptions(afterOrOptions, "after");
+        return stoppable(options, (scope) => {
+            rejectExtraOptions("watchRevisions", extra);
+            return streamRevisions(this.#cluster, watchParams(range, options), scope);
         });
     }
     /** To hold a lock, a lease must be granted with that lock's name. */
@@ -1216,7 +1534,10 @@ export class Client {
     async leaseState(lease, options = {}) {
         return this.#call("GET", ["leases", lease], options);
     }
-    lock(name, ttl, wait) {
+    async lock(name, ttl, wait, ...extra) {
+        rejectExtraOptions("lock", [wait, ...extra]);
+        if (typeof ttl === "object" && wait !== undefined)
+            throw invalid("the wait", wait, "one of the options");
         return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
     }
     async renew(lock, options = {}) {
@@ -1267,7 +1588,8 @@ export class Client {
         await new QueueWorker(this.#cluster, queue, handler, options).run();
     }
     /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
-    pop(queue, waitOrOptions) {
+    async pop(queue, waitOrOptions, ...extra) {
+        rejectExtraOptions("pop", extra);
         return popMessage(this.#cluster, queue, toOptions(waitOrOptions, "wait"));
     }
     async ack(queue, message, options = {}) {
@@ -1276,7 +1598,8 @@ export class Client {
         settledMessages.add(message);
     }
     /** Returns a message to its queue, which delivers it again after the delay. */
-    async nack(queue, message, delayOrOptions) {
+    async nack(queue, message, delayOrOptions, ...extra) {
+        rejectExtraOptions("nack", extra);
         const options = toOptions(delayOrOptions, "delay");
         const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
         await this.#giveBack(message, call, options);
@@ -1345,7 +1668,8 @@ export class Client {
         const scope = this.#cluster.scope(options, all.wait);
         if (scope.waitLeftMs > MAX_REQUEST_MS)
             throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
-        return this.#cluster.send(call, scope);
+        const isScan = call.method === "GET" && ["count_only", "contains", "folders"].some((name) => name in all);
+        return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
     }
     #send(call, options) {
         return this.#cluster.send(call, this.#cluster.scope(options));
@@ -1355,7 +1679,7 @@ export class Client {
         return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
     }
     #write(method, key, params, options, body) {
-        const call = { method, route: "/v1/keys", params: { key: toName("the key", key), ...params }, body };
+        const call = { method, route: "/v1/keys", params: { key: toKey("the key", key), ...params }, body };
         return this.#send({ ...call, headers: conditionHeaders(options) }, options);
     }
     /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
@@ -1363,11 +1687,11 @@ export class Client {
         settledMessages.add(message);
         return this.#send(call, options);
     }
-    /** Gives one attempt the whole timeout, for a request whose duration grows with the data. */
     #sendBulk(call, options) {
         toParams(options);
-        const scope = this.#cluster.scope(options);
-        const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
-        return this.#cluster.send({ ...call, params: { ...call.params, timeout: formatMs(patienceMs) }, patienceMs }, scope);
+        return this.#send({ ...call, isBulk: true }, options);
+    }
+    #scan(params, options) {
+        return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
     }
 }

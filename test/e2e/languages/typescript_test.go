@@ -33,12 +33,32 @@ func TestInstalledTypeScript(t *testing.T) {
 	// With node16, CommonJS cannot import an ES module.
 	tools := filepath.Join(source, "node_modules")
 	run(t, dir, filepath.Join(tools, ".bin/tsc"), "--strict", "--skipLibCheck", "--target", "es2022", "--lib", "es2022", "--module", "node16",
-		"--typeRoots", filepath.Join(tools, "@types"), "--types", "node", "test/commonjs.test.cts", "test/features.test.ts", "test/client.test.ts")
+		"--typeRoots", filepath.Join(tools, "@types"), "--types", "node", "test/commonjs.test.cts", "test/features.test.ts", "test/transactions.test.ts",
+		"test/failures.test.ts", "test/client.test.ts")
 
 	// The last file kills a node.
 	startServers(t)
-	for _, file := range []string{"test/commonjs.test.cjs", "test/features.test.js", "test/client.test.js"} {
-		t.Log(run(t, dir, "node", "--test-reporter=spec", file))
+	for _, file := range []string{"commonjs.test.cjs", "features.test.js", "transactions.test.js", "failures.test.js", "client.test.js"} {
+		t.Log(run(t, dir, "node", "--test-reporter=spec", filepath.Join("test", file)))
+	}
+}
+
+// TestBundledTypeScript: an application that both imports and requires the client loads as a bundle, with one copy of it.
+func TestBundledTypeScript(t *testing.T) {
+	source := example(t, "../client/typescript")
+	dir := newNodeProject(t)
+	run(t, dir, "npm", "install", "--install-links", source)
+	writeFile(t, filepath.Join(dir, "library.cjs"), []byte(`exports.Required = require("kvd").Client;`))
+	writeFile(t, filepath.Join(dir, "app.js"), []byte(`import { Client } from "kvd"; import { Required } from "./library.cjs";
+		console.log(new Client(["http://127.0.0.1:7402"]) instanceof Required);`))
+
+	for format, name := range map[string]string{"esm": "bundle.mjs", "cjs": "bundle.cjs"} {
+		// The bundle runs in a directory without node_modules.
+		bundle := filepath.Join(t.TempDir(), name)
+		run(t, dir, filepath.Join(source, "node_modules/.bin/esbuild"), "app.js", "--bundle", "--platform=node", "--format="+format, "--outfile="+bundle)
+		if got := run(t, filepath.Dir(bundle), "node", name); got != "true\n" {
+			t.Errorf("%s: got %q, want true", format, got)
+		}
 	}
 }
 

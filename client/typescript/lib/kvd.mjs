@@ -1,0 +1,1697 @@
+// Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
+
+import { isUtf8 } from "node:buffer";
+import { inspect, types } from "node:util";
+import { setMaxListeners } from "node:events";
+import { setTimeout as sleep, setImmediate as nextTurn } from "node:timers/promises";
+import * as http from "node:http";
+import * as https from "node:https";
+import { randomInt, randomUUID } from "node:crypto";
+import { hostname } from "node:os";
+/**
+ * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
+ * "answer_lost", it was.
+ */
+export class KvdError extends Error {
+    name = "KvdError";
+    reason;
+    retryable;
+    /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
+    revision;
+    constructor(reason, message, retryable = false, revision) {
+        super(`${reason}: ${message}`);
+        this.reason = reason;
+        this.retryable = retryable && reason !== "answer_lost"; // the write was applied
+        this.revision = revision;
+    }
+}
+/** An attempt that failed before a node could read the request. */
+class NotSentError extends KvdError {
+}
+/** An attempt that has no complete response. */
+class NetworkError extends KvdError {
+    constructor(message) {
+        super("network", message, true);
+    }
+}
+/** An attempt that the client has given up on. */
+class AbandonedError extends NetworkError {
+}
+/** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
+class InconclusiveError extends KvdError {
+}
+/** Reports whether an error is a KvdError with one of the reasons. */
+export function hasReason(error, ...reasons) {
+    return error instanceof KvdError && reasons.includes(error.reason);
+}
+function isRetryable(error) {
+    return error instanceof KvdError && error.retryable;
+}
+/** Returns a rejection handler that turns one reason into undefined. */
+function ignoring(reason) {
+    return (error) => {
+        if (!hasReason(error, reason))
+            throw error;
+    };
+}
+function responseError(status, body) {
+    let error = {};
+    try {
+        error = JSON.parse(body).error ?? {};
+    }
+    catch {
+        // A proxy's errors are not JSON.
+    }
+    const { reason = "http", message = `status ${status}: ${body}`, revision } = error;
+    if ([502, 503, 504].includes(status))
+        return new KvdError(reason, message, true);
+    if (reason === "http" || [401, 403, 500].includes(status))
+        return new InconclusiveError(reason, message);
+    return new KvdError(reason, message, false, revision);
+}
+// Keys are bytes, and other APIs can write keys that are not UTF-8. In the string of such a key, each invalid byte is a
+// lone surrogate from U+DC80 to U+DCFF, as in Python's surrogateescape.
+const ESCAPE_BASE = 0xdc00;
+function isWellFormed(text) {
+    return !/\p{Surrogate}/u.test(text);
+}
+function keyBytes(key) {
+    if (isWellFormed(key))
+        return Buffer.from(key);
+    const encode = (char) => isWellFormed(char) ? Buffer.from(char) : Buffer.of(char.charCodeAt(0) - ESCAPE_BASE);
+    return Buffer.concat([...key].map(encode));
+}
+function keyText(key) {
+    let text = "";
+    for (let start = 0; start < key.length;) {
+        const char = [1, 2, 3, 4].map((length) => key.subarray(start, start + length)).find((part) => isUtf8(part));
+        text += char?.toString() ?? String.fromCharCode(ESCAPE_BASE + key.readUInt8(start));
+        start += char?.length ?? 1;
+    }
+    return text;
+}
+/** Orders keys by their bytes, as kvd does. JavaScript orders strings by UTF-16 code units. */
+function compareKeys(a, b) {
+    return keyBytes(a).compare(keyBytes(b));
+}
+function percentEncode(text) {
+    return isWellFormed(text) ? encodeURIComponent(text) : keyBytes(text).toString("hex").replace(/../g, "%$&");
+}
+/** Parses a response, and adds `key` wherever it has only `key_base64`. */
+function parseResponse(json) {
+    if (!json.includes('"key_base64"'))
+        return JSON.parse(json);
+    return JSON.parse(json, (_, field) => {
+        if (field?.key_base64)
+            field.key ??= keyText(Buffer.from(field.key_base64, "base64"));
+        return field;
+    });
+}
+// Arguments are checked here before anything is sent, because JavaScript callers have no type checker.
+const UNIT_MS = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
+const DURATION_PART = /(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)/gy;
+function invalid(name, value, expected) {
+    return new TypeError(`${name} is ${inspect(value, { depth: 0, maxStringLength: 40 })}: must be ${expected}`);
+}
+/** Returns a duration in milliseconds, which can be Infinity. */
+function toMs(name, value) {
+    if (typeof value === "number" && value >= 0)
+        return 1000 * value;
+    if (typeof value === "string" && value !== "") {
+        if (/^\d+(\.\d+)?$/.test(value))
+            return 1000 * Number(value);
+        let ms = 0;
+        let parsed = 0;
+        for (const [part, number, unit = ""] of value.matchAll(DURATION_PART)) {
+            ms += Number(number) * (UNIT_MS[unit] ?? 0);
+            parsed += part.length;
+        }
+        if (parsed === value.length)
+            return ms;
+    }
+    throw invalid(name, value, 'a number of seconds, or a duration such as "30s" or "1h30m"');
+}
+function formatMs(ms) {
+    return `${ms > 0 ? Math.max(Math.round(ms), 1) : 0}ms`;
+}
+function toDuration(name, value) {
+    const ms = toMs(name, value);
+    if (ms > Number.MAX_SAFE_INTEGER)
+        throw invalid(name, value, "a finite duration");
+    return formatMs(ms);
+}
+function toName(name, value) {
+    if (typeof value === "number" && Number.isFinite(value))
+        return String(value);
+    if (typeof value !== "string")
+        throw invalid(name, value, "a string");
+    if (!isWellFormed(value))
+        throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
+    return value;
+}
+/** Like toName, but also accepts the string of a key that is not UTF-8. */
+function toKey(name, value) {
+    const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
+    return isEscaped ? value : toName(name, value);
+}
+function toCount(name, value) {
+    const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value;
+    if (!Number.isSafeInteger(number) || number < 0)
+        throw invalid(name, value, "a non-negative integer");
+    return number;
+}
+function toFlag(name, value) {
+    if (typeof value !== "boolean")
+        throw invalid(name, value, "true or false");
+    return value || undefined;
+}
+/** Copies a value, so that a retry sends the same bytes even if the caller reuses its buffer. */
+function toBuffer(value) {
+    if (typeof value === "string")
+        return Buffer.from(value, "utf8");
+    if (types.isUint8Array(value))
+        return Buffer.from(value);
+    throw invalid("the value", value, "a string or a Uint8Array; use JSON.stringify for other types");
+}
+/**
+ * Returns the value of a key, a change or a message as bytes. The type is the Uint8Array<ArrayBuffer> that fetch needs,
+ * in a spelling that also compiles before TypeScript 5.7.
+ */
+export function bytes(record) {
+    return Buffer.from(record.value_base64 ?? "", "base64");
+}
+function checkFunction(name, value) {
+    if (typeof value !== "function")
+        throw invalid(name, value, "a function");
+}
+function toFences(fences) {
+    if (!Array.isArray(fences))
+        throw invalid("fences", fences, "an array of locks");
+    return fences.map((f) => ({ lock: toName("a fence's lock", f?.lock), token: toCount("a fence's token", f.token) }));
+}
+/** The query parameter and the conversion of each option that has one. */
+const PARAMETERS = {
+    after: ["revision", (name, value) => toCount(name, value) + 1],
+    asOf: ["as-of", (name, value) => (types.isDate(value) ? value.toISOString() : toDuration(name, value))],
+    contains: ["contains", toName],
+    delay: ["delay", toDuration],
+    ensureTtl: ["ensure_ttl", toDuration],
+    fences: ["fence", (_, value) => toFences(value).map(({ lock, token }) => `${lock}=${token}`)],
+    initial: ["initial", toFlag],
+    keepTtl: ["keep_ttl", toFlag],
+    keysOnly: ["keys_only", toFlag],
+    lease: ["lease", toName],
+    limit: ["limit", toCount],
+    lock: ["lock", toName],
+    maxAttempts: ["max_attempts", toCount],
+    owner: ["owner", toName],
+    prev: ["prev", toFlag],
+    priority: ["priority", toCount],
+    reverse: ["reverse", toFlag],
+    revision: ["revision", toCount],
+    shared: ["shared", toFlag],
+    stale: ["stale", toFlag],
+    token: ["token", toName],
+    ttl: ["ttl", toDuration],
+    visibility: ["visibility", toDuration],
+};
+/** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
+function checkOptions(options, allowed) {
+    if (Object.prototype.toString.call(options) !== "[object Object]")
+        throw invalid("options", options, "an object");
+    for (const name of Object.keys(options)) {
+        if (!allowed.includes(name))
+            throw new TypeError(`unknown option ${inspect(name)}: use ${allowed.join(", ")}`);
+    }
+}
+/** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
+function rejectExtraOptions(method, extra) {
+    const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+    if (!options)
+        return;
+    const name = inspect(Object.keys(options)[0]);
+    throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);
+}
+/** Checks the options of a call, and returns those that are query parameters. */
+function toParams(options, ...allowed) {
+    checkOptions(options, [...allowed, "timeout", "signal"]);
+    return convertOptions(options, allowed);
+}
+/** Like toParams, for a method of a transaction, which has no timeout or signal of its own. */
+function toTxParams(options, ...allowed) {
+    checkOptions(options, allowed);
+    return convertOptions(options, allowed);
+}
+function convertOptions(options, allowed) {
+    const params = {};
+    for (const name of allowed) {
+        const parameter = PARAMETERS[name];
+        if (parameter && options[name] !== undefined)
+            params[parameter[0]] = parameter[1](name, options[name]);
+    }
+    return params;
+}
+/** Expands an argument that is either the options, or the value of the most common one. */
+function toOptions(argument, name) {
+    return typeof argument === "object" && argument !== null ? argument : { [name]: argument };
+}
+function rangeParams(range, allowed = ["start", "end"]) {
+    if (typeof range !== "object")
+        return { prefix: toKey("the prefix", range) };
+    checkOptions(range, allowed);
+    return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
+}
+function conditionHeaders({ ifRevision, ifExists = false }) {
+    if (ifRevision === undefined)
+        return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
+    if (ifExists)
+        throw new TypeError("ifRevision and ifExists are mutually exclusive");
+    return toCount("ifRevision", ifRevision) === 0 ? { "If-None-Match": "*" } : { "If-Match": `"${ifRevision}"` };
+}
+function toRoute(...segments) {
+    const escaped = segments.map((segment) => {
+        const name = (segments[0] === "history" ? toKey : toName)("a name or ID", segment);
+        if (name === "")
+            throw invalid("a name or ID", name, "non-empty");
+        // Unescaped, "." and ".." would be relative paths.
+        return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
+    });
+    return `/v1/${escaped.join("/")}`;
+}
+function encodeTxn(then, { compares, otherwise, fences }) {
+    if (!Array.isArray(then))
+        throw invalid("the list of operations", then, "an array");
+    const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
+    return Buffer.from(JSON.stringify(txn, encodeTxnField));
+}
+function encodeTxnField(name, field) {
+    if (field === undefined)
+        return field;
+    if (name === "ttl" || name === "delay")
+        return toDuration(name, field);
+    if (["key", "prefix", "start", "end", "queue"].includes(name))
+        return toName(name, field);
+    if (name === "text" && typeof field !== "string")
+        throw invalid(name, field, "a string");
+    if (typeof field === "number")
+        return toCount(name, field);
+    if (typeof field !== "object" || field === null || Array.isArray(field))
+        return field;
+    const encoded = { ...field };
+    if ("value" in field) {
+        encoded.value = undefined;
+        encoded.value_base64 = toBuffer(field.value).toString("base64");
+    }
+    if (typeof encoded.key === "string" && !isWellFormed(encoded.key)) {
+        encoded.key_base64 = keyBytes(toKey("key", encoded.key)).toString("base64");
+        encoded.key = undefined;
+    }
+    return encoded;
+}
+/** Tells the application that a wait reaches no node, once per outage and cause. */
+class OutageReporter {
+    #onOutage;
+    #nodeCount;
+    /** The failures since the last complete round over the nodes. */
+    #round = [];
+    #reported = new Set();
+    constructor(nodeCount, onOutage) {
+        this.#nodeCount = nodeCount;
+        this.#onOutage = onOutage;
+    }
+    /** Ends the outage, so that the next one is reported again. */
+    reset() {
+        this.#round.length = 0;
+        this.#reported.clear();
+    }
+    /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */
+    recordFailure(error, wasServed, hint = "") {
+        if (wasServed) {
+            // A ready node may keep failing slowly in the same way, which is not a new outage.
+            const isRepeated = this.#reported.has(causeOf(error));
+            this.reset();
+            // Proxies and restarts routinely cut long waits.
+            if (error instanceof NetworkError)
+                return;
+            if (isRepeated)
+                this.#reported.add(causeOf(error));
+        }
+        this.#round.push(error);
+        if (this.#round.length < this.#nodeCount)
+            return;
+        const errors = this.#round.splice(0);
+        const causes = new Set(errors.map(({ message }) => message.replace(/^unavailable: /, "")));
+        const summary = `no node is available, still retrying: ${[...causes].join("; ")}${hint}`;
+        this.report(new KvdError("unavailable", summary, true), errors);
+    }
+    /** Reports an error, unless all of its causes have been reported during this outage. */
+    report(error, causes = [error]) {
+        const known = this.#reported.size;
+        for (const cause of causes)
+            this.#reported.add(causeOf(cause));
+        if (this.#reported.size > known)
+            this.#onOutage(error);
+    }
+}
+/** Leaves out what varies between attempts: the details of a response, and numbers such as ports. */
+function causeOf(error) {
+    const isResponse = !(error instanceof NetworkError || error instanceof NotSentError);
+    return isResponse ? error.reason : error.message.replace(/\d+/g, "");
+}
+// Deadlines and cancellation. All times are in milliseconds, on the clock of performance.now.
+const MAX_TIMER_MS = 2 ** 31 - 1; // a longer timer fires immediately
+/** The limits that the requests of one call share. */
+class Scope {
+    waitEnd;
+    deadline;
+    signal;
+    /** Whether a request may have reached a node. */
+    wasSent = false;
+    /** Whether to keep trying while no node accepts connections. */
+    outlastsOutages = false;
+    /** Is set for waits, whose caller would otherwise not learn of an outage. */
+    outage;
+    constructor(timeoutMs, signal, waitMs = 0) {
+        if (signal !== undefined && !(signal instanceof AbortSignal))
+            throw invalid("signal", signal, "an AbortSignal");
+        this.waitEnd = performance.now() + waitMs;
+        this.deadline = this.waitEnd + timeoutMs;
+        this.signal = signal;
+        // An application typically passes one signal to all of its calls, and Node.js warns above ten listeners.
+        if (signal)
+            setMaxListeners(0, signal);
+    }
+    get leftMs() {
+        return Math.max(this.deadline - performance.now(), 0);
+    }
+    get waitLeftMs() {
+        return Math.max(Math.ceil(this.waitEnd - performance.now()), 0);
+    }
+    get isOver() {
+        return this.signal?.aborted || this.leftMs === 0;
+    }
+    backOff(attempt) {
+        return pause(Math.min(Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
+    }
+}
+/** Sleeps, but returns early if the signal aborts. */
+function pause(ms, signal) {
+    return sleep(Math.min(Math.max(ms, 0), MAX_TIMER_MS), undefined, { signal }).catch(() => { });
+}
+/** Calls action at a time, however distant, and never early. The result cancels that. */
+function atTime(time, action) {
+    const start = () => setTimeout(check, Math.min(Math.max(time - performance.now(), 0), MAX_TIMER_MS));
+    const check = () => {
+        if (performance.now() >= time)
+            action();
+        else
+            timer = start();
+    };
+    let timer = start();
+    return () => clearTimeout(timer);
+}
+/** Calls action once a signal has aborted. The result cancels that. */
+function onAbort(signal, action) {
+    const listener = () => action(signal?.reason);
+    if (signal?.aborted)
+        listener();
+    else
+        signal?.addEventListener("abort", listener, { once: true });
+    return () => signal?.removeEventListener("abort", listener);
+}
+const ATTEMPT_TIMEOUT_MS = 5_000;
+const PROBE_INTERVAL_MS = 2_000;
+/**
+ * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
+ * names "." and ".." in a path even if they are escaped.
+ */
+class Endpoint {
+    hasResponded = false;
+    /** The other nodes of the cluster. */
+    #peers;
+    #url;
+    #headers;
+    #agent;
+    constructor(url, headers, peers, agent) {
+        this.#peers = peers;
+        this.#url = new URL(url);
+        const { pathname, search, hash } = this.#url;
+        // Every route begins with /v1, so that path is harmless.
+        if (!/^(\/v1)?\/*$/.test(pathname) || search || hash) {
+            throw new TypeError(`the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`);
+        }
+        this.#headers = headers;
+        this.#agent = agent;
+    }
+    /** Returns the JSON response, or undefined for status 204. */
+    async send(attempt, scope) {
+        const response = await this.open(attempt, scope);
+        const text = await readText(response);
+        try {
+            return response.statusCode === 204 ? undefined : parseResponse(text);
+        }
+        catch {
+            throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
+        }
+    }
+    /** The scope also limits reading the response. Its end looks like a network error. */
+    async open(attempt, scope) {
+        const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
+        const isTLS = this.#url.protocol === "https:";
+        const headers = { ...this.#headers, ...attempt.headers, "Content-Length": body?.length ?? 0 };
+        const options = { method, path: requestTarget(attempt), headers, agent: this.#agent };
+        const request = (isTLS ? https : http).request(this.#url, options);
+        const response = await new Promise((resolve, reject) => {
+            let isConnected = false;
+            let received;
+            const fail = (error, Failure = NetworkError) => {
+                const cause = `${this.#url.host}: ${error.message || error.code}`;
+                // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
+                const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
+                if (wasSent)
+                    reject(new Failure(cause));
+                else
+                    reject(new NotSentError("unavailable", `cannot connect to ${cause}`, true));
+            };
+            const abandon = (why) => {
+                fail(new Error(why), AbandonedError);
+                // The socket of a complete response is about to return to the pool.
+                if (!received?.complete)
+                    request.destroy();
+            };
+            const timeOut = () => abandon("timed out");
+            const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
+            const bePatient = () => {
+                request.setTimeout(Math.ceil(silenceMs + patienceMs));
+                request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+            };
+            const onConnect = () => {
+                isConnected = true;
+                cancelConnectTimer();
+                request.setTimeout(Math.ceil(silenceMs), timeOut);
+                if (attempt.isUpload)
+                    request.setHeader("Expect", "100-continue").once("continue", bePatient);
+                else if (patienceMs > 0)
+                    bePatient();
+                request.end(body);
+            };
+            request.on("socket", (socket) => {
+                if (socket.connecting)
+                    socket.once(isTLS ? "secureConnect" : "connect", onConnect);
+                else
+                    onConnect();
+            });
+            request.on("response", (response) => {
+                received = response;
+                resolve(response);
+            });
+            request.on("error", fail);
+            const cancelDeadline = atTime(scope.deadline, timeOut);
+            const ignoreSignal = onAbort(scope.signal, () => abandon("canceled"));
+            request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
+        });
+        this.hasResponded = true;
+        const status = response.statusCode ?? 0;
+        if (status >= 300)
+            throw responseError(status, await readText(response));
+        return response;
+    }
+    /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
+    #monitor(silenceMs, onFailure, onReady) {
+        const controller = new AbortController();
+        const { signal } = controller;
+        const probe = async () => {
+            await pause(PROBE_INTERVAL_MS, signal);
+            while (!signal.aborted) {
+                const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
+                if (why && !signal.aborted)
+                    return onFailure(why);
+                await pause(PROBE_INTERVAL_MS, signal);
+            }
+        };
+        void probe();
+        return () => controller.abort();
+    }
+    async #reasonToLeave(timeoutMs, signal, onReady) {
+        const error = await this.#requireReady(timeoutMs, signal).catch((error) => error);
+        // A proxy may deny the path, which says nothing against the node.
+        if (!isRetryable(error)) {
+            onReady?.();
+            return undefined;
+        }
+        const why = `the node is not ready (${error.message})`;
+        if (error instanceof NetworkError || error instanceof NotSentError)
+            return why;
+        // One shard without a leader makes all nodes unready, although they still serve the other shards.
+        const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
+        return anotherIsReady.then(() => why).catch(() => undefined);
+    }
+    async #requireReady(timeoutMs, signal) {
+        const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
+        await readText(await this.open(probe, new Scope(timeoutMs, signal)));
+    }
+}
+function requestTarget({ route, params = {} }) {
+    const pairs = Object.entries(params).flatMap(([name, values]) => [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${percentEncode(String(value))}`));
+    return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
+}
+/** The connection is reused only if the caller reads all chunks, and is closed otherwise. */
+async function* chunks(response) {
+    try {
+        yield* response.setEncoding("utf8");
+    }
+    catch (error) {
+        throw new NetworkError(`the response is incomplete: ${error}`);
+    }
+}
+async function readText(response) {
+    let text = "";
+    for await (const chunk of chunks(response))
+        text += chunk;
+    return text;
+}
+const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
+const TIMEOUT_AFTER_WAIT_MS = 10_000;
+const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
+const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
+/** Chooses a node for each request, and retries on the others. */
+class Cluster {
+    endpoints;
+    #current;
+    #timeoutMs;
+    #onOutage;
+    constructor(urls, options) {
+        checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
+        const { token, tls, timeout, randomize = true } = options;
+        if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
+            throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
+        }
+        const bearer = token?.trim() ?? "";
+        if (!/^[ -~]*$/.test(bearer))
+            throw new TypeError("the token must be one line of ASCII text");
+        if (tls)
+            checkOptions(tls, ["ca", "cert", "key"]);
+        if (tls && urls.some((url) => url.startsWith("http:")))
+            throw new TypeError("tls requires https:// endpoints");
+        const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
+        const agent = tls && new https.Agent({ ...tls, keepAlive: true, timeout: IDLE_CONNECTION_MS });
+        const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
+        this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
+        this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0];
+        this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
+        this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
+        checkFunction("onOutage", this.#onOutage);
+    }
+    /** Returns advice to append to the error of a request that was sent, or else "". */
+    get portHint() {
+        if (this.endpoints.some((endpoint) => endpoint.hasResponded))
+            return "";
+        return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+    }
+    get current() {
+        return this.#current;
+    }
+    /** Returns the next node. Each request keeps its own position, so concurrent ones cannot make it skip a node. */
+    failOver(failed) {
+        const next = this.endpoints[(this.endpoints.indexOf(failed) + 1) % this.endpoints.length];
+        if (this.#current === failed)
+            this.#current = next;
+        return next;
+    }
+    scope({ timeout, signal } = {}, wait = 0) {
+        const waitMs = toMs("wait", wait);
+        const defaultMs = this.#timeoutMs ?? (waitMs > 0 ? TIMEOUT_AFTER_WAIT_MS : RETRY_WINDOW_MS);
+        const scope = new Scope(timeout === undefined ? defaultMs : toMs("timeout", timeout), signal, waitMs);
+        if (waitMs > 0 || scope.deadline === Infinity)
+            scope.outage = this.newOutageReporter();
+        return scope;
+    }
+    newOutageReporter(onOutage = this.#onOutage) {
+        return new OutageReporter(this.endpoints.length, onOutage);
+    }
+    /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
+    async send(call, scope) {
+        const isWrite = call.method !== "GET" && !call.isRead;
+        const headers = { ...call.headers, ...(isWrite && { "Idempotency-Key": call.idempotencyKey ?? randomUUID() }) };
+        // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
+        const retryEnd = isWrite && !call.waits ? performance.now() + RETRY_WINDOW_MS : Infinity;
+        let node = this.#current;
+        let mayBeApplied = false;
+        let unreachable = 0;
+        let abandoned = 0;
+        let cause = "the call has timed out";
+        for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
+            // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
+            const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
+            const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
+            const slowRounds = Math.floor(abandoned / this.endpoints.length);
+            const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
+            let wasSent = true;
+            let wasReady = false;
+            let failure;
+            try {
+                const result = await node.send({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+                scope.outage?.reset();
+                return result;
+            }
+            catch (error) {
+                if (mayBeApplied && error instanceof InconclusiveError) {
+                    throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
+                }
+                if (!isRetryable(error)) {
+                    if (wasReady)
+                        scope.outage?.reset();
+                    throw error;
+                }
+                failure = error;
+                wasSent = !(error instanceof NotSentError);
+            }
+            finally {
+                scope.wasSent ||= wasSent;
+                scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
+            }
+            // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
+            node = this.failOver(node);
+            cause = failure.message;
+            mayBeApplied ||= wasSent && isWrite;
+            unreachable = wasSent ? 0 : unreachable + 1;
+            if (failure instanceof AbandonedError)
+                abandoned++;
+            const backsOff = unreachable % this.endpoints.length === 0;
+            // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
+            if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages)
+                break;
+            if (!scope.isOver)
+                scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
+            if (backsOff)
+                await scope.backOff(attempts);
+        }
+        scope.signal?.throwIfAborted();
+        if (scope.wasSent)
+            cause += this.portHint;
+        if (mayBeApplied)
+            throw new KvdError("outcome_unknown", cause);
+        throw new KvdError("unavailable", cause.replace(/^unavailable: /, ""), true);
+    }
+    /**
+     * Sends a count or a search. Probes cannot tell a slow one from a dropped connection, so once an ordinary attempt
+     * would have timed out, a second request races the first.
+     */
+    async scan(call, scope) {
+        const done = new AbortController();
+        const ignoreCaller = onAbort(scope.signal, (reason) => done.abort(reason));
+        const run = () => {
+            const racing = new Scope(scope.leftMs, done.signal);
+            racing.outage = scope.outage;
+            return this.send({ ...call, isBulk: true }, racing);
+        };
+        try {
+            return await Promise.race([run(), pause(ATTEMPT_TIMEOUT_MS, done.signal).then(run)]);
+        }
+        finally {
+            ignoreCaller();
+            done.abort();
+        }
+    }
+}
+function waitingAttempt(call, scope) {
+    const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
+    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+}
+/**
+ * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
+ * node may stay silent. A bulk request or an upload may also use all the time that is left, while its node is ready.
+ */
+function limitedAttempt(call, leftMs, slowRounds) {
+    const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, MAX_REQUEST_MS);
+    const isUpload = (call.body?.length ?? 0) > UPLOAD_BYTES;
+    const patienceMs = call.isBulk || isUpload ? Math.min(leftMs, MAX_REQUEST_MS) : 0;
+    // A node's own default of 10 s, which includes reading the body, would end a longer attempt.
+    const isExtended = patienceMs > 0 || slowRounds > 0;
+    const timeout = isExtended ? formatMs(patienceMs || Math.min(silenceMs, leftMs)) : undefined;
+    return { ...call, params: { timeout, ...call.params }, silenceMs, patienceMs, isUpload };
+}
+// Waiting for a lock or a message. Cluster.send moves a request between nodes. The loops here start a new request when
+// one has ended before the caller's wait.
+const DEFAULT_LOCK_TTL = "30s";
+const CLEANUP_TIMEOUT_MS = 2_000;
+function unlockCall({ lock, token }) {
+    return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
+}
+function messageCall(queue, { id }, action, params) {
+    if (action === "ack")
+        return { method: "DELETE", route: toRoute("queues", queue, id) };
+    return { method: "POST", route: toRoute("queues", queue, id, action), params };
+}
+async function acquireLock(cluster, name, options) {
+    const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
+    const lostPlace = ["not_held", "request_expired"];
+    // Requests with the same lease and owner share one grant, so a caller's lease gets no default owner.
+    if (options.lease === undefined) {
+        params.ttl ??= DEFAULT_LOCK_TTL;
+        params.owner ??= `${hostname()}:${process.pid}`;
+        lostPlace.push("lease_not_found");
+    }
+    const call = { method: "POST", route: toRoute("locks", name), params };
+    const scope = cluster.scope(options, options.wait);
+    for (let isLastTry = false;; isLastTry = scope.waitLeftMs === 0) {
+        try {
+            return await waitOnce(cluster, call, scope, unlockCall);
+        }
+        catch (error) {
+            const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
+            const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
+            if (!keepsWaiting && !mayBeFree)
+                throw error;
+        }
+        await scope.backOff(0);
+    }
+}
+/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
+async function popMessage(cluster, queue, options, outage) {
+    const params = toParams(options, "wait", "visibility", "maxAttempts");
+    const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
+    const scope = cluster.scope(options, options.wait);
+    if (outage) {
+        scope.outage = outage;
+        scope.outlastsOutages = true;
+    }
+    const release = (message) => messageCall(queue, message, "release");
+    for (;;) {
+        const message = await waitOnce(cluster, call, scope, release);
+        if (message || scope.waitLeftMs === 0)
+            return message;
+        await scope.backOff(0);
+    }
+}
+/** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
+async function waitOnce(cluster, call, scope, undo) {
+    scope.signal?.throwIfAborted();
+    const keyed = { ...call, waits: true, idempotencyKey: randomUUID() };
+    try {
+        return await cluster.send(keyed, scope);
+    }
+    catch (error) {
+        if (!scope.signal?.aborted || !scope.wasSent)
+            throw error;
+    }
+    try {
+        const cleanup = new Scope(CLEANUP_TIMEOUT_MS);
+        const got = await cluster.send(keyed, cleanup);
+        if (got)
+            await cluster.send(undo(got), cleanup);
+    }
+    catch {
+        // There was no grant or delivery, or it will expire.
+    }
+    throw scope.signal.reason;
+}
+// Fractions of a claim's TTL.
+const RENEW_AFTER = 1 / 3;
+const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
+const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
+/** Renews a lock or a message, and tracks until when it is certain to be held. */
+class Claim {
+    silenceMs;
+    #cluster;
+    #renewal;
+    #ttlMs;
+    #loss;
+    #isReleased;
+    #controller = new AbortController();
+    #deadline = Infinity;
+    #cancelTimer = () => { };
+    constructor(cluster, renewal, ttlMs, loss, isReleased) {
+        this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+        this.#cluster = cluster;
+        this.#renewal = { ...renewal, silenceMs: this.silenceMs };
+        this.#ttlMs = ttlMs;
+        this.#loss = loss;
+        this.#isReleased = isReleased;
+    }
+    get signal() {
+        return this.#controller.signal;
+    }
+    get lost() {
+        if (performance.now() >= this.#deadline)
+            this.end();
+        return this.signal.aborted;
+    }
+    /** Starts the renewals, which continue until the claim ends. The signal interrupts only this method. */
+    async start(requested, signal) {
+        let renewed = requested;
+        if (performance.now() - requested > this.#ttlMs * RENEW_AFTER) {
+            // The TTL began at an unknown time during the wait. A renewal gives it a known start.
+            renewed = await this.#renew(new Scope(this.#ttlMs, signal));
+        }
+        void this.#keepRenewing(renewed);
+    }
+    /** Returns how much longer the claim would have been certain, which is not positive after a loss. */
+    end() {
+        const leftMs = this.#deadline - performance.now();
+        this.#deadline = -Infinity;
+        this.#cancelTimer();
+        this.#controller.abort(this.#loss);
+        return leftMs;
+    }
+    async #keepRenewing(started) {
+        // A renewal that succeeds too late does not undo a loss.
+        for (let renewed = started; !this.lost; renewed = await this.#renew(new Scope(Infinity, this.signal))) {
+            this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
+            this.#cancelTimer();
+            this.#cancelTimer = atTime(this.#deadline, () => this.end());
+            if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal))))
+                this.end();
+            if (!this.lost)
+                await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
+        }
+    }
+    /** Returns when the successful attempt began, which is before the TTL restarted, or else -Infinity. */
+    async #renew(scope) {
+        for (let node = this.#cluster.current; !this.lost && !scope.isOver; node = this.#cluster.failOver(node)) {
+            const started = performance.now();
+            try {
+                await node.send(this.#renewal, scope);
+                return started;
+            }
+            catch (error) {
+                if (!isRetryable(error) || scope.isOver)
+                    break;
+            }
+            await scope.backOff(1);
+        }
+        return -Infinity;
+    }
+}
+async function holdLock(cluster, name, options, work) {
+    toParams(options, "ttl", "wait", "owner", "shared");
+    checkFunction("the last argument of hold", work);
+    const requested = performance.now();
+    const lock = await acquireLock(cluster, name, options);
+    const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
+    const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
+    const ttlMs = toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL);
+    const claim = new Claim(cluster, renewal, ttlMs, loss, (scope) => isLockReleased(cluster, lock, scope));
+    // The caller's signal tells the work to stop, but the lock is renewed until it has.
+    const stop = new AbortController();
+    const ignoreCaller = onAbort(options.signal, (reason) => stop.abort(reason));
+    onAbort(claim.signal, (reason) => stop.abort(reason));
+    let result;
+    let wasHeld;
+    try {
+        await claim.start(requested, options.signal);
+        stop.signal.throwIfAborted();
+        result = await work({
+            lock,
+            signal: stop.signal,
+            get lost() {
+                return claim.lost;
+            },
+        });
+    }
+    catch (error) {
+        // Node's own functions wrap the reason of an aborted signal.
+        throw stop.signal.aborted && error instanceof Error && error.cause === stop.signal.reason ? error.cause : error;
+    }
+    finally {
+        ignoreCaller();
+        wasHeld = await releaseClaim(cluster, lock, claim, options);
+    }
+    if (!wasHeld)
+        throw loss;
+    return result;
+}
+/** A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again. */
+async function isLockReleased(cluster, lock, scope) {
+    try {
+        const query = { method: "GET", route: toRoute("leases", lock.lease) };
+        const { locks } = await cluster.current.send(query, scope);
+        return locks.length === 0;
+    }
+    catch {
+        return false;
+    }
+}
+/** Returns whether the lock was held until now. If the release fails, the lock expires instead. */
+async function releaseClaim(cluster, lock, claim, { timeout }) {
+    const leftMs = claim.end();
+    const scope = new Scope(Math.min(Math.max(leftMs, CLEANUP_TIMEOUT_MS), cluster.scope({ timeout }).leftMs));
+    try {
+        await cluster.send({ ...unlockCall(lock), silenceMs: claim.silenceMs }, scope);
+    }
+    catch (error) {
+        if (hasReason(error, "not_held"))
+            return false;
+    }
+    return leftMs > 0;
+}
+const POP_RETRY_MS = 1_000;
+const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
+/** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
+const settledMessages = new WeakSet();
+/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
+function requireNotLost(message) {
+    if (message.signal?.aborted && message.lost)
+        throw message.signal.reason;
+}
+/** Runs a handler for the messages of a queue, one at a time. */
+class QueueWorker {
+    #cluster;
+    #queue;
+    #handler;
+    #stop;
+    #maxAttempts;
+    #visibilityMs;
+    #backoffMs;
+    #maxBackoffMs;
+    #onError;
+    #outage;
+    constructor(cluster, queue, handler, options) {
+        checkFunction("the handler", handler);
+        checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
+        this.#cluster = cluster;
+        this.#queue = queue;
+        this.#handler = handler;
+        this.#stop = options.signal;
+        this.#maxAttempts = options.maxAttempts;
+        this.#visibilityMs = toMs("visibility", options.visibility ?? 30);
+        this.#backoffMs = toMs("backoff", options.backoff ?? 1);
+        this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
+        this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
+        this.#outage = cluster.newOutageReporter(this.#onError);
+        checkFunction("onError", this.#onError);
+        if (this.#visibilityMs < 1000)
+            throw invalid("visibility", options.visibility, "at least 1 second");
+        if (this.#maxBackoffMs === Infinity)
+            throw invalid("the backoff", Infinity, "a finite duration");
+    }
+    async run() {
+        while (!this.#stop?.aborted) {
+            const requested = performance.now();
+            const message = await this.#pop();
+            if (message)
+                await this.#process(message, requested);
+        }
+    }
+    async #pop() {
+        try {
+            const options = {
+                wait: Infinity,
+                visibility: this.#visibilityMs / 1000,
+                maxAttempts: this.#maxAttempts,
+                signal: this.#stop,
+            };
+            return await popMessage(this.#cluster, this.#queue, options, this.#outage);
+        }
+        catch (error) {
+            if (this.#stop?.aborted)
+                return undefined;
+            if (!hasReason(error, ...TRANSIENT_REASONS))
+                throw error;
+            this.#outage.report(error);
+            await pause(POP_RETRY_MS, this.#stop);
+            return undefined;
+        }
+    }
+    async #process(message, requested) {
+        const renewal = messageCall(this.#queue, message, "renew", { visibility: formatMs(this.#visibilityMs) });
+        const loss = new KvdError("not_taken", `message ${message.id} was not renewed in time, or has been deleted`);
+        const claim = new Claim(this.#cluster, renewal, this.#visibilityMs, loss);
+        await claim.start(requested, this.#stop);
+        if (this.#stop?.aborted || claim.lost) {
+            claim.end();
+            return this.#settle(message, "release");
+        }
+        const job = newJob(message, claim);
+        try {
+            await this.#handler(job);
+            requireNotLost(job);
+        }
+        catch (error) {
+            claim.end();
+            if (this.#stop?.aborted)
+                return this.#settle(job, "release");
+            const delayMs = Math.min(this.#backoffMs * 2 ** Math.min(message.attempts - 1, 64), this.#maxBackoffMs);
+            await this.#settle(job, "nack", { delay: formatMs(delayMs), max_attempts: this.#maxAttempts });
+            return this.#onError(error, job);
+        }
+        claim.end();
+        await this.#settle(job, "ack");
+    }
+    /** If this fails, the message returns after its visibility timeout. */
+    async #settle(message, action, params) {
+        if (settledMessages.has(message))
+            return;
+        const scope = this.#cluster.scope();
+        scope.outlastsOutages = true;
+        try {
+            await this.#cluster.send(messageCall(this.#queue, message, action, params), scope);
+        }
+        catch (error) {
+            if (action === "ack" || !hasReason(error, "not_taken"))
+                this.#onError(error, message);
+        }
+    }
+}
+/** A handler may continue after its own ack. The renewal that then fails is not a loss. */
+function newJob(message, claim) {
+    const controller = new AbortController();
+    const job = {
+        ...message,
+        signal: controller.signal,
+        get lost() {
+            return claim.lost && !settledMessages.has(job);
+        },
+    };
+    onAbort(claim.signal, (reason) => {
+        if (!settledMessages.has(job))
+            controller.abort(reason);
+    });
+    return job;
+}
+// Watches of keys and of leaders.
+/** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
+function stoppable(options, generate) {
+    const stop = new AbortController();
+    async function* run() {
+        const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
+        const scope = new Scope(0, stop.signal, caller.leftMs);
+        const ignoreCaller = onAbort(caller.signal, () => stop.abort());
+        try {
+            for await (const item of generate(scope)) {
+                if (scope.isOver)
+                    return;
+                yield item;
+            }
+        }
+        catch (error) {
+            if (!scope.isOver)
+                throw error;
+        }
+        finally {
+            ignoreCaller();
+        }
+    }
+    const generator = run();
+    const finish = generator.return.bind(generator);
+    generator.return = (value) => {
+        stop.abort();
+        return finish(value);
+    };
+    return generator;
+}
+async function* streamRevisions(cluster, params, scope) {
+    const attempt = { method: "GET", route: "/v1/watch", params };
+    const outage = cluster.newOutageReporter();
+    let node = cluster.current;
+    for (let attempts = 1; !scope.isOver; attempts++) {
+        let wasServed = false;
+        let failure = new NetworkError("the node has ended the watch");
+        try {
+            // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
+            const response = await node.open(attempt, scope);
+            scope.wasSent = true;
+            // Only the last event of a revision or of the initial keys has an ID, so an incomplete group is sent again.
+            const pending = [];
+            for await (const { id, event, data } of serverSentEvents(chunks(response))) {
+                if (event === "error")
+                    break; // a permanent one recurs as a status
+                if (event === "put" || event === "delete")
+                    pending.push(parseResponse(data));
+                if (!id)
+                    continue;
+                const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+                attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+                wasServed = true;
+                if (group.initial || group.changes.length > 0)
+                    yield group;
+            }
+        }
+        catch (error) {
+            if (!isRetryable(error))
+                throw error;
+            scope.wasSent ||= !(error instanceof NotSentError);
+            if (!scope.wasSent && attempts === cluster.endpoints.length)
+                throw error;
+            failure = error;
+        }
+        if (!scope.isOver)
+            outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
+        node = cluster.failOver(node);
+        await scope.backOff(1);
+    }
+}
+async function* streamChanges(cluster, params, scope) {
+    for await (const { changes } of streamRevisions(cluster, params, scope))
+        yield* changes;
+}
+async function* serverSentEvents(stream) {
+    let partial = "";
+    for await (const chunk of stream) {
+        const events = (partial + chunk).split("\n\n");
+        partial = events.pop() ?? "";
+        for (const event of events) {
+            yield Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
+        }
+    }
+}
+function firstHolder(state) {
+    return state.queue.find((ticket) => ticket.held);
+}
+async function* streamLeaders(cluster, route, scope) {
+    scope.outage = cluster.newOutageReporter();
+    let holder;
+    for (;;) {
+        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
+        const leader = firstHolder(await cluster.send(call, scope));
+        scope.outlastsOutages = true;
+        const token = leader?.token ?? 0;
+        if (token !== holder)
+            yield leader;
+        holder = token;
+    }
+}
+// The reads that the client and its transactions share.
+function readKey(cluster, params, scope) {
+    return cluster.send({ method: "GET", route: "/v1/keys", params }, scope).catch(ignoring("not_found"));
+}
+/** Reads one page if there is a limit, and otherwise all. */
+async function readRange(cluster, params, scope) {
+    const read = (token) => {
+        // A token contains the revision of its snapshot.
+        const page = token ? { token, revision: undefined, "as-of": undefined } : {};
+        return cluster.send({ method: "GET", route: "/v1/keys", params: { ...params, ...page } }, scope);
+    };
+    let { kvs, revision, staleness_ms, next_token } = await read(params.token);
+    while (next_token && !params.limit) {
+        const page = await read(next_token);
+        kvs.push(...page.kvs);
+        next_token = page.next_token;
+    }
+    return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
+}
+// Reads a range within a transaction.
+const MAX_PAGE_KEYS = 10_000;
+function ownKeyValue(key, value) {
+    const text = isUtf8(value) ? value.toString() : undefined;
+    return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+}
+/** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
+async function readMerged(cluster, bounds, options, writes, scope) {
+    const limit = Number(options.limit) || Infinity;
+    const order = (a, b) => (options.reverse ? -1 : 1) * compareKeys(a.key, b.key);
+    const own = new Map([...writes].filter(([key]) => isWithin(bounds, key)));
+    // Each of the transaction's own writes can hide one stored key.
+    const { stored, revision } = await readAtLeast(cluster, { ...bounds, ...options }, limit + own.size, scope);
+    const merged = stored.filter(({ key }) => !own.has(key));
+    for (const [key, put] of own) {
+        if (put)
+            merged.push(options.keys_only ? { key, mod_revision: 0, version: 0 } : ownKeyValue(key, put.value));
+    }
+    const kvs = merged.sort(order).slice(0, limit);
+    // A bound in JSON must be UTF-8, so the comparison extends to the next such key, or else to the end of the range.
+    const last = kvs[limit - 1];
+    const edge = last && [last, ...stored].find((kv) => order(kv, last) >= 0 && isWellFormed(kv.key));
+    const cut = edge && (options.reverse ? { start: edge.key } : { end: `${edge.key}\0` });
+    const count = edge ? stored.filter((kv) => order(kv, edge) <= 0).length : stored.length;
+    return { kvs, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count } };
+}
+/** Reads until the range ends, or until it has enough keys and the last one is UTF-8. */
+async function readAtLeast(cluster, params, count, scope) {
+    const limit = count === Infinity ? undefined : Math.min(count, MAX_PAGE_KEYS);
+    let { kvs: stored, revision, next_token } = await readRange(cluster, { ...params, limit }, scope);
+    while (next_token && (stored.length < count || !isWellFormed(stored.at(-1)?.key ?? ""))) {
+        const page = await readRange(cluster, { ...params, limit, token: next_token }, scope);
+        stored.push(...page.kvs);
+        next_token = page.next_token;
+    }
+    return { stored, revision };
+}
+function isWithin({ prefix = "", start = "", end = "" }, key) {
+    const hasPrefix = keyBytes(key).subarray(0, Buffer.byteLength(prefix)).equals(Buffer.from(prefix));
+    return hasPrefix && compareKeys(start, key) <= 0 && (end === "" || compareKeys(key, end) < 0);
+}
+/** One run of a transaction's function. Each read adds a comparison that its result is still current. */
+class TransactionRun {
+    compares = [];
+    acks = [];
+    #cluster;
+    #scope;
+    #reads = new Map();
+    /** A delete is undefined. */
+    #writes = new Map();
+    #queueOps = [];
+    #pendingReads = 0;
+    #hasEnded = false;
+    #wasUsedLate = false;
+    constructor(cluster, scope) {
+        this.#cluster = cluster;
+        this.#scope = scope;
+    }
+    /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
+    async run(fn) {
+        let result;
+        try {
+            result = await fn(this);
+        }
+        finally {
+            this.#hasEnded = true;
+        }
+        // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
+        const hasPendingReads = this.#pendingReads > 0;
+        await nextTurn();
+        if (hasPendingReads || this.#wasUsedLate) {
+            throw new TypeError("the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback");
+        }
+        return result;
+    }
+    async get(name, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.get", extra);
+        const key = toKey("the key", name);
+        if (this.#writes.has(key)) {
+            const put = this.#writes.get(key);
+            return put && ownKeyValue(key, put.value);
+        }
+        if (!this.#reads.has(key))
+            this.#reads.set(key, this.#track(this.#read(key)));
+        return this.#reads.get(key);
+    }
+    async list(range, options = {}) {
+        this.#requireActive();
+        const params = toTxParams(options, "limit", "reverse", "keysOnly");
+        const bounds = rangeParams(range);
+        // The bounds become part of a comparison, in which they must be UTF-8.
+        for (const [name, bound] of Object.entries(bounds))
+            toName(name, bound);
+        const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, this.#writes, this.#scope));
+        this.compares.push(compare);
+        return kvs;
+    }
+    put(name, value, options = {}) {
+        this.#requireActive();
+        const key = toKey("the key", name);
+        if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
+            throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
+        }
+        // Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+        const expiry = options.keepTtl && this.#writes.has(key) ? this.#writes.get(key) : options;
+        this.#writes.set(key, { ...expiry, value: toBuffer(value) });
+    }
+    delete(key, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.delete", extra);
+        this.#writes.set(toKey("the key", key), undefined);
+    }
+    push(queue, value, options = {}) {
+        this.#requireActive();
+        const delivery = toTxParams(options, "priority", "delay");
+        this.#queueOps.push({ push: { queue: toName("the queue", queue), value: toBuffer(value), ...delivery } });
+    }
+    ack(queue, message, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.ack", extra);
+        requireNotLost(message);
+        this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
+        this.acks.push({ queue, message });
+    }
+    get ops() {
+        const writes = [...this.#writes].map(([key, put]) => {
+            if (!put)
+                return { delete: { key } };
+            return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
+        });
+        return [...writes, ...this.#queueOps];
+    }
+    #requireActive() {
+        if (!this.#hasEnded)
+            return;
+        this.#wasUsedLate = true;
+        throw new TypeError("the transaction has ended: await all of its work within its function");
+    }
+    async #track(read) {
+        this.#pendingReads++;
+        try {
+            return await read;
+        }
+        finally {
+            this.#pendingReads--;
+        }
+    }
+    async #read(key) {
+        const kv = await readKey(this.#cluster, { key }, this.#scope);
+        this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
+        return kv;
+    }
+}
+async function runTransaction(cluster, fn, options) {
+    checkFunction("the first argument of transact", fn);
+    toParams(options, "fences");
+    const { fences = [] } = options;
+    const scope = cluster.scope(options);
+    scope.signal?.throwIfAborted();
+    let latch;
+    for (let conflicts = 0;; conflicts++) {
+        const started = performance.now();
+        const tx = new TransactionRun(cluster, scope);
+        const result = tx.run(fn);
+        const [{ status }] = await Promise.allSettled([result]);
+        // An exception may stem from reads that never held together, so it counts only if they are still current.
+        const ops = status === "fulfilled" ? tx.ops : [];
+        const acks = status === "fulfilled" ? tx.acks : [];
+        if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
+            // If this fails, the latch expires.
+            if (latch)
+                await cluster.current.send({ method: "DELETE", route: toRoute("latches", latch) }, scope).catch(() => { });
+            return result;
+        }
+        const body = encodeTxn(ops, { compares: tx.compares, fences });
+        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRead: ops.length === 0 };
+        const { succeeded } = await cluster.send(commit, scope).catch((error) => {
+            if (hasReason(error, "conflict"))
+                return { succeeded: false };
+            const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
+            throw hasTimedOut ? conflictError(conflicts) : error;
+        });
+        if (succeeded) {
+            for (const { message } of acks)
+                settledMessages.add(message);
+            return result;
+        }
+        // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
+        const tookMs = performance.now() - started;
+        for (const { queue, message } of acks) {
+            await cluster.send({ ...messageCall(queue, message, "renew"), isRead: true }, scope);
+        }
+        latch = await acquireLatch(cluster, body, tookMs, scope);
+        if (!latch)
+            await scope.backOff(conflicts);
+        scope.signal?.throwIfAborted();
+        if (scope.isOver)
+            throw conflictError(conflicts + 1);
+    }
+}
+function conflictError(conflicts) {
+    return new KvdError("conflict", `the transaction has timed out after ${conflicts} conflicts, and wrote nothing`);
+}
+/** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
+async function acquireLatch(cluster, body, tookMs, scope) {
+    const node = cluster.current;
+    // A new request would lose its place, so this one lasts as long as the call may, unless the node hangs.
+    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+    const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs) };
+    const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
+    try {
+        return (await node.send(attempt, scope)).latch;
+    }
+    catch (error) {
+        if (isRetryable(error))
+            cluster.failOver(node);
+        return undefined;
+    }
+}
+/** The HTTP API omits this count if it is 0. */
+function withDelayed(depth) {
+    return { ...depth, delayed: depth.delayed ?? 0 };
+}
+function watchParams(range, options) {
+    return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
+}
+/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+export class Client {
+    #cluster;
+    /** A string as the second argument is the token. */
+    constructor(endpoints, options, ...extra) {
+        rejectExtraOptions("Client", extra);
+        this.#cluster = new Cluster(endpoints, toOptions(options, "token"));
+    }
+    /** Returns undefined if the key does not exist. */
+    async get(key, options = {}) {
+        const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
+        return readKey(this.#cluster, params, this.#cluster.scope(options));
+    }
+    /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
+    async list(range, options = {}) {
+        const params = toParams(options, "revision", "asOf", "stale", "limit", "token", "reverse", "keysOnly");
+        return readRange(this.#cluster, { ...rangeParams(range), ...params }, this.#cluster.scope(options));
+    }
+    async count(range, options = {}) {
+        const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
+        return (await this.#scan(params, options)).count;
+    }
+    /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+    async names(prefix, options = {}) {
+        const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
+        if (options.contains === undefined)
+            params.folders = true;
+        return this.#scan(params, options);
+    }
+    /** Returns the versions of a key, newest first. */
+    async history(key, options = {}) {
+        return this.#call("GET", ["history", key], options, "limit");
+    }
+    /** A duration as the third argument is the TTL. */
+    async put(key, value, ttlOrOptions, ...extra) {
+        rejectExtraOptions("put", extra);
+        const options = toOptions(ttlOrOptions, "ttl");
+        const params = toParams(options, "ttl", "keepTtl", "lease", "fences", "prev", "ifRevision", "ifExists");
+        return this.#write("PUT", key, params, options, toBuffer(value));
+    }
+    /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
+    async compareAndSwap(key, value, revision, ttlOrOptions, ...extra) {
+        rejectExtraOptions("compareAndSwap", extra);
+        const options = toOptions(ttlOrOptions, "ttl");
+        toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
+        const ifRevision = toCount("the revision", revision);
+        return this.put(key, value, { ...options, ifRevision }).catch(ignoring("condition_failed"));
+    }
+    /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
+    async setTtl(key, ttl, options = {}) {
+        const params = { ttl: ttl === null ? "none" : toDuration("ttl", ttl), ...toParams(options, "prev", "ifRevision") };
+        return this.#write("PATCH", key, params, options).catch(ignoring("not_found"));
+    }
+    async delete(key, options = {}) {
+        return this.#write("DELETE", key, toParams(options, "fences", "prev", "ifRevision", "ifExists"), options);
+    }
+    /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+    async deleteRange(range, options = {}) {
+        const isAll = JSON.stringify(range) === '{"all":true}';
+        const params = isAll ? { all: true } : rangeParams(range);
+        if (!Object.values(params).some(Boolean))
+            throw invalid("the range", range, "a prefix, bounds or { all: true }");
+        return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
+    }
+    /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
+    async increment(key, add = 1, options = {}) {
+        if (!/^-?\d+$/.test(String(add)))
+            throw invalid("the amount", add, "an integer");
+        return this.#write("POST", key, { add: String(add), ...toParams(options, "ttl", "ensureTtl", "fences") }, options);
+    }
+    /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
+    async txn(then, options = {}) {
+        toParams(options, "compares", "otherwise", "fences");
+        return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
+    }
+    /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+    transact(fn, options = {}) {
+        return runTransaction(this.#cluster, fn, options);
+    }
+    /**
+     * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
+     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+     */
+    watch(range, afterOrOptions, ...extra) {
+        const options = toOptions(afterOrOptions, "after");
+        return stoppable(options, (scope) => {
+            rejectExtraOptions("watch", extra);
+            return streamChanges(this.#cluster, watchParams(range, options), scope);
+        });
+    }
+    /**
+     * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
+     * option `initial`, the first result has all existing keys, even if there are none.
+     */
+    watchRevisions(range, afterOrOptions, ...extra) {
+        const options = toOptions(afterOrOptions, "after");
+        return stoppable(options, (scope) => {
+            rejectExtraOptions("watchRevisions", extra);
+            return streamRevisions(this.#cluster, watchParams(range, options), scope);
+        });
+    }
+    /** To hold a lock, a lease must be granted with that lock's name. */
+    async grantLease(ttl, options = {}) {
+        const params = { ttl: toDuration("ttl", ttl), ...toParams(options, "lock") };
+        return this.#send({ method: "POST", route: "/v1/leases", params }, options);
+    }
+    async renewLease(lease, options = {}) {
+        return this.#call("POST", ["leases", lease], options);
+    }
+    /** Deletes the lease's keys, and releases its locks. */
+    async revokeLease(lease, options = {}) {
+        await this.#call("DELETE", ["leases", lease], options);
+    }
+    async leaseState(lease, options = {}) {
+        return this.#call("GET", ["leases", lease], options);
+    }
+    async lock(name, ttl, wait, ...extra) {
+        rejectExtraOptions("lock", [wait, ...extra]);
+        if (typeof ttl === "object" && wait !== undefined)
+            throw invalid("the wait", wait, "one of the options");
+        return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
+    }
+    async renew(lock, options = {}) {
+        await this.renewLease(lock.lease, options);
+    }
+    async unlock(lock, options = {}) {
+        toParams(options);
+        await this.#send(unlockCall(lock), options);
+    }
+    hold(name, ...args) {
+        if (args.length === 3)
+            return holdLock(this.#cluster, name, { ttl: args[0], wait: args[1] }, args[2]);
+        return holdLock(this.#cluster, name, ...args);
+    }
+    async lockState(name, options = {}) {
+        return this.#call("GET", ["locks", name], options);
+    }
+    /** Returns all held locks. */
+    async locks(options = {}) {
+        const page = await this.#call("GET", ["locks"], options);
+        return page.locks;
+    }
+    /** Returns the first holder of a lock, or undefined if it has none. */
+    async leader(name, options = {}) {
+        return firstHolder(await this.lockState(name, options));
+    }
+    /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
+    observe(name, options = {}) {
+        return stoppable(options, (scope) => {
+            toParams(options);
+            return streamLeaders(this.#cluster, toRoute("locks", name), scope);
+        });
+    }
+    async push(queue, value, options = {}) {
+        await this.enqueue(queue, value, options);
+    }
+    /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+    async enqueue(queue, value, options = {}) {
+        const params = toParams(options, "priority", "delay");
+        const call = { method: "POST", route: toRoute("queues", queue), params, body: toBuffer(value) };
+        return (await this.#send(call, options)).push_id;
+    }
+    /**
+     * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+     * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+     */
+    async work(queue, handler, options = {}) {
+        await new QueueWorker(this.#cluster, queue, handler, options).run();
+    }
+    /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
+    async pop(queue, waitOrOptions, ...extra) {
+        rejectExtraOptions("pop", extra);
+        return popMessage(this.#cluster, queue, toOptions(waitOrOptions, "wait"));
+    }
+    async ack(queue, message, options = {}) {
+        requireNotLost(message);
+        await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
+        settledMessages.add(message);
+    }
+    /** Returns a message to its queue, which delivers it again after the delay. */
+    async nack(queue, message, delayOrOptions, ...extra) {
+        rejectExtraOptions("nack", extra);
+        const options = toOptions(delayOrOptions, "delay");
+        const call = messageCall(queue, message, "nack", toParams(options, "delay", "maxAttempts"));
+        await this.#giveBack(message, call, options);
+    }
+    /** Returns a message to its place in the queue, without using up an attempt. */
+    async release(queue, message, options = {}) {
+        await this.#giveBack(message, messageCall(queue, message, "release", toParams(options)), options);
+    }
+    /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
+    async renewMessage(queue, message, options = {}) {
+        await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
+    }
+    /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
+    async cancelMessage(queue, pushId, options = {}) {
+        await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options);
+    }
+    /** Deletes all messages of a queue, and returns their number. */
+    async purge(queue, options = {}) {
+        const call = { method: "POST", route: toRoute("queues", queue, "purge") };
+        return (await this.#sendBulk(call, options)).purged;
+    }
+    async depth(queue, options = {}) {
+        return withDelayed(await this.#call("GET", ["queues", queue], options));
+    }
+    /** Returns the queues that are not empty. */
+    async queues(options = {}) {
+        const page = await this.#call("GET", ["queues"], options, "limit");
+        return { ...page, queues: page.queues.map(withDelayed) };
+    }
+    /** Returns a page of messages, without taking them. */
+    async messages(queue, state, options = {}) {
+        const states = ["waiting", "delayed", "taken", "dead"];
+        if (!states.includes(state))
+            throw invalid("the state", state, `one of ${states.join(", ")}`);
+        return this.#call("GET", ["queues", queue, state], options, "limit", "token");
+    }
+    /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
+    async retryDead(queue, id, options = {}) {
+        await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
+    }
+    async dropDead(queue, id, options = {}) {
+        await this.#call("DELETE", ["queues", queue, "dead", id], options);
+    }
+    /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
+    async request(method, route, params = {}, body, options = {}) {
+        toParams(options);
+        const [path = "", query] = toName("the route", route).split(/\?(.*)/s);
+        if (route.includes("#"))
+            throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
+        const all = {};
+        for (const [name, value] of new URLSearchParams(query)) {
+            all[name] = name === "fence" ? [...(all.fence ?? []), value] : value;
+        }
+        for (const [name, value] of Object.entries(params)) {
+            const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
+            if (value !== undefined)
+                all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
+        }
+        const call = {
+            method: toName("the method", method).toUpperCase(),
+            route: `/v1/${path.replace(/[^!-~]+/g, encodeURIComponent)}`,
+            params: all,
+            body: body === undefined || body === null ? undefined : toBuffer(body),
+            waits: all.wait !== undefined,
+        };
+        const scope = this.#cluster.scope(options, all.wait);
+        if (scope.waitLeftMs > MAX_REQUEST_MS)
+            throw invalid("wait", all.wait, "less than 5 minutes; or use lock or pop");
+        const isScan = call.method === "GET" && ["count_only", "contains", "folders"].some((name) => name in all);
+        return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
+    }
+    #send(call, options) {
+        return this.#cluster.send(call, this.#cluster.scope(options));
+    }
+    /** Sends a request whose only parameters are the allowed options. */
+    #call(method, path, options, ...allowed) {
+        return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
+    }
+    #write(method, key, params, options, body) {
+        const call = { method, route: "/v1/keys", params: { key: toKey("the key", key), ...params }, body };
+        return this.#send({ ...call, headers: conditionHeaders(options) }, options);
+    }
+    /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
+    #giveBack(message, call, options) {
+        settledMessages.add(message);
+        return this.#send(call, options);
+    }
+    #sendBulk(call, options) {
+        toParams(options);
+        return this.#send({ ...call, isBulk: true }, options);
+    }
+    #scan(params, options) {
+        return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
+    }
+}

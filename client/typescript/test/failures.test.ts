@@ -1,0 +1,249 @@
+// Tests outages, slow requests and failing jobs. The tests mostly wait, so they all overlap.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import type { ServerResponse } from "node:http";
+import { type AddressInfo, connect, createServer } from "node:net";
+import { describe, type TestContext, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, type KvdError } from "kvd";
+import { aborts, client, ENDPOINTS, fails, startMock, until } from "./helpers.js";
+
+/** Longer than an ordinary attempt. */
+const SLOW_MS = 6500;
+const LARGE = "x".repeat(1 << 20);
+
+const reply = (res: ServerResponse, body: object, status = 200) => res.writeHead(status).end(JSON.stringify(body));
+const timeoutMs = (url?: URL) => Number.parseInt(url?.searchParams.get("timeout") ?? "", 10);
+const inOrder = (...nodes: { url: string }[]) =>
+  new Client(
+    nodes.map(({ url }) => url),
+    { randomize: false },
+  );
+
+/** Starts a TCP proxy to the first node that limits uploads, and counts their bytes. */
+async function startSlowLink(t: TestContext, bytesPerSecond: number) {
+  const state = { uploaded: 0 };
+  const { hostname, port } = new URL(ENDPOINTS[0] ?? "");
+  const server = createServer(async (near) => {
+    const far = connect(Number(port), hostname).on("error", () => near.destroy());
+    t.after(() => near.destroy());
+    far.pipe(near.on("error", () => {}).on("close", () => far.destroy()));
+    near.on("data", (data) => {
+      state.uploaded += data.length;
+      far.write(data);
+      near.pause();
+      setTimeout(() => near.resume(), (1000 * data.length) / bytesPerSecond);
+    });
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  return Object.assign(state, { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` });
+}
+
+/** Runs a program in which c is a client, and collects its stderr. */
+function startProgram(t: TestContext, endpoints: string[], code: string) {
+  const program = `import { Client } from "kvd"; const c = new Client(${JSON.stringify(endpoints)}); ${code}`;
+  const child = spawn(process.execPath, ["--input-type=module", "-e", program]);
+  t.after(() => child.kill());
+  const state = { stderr: "", exit: once(child, "exit") };
+  child.stderr.on("data", (data) => {
+    state.stderr += data;
+  });
+  return state;
+}
+
+type Wait = (c: Client, signal: AbortSignal, onError: (error: unknown) => void) => Promise<unknown>;
+const WAITS: Record<string, Wait> = {
+  work: (c, signal, onError) => c.work("q", () => {}, { signal, onError }),
+  watch: (c, signal) => c.watch("k", { signal }).next(),
+  watchRevisions: (c, signal) => c.watchRevisions("k", { signal }).next(),
+  observe: (c, signal) => {
+    const leaders = c.observe("l", { signal });
+    return leaders.next().then(() => leaders.next());
+  },
+  pop: (c, signal) => aborts(c.pop("q", { wait: Infinity, signal })),
+  lock: (c, signal) => aborts(c.lock("l", { wait: Infinity, signal })),
+  hold: (c, signal) => aborts(c.hold("l", { wait: Infinity, signal }, () => {})),
+};
+
+describe("failures", { concurrency: true, timeout: 240_000 }, () => {
+  for (const [name, wait] of Object.entries(WAITS)) {
+    test(`${name} reports each outage and each cause once`, async (t) => {
+      let isOverloaded = false;
+      const node = await startMock(t, (_, res, { pathname, search }) => {
+        const error = { reason: "overloaded", message: `request ${"x".repeat(node.requests.length)}` };
+        if (isOverloaded) reply(res, { error }, 503);
+        else if (pathname === "/v1/watch") res.write("id: 1\nevent: progress\ndata: {}\n\n");
+        else if (search === "") reply(res, { queue: [] });
+      });
+      const reports: string[] = [];
+      const record = (error: unknown) => reports.push((error as KvdError).message);
+      const count = (cause: string) => reports.filter((report) => report.includes(cause)).length;
+      const stop = new AbortController();
+      t.after(() => stop.abort());
+      const result = wait(new Client([node.url], { onOutage: record }), stop.signal, record);
+      const isServed = async () => {
+        const { probes, requests } = { ...node, requests: node.requests.length };
+        await until(() => (name.startsWith("watch") ? node.requests.length > requests : node.probes > probes + 1));
+        await sleep(500);
+      };
+
+      await isServed();
+      node.close();
+      await until(() => count("ECONNREFUSED") > 0);
+      await sleep(2500);
+      isOverloaded = true;
+      node.server.listen(Number(new URL(node.url).port), "127.0.0.1");
+      const { length } = node.requests;
+      await until(() => node.requests.length > length + 3);
+      assert.deepEqual([count("ECONNREFUSED"), count("overloaded")], [1, 1], String(reports));
+
+      isOverloaded = false;
+      await isServed();
+      node.close();
+      await until(() => count("ECONNREFUSED") === 2);
+      stop.abort();
+      await result;
+    });
+  }
+
+  test("a wait reports hung nodes, but not a failover", async (t) => {
+    const hung = await startMock(t, () => {});
+    hung.hangs = true;
+    const healthy = await startMock(t, (_, res) => sleep(100).then(() => reply(res, { id: "1" })));
+    const onOutage = t.mock.fn();
+    await new Client([hung.url, healthy.url], { randomize: false, onOutage }).pop("q", Infinity);
+    assert.equal(onOutage.mock.callCount(), 0);
+
+    const program = startProgram(t, [hung.url], 'await c.watch("k").next();');
+    await until(() =>
+      /^kvd: unavailable: no node is available, still retrying: .*timed out.*HTTP port/.test(program.stderr),
+    );
+  });
+
+  test("a slow upload is sent once", async (t) => {
+    const link = await startSlowLink(t, 150_000);
+    await inOrder(link).put(t.name, LARGE, { timeout: 120 });
+    assert.ok(link.uploaded < 1.5 * LARGE.length, `uploaded ${link.uploaded} bytes`);
+  });
+
+  const scans: Record<string, (c: Client) => Promise<unknown>> = {
+    count: (c) => c.count("k", { timeout: 100 }),
+    search: (c) => c.names("k", { contains: "x", timeout: 100 }),
+    "raw count": (c) => c.request("GET", "keys?count_only", {}, undefined, { timeout: 100 }),
+  };
+  for (const [name, scan] of Object.entries(scans)) {
+    test(`a slow ${name} is not abandoned`, async (t) => {
+      const node = await startMock(
+        t,
+        (_, res) => node.requests.length === 1 && sleep(SLOW_MS).then(() => reply(res, {})),
+      );
+      await scan(inOrder(node));
+      assert.ok(timeoutMs(node.requests[0]) > 90_000);
+    });
+  }
+
+  test("any other slow request gets more time in its retry", async (t) => {
+    const node = await startMock(t, (_, res) => sleep(SLOW_MS).then(() => reply(res, { kvs: [] })));
+    await inOrder(node).list("k", { timeout: 100 });
+    assert.equal(timeoutMs(node.requests[1]), 10_000);
+  });
+
+  const bulk: Record<string, (c: Client) => Promise<unknown>> = {
+    "an upload": (c) => c.put("k", LARGE, { timeout: "1h" }),
+    "a count": (c) => c.count("k", { timeout: "1h" }),
+  };
+  for (const [name, call] of Object.entries(bulk)) {
+    test(`${name} leaves a hung node`, async (t) => {
+      const hung = await startMock(t, () => {});
+      hung.hangs = true;
+      const healthy = await startMock(t, (req, res) => req.resume().on("end", () => reply(res, {})));
+      await call(inOrder(hung, healthy));
+      assert.ok(timeoutMs(healthy.requests[0]) > 0);
+    });
+
+    test(`${name} leaves a dropped connection to a healthy node`, async (t) => {
+      const node = await startMock(t, (req, res) => req.resume().on("end", () => reply(res, {})));
+      let drops = 0;
+      node.server.on("checkContinue", (req, res) => {
+        if (drops++ > 0) node.server.emit("request", req, res);
+      });
+      const [serve] = node.server.listeners("request");
+      node.server.removeAllListeners("request").on("request", (req, res) => {
+        if (req.url === "/readyz" || drops++ > 0) serve?.(req, res);
+      });
+      await call(inOrder(node));
+      assert.equal(node.requests.length, 1);
+    });
+  }
+
+  test("the retry of an upload cannot outlive its idempotency key", async (t) => {
+    const node = await startMock(t, (req, res) =>
+      req.resume().on("end", () => (node.requests.length === 1 ? res.destroy() : reply(res, {}))),
+    );
+    await inOrder(node).put("k", LARGE, { timeout: 200 });
+    assert.ok(timeoutMs(node.requests[0]) > 190_000);
+    assert.ok(timeoutMs(node.requests[1]) <= 50_000);
+  });
+
+  /** Starts a node on which a transaction commits only under a latch. */
+  const startContended = (t: TestContext, serveLatch: (res: ServerResponse) => unknown) =>
+    startMock(t, (_, res, { pathname, searchParams }) =>
+      pathname === "/v1/latches" ? serveLatch(res) : reply(res, { succeeded: searchParams.has("latch") }),
+    );
+
+  test("a transaction keeps its place while it waits for a latch", async (t) => {
+    const node = await startContended(t, (res) => sleep(SLOW_MS).then(() => reply(res, { latch: "1" })));
+    await inOrder(node).transact((tx) => tx.put("k", ""), { timeout: 100 });
+    assert.deepEqual(
+      node.requests.map(({ pathname }) => pathname),
+      ["/v1/txn", "/v1/latches", "/v1/txn"],
+    );
+    assert.ok(timeoutMs(node.requests[1]) > 80_000 && timeoutMs(node.requests[1]) <= 100_000);
+  });
+
+  test("a wait for a latch leaves a hung node, and ends with its call", async (t) => {
+    const hung = await startContended(t, () => {
+      hung.hangs = true;
+    });
+    const healthy = await startContended(t, (res) => reply(res, { latch: "1" }));
+    await inOrder(hung, healthy).transact((tx) => tx.put("k", ""), { timeout: Infinity });
+    assert.deepEqual([timeoutMs(hung.requests[1]), healthy.requests.length], [299_999, 3]);
+
+    const busy = await startContended(t, () => {});
+    await fails(
+      inOrder(busy).transact((tx) => tx.put("k", ""), { timeout: 3 }),
+      "conflict",
+    );
+  });
+
+  test("a job that ends its process uses an attempt", async (t) => {
+    const work = `await c.work(${JSON.stringify(t.name)}, () => process.exit(3), { visibility: 3, maxAttempts: 1 });`;
+    await client.push(t.name, "poison");
+    assert.deepEqual(await startProgram(t, ENDPOINTS, work).exit, [3, null]);
+    await until(
+      async () => !(await client.pop(t.name, { wait: 1, maxAttempts: 1 })) && (await client.depth(t.name)).dead,
+    );
+  });
+
+  test("a cancellation within a handler uses an attempt, and does not end the worker", async ({ name }) => {
+    const stop = new AbortController();
+    await client.push(name, "poison", { priority: 1 });
+    await client.push(name, "good");
+    const handler = ({ text }: { text?: string }) =>
+      text === "good" ? stop.abort() : AbortSignal.abort().throwIfAborted();
+    await client.work(name, handler, { maxAttempts: 1, signal: stop.signal, onError() {} });
+    const { waiting, taken, dead } = await client.depth(name);
+    assert.deepEqual([waiting, taken, dead], [0, 0, 1]);
+  });
+
+  test("the path of an endpoint is not dropped silently", async ({ name }) => {
+    for (const suffix of ["/kvd", "/v1/keys", "?token=x"]) {
+      assert.throws(() => new Client([ENDPOINTS[0] + suffix]), /must have no path or query/);
+    }
+    for (const suffix of ["/", "/v1", "/v1/"])
+      assert.equal(await new Client([ENDPOINTS[0] + suffix]).get(name), undefined);
+  });
+});

@@ -1,0 +1,68 @@
+// What the tests against the nodes in ENDPOINTS share.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer, type IncomingMessage, request, type ServerResponse } from "node:http";
+import type { AddressInfo } from "node:net";
+import type { TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client } from "kvd";
+
+export const ENDPOINTS = process.env.ENDPOINTS?.split(",") ?? assert.fail("ENDPOINTS is not set");
+export const client = new Client(ENDPOINTS);
+
+/** Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. */
+export async function startProxy(t: TestContext) {
+  const state = { hangs: false, readiness: 0, requests: [] as URL[], errors: [] as string[] };
+  const server = createServer((req, res) => {
+    const url = new URL(req.url ?? "", ENDPOINTS[0]);
+    state.requests.push(url);
+    if (url.pathname === "/readyz" && state.readiness) return void res.writeHead(state.readiness).end();
+    const reason = url.pathname !== "/readyz" && state.errors.shift();
+    if (reason) return void res.writeHead(409).end(JSON.stringify({ error: { reason } }));
+
+    const upstream = request(url, { method: req.method, headers: req.headers, agent: false }, (response) => {
+      res.writeHead(response.statusCode ?? 500);
+      response.on("data", (data) => state.hangs || res.write(data)).on("end", () => state.hangs || res.end());
+    });
+    req.pipe(upstream.on("error", () => res.destroy()));
+    res.on("close", () => upstream.destroy());
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const close = () => server.close().closeAllConnections();
+  t.after(close);
+
+  const { port } = server.address() as AddressInfo;
+  const url = `http://127.0.0.1:${port}`;
+  /** Returns a client that starts at the proxy, and can fail over. */
+  const first = () => new Client([url, ...ENDPOINTS], { randomize: false });
+  return Object.assign(state, { url, close, first, only: new Client([url]) });
+}
+
+export async function until(condition: () => unknown): Promise<void> {
+  while (!(await condition())) await sleep(100);
+}
+
+export const fails = (result: Promise<unknown>, reason: string) => assert.rejects(result, { reason });
+export const aborts = (result: Promise<unknown>) => assert.rejects(result, { name: "AbortError" });
+export const text = async (key: string) => (await client.get(key))?.text;
+
+/** Starts a server that stands in for a node. It is ready until `hangs` is set, and passes other requests to serve. */
+export async function startMock(
+  t: TestContext,
+  serve: (req: IncomingMessage, res: ServerResponse, url: URL) => unknown,
+) {
+  const state = { hangs: false, probes: 0, requests: [] as URL[] };
+  const server = createServer((req, res) => {
+    const url = new URL(req.url ?? "", "http://127.0.0.1");
+    if (url.pathname === "/readyz") state.probes++;
+    else state.requests.push(url);
+    if (state.hangs) return;
+    if (url.pathname === "/readyz") res.end();
+    else serve(req, res, url);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const close = () => server.close().closeAllConnections();
+  t.after(close);
+  return Object.assign(state, { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, server, close });
+}
