@@ -22,13 +22,14 @@ import ssl
 import sys
 import threading
 import time
+import traceback
 import uuid
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, AsyncContextManager, Concatenate, Literal, ParamSpec, Protocol, TypeVar, TypedDict, Union, cast
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -91,6 +92,15 @@ def _text(name: str, text: str) -> str:
     return text
 
 
+def _key_bytes(name: str, key: str) -> bytes:
+    return key if isinstance(key, bytes) else _text(name, key).encode(errors="surrogateescape")
+
+
+def _key_text(key: bytes) -> str:
+    """As in os.fsdecode, bytes that are not UTF-8 become surrogates, so that the key can be passed back."""
+    return key.decode(errors="surrogateescape")
+
+
 def _bytes(value: Value) -> bytes:
     if isinstance(value, str):
         return value.encode()
@@ -113,11 +123,11 @@ def _query(params: Json) -> str:
             converted[name] = _duration_text(name, value)
         elif name in _INTEGER_PARAMS:
             converted[name] = _integer(name, value)
-    return urlencode(converted, doseq=True)
+    return urlencode(converted, doseq=True, errors="surrogateescape")
 
 
 def _txn_item(item: Json) -> Json:
-    """Converts the durations and binary values in a comparison or an operation."""
+    """Converts the durations, and the binary keys and values, in a comparison or an operation."""
     if not isinstance(item, Mapping):
         raise TypeError(f"a transaction takes lists of dicts, but one has an item of type {type(item).__name__}")
 
@@ -129,9 +139,18 @@ def _txn_item(item: Json) -> Json:
             converted[name] = _duration_text(name, value)
         elif name in ("value", "text") and value is not None:
             converted["value_base64"] = base64.b64encode(_bytes(value)).decode()
+        elif name == "key" and _is_binary(value):
+            converted["key_base64"] = base64.b64encode(_key_bytes(name, value)).decode()
+        elif _is_binary(value):
+            raise ValueError(f"{name} is {value!r}: in a transaction, it must be a str that is valid UTF-8")
         else:
             converted[name] = value
     return converted
+
+
+def _is_binary(value: object) -> bool:
+    """In JSON, kvd would replace a surrogate with U+FFFD, and thus select another key."""
+    return isinstance(value, bytes) or (isinstance(value, str) and bool(re.search("[\ud800-\udfff]", value)))
 
 
 # After these, a call that can be repeated may succeed later.
@@ -157,6 +176,10 @@ class Error(Exception):
 
 class _NotSent(Error):
     """An attempt that failed before a node could read the request."""
+
+
+class _TimedOut(Error):
+    """An attempt that has run out of time."""
 
 
 class _Inconclusive(Error):
@@ -193,6 +216,7 @@ def _response_error(status: int, body: bytes) -> Error:
 _T = TypeVar("_T")
 
 _TICK = 0.1  # seconds between two checks of a call that is blocked
+_CLEANUP_TIMEOUT = 2  # seconds that a canceled call may spend on giving back what it holds
 
 
 class _Event(Protocol):
@@ -208,7 +232,8 @@ class _Attempt:
     target: str
     headers: dict[str, str]
     body: bytes | None
-    send_timeout: float
+    own_connection: bool  # it must not use an idle connection
+    connect_timeout: float
     check: Callable[[], Awaitable[None]]  # must be called every _TICK without data; raises to end the attempt
 
 
@@ -219,10 +244,22 @@ class _Runtime(Protocol):
     def open(self, attempt: _Attempt) -> AsyncContextManager[tuple[int, _Read]]:
         """Sends a request, and provides the status and body of its response. All failures are of type Error."""
 
+    async def close_idle(self, node: int) -> None:
+        """Closes the idle connections to a node."""
+
     async def sleep(self, seconds: float) -> None: ...
 
     def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
         """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
+
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        """Runs a call that catches all its exceptions. It raises CancelledError only if the caller itself is canceled.
+
+        The call is then canceled too, and awaited. If the cancellation is due to a SystemExit, that is its __cause__.
+        """
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        """Finishes a cleanup even if the caller is canceled. A canceled caller waits for it up to _CLEANUP_TIMEOUT."""
 
     async def close(self) -> None: ...
 
@@ -233,6 +270,107 @@ def _run(call: Awaitable[_T]) -> _T:
     except StopIteration as done:
         return cast(_T, done.value)
     raise RuntimeError("a call of the blocking client was suspended")
+
+
+@dataclass(frozen=True)
+class _KeyRange:
+    start: bytes
+    end: bytes  # exclusive; empty if there is no upper bound
+
+    @staticmethod
+    def of(prefix: str, start: str | None, end: str | None) -> "_KeyRange":
+        """Returns the keys that have the prefix and lie within the bounds."""
+        first = _key_bytes("prefix", prefix)
+        stem = first.rstrip(b"\xff")
+        ends = [stem and stem[:-1] + bytes([stem[-1] + 1]), b"" if end is None else _key_bytes("end", end)]
+        if start is not None:
+            first = max(first, _key_bytes("start", start))
+        return _KeyRange(first, min(filter(None, ends), default=b""))
+
+    def __contains__(self, key: str) -> bool:
+        data = _key_bytes("key", key)
+        return self.start <= data and (not self.end or data < self.end)
+
+    def is_empty(self) -> bool:
+        return bool(self.end) and self.end <= self.start
+
+    def up_to(self, key: str, reverse: bool) -> "_KeyRange":
+        """Returns the part that a scan has read when it stops at a key."""
+        data = _key_bytes("key", key)
+        return replace(self, start=data) if reverse else replace(self, end=data + b"\0")
+
+    def widened_to_text(self) -> "_KeyRange":
+        """Returns a range around this one whose bounds are UTF-8, as JSON requires."""
+        end = _valid_prefix(self.end)
+        if end.encode() != self.end:
+            end = end.rstrip(chr(sys.maxunicode))
+            end = end and end[:-1] + ("\ue000" if end[-1] == "\ud7ff" else chr(ord(end[-1]) + 1))  # skips surrogates
+        return _KeyRange(_valid_prefix(self.start).encode(), end.encode())
+
+    def bounds(self) -> tuple[str, str]:
+        return _key_text(self.start), _key_text(self.end)
+
+
+def _valid_prefix(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        return data[:error.start].decode()
+
+
+_LARGE_BODY = 1 << 16  # bytes; a smaller body takes less than REQUEST_TIMEOUT on a link of 128 kbit/s
+
+
+class _Request:
+    """All attempts of a write share an idempotency key, so it is applied at most once."""
+
+    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
+        wait = params.pop("wait", None)
+        self.method = method
+        self.body = body
+        self.grants_lease = params.get("ttl") is not None
+        self.is_write = method != "GET"
+        self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
+        self.needs_own_connection = False
+        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
+        self._has_timeout = params.get("timeout") is not None
+        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
+        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
+        if body and len(body) > _LARGE_BODY:
+            self.slow()
+
+    def repeatable(self) -> "_Request":
+        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
+        self.is_write = False
+        self.headers.clear()
+        return self
+
+    def patient(self) -> "_Request":
+        self.is_patient = True
+        return self
+
+    def slow(self) -> "_Request":
+        """Marks a request whose duration grows with the data, or that has timed out before.
+
+        It avoids the idle connections. If a firewall had dropped one, that would look like a node that is still busy.
+        """
+        self.needs_own_connection = True
+        return self.patient()
+
+    def wait_left(self) -> float:
+        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
+
+    def end_wait(self) -> None:
+        self._wait_until = -math.inf
+
+    def target(self, timeout: float) -> str:
+        """A timeout of 0 leaves the node's default of 10 s, which includes the upload."""
+        target = self._target
+        if self._wait_until is not None:
+            target += f"&wait={_duration_text('wait', self.wait_left())}"
+        if timeout and not self._has_timeout:
+            target += f"&timeout={_duration_text('timeout', timeout)}"
+        return target
 
 
 @dataclass(frozen=True)
@@ -253,6 +391,18 @@ class KeyValue:
     @property
     def text(self) -> str:
         return self.value.decode()
+
+
+_Change = tuple[Literal["put", "delete"], KeyValue]
+
+
+@dataclass(frozen=True)
+class Revision:
+    """All changes of one revision to the watched keys, or all keys that existed when the watch began."""
+
+    revision: int  # pass it to a watch to get every later change
+    changes: list[_Change]
+    initial: bool = False
 
 
 @dataclass(frozen=True)
@@ -319,7 +469,7 @@ class TxnResult(TypedDict):
 
 
 def _key_of(data: Json) -> str:
-    return data.get("key") or base64.b64decode(data["key_base64"]).decode(errors="backslashreplace")
+    return data.get("key") or _key_text(base64.b64decode(data["key_base64"]))
 
 
 def _value_of(data: Json) -> bytes:
@@ -358,6 +508,103 @@ def _contenders(lock: Json) -> list[Contender]:
     return [Contender(t["owner"], t["token"], t["held"], t["shared"], _value_of(t)) for t in lock["queue"]]
 
 
+_log = logging.getLogger("kvd")
+
+
+class _Nodes:
+    """The endpoints, the credentials for them, and the one that is in use."""
+
+    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool) -> None:
+        urls = [urlsplit(endpoint) for endpoint in endpoints]
+        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
+            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
+        if tls is not None and not isinstance(tls, ssl.SSLContext):
+            raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
+        for url in urls:
+            # The client adds /v1/ itself, so that path leads where the caller expects.
+            if url.path.rstrip("/") not in ("", "/v1") or url.query or url.fragment:
+                raise ValueError(f"the endpoint at {url.hostname} has a path or query: pass only scheme, host and port")
+            if tls is not None and url.scheme == "http":
+                raise ValueError(f"tls is set, but the endpoint at {url.hostname} is not encrypted: use https://")
+        token = token.strip()
+        if not re.fullmatch("[ -~]*", token):
+            raise ValueError("the token must be one line of ASCII text")
+
+        self.addresses = [url.netloc for url in urls]
+        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.any_responded = False
+
+    def fail_over(self, failed: int) -> int:
+        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
+        node = (failed + 1) % len(self.addresses)
+        if self.current == failed:
+            self.current = node
+        return node
+
+
+class _OutageLog:
+    """Reports the failures that one wait hides from its caller. It logs each cause once per outage."""
+
+    def __init__(self, subject: str, nodes: _Nodes) -> None:
+        self._subject = subject
+        self._node_count = len(nodes.addresses)
+        self._failures: dict[int, Error] = {}  # the latest of each node
+        self._reported: set[str] = set()
+
+    def attempt_failed(self, node: int, error: Error) -> None:
+        # One broken connection is no outage, even with a single node. Every node must have failed before this attempt.
+        is_outage = len(self._failures) == self._node_count
+        self._failures[node] = error
+        if is_outage:
+            self.report("no node is available", *self._failures.values())
+
+    def report(self, problem: str, *errors: Error) -> None:
+        # Ports, IDs and durations vary between the errors of one cause.
+        causes = {re.sub(r"\w*\d\w*", "", str(error)) for error in errors}
+        if not causes <= self._reported:
+            self._reported |= causes
+            _log.warning("%s: %s; retrying: %s", self._subject, problem, "; ".join(map(str, errors)))
+
+    def node_reached(self) -> None:
+        if self._reported:
+            _log.info("%s: a node is available again", self._subject)
+        self._failures.clear()
+        self._reported.clear()
+
+
+@dataclass(eq=False)
+class _Session:
+    http: Any  # an aiohttp.ClientSession
+    attempts: int = 0  # in progress
+
+
+class _LoopSessions:
+    """The sessions of one event loop. aiohttp cannot close only idle connections, so a whole session is replaced."""
+
+    def __init__(self) -> None:
+        self.current: dict[int, _Session] = {}  # by node; any other session is closed after its last attempt
+        self.open: set[_Session] = set()
+        self.lifetime = self._close_with_loop()
+
+    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+        """Once it has started, asyncio.run finalizes this generator before it closes the loop."""
+        try:
+            yield
+        finally:
+            await self.close()
+
+    async def close_if_unused(self, session: _Session) -> None:
+        if not session.attempts and session not in self.current.values():
+            self.open.discard(session)
+            await session.http.close()
+
+    async def close(self) -> None:
+        self.current.clear()
+        while self.open:
+            await self.open.pop().http.close()
+
+
 class _AsyncRuntime:
     def __init__(self, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
         # An import statement would make type checkers require the extra, even for applications that do not use it.
@@ -368,33 +615,60 @@ class _AsyncRuntime:
             raise ImportError("AsyncClient needs aiohttp: install it, or the extra kvd[asyncio]") from cause
         self._endpoints = [urlsplit(endpoint) for endpoint in endpoints]
         self._tls = {"ssl": tls} if tls else {}
-        self._session: Any = None
+        self._loops: dict[asyncio.AbstractEventLoop, _LoopSessions] = {}
+        self._cleanups: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
 
     @asynccontextmanager
     async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
         aiohttp, endpoint = self._aiohttp, self._endpoints[attempt.node]
-        if self._session is None:
-            self._session = self._new_session()
         url = self._yarl.URL(f"{endpoint.scheme}://{endpoint.netloc}{attempt.target}", encoded=True)
         response: Any = None
         connections: list[object] = []
 
-        async def send() -> None:
+        async def send(session: Any) -> None:
             nonlocal response
-            response = await self._session.request(
+            response = await session.request(
                 attempt.method, url, data=attempt.body, headers=attempt.headers, allow_redirects=False,
                 trace_request_ctx={"connections": connections},
             )
 
+        async with self._session(attempt) as session:
+            try:
+                await _checked(send(session), attempt)
+                yield response.status, lambda: _checked(response.content.readany(), attempt)
+            except (OSError, aiohttp.ClientError) as cause:
+                # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
+                raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
+            finally:
+                if response is not None:
+                    response.close()  # a complete response has already returned its connection to the pool
+
+    @asynccontextmanager
+    async def _session(self, attempt: _Attempt) -> AsyncIterator[Any]:
+        sessions = await self._loop_sessions()
+        session = None if attempt.own_connection else sessions.current.get(attempt.node)
+        if session is None:
+            session = _Session(self._new_session())
+            sessions.open.add(session)
+        if not attempt.own_connection:
+            sessions.current[attempt.node] = session
+
+        session.attempts += 1
         try:
-            await _checked(send(), attempt)
-            yield response.status, lambda: _checked(response.content.readany(), attempt)
-        except (OSError, aiohttp.ClientError) as cause:
-            # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
-            raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
+            yield session.http
         finally:
-            if response is not None:
-                response.close()  # a complete response has already returned its connection to the pool
+            session.attempts -= 1
+            await sessions.close_if_unused(session)
+
+    async def _loop_sessions(self) -> _LoopSessions:
+        loop = asyncio.get_running_loop()
+        if loop not in self._loops:
+            for other in list(self._loops):  # loops in other threads may change the dict
+                if other.is_closed():
+                    self._loops.pop(other, None)
+            self._loops[loop] = _LoopSessions()
+            await self._loops[loop].lifetime.__anext__()
+        return self._loops[loop]
 
     def _new_session(self) -> Any:
         async def note_connection(session: object, trace: Any, event: object) -> None:
@@ -408,6 +682,11 @@ class _AsyncRuntime:
         connector = aiohttp.TCPConnector(limit=0, **self._tls)
         return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(), trace_configs=[tracing])
 
+    async def close_idle(self, node: int) -> None:
+        sessions = await self._loop_sessions()
+        if session := sessions.current.pop(node, None):
+            await sessions.close_if_unused(session)
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
@@ -419,10 +698,48 @@ class _AsyncRuntime:
         finally:
             await _end_task(running)
 
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(call)
+        cancellation: asyncio.CancelledError | None = None
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                task.cancel()
+
+        # If any task calls sys.exit, asyncio.run cancels all others while it handles the SystemExit.
+        if cancellation and isinstance(sys.exc_info()[1], SystemExit):
+            cancellation.__cause__ = sys.exc_info()[1]
+        if cancellation:
+            raise cancellation
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        task = asyncio.ensure_future(cleanup)
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
+
+        # A cancel scope of anyio cancels every await. Returning at once would let the caller close the client or loop.
+        cancellation: asyncio.CancelledError | None = None
+        deadline = math.inf
+        while not task.done() and time.monotonic() < deadline:
+            try:
+                await asyncio.wait([task], timeout=_TICK)
+            except asyncio.CancelledError as error:
+                cancellation = error
+                deadline = min(deadline, time.monotonic() + _CLEANUP_TIMEOUT)
+        if cancellation:
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log it
+            raise cancellation
+        return task.result()
+
     async def close(self) -> None:
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
+        if sessions := self._loops.pop(asyncio.get_running_loop(), None):
+            await self.shielded(_finalize(sessions))
+
+
+async def _finalize(sessions: _LoopSessions) -> None:
+    await sessions.lifetime.aclose()
 
 
 async def _checked(step: Awaitable[_T], attempt: _Attempt) -> _T:
@@ -444,6 +761,7 @@ async def _end_task(task: "asyncio.Future[Any]") -> None:
 
 _MAX_IDLE_CONNECTIONS = 16  # per endpoint
 _MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
+_CHUNK = 1 << 16  # bytes per read or write
 
 
 class _BlockingRuntime:
@@ -453,12 +771,12 @@ class _BlockingRuntime:
     @asynccontextmanager
     async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
         pool = self._pools[attempt.node]
-        connection = pool.take(attempt.send_timeout)
+        connection = (None if attempt.own_connection else pool.take()) or pool.connect(attempt.connect_timeout)
         reusable = False
 
-        async def read() -> bytes:
+        async def read(response: http.client.HTTPResponse) -> bytes:
             nonlocal reusable
-            data = response.read1(1 << 16)
+            data = response.read1(_CHUNK)
             reusable = not data and not response.length
             return data
 
@@ -467,20 +785,28 @@ class _BlockingRuntime:
 
         try:
             connection.response_class = cast(Any, new_response)
-            connection.sock.settimeout(attempt.send_timeout)
+            connection.sock.settimeout(_TICK)
+            vars(connection)["send"] = partial(_send_checked, connection.sock, attempt)
             # A node that rejects a large body or a certificate stops reading, but has sent the reason.
-            with suppress(ConnectionError, ssl.SSLEOFError):
+            with _suppress_io(ConnectionError, ssl.SSLEOFError):
                 connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
-                yield response.status, read
+                yield response.status, partial(read, response)
         except (OSError, http.client.HTTPException) as cause:
+            if _is_from_signal_handler(cause):
+                raise
             raise _connection_error(pool.address, cause, connected=True) from cause
         finally:
-            connection.response_class = http.client.HTTPResponse  # an idle connection must not retain the request
+            # An idle connection must not retain the request.
+            connection.response_class = http.client.HTTPResponse
+            vars(connection).pop("send", None)
             if reusable:
                 pool.put_back(connection)
             else:
                 connection.close()
+
+    async def close_idle(self, node: int) -> None:
+        self._pools[node].close()
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -491,9 +817,47 @@ class _BlockingRuntime:
         threading.Thread(target=_run, args=(task,), daemon=True).start()
         yield
 
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        await call
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        return await cleanup
+
     async def close(self) -> None:
         for pool in self._pools:
             pool.close()
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    """An alarm handler may raise a TimeoutError during socket I/O, which must reach the caller.
+
+    Only the traceback tells it from an error of the socket: a handler is passed the frame that it has interrupted.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    for interrupted, frame in zip(frames, frames[1:]):
+        for value in frame.f_locals.values():
+            if any(argument is interrupted for argument in (value if isinstance(value, tuple) else (value,))):
+                return True
+    return False
+
+
+@contextmanager
+def _suppress_io(*kinds: type[OSError]) -> Iterator[None]:
+    try:
+        yield
+    except kinds as error:
+        if _is_from_signal_handler(error):
+            raise
+
+
+def _send_checked(sock: socket.socket, attempt: _Attempt, data: bytes) -> None:
+    """Stands in for sendall, whose timeout would limit the whole upload."""
+    rest = memoryview(data)
+    while rest:
+        with _suppress_io(TimeoutError):
+            rest = rest[sock.send(rest[:_CHUNK]):]
+        if rest:
+            _run(attempt.check())
 
 
 class _CheckedReader(io.RawIOBase):
@@ -504,7 +868,6 @@ class _CheckedReader(io.RawIOBase):
         self._attempt = attempt
         # After "Connection: close", http.client closes the socket before the body is read. A file keeps it open.
         self._file = sock.makefile("rb", buffering=0)
-        sock.settimeout(_TICK)
 
     def makefile(self, mode: str) -> io.BufferedReader:
         return io.BufferedReader(self)
@@ -514,7 +877,7 @@ class _CheckedReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         while True:
-            with suppress(TimeoutError):
+            with _suppress_io(TimeoutError):
                 return self._socket.recv_into(buffer)
             _run(self._attempt.check())
 
@@ -536,7 +899,12 @@ class _Pool:
         """Leaves out the connections, so that a client can be pickled for another process."""
         return _Pool, (self._endpoint, self._tls)
 
-    def take(self, timeout: float) -> http.client.HTTPConnection:
+    @cached_property
+    def _context(self) -> ssl.SSLContext:
+        """Loading the system's CAs takes longer than a handshake, so the connections share them."""
+        return self._tls or ssl._create_default_https_context()  # the default of http.client
+
+    def take(self) -> http.client.HTTPConnection | None:
         with suppress(IndexError):
             while True:
                 connection, expiry, pid = self._idle.pop()
@@ -544,15 +912,20 @@ class _Pool:
                 if pid == os.getpid() and time.monotonic() < expiry and not _is_closed_by_peer(connection):
                     return connection
                 connection.close()
+        return None
 
+    def connect(self, timeout: float) -> http.client.HTTPConnection:
+        connection: http.client.HTTPConnection
         if urlsplit(self._endpoint).scheme == "https":
-            connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._tls)
+            connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._context)
         else:
             connection = http.client.HTTPConnection(self.address, timeout=timeout)
         try:
             connection.connect()
         except OSError as cause:
             connection.close()
+            if _is_from_signal_handler(cause):
+                raise
             raise _connection_error(self.address, cause, connected=False) from cause
         return connection
 
@@ -585,63 +958,6 @@ _MAX_WAIT = 240  # per request; kvd allows less than five minutes
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
 _PROBE_INTERVAL = 2
 _PROBE_TIMEOUT = 3
-_CLEANUP_TIMEOUT = 2
-
-
-class _Request:
-    """All attempts of a write share an idempotency key, so it is applied at most once."""
-
-    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
-        wait = params.pop("wait", None)
-        self.method = method
-        self.body = body
-        self.grants_lease = params.get("ttl") is not None
-        self.patience: float = 0  # how long a node may work on it in silence, in seconds
-        self.is_write = method != "GET"
-        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
-        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
-        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
-
-    def repeatable(self) -> "_Request":
-        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
-        self.is_write = False
-        self.headers.clear()
-        return self
-
-    def wait_left(self) -> float:
-        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
-
-    def end_wait(self) -> None:
-        self._wait_until = -math.inf
-
-    def target(self) -> str:
-        if self._wait_until is None:
-            return self._target
-        return f"{self._target}&wait={_duration_text('wait', self.wait_left())}"
-
-
-class _Nodes:
-    """The endpoints, the credentials for them, and the one that is in use."""
-
-    def __init__(self, endpoints: Sequence[str], token: str, randomize: bool) -> None:
-        urls = [urlsplit(endpoint) for endpoint in endpoints]
-        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
-            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
-        token = token.strip()
-        if not re.fullmatch("[ -~]*", token):
-            raise ValueError("the token must be one line of ASCII text")
-
-        self.addresses = [url.netloc for url in urls]
-        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
-        self.any_responded = False
-
-    def fail_over(self, failed: int) -> int:
-        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
-        node = (failed + 1) % len(self.addresses)
-        if self.current == failed:
-            self.current = node
-        return node
 
 
 @dataclass(frozen=True)
@@ -655,6 +971,7 @@ class _Transport:
     deadline: float = math.inf
     attempt_timeout: float = math.inf
     outlasts_outages: bool = False  # keeps trying while no node accepts connections
+    outage_log: _OutageLog | None = None
 
     def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
         seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
@@ -671,6 +988,10 @@ class _Transport:
     def for_cleanup(self, seconds: float | None = _CLEANUP_TIMEOUT) -> "_Transport":
         """Returns a transport that still works after the call was canceled or has timed out."""
         return replace(self, cancel=(), deadline=math.inf).within(seconds)
+
+    def reporting(self, subject: str) -> "_Transport":
+        """Logs outages, for a wait that retries instead of raising an error. A worker's pops share its log."""
+        return self if self.outage_log else replace(self, outage_log=_OutageLog(subject, self.nodes))
 
     @property
     def call_timeout(self) -> float:
@@ -696,13 +1017,6 @@ class _Transport:
     async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
         return await self.send(_Request(method, path, body, **params))
 
-    def bulk_request(self, method: str, path: str, /, **params: Any) -> _Request:
-        """Gives one attempt the whole timeout, for a request whose duration grows with the data."""
-        timeout = min(self.call_timeout, _MAX_WAIT)
-        request = _Request(method, path, None, timeout=timeout, **params)
-        request.patience = timeout
-        return request
-
     async def send_unless(self, reason: str, request: _Request) -> Json | None:
         """Returns None if the request fails for the given reason."""
         try:
@@ -723,7 +1037,8 @@ class _Transport:
         failure: Error | None = None
         while not retrying.done:
             try:
-                return await limited.attempt(node, request)
+                # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
+                return await (retrying if may_be_applied and request.body else limited).attempt(node, request)
             except Error as error:
                 if may_be_applied and isinstance(error, _Inconclusive):
                     raise Error("outcome_unknown", f"a retry failed: {error}") from error
@@ -732,6 +1047,8 @@ class _Transport:
                 failure = error
 
             attempts += 1
+            if isinstance(failure, _TimedOut) and not request.wait_left():
+                request.slow()
             if not self.canceled:
                 node = self.nodes.fail_over(node)
             if isinstance(failure, _NotSent):
@@ -787,15 +1104,17 @@ class _Transport:
         except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
             if isinstance(error, Error) and not self.canceled:
                 raise
-            # The node may have responded just now. A retry without a wait returns that result, or ends the request.
-            request.end_wait()
-            cleanup = self.for_cleanup()
-            with suppress(Error):
-                if result := await cleanup.send(request):
-                    await cleanup.send(undo(result))
+            await self.runtime.shielded(self.for_cleanup()._undo(request, undo))
             if isinstance(error, Error):
                 raise _canceled() from None
             raise
+
+    async def _undo(self, request: _Request, undo: Callable[[Json], _Request]) -> None:
+        # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+        request.end_wait()
+        with suppress(Error):
+            if result := await self.send(request):
+                await self.send(undo(result))
 
     async def attempt(self, node: int, request: _Request) -> Json:
         async with self.open(node, request) as (status, read):
@@ -807,19 +1126,21 @@ class _Transport:
 
     @asynccontextmanager
     async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
-        """Makes one attempt. During a wait or a bulk request, silence is normal, so it probes the node."""
+        """Makes one attempt. During a wait or a patient request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
-        response_due = time.monotonic() + request.wait_left() + request.patience + timeout
+        patience = self._patience(request)
+        response_due = time.monotonic() + request.wait_left() + patience + timeout
         probe_due = time.monotonic() + _PROBE_INTERVAL
         parts = 0
 
         async def check() -> None:
             nonlocal probe_due
+            if self.canceled:
+                raise Error("network", f"{self.nodes.addresses[node]}: canceled", True)
             if self.done or time.monotonic() >= response_due:
-                cause = "canceled" if self.canceled else "timed out"
-                raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
-            if (request.wait_left() or request.patience) and time.monotonic() >= probe_due:
-                await self._probe(node)
+                raise _TimedOut("network", f"{self.nodes.addresses[node]}: timed out", True)
+            if (request.wait_left() or patience) and time.monotonic() >= probe_due:
+                await self._probe(node, request.needs_own_connection)
                 probe_due = time.monotonic() + _PROBE_INTERVAL
 
         async def read_next() -> bytes:
@@ -832,19 +1153,43 @@ class _Transport:
                 await check()
             return data
 
-        send_timeout = max(min(timeout, self.deadline - time.monotonic()), _TICK)
         headers = self.nodes.headers | request.headers
-        attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
-        async with self.runtime.open(attempt) as (status, read):
-            self.nodes.any_responded = True
-            if status >= 300:
-                raise _response_error(status, await _read_all(read_next))
-            yield status, read_next
+        if request.needs_own_connection:
+            # The side that closes first keeps its port in TIME_WAIT, and a busy client could run out of ports.
+            headers["Connection"] = "close"
+        attempt = _Attempt(
+            node, request.method, request.target(patience), headers, request.body, request.needs_own_connection,
+            connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
+        )
+        try:
+            async with self.runtime.open(attempt) as (status, read):
+                self.nodes.any_responded = True
+                if status >= 300:
+                    raise _response_error(status, await _read_all(read_next))
+                if self.outage_log:
+                    self.outage_log.node_reached()
+                yield status, read_next
+        except Error as error:
+            if isinstance(error, _TimedOut) and not parts:
+                # If a firewall has dropped this connection, each of the idle ones would cost another timeout.
+                await self.runtime.close_idle(node)
+            if self.outage_log and error.retryable and not self.done:
+                self.outage_log.attempt_failed(node, error)
+            raise
 
-    async def _probe(self, node: int) -> None:
+    def _patience(self, request: _Request) -> float:
+        """Returns how many seconds the node may spend on a patient request, and otherwise 0."""
+        if not request.is_patient or self.attempt_timeout < math.inf:
+            return 0
+        left = min(self.deadline - time.monotonic(), _MAX_WAIT)
+        return min(max(math.ceil(left), 1), self.call_timeout)
+
+    async def _probe(self, node: int, own_connection: bool) -> None:
         """Raises an error if a request should leave the node."""
-        error = await self._readiness_error(node)
+        error = await self._readiness_error(node, own_connection)
         if error is None or not error.retryable:  # a proxy may deny the path, which says nothing about the node
+            if self.outage_log:
+                self.outage_log.node_reached()
             return
         # One shard without a leader makes all nodes unready, although they still serve the other shards.
         is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
@@ -858,9 +1203,11 @@ class _Transport:
                 return True
         return False
 
-    async def _readiness_error(self, node: int) -> Error | None:
+    async def _readiness_error(self, node: int, own_connection: bool = False) -> Error | None:
+        probe = _Request("GET", "/readyz")
+        probe.needs_own_connection = own_connection
         try:
-            async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
+            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, read):
                 await _read_all(read)
         except Error as error:
             return error
@@ -950,6 +1297,15 @@ class Job(Message):
         """Turns true before another worker can receive the message. The handler should then stop."""
         return self._claim.is_set() and not self._claim.settled
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets a handler pass its job to a process pool. The copy sees no renewals, so its lost never changes."""
+        fields = self.id, self.value, self.attempts, self.push_id, self.priority, self.since, self.due
+        return _copied_job, (fields, self.lost)
+
+
+def _copied_job(fields: tuple[Any, ...], lost: bool) -> Job:
+    return replace(Job(*fields), _claim=_Claim(-math.inf if lost else math.inf))
+
 
 def _require_not_lost(message: Message) -> None:
     """The handler of a lost job may have stopped halfway, and kvd accepts an ack until another worker has the job."""
@@ -1011,8 +1367,6 @@ async def _renewing(
 
 _MAX_PAGE = 10_000
 
-_Change = tuple[Literal["put", "delete"], KeyValue]
-
 
 class _Calls:
     def __init__(self, transport: _Transport) -> None:
@@ -1025,15 +1379,17 @@ class _Calls:
         transport = self._transport.with_options(params.get("timeout") or None)
         return await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
 
-    async def _pages(self, path: str, items: str, limit: int | None, **params: Any) -> tuple[list[Json], Json]:
+    async def _pages(
+        self, path: str, items: str, limit: int | None, *, is_slow: bool = False, **params: Any
+    ) -> tuple[list[Json], Json]:
         """Returns up to limit items, and the last page with the revision of the first."""
-        if limit is not None and _integer("limit", limit) < 1:
-            raise ValueError(f"limit is {limit}: must be at least 1, or None")
+        limit = _limit(limit)
         transport = self._transport.within(self._transport.timeout)
         found: list[Json] = []
         revision = None
         while True:
-            page = await transport.call("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            request = _Request("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            page = await transport.send(request.slow() if is_slow else request)
             found += page[items]
             revision = revision or page.get("revision")
             if not page.get("next_token") or (limit and len(found) >= limit):
@@ -1056,7 +1412,7 @@ class _KeyCalls(_Calls):
     ) -> int:
         """Returns the number of keys that list would return."""
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
-        return int((await self._transport.call("GET", "keys", count_only=True, **params))["count"])
+        return int((await self._transport.send(_Request("GET", "keys", count_only=True, **params).slow()))["count"])
 
     async def children(self, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
         """Returns the keys and directories directly below a prefix. A directory ends with a slash."""
@@ -1065,7 +1421,8 @@ class _KeyCalls(_Calls):
 
     async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
         """Scans for the keys whose names contain a substring."""
-        entries, _ = await self._pages("keys", "entries", limit, contains=_text("contains", contains), **_span(prefix))
+        params = _span(prefix) | {"contains": _text("contains", contains)}
+        entries, _ = await self._pages("keys", "entries", limit, is_slow=True, **params)
         return [_key_of(entry) for entry in entries]
 
     async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
@@ -1139,7 +1496,7 @@ class _KeyCalls(_Calls):
         """Returns the number of deleted keys."""
         if bool(prefix or start or end) == all_keys:
             raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
-        request = self._transport.bulk_request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        request = _Request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end)).slow()
         return int((await self._transport.send(request))["deleted"])
 
     async def increment(
@@ -1175,6 +1532,12 @@ class _KeyCalls(_Calls):
         if not found:
             return None
         return Lease(found.get("ttl_s", 0), found["left_s"], found.get("keys") or [], found.get("locks") or [])
+
+
+def _limit(limit: int | None) -> int | None:
+    if limit is not None and _integer("limit", limit) < 1:
+        raise ValueError(f"limit is {limit}: must be at least 1, or None")
+    return None if limit is None else _integer("limit", limit)
 
 
 def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict[str, Any]:
@@ -1244,7 +1607,7 @@ class _LockCalls(_Calls):
         def acquire(wait: float) -> _Request:
             return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
 
-        return cast(Lock, await self._transport.wait_for(wait, acquire, undo=_unlock))
+        return cast(Lock, await self._transport.reporting(f"lock {name!r}").wait_for(wait, acquire, undo=_unlock))
 
     async def renew(self, lock: Lock) -> None:
         """Restarts the TTL of a lock, or fails with "lease_not_found"."""
@@ -1271,7 +1634,7 @@ class _LockCalls(_Calls):
 
         The iteration ends after wait, or when the call is canceled.
         """
-        transport = self._transport.within(_seconds("wait", wait))
+        transport = self._transport.within(_seconds("wait", wait)).reporting(f"observer of lock {name!r}")
         known: int | None = None
         while not transport.done:
             request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_WAIT)
@@ -1309,7 +1672,7 @@ class _LockCalls(_Calls):
                 finally:
                     time_left = held._claim.time_left()
         finally:
-            was_held = await self._end_hold(held.lock, ttl, time_left)
+            was_held = await self._transport.runtime.shielded(self._end_hold(held.lock, ttl, time_left))
         if not was_held:
             raise _lock_lost(name)
 
@@ -1366,7 +1729,7 @@ class _QueueCalls(_Calls):
         def give_back(message: Json) -> _Request:
             return _Request("POST", _path("queues", queue, message["id"], "release"))
 
-        found = await self._transport.wait_for(wait, take, undo=give_back)
+        found = await self._transport.reporting(f"queue {queue!r}").wait_for(wait, take, undo=give_back)
         return _message(found) if found else None
 
     async def ack(self, queue: str, message: Message) -> None:
@@ -1396,12 +1759,12 @@ class _QueueCalls(_Calls):
 
     async def cancel_message(self, queue: str, push_id: str) -> bool:
         """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
-        request = self._transport.bulk_request("POST", _path("queues", queue, push_id, "cancel"))
+        request = _Request("POST", _path("queues", queue, push_id, "cancel")).slow()
         return bool(await self._transport.send_unless("not_found", request))
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
-        request = self._transport.bulk_request("POST", _path("queues", queue, "purge"))
+        request = _Request("POST", _path("queues", queue, "purge")).slow()
         return int((await self._transport.send(request))["purged"])
 
     async def depth(self, queue: str) -> Depth:
@@ -1440,14 +1803,28 @@ class _WatchCalls(_Calls):
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
     ) -> AsyncGenerator[_Change, None]:
-        """Yields every change after a revision once, in order. Once connected, it retries until a permanent error.
+        """Yields the changes of watch_revisions one by one."""
+        revisions = self.watch_revisions(
+            prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait
+        )
+        async with aclosing(revisions):
+            async for revision in revisions:
+                for change in revision.changes:
+                    yield change
 
-        Without a revision, it starts at the first iteration, and with initial it first yields the existing keys.
-        The iteration ends after wait, or when the call is canceled.
+    async def watch_revisions(
+        self, prefix: str = "", after: int | None = None, *,
+        key: str | None = None, start: str | None = None, end: str | None = None,
+        initial: bool = False, prev: bool = False, wait: Duration = math.inf,
+    ) -> AsyncGenerator[Revision, None]:
+        """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
+
+        Without a revision, it starts at the first iteration. With initial, the first item has all existing keys, even
+        if there are none. The iteration ends after wait, or when the call is canceled.
         """
         if initial and after is not None:
             raise ValueError("after and initial are mutually exclusive")
-        transport = self._transport.within(_seconds("wait", wait))
+        transport = self._transport.within(_seconds("wait", wait)).reporting(f"watch of {key or start or prefix!r}")
         params = _span(prefix, start, end) | {"key": key, "prev": prev}
         node, was_sent, attempts = transport.nodes.current, False, 0
 
@@ -1459,8 +1836,9 @@ class _WatchCalls(_Calls):
                 async with transport.open(node, request) as (_, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
                     async for after, changes in revisions:
-                        for change in changes:
-                            yield change
+                        if changes or initial:
+                            yield Revision(after, changes, initial)
+                        initial = False
                         if transport.done:
                             return
             except _NotSent:
@@ -1475,7 +1853,7 @@ class _WatchCalls(_Calls):
 
 
 async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:
-    """Parses server-sent events. Only the last one of a revision has an ID, so a partial revision is never yielded."""
+    """Parses server-sent events. An ID ends a revision or the initial keys, so a part of them is never yielded."""
     rest = b""
     changes: list[_Change] = []
     while data := await read():
@@ -1502,6 +1880,60 @@ class _TransactionState:
         self.writes: dict[str, Json] = {}
         self.queue_ops: list[Json] = []
         self.acks: list[tuple[str, Message]] = []
+        self._lock = threading.Lock()  # orders the calls of other threads before or after the end
+        self._reads: list[Coroutine[Any, Any, Any]] = []
+        self._has_ended = False
+        self.is_unfinished = False  # the function has left work behind, so its writes may be incomplete
+
+    @contextmanager
+    def active(self) -> Iterator["_TransactionState"]:
+        with self._lock:
+            if self._has_ended:
+                self.is_unfinished = True
+                raise RuntimeError("the transaction has ended: use it only until its function returns")
+            yield self
+
+    def read(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Coroutine[Any, Any, _T]:
+        """A read is pending from its call, even if it is never awaited."""
+        with self.active():
+            read = call()
+            self._reads.append(read)
+        return read
+
+    def end(self) -> None:
+        with self._lock:
+            self._has_ended = True
+            self.is_unfinished = any(inspect.getcoroutinestate(read) != inspect.CORO_CLOSED for read in self._reads)
+
+    async def get(self, key: str) -> KeyValue | None:
+        if key not in self.known:
+            kv = await self.keys.get(key)
+            self.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
+            self.known.setdefault(key, kv)
+        return self.known[key]
+
+    async def scan(self, keys: _KeyRange, limit: int | None, reverse: bool, keys_only: bool) -> Sequence[KeyValue]:
+        if keys.is_empty():
+            return []
+        own = {key: kv for key, kv in self.known.copy().items() if key in keys}
+        deleted = sum(kv is None for kv in own.values())  # each may hide one of the listed keys
+        start, end = keys.bounds()
+        listing = await self.keys.list(
+            start=start, end=end, limit=limit and limit + deleted, reverse=reverse, keys_only=keys_only
+        )
+
+        merged = [kv for kv in ({kv.key: kv for kv in listing.kvs} | own).values() if kv]
+        found = sorted(merged, key=lambda kv: _key_bytes("key", kv.key), reverse=reverse)[:limit]
+        read = keys.up_to(found[-1].key, reverse) if len(found) == limit else keys
+
+        compared = read.widened_to_text()
+        start, end = compared.bounds()
+        if compared == read:
+            count = sum(kv.key in read for kv in listing.kvs)
+        else:
+            count = await self.keys.count(start=start, end=end, revision=listing.revision)
+        self.compares.append({"start": start, "end": end, "none_newer": listing.revision, "count": count})
+        return [replace(kv, value=b"") for kv in found] if keys_only else found
 
 
 class _Writes:
@@ -1512,48 +1944,50 @@ class _Writes:
         self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str | None = None
     ) -> None:
         """Writes a key at the commit."""
-        put = {"key": _text("key", key), "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
-        if keep_ttl and ttl is None and lease is None and key in self._state.writes:
-            # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
-            earlier = self._state.writes[key].get("put", {})
-            put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
-        self._state.writes[key] = _txn_item({"put": _without_none(put)})
-        self._state.known[key] = KeyValue(key, _bytes(value), 0)
+        key = _canonical_key(key)
+        put = {"key": key, "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        with self._state.active() as state:
+            if keep_ttl and ttl is None and lease is None and key in state.writes:
+                # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+                earlier = state.writes[key].get("put", {})
+                put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
+            state.writes[key] = _txn_item({"put": _without_none(put)})
+            state.known[key] = KeyValue(key, _bytes(value), 0)
 
     def delete(self, key: str) -> None:
         """Deletes a key at the commit."""
-        self._state.writes[key] = {"delete": {"key": _text("key", key)}}
-        self._state.known[key] = None
+        key = _canonical_key(key)
+        with self._state.active() as state:
+            state.writes[key] = {"delete": {"key": key}}
+            state.known[key] = None
 
     def push(self, queue: str, value: Value, *, priority: int | None = None, delay: Duration | None = None) -> None:
         """Enqueues a message at the commit."""
         push = {"queue": _text("queue", queue), "value": _bytes(value), "priority": priority, "delay": delay}
-        self._state.queue_ops.append(_txn_item({"push": _without_none(push)}))
+        with self._state.active() as state:
+            state.queue_ops.append(_txn_item({"push": _without_none(push)}))
 
     def ack(self, queue: str, message: Message) -> None:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
-        _require_not_lost(message)
-        self._state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
-        self._state.acks.append((queue, message))
+        with self._state.active() as state:
+            _require_not_lost(message)
+            state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
+            state.acks.append((queue, message))
 
 
 class AsyncTransaction(_Writes):
-    """The argument of the function in AsyncClient.transact. Its reads see its own writes."""
+    """The argument of the function in AsyncClient.transact. Its reads see its own writes, and must be awaited."""
 
-    async def get(self, key: str) -> KeyValue | None:
-        state = self._state
-        if key not in state.known:
-            kv = await state.keys.get(key)
-            state.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
-            state.known.setdefault(key, kv)
-        return state.known[key]
+    def get(self, key: str) -> Coroutine[Any, Any, KeyValue | None]:
+        return self._state.read(lambda: self._state.get(_canonical_key(key)))
 
-    async def list(self, prefix: str) -> Sequence[KeyValue]:
-        state = self._state
-        listing = await state.keys.list(prefix)
-        state.compares.append({"prefix": prefix, "none_newer": listing.revision, "count": len(listing.kvs)})
-        merged = {kv.key: kv for kv in listing.kvs} | state.known
-        return [kv for key, kv in sorted(merged.items()) if kv and key.startswith(prefix)]
+    def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, reverse: bool = False, keys_only: bool = False,
+    ) -> Coroutine[Any, Any, Sequence[KeyValue]]:
+        """See Transaction.list."""
+        keys = _KeyRange.of(prefix, start, end)
+        return self._state.read(lambda: self._state.scan(keys, _limit(limit), reverse, keys_only))
 
 
 class Transaction(_Writes):
@@ -1562,8 +1996,18 @@ class Transaction(_Writes):
     def get(self, key: str) -> KeyValue | None:
         return _run(AsyncTransaction(self._state).get(key))
 
-    def list(self, prefix: str) -> Sequence[KeyValue]:
-        return _run(AsyncTransaction(self._state).list(prefix))
+    def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, reverse: bool = False, keys_only: bool = False,
+    ) -> Sequence[KeyValue]:
+        """Returns the keys with a prefix, from start to before end. Keys beyond the limit cannot cause a conflict."""
+        tx = AsyncTransaction(self._state)
+        return _run(tx.list(prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=keys_only))
+
+
+def _canonical_key(key: str) -> str:
+    """Returns the key as a read would name it."""
+    return _key_text(_key_bytes("key", key))
 
 
 def _without_none(fields: Json) -> Json:
@@ -1579,11 +2023,16 @@ async def _transact(
     while True:
         state, started = _TransactionState(transport), time.monotonic()
         try:
-            result = await fn(state)
+            result = await _run_attempt(transport, fn, state)
         except Exception:
             # The reads are not from one snapshot. The exception counts only if they were consistent.
             if await _commit(transport, [], state.compares, (), latch):
                 raise
+        except GeneratorExit:
+            raise
+        except BaseException:  # KeyboardInterrupt, SystemExit or asyncio.CancelledError
+            await _release_latch(transport, latch)
+            raise
         else:
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
@@ -1598,7 +2047,26 @@ async def _transact(
         if not latch:
             await transport.back_off(conflicts)
         if time.monotonic() >= transport.deadline:
+            await _release_latch(transport, latch)
             raise Error("conflict", f"all {conflicts} attempts have conflicted with other writers; nothing was written")
+
+
+async def _run_attempt(
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], state: _TransactionState
+) -> _T:
+    try:
+        result = await fn(state)
+    finally:
+        state.end()
+
+    # A task that fn has created without awaiting it may not have started yet. This lets it make its first call.
+    await transport.runtime.sleep(0)
+    if state.is_unfinished:
+        raise RuntimeError(
+            "the function of transact has returned before its work was done, so nothing was written: "
+            "wait for every read, and for every task or thread that uses the transaction"
+        )
+    return result
 
 
 async def _commit(
@@ -1610,24 +2078,34 @@ async def _commit(
         return bool((await transport.send(request if ops else request.repeatable()))["succeeded"])
 
     # A single read is consistent by itself.
-    if latch:
-        with suppress(Error):  # the latch expires
-            await transport.for_cleanup().send(_Request("DELETE", _path("latches", latch)).repeatable())
+    await _release_latch(transport, latch)
     return True
+
+
+async def _release_latch(transport: _Transport, latch: str | None) -> None:
+    if latch:
+        request = _Request("DELETE", _path("latches", latch)).repeatable()
+        with suppress(Error):  # the latch expires
+            await transport.runtime.shielded(transport.for_cleanup().send(request))
 
 
 async def _await_turn(transport: _Transport, state: _TransactionState, took: float) -> str | None:
     """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
     # Only the keys matter, so deletes stand in for the writes and their values.
     writes = [{"delete": {"key": key}} for key in state.writes]
-    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable()
-    try:
-        return str((await transport.attempt(transport.nodes.current, request))["latch"])
-    except Error:
-        return None
+    # A new request would join the end of the queue, so this one waits for as long as the call may take.
+    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable().patient()
+    node = transport.nodes.current
+    for _ in transport.nodes.addresses:
+        try:
+            return str((await transport.attempt(node, request))["latch"])
+        except Error as error:
+            is_node_lost = isinstance(error, _NotSent) or error.reason == "network"
+            if transport.done or not is_node_lost:
+                break
+        node = transport.nodes.fail_over(node)
+    return None
 
-
-_log = logging.getLogger("kvd")
 
 _OUTAGE_PAUSE = 1  # seconds
 
@@ -1640,6 +2118,7 @@ class _Worker:
         if not callable(handler):
             raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
         self._transport = transport
+        self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self._queue = queue
         self._handler = handler
         self._visibility = _seconds("visibility", visibility)
@@ -1652,7 +2131,7 @@ class _Worker:
             raise ValueError("backoff must be finite")
 
     async def run(self) -> None:
-        calls = _QueueCalls(self._transport)
+        calls = _QueueCalls(replace(self._transport, outage_log=self._outage_log))
         while not self._transport.canceled:
             requested = time.monotonic()
             try:
@@ -1662,43 +2141,77 @@ class _Worker:
             except Error as error:
                 if error.reason == "canceled":
                     return
-                if error.reason not in ("not_taken", "answer_lost", "internal", *_TRANSIENT):
+                if error.reason in ("not_taken", "answer_lost"):
+                    _log.warning("queue %r: %s", self._queue, error)
+                elif error.reason in ("internal", *_TRANSIENT):
+                    self._outage_log.report("a request has failed", error)
+                else:
                     raise
-                _log.warning("queue %r: %s", self._queue, error)
                 await self._transport.sleep(_OUTAGE_PAUSE)
 
     async def _process(self, message: Message, requested: float) -> None:
         job = Job(message.id, message.value, message.attempts, message.push_id)
         renewal = _message_renewal(self._queue, job, self._visibility)
+        runtime = self._transport.runtime
         succeeded = False
-        try:
-            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
-                if job.lost:
-                    return
+        failure: BaseException | None = None
+
+        async def handle() -> None:
+            nonlocal succeeded, failure
+            try:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
                 _require_not_lost(job)
-            succeeded = True
-        except Exception:
-            _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
+                succeeded = True
+            except BaseException as error:
+                failure = error
+
+        try:
+            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
+                if job.lost:
+                    return
+                await runtime.isolated(handle())
+            # A CancelledError that isolated has not raised comes from something that the handler has awaited.
+            if failure is not None and not isinstance(failure, (Exception, asyncio.CancelledError)):
+                raise failure
         except GeneratorExit:
             raise
-        except BaseException:  # KeyboardInterrupt, SystemExit or asyncio.CancelledError
+        except BaseException as error:  # the worker ends
+            is_shutdown = _is_shutdown(error)
+            if not succeeded and not is_shutdown and not self._transport.canceled:
+                self._log_failure(job, error)
             with suppress(Error):
-                await _QueueCalls(self._transport.for_cleanup()).release(self._queue, job)
+                await runtime.shielded(self._settle(self._transport.for_cleanup(), job, succeeded, is_shutdown))
             raise
 
+        if not succeeded:
+            self._log_failure(job, failure)
+        transport = replace(self._transport.for_cleanup(None), outlasts_outages=True, outage_log=self._outage_log)
+        await runtime.shielded(self._settle(transport, job, succeeded, is_shutdown=False))
+
+    def _log_failure(self, job: Job, error: BaseException | None) -> None:
+        _log.error("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id, exc_info=error)
+
+    async def _settle(self, transport: _Transport, job: Job, succeeded: bool, is_shutdown: bool) -> None:
         if job._claim.settled:
             return
-        calls = _QueueCalls(replace(self._transport.for_cleanup(None), outlasts_outages=True))
+        calls = _QueueCalls(transport)
         if succeeded:
-            await calls.ack(self._queue, message)  # the job counts as lost once its renewals have ended
-        elif self._transport.canceled:  # a shutdown is not the message's fault
+            # The job itself counts as lost, because its renewals have ended.
+            await calls.ack(self._queue, Message(job.id, job.value, job.attempts))
+        elif is_shutdown or self._transport.canceled:  # a shutdown is not the message's fault
             await calls.release(self._queue, job)
         else:
             delay = min(self._backoff * 2 ** min(job.attempts - 1, 32), self._max_backoff)
             await calls.nack(self._queue, job, delay, max_attempts=self._max_attempts)
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    """Any job can reach sys.exit. If that excused an attempt, such a job would block its queue forever."""
+    if isinstance(error, asyncio.CancelledError):
+        return not isinstance(error.__cause__, SystemExit)
+    return isinstance(error, KeyboardInterrupt)
 
 
 _P = ParamSpec("_P")
@@ -1706,19 +2219,19 @@ _P = ParamSpec("_P")
 
 class _AllCalls(_KeyCalls, _WatchCalls, _LockCalls, _QueueCalls):
     async def close(self) -> None:
-        """Closes the connections. A later request opens a new one."""
+        """Closes the connections, in AsyncClient those of the running loop. A later request opens a new one."""
         await self._transport.runtime.close()
 
 
 class AsyncClient(_AllCalls):
-    """Client for asyncio. The tasks of one event loop can share it, and canceling a task cancels its call."""
+    """Client for asyncio. Tasks and event loops can share it, and canceling a task cancels its call."""
 
     def __init__(
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
         timeout: Duration | None = None, randomize: bool = True,
     ) -> None:
-        nodes = _Nodes(endpoints, token, randomize)
-        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+        nodes = _Nodes(endpoints, token, tls, randomize)
+        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, tls)).with_options(timeout))
 
     async def __aenter__(self) -> "AsyncClient":
         return self
@@ -1758,12 +2271,6 @@ class AsyncClient(_AllCalls):
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
         await _Worker(transport, queue, handler, visibility, max_attempts, backoff, max_backoff).run()
-
-
-def _checked_tls(tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
-    if tls is not None and not isinstance(tls, ssl.SSLContext):
-        raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
-    return tls
 
 
 def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
@@ -1817,8 +2324,8 @@ class Client:
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
         timeout: Duration | None = None, randomize: bool = True,
     ) -> None:
-        nodes = _Nodes(endpoints, token, randomize)
-        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+        nodes = _Nodes(endpoints, token, tls, randomize)
+        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, tls)).with_options(timeout))
 
     def __enter__(self) -> "Client":
         return self
@@ -1849,7 +2356,7 @@ class Client:
     def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
 
-        Returns the result of fn. If fn raises an exception, nothing is written.
+        Returns the result of fn. If fn raises an exception, or returns before its reads, nothing is written.
         """
         call = _as_coroutine(fn)
         return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
@@ -1893,6 +2400,7 @@ class Client:
     get_lease = _method(_AllCalls.get_lease)
 
     watch = _generator(_AllCalls.watch)
+    watch_revisions = _generator(_AllCalls.watch_revisions)
 
     lock = _method(_AllCalls.lock)
     renew = _method(_AllCalls.renew)
@@ -1919,9 +2427,9 @@ class Client:
 
 __all__ = [
     "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Client", "Contender", "Depth", "Duration", "Error", "HeldLock",
-    "Job", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Transaction",
-    "TxnResult", "Value",
+    "Job", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Revision",
+    "Transaction", "TxnResult", "Value",
 ]
 
-REQUEST_TIMEOUT: float = 5  # seconds without a response until an attempt fails, in addition to any wait
+REQUEST_TIMEOUT: float = 5  # seconds without a response until a small request is retried, in addition to any wait
 RETRY_TIMEOUT: float = 45  # seconds; the default timeout of a call. kvd honors an idempotency key for at least a minute

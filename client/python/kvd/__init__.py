@@ -4,14 +4,14 @@ from ._arguments import Duration, Json, Value
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._client import AsyncClient, Client
 from ._errors import Error
-from ._results import Contender, Depth, KeyValue, Lease, Listing, Lock, Message, TxnResult
+from ._results import Contender, Depth, KeyValue, Lease, Listing, Lock, Message, Revision, TxnResult
 from ._transaction import AsyncTransaction, Transaction
 
 __all__ = [
     "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Client", "Contender", "Depth", "Duration", "Error", "HeldLock",
-    "Job", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Transaction",
-    "TxnResult", "Value",
+    "Job", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Revision",
+    "Transaction", "TxnResult", "Value",
 ]
 
-REQUEST_TIMEOUT: float = 5  # seconds without a response until an attempt fails, in addition to any wait
+REQUEST_TIMEOUT: float = 5  # seconds without a response until a small request is retried, in addition to any wait
 RETRY_TIMEOUT: float = 45  # seconds; the default timeout of a call. kvd honors an idempotency key for at least a minute

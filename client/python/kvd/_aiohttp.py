@@ -2,14 +2,50 @@
 
 import asyncio
 import importlib
+import math
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Sequence
+import sys
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error
-from ._runtime import _T, _TICK, _Attempt, _Read
+from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Read
+
+
+@dataclass(eq=False)
+class _Session:
+    http: Any  # an aiohttp.ClientSession
+    attempts: int = 0  # in progress
+
+
+class _LoopSessions:
+    """The sessions of one event loop. aiohttp cannot close only idle connections, so a whole session is replaced."""
+
+    def __init__(self) -> None:
+        self.current: dict[int, _Session] = {}  # by node; any other session is closed after its last attempt
+        self.open: set[_Session] = set()
+        self.lifetime = self._close_with_loop()
+
+    async def _close_with_loop(self) -> AsyncGenerator[None, None]:
+        """Once it has started, asyncio.run finalizes this generator before it closes the loop."""
+        try:
+            yield
+        finally:
+            await self.close()
+
+    async def close_if_unused(self, session: _Session) -> None:
+        if not session.attempts and session not in self.current.values():
+            self.open.discard(session)
+            await session.http.close()
+
+    async def close(self) -> None:
+        self.current.clear()
+        while self.open:
+            await self.open.pop().http.close()
 
 
 class _AsyncRuntime:
@@ -22,33 +58,60 @@ class _AsyncRuntime:
             raise ImportError("AsyncClient needs aiohttp: install it, or the extra kvd[asyncio]") from cause
         self._endpoints = [urlsplit(endpoint) for endpoint in endpoints]
         self._tls = {"ssl": tls} if tls else {}
-        self._session: Any = None
+        self._loops: dict[asyncio.AbstractEventLoop, _LoopSessions] = {}
+        self._cleanups: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
 
     @asynccontextmanager
     async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
         aiohttp, endpoint = self._aiohttp, self._endpoints[attempt.node]
-        if self._session is None:
-            self._session = self._new_session()
         url = self._yarl.URL(f"{endpoint.scheme}://{endpoint.netloc}{attempt.target}", encoded=True)
         response: Any = None
         connections: list[object] = []
 
-        async def send() -> None:
+        async def send(session: Any) -> None:
             nonlocal response
-            response = await self._session.request(
+            response = await session.request(
                 attempt.method, url, data=attempt.body, headers=attempt.headers, allow_redirects=False,
                 trace_request_ctx={"connections": connections},
             )
 
+        async with self._session(attempt) as session:
+            try:
+                await _checked(send(session), attempt)
+                yield response.status, lambda: _checked(response.content.readany(), attempt)
+            except (OSError, aiohttp.ClientError) as cause:
+                # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
+                raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
+            finally:
+                if response is not None:
+                    response.close()  # a complete response has already returned its connection to the pool
+
+    @asynccontextmanager
+    async def _session(self, attempt: _Attempt) -> AsyncIterator[Any]:
+        sessions = await self._loop_sessions()
+        session = None if attempt.own_connection else sessions.current.get(attempt.node)
+        if session is None:
+            session = _Session(self._new_session())
+            sessions.open.add(session)
+        if not attempt.own_connection:
+            sessions.current[attempt.node] = session
+
+        session.attempts += 1
         try:
-            await _checked(send(), attempt)
-            yield response.status, lambda: _checked(response.content.readany(), attempt)
-        except (OSError, aiohttp.ClientError) as cause:
-            # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
-            raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
+            yield session.http
         finally:
-            if response is not None:
-                response.close()  # a complete response has already returned its connection to the pool
+            session.attempts -= 1
+            await sessions.close_if_unused(session)
+
+    async def _loop_sessions(self) -> _LoopSessions:
+        loop = asyncio.get_running_loop()
+        if loop not in self._loops:
+            for other in list(self._loops):  # loops in other threads may change the dict
+                if other.is_closed():
+                    self._loops.pop(other, None)
+            self._loops[loop] = _LoopSessions()
+            await self._loops[loop].lifetime.__anext__()
+        return self._loops[loop]
 
     def _new_session(self) -> Any:
         async def note_connection(session: object, trace: Any, event: object) -> None:
@@ -62,6 +125,11 @@ class _AsyncRuntime:
         connector = aiohttp.TCPConnector(limit=0, **self._tls)
         return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(), trace_configs=[tracing])
 
+    async def close_idle(self, node: int) -> None:
+        sessions = await self._loop_sessions()
+        if session := sessions.current.pop(node, None):
+            await sessions.close_if_unused(session)
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
@@ -73,10 +141,48 @@ class _AsyncRuntime:
         finally:
             await _end_task(running)
 
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(call)
+        cancellation: asyncio.CancelledError | None = None
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                task.cancel()
+
+        # If any task calls sys.exit, asyncio.run cancels all others while it handles the SystemExit.
+        if cancellation and isinstance(sys.exc_info()[1], SystemExit):
+            cancellation.__cause__ = sys.exc_info()[1]
+        if cancellation:
+            raise cancellation
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        task = asyncio.ensure_future(cleanup)
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
+
+        # A cancel scope of anyio cancels every await. Returning at once would let the caller close the client or loop.
+        cancellation: asyncio.CancelledError | None = None
+        deadline = math.inf
+        while not task.done() and time.monotonic() < deadline:
+            try:
+                await asyncio.wait([task], timeout=_TICK)
+            except asyncio.CancelledError as error:
+                cancellation = error
+                deadline = min(deadline, time.monotonic() + _CLEANUP_TIMEOUT)
+        if cancellation:
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log it
+            raise cancellation
+        return task.result()
+
     async def close(self) -> None:
-        session, self._session = self._session, None
-        if session is not None:
-            await session.close()
+        if sessions := self._loops.pop(asyncio.get_running_loop(), None):
+            await self.shielded(_finalize(sessions))
+
+
+async def _finalize(sessions: _LoopSessions) -> None:
+    await sessions.lifetime.aclose()
 
 
 async def _checked(step: Awaitable[_T], attempt: _Attempt) -> _T:

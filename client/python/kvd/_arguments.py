@@ -65,6 +65,15 @@ def _text(name: str, text: str) -> str:
     return text
 
 
+def _key_bytes(name: str, key: str) -> bytes:
+    return key if isinstance(key, bytes) else _text(name, key).encode(errors="surrogateescape")
+
+
+def _key_text(key: bytes) -> str:
+    """As in os.fsdecode, bytes that are not UTF-8 become surrogates, so that the key can be passed back."""
+    return key.decode(errors="surrogateescape")
+
+
 def _bytes(value: Value) -> bytes:
     if isinstance(value, str):
         return value.encode()
@@ -87,11 +96,11 @@ def _query(params: Json) -> str:
             converted[name] = _duration_text(name, value)
         elif name in _INTEGER_PARAMS:
             converted[name] = _integer(name, value)
-    return urlencode(converted, doseq=True)
+    return urlencode(converted, doseq=True, errors="surrogateescape")
 
 
 def _txn_item(item: Json) -> Json:
-    """Converts the durations and binary values in a comparison or an operation."""
+    """Converts the durations, and the binary keys and values, in a comparison or an operation."""
     if not isinstance(item, Mapping):
         raise TypeError(f"a transaction takes lists of dicts, but one has an item of type {type(item).__name__}")
 
@@ -103,6 +112,15 @@ def _txn_item(item: Json) -> Json:
             converted[name] = _duration_text(name, value)
         elif name in ("value", "text") and value is not None:
             converted["value_base64"] = base64.b64encode(_bytes(value)).decode()
+        elif name == "key" and _is_binary(value):
+            converted["key_base64"] = base64.b64encode(_key_bytes(name, value)).decode()
+        elif _is_binary(value):
+            raise ValueError(f"{name} is {value!r}: in a transaction, it must be a str that is valid UTF-8")
         else:
             converted[name] = value
     return converted
+
+
+def _is_binary(value: object) -> bool:
+    """In JSON, kvd would replace a surrogate with U+FFFD, and thus select another key."""
+    return isinstance(value, bytes) or (isinstance(value, str) and bool(re.search("[\ud800-\udfff]", value)))

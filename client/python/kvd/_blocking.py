@@ -8,17 +8,20 @@ import socket
 import ssl
 import threading
 import time
+import traceback
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cached_property, partial
 from typing import Any, cast
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error
-from ._runtime import _TICK, _Attempt, _Read, _run
+from ._runtime import _T, _TICK, _Attempt, _Read, _run
 
 _MAX_IDLE_CONNECTIONS = 16  # per endpoint
 _MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
+_CHUNK = 1 << 16  # bytes per read or write
 
 
 class _BlockingRuntime:
@@ -28,12 +31,12 @@ class _BlockingRuntime:
     @asynccontextmanager
     async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
         pool = self._pools[attempt.node]
-        connection = pool.take(attempt.send_timeout)
+        connection = (None if attempt.own_connection else pool.take()) or pool.connect(attempt.connect_timeout)
         reusable = False
 
-        async def read() -> bytes:
+        async def read(response: http.client.HTTPResponse) -> bytes:
             nonlocal reusable
-            data = response.read1(1 << 16)
+            data = response.read1(_CHUNK)
             reusable = not data and not response.length
             return data
 
@@ -42,20 +45,28 @@ class _BlockingRuntime:
 
         try:
             connection.response_class = cast(Any, new_response)
-            connection.sock.settimeout(attempt.send_timeout)
+            connection.sock.settimeout(_TICK)
+            vars(connection)["send"] = partial(_send_checked, connection.sock, attempt)
             # A node that rejects a large body or a certificate stops reading, but has sent the reason.
-            with suppress(ConnectionError, ssl.SSLEOFError):
+            with _suppress_io(ConnectionError, ssl.SSLEOFError):
                 connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
-                yield response.status, read
+                yield response.status, partial(read, response)
         except (OSError, http.client.HTTPException) as cause:
+            if _is_from_signal_handler(cause):
+                raise
             raise _connection_error(pool.address, cause, connected=True) from cause
         finally:
-            connection.response_class = http.client.HTTPResponse  # an idle connection must not retain the request
+            # An idle connection must not retain the request.
+            connection.response_class = http.client.HTTPResponse
+            vars(connection).pop("send", None)
             if reusable:
                 pool.put_back(connection)
             else:
                 connection.close()
+
+    async def close_idle(self, node: int) -> None:
+        self._pools[node].close()
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -66,9 +77,47 @@ class _BlockingRuntime:
         threading.Thread(target=_run, args=(task,), daemon=True).start()
         yield
 
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        await call
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        return await cleanup
+
     async def close(self) -> None:
         for pool in self._pools:
             pool.close()
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    """An alarm handler may raise a TimeoutError during socket I/O, which must reach the caller.
+
+    Only the traceback tells it from an error of the socket: a handler is passed the frame that it has interrupted.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    for interrupted, frame in zip(frames, frames[1:]):
+        for value in frame.f_locals.values():
+            if any(argument is interrupted for argument in (value if isinstance(value, tuple) else (value,))):
+                return True
+    return False
+
+
+@contextmanager
+def _suppress_io(*kinds: type[OSError]) -> Iterator[None]:
+    try:
+        yield
+    except kinds as error:
+        if _is_from_signal_handler(error):
+            raise
+
+
+def _send_checked(sock: socket.socket, attempt: _Attempt, data: bytes) -> None:
+    """Stands in for sendall, whose timeout would limit the whole upload."""
+    rest = memoryview(data)
+    while rest:
+        with _suppress_io(TimeoutError):
+            rest = rest[sock.send(rest[:_CHUNK]):]
+        if rest:
+            _run(attempt.check())
 
 
 class _CheckedReader(io.RawIOBase):
@@ -79,7 +128,6 @@ class _CheckedReader(io.RawIOBase):
         self._attempt = attempt
         # After "Connection: close", http.client closes the socket before the body is read. A file keeps it open.
         self._file = sock.makefile("rb", buffering=0)
-        sock.settimeout(_TICK)
 
     def makefile(self, mode: str) -> io.BufferedReader:
         return io.BufferedReader(self)
@@ -89,7 +137,7 @@ class _CheckedReader(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         while True:
-            with suppress(TimeoutError):
+            with _suppress_io(TimeoutError):
                 return self._socket.recv_into(buffer)
             _run(self._attempt.check())
 
@@ -111,7 +159,12 @@ class _Pool:
         """Leaves out the connections, so that a client can be pickled for another process."""
         return _Pool, (self._endpoint, self._tls)
 
-    def take(self, timeout: float) -> http.client.HTTPConnection:
+    @cached_property
+    def _context(self) -> ssl.SSLContext:
+        """Loading the system's CAs takes longer than a handshake, so the connections share them."""
+        return self._tls or ssl._create_default_https_context()  # the default of http.client
+
+    def take(self) -> http.client.HTTPConnection | None:
         with suppress(IndexError):
             while True:
                 connection, expiry, pid = self._idle.pop()
@@ -119,15 +172,20 @@ class _Pool:
                 if pid == os.getpid() and time.monotonic() < expiry and not _is_closed_by_peer(connection):
                     return connection
                 connection.close()
+        return None
 
+    def connect(self, timeout: float) -> http.client.HTTPConnection:
+        connection: http.client.HTTPConnection
         if urlsplit(self._endpoint).scheme == "https":
-            connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._tls)
+            connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._context)
         else:
             connection = http.client.HTTPConnection(self.address, timeout=timeout)
         try:
             connection.connect()
         except OSError as cause:
             connection.close()
+            if _is_from_signal_handler(cause):
+                raise
             raise _connection_error(self.address, cause, connected=False) from cause
         return connection
 

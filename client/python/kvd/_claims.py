@@ -7,12 +7,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from ._arguments import Duration, _seconds
 from ._errors import Error
+from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _TICK
-from ._transport import _Request, _Transport
+from ._transport import _Transport
 
 # Fractions of a lock's TTL, or of a message's visibility timeout.
 _RENEW_AFTER = 1 / 3
@@ -89,6 +91,15 @@ class Job(Message):
     def lost(self) -> bool:
         """Turns true before another worker can receive the message. The handler should then stop."""
         return self._claim.is_set() and not self._claim.settled
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets a handler pass its job to a process pool. The copy sees no renewals, so its lost never changes."""
+        fields = self.id, self.value, self.attempts, self.push_id, self.priority, self.since, self.due
+        return _copied_job, (fields, self.lost)
+
+
+def _copied_job(fields: tuple[Any, ...], lost: bool) -> Job:
+    return replace(Job(*fields), _claim=_Claim(-math.inf if lost else math.inf))
 
 
 def _require_not_lost(message: Message) -> None:

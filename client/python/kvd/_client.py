@@ -14,11 +14,12 @@ from ._blocking import _BlockingRuntime
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._keys import _KeyCalls
 from ._locks import _LockCalls
+from ._nodes import _Nodes
 from ._queues import _QueueCalls
 from ._results import Lock
 from ._runtime import _T, _Event, _run
 from ._transaction import AsyncTransaction, Transaction, _transact, _TransactionState
-from ._transport import _Nodes, _Transport
+from ._transport import _Transport
 from ._watch import _WatchCalls
 from ._worker import _Worker
 
@@ -27,19 +28,19 @@ _P = ParamSpec("_P")
 
 class _AllCalls(_KeyCalls, _WatchCalls, _LockCalls, _QueueCalls):
     async def close(self) -> None:
-        """Closes the connections. A later request opens a new one."""
+        """Closes the connections, in AsyncClient those of the running loop. A later request opens a new one."""
         await self._transport.runtime.close()
 
 
 class AsyncClient(_AllCalls):
-    """Client for asyncio. The tasks of one event loop can share it, and canceling a task cancels its call."""
+    """Client for asyncio. Tasks and event loops can share it, and canceling a task cancels its call."""
 
     def __init__(
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
         timeout: Duration | None = None, randomize: bool = True,
     ) -> None:
-        nodes = _Nodes(endpoints, token, randomize)
-        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+        nodes = _Nodes(endpoints, token, tls, randomize)
+        super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, tls)).with_options(timeout))
 
     async def __aenter__(self) -> "AsyncClient":
         return self
@@ -79,12 +80,6 @@ class AsyncClient(_AllCalls):
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
         await _Worker(transport, queue, handler, visibility, max_attempts, backoff, max_backoff).run()
-
-
-def _checked_tls(tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
-    if tls is not None and not isinstance(tls, ssl.SSLContext):
-        raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
-    return tls
 
 
 def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
@@ -138,8 +133,8 @@ class Client:
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
         timeout: Duration | None = None, randomize: bool = True,
     ) -> None:
-        nodes = _Nodes(endpoints, token, randomize)
-        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, _checked_tls(tls))).with_options(timeout))
+        nodes = _Nodes(endpoints, token, tls, randomize)
+        self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, tls)).with_options(timeout))
 
     def __enter__(self) -> "Client":
         return self
@@ -170,7 +165,7 @@ class Client:
     def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
 
-        Returns the result of fn. If fn raises an exception, nothing is written.
+        Returns the result of fn. If fn raises an exception, or returns before its reads, nothing is written.
         """
         call = _as_coroutine(fn)
         return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
@@ -214,6 +209,7 @@ class Client:
     get_lease = _method(_AllCalls.get_lease)
 
     watch = _generator(_AllCalls.watch)
+    watch_revisions = _generator(_AllCalls.watch_revisions)
 
     lock = _method(_AllCalls.lock)
     renew = _method(_AllCalls.renew)

@@ -30,6 +30,10 @@ class _NotSent(Error):
     """An attempt that failed before a node could read the request."""
 
 
+class _TimedOut(Error):
+    """An attempt that has run out of time."""
+
+
 class _Inconclusive(Error):
     """A failure that says nothing about earlier attempts, such as a token that has just expired."""
 

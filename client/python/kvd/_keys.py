@@ -4,15 +4,14 @@ import json
 import re
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Literal, cast
+from typing import Any, cast
 
 from ._arguments import Duration, Json, Value, _bytes, _integer, _path, _point_in_time, _text, _txn_item
-from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _key_of, _key_value, _previous
-from ._transport import _Request, _Transport
+from ._request import _Request
+from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _Change, _key_of, _key_value, _previous
+from ._transport import _Transport
 
 _MAX_PAGE = 10_000
-
-_Change = tuple[Literal["put", "delete"], KeyValue]
 
 
 class _Calls:
@@ -26,15 +25,17 @@ class _Calls:
         transport = self._transport.with_options(params.get("timeout") or None)
         return await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
 
-    async def _pages(self, path: str, items: str, limit: int | None, **params: Any) -> tuple[list[Json], Json]:
+    async def _pages(
+        self, path: str, items: str, limit: int | None, *, is_slow: bool = False, **params: Any
+    ) -> tuple[list[Json], Json]:
         """Returns up to limit items, and the last page with the revision of the first."""
-        if limit is not None and _integer("limit", limit) < 1:
-            raise ValueError(f"limit is {limit}: must be at least 1, or None")
+        limit = _limit(limit)
         transport = self._transport.within(self._transport.timeout)
         found: list[Json] = []
         revision = None
         while True:
-            page = await transport.call("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            request = _Request("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            page = await transport.send(request.slow() if is_slow else request)
             found += page[items]
             revision = revision or page.get("revision")
             if not page.get("next_token") or (limit and len(found) >= limit):
@@ -57,7 +58,7 @@ class _KeyCalls(_Calls):
     ) -> int:
         """Returns the number of keys that list would return."""
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
-        return int((await self._transport.call("GET", "keys", count_only=True, **params))["count"])
+        return int((await self._transport.send(_Request("GET", "keys", count_only=True, **params).slow()))["count"])
 
     async def children(self, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
         """Returns the keys and directories directly below a prefix. A directory ends with a slash."""
@@ -66,7 +67,8 @@ class _KeyCalls(_Calls):
 
     async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
         """Scans for the keys whose names contain a substring."""
-        entries, _ = await self._pages("keys", "entries", limit, contains=_text("contains", contains), **_span(prefix))
+        params = _span(prefix) | {"contains": _text("contains", contains)}
+        entries, _ = await self._pages("keys", "entries", limit, is_slow=True, **params)
         return [_key_of(entry) for entry in entries]
 
     async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
@@ -140,7 +142,7 @@ class _KeyCalls(_Calls):
         """Returns the number of deleted keys."""
         if bool(prefix or start or end) == all_keys:
             raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
-        request = self._transport.bulk_request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end))
+        request = _Request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end)).slow()
         return int((await self._transport.send(request))["deleted"])
 
     async def increment(
@@ -176,6 +178,12 @@ class _KeyCalls(_Calls):
         if not found:
             return None
         return Lease(found.get("ttl_s", 0), found["left_s"], found.get("keys") or [], found.get("locks") or [])
+
+
+def _limit(limit: int | None) -> int | None:
+    if limit is not None and _integer("limit", limit) < 1:
+        raise ValueError(f"limit is {limit}: must be at least 1, or None")
+    return None if limit is None else _integer("limit", limit)
 
 
 def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict[str, Any]:

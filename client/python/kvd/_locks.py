@@ -14,8 +14,9 @@ from ._arguments import Duration, Json, _path, _seconds
 from ._claims import _RENEWAL_TIMEOUT, _Held, _renewing
 from ._errors import _TRANSIENT, Error, _NotSent
 from ._keys import _Calls
+from ._request import _Request
 from ._results import Contender, Lock, _contenders
-from ._transport import _MAX_WAIT, _Request, _Transport
+from ._transport import _MAX_WAIT, _Transport
 
 _H = TypeVar("_H", bound=_Held)
 
@@ -38,7 +39,7 @@ class _LockCalls(_Calls):
         def acquire(wait: float) -> _Request:
             return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
 
-        return cast(Lock, await self._transport.wait_for(wait, acquire, undo=_unlock))
+        return cast(Lock, await self._transport.reporting(f"lock {name!r}").wait_for(wait, acquire, undo=_unlock))
 
     async def renew(self, lock: Lock) -> None:
         """Restarts the TTL of a lock, or fails with "lease_not_found"."""
@@ -65,7 +66,7 @@ class _LockCalls(_Calls):
 
         The iteration ends after wait, or when the call is canceled.
         """
-        transport = self._transport.within(_seconds("wait", wait))
+        transport = self._transport.within(_seconds("wait", wait)).reporting(f"observer of lock {name!r}")
         known: int | None = None
         while not transport.done:
             request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_WAIT)
@@ -103,7 +104,7 @@ class _LockCalls(_Calls):
                 finally:
                     time_left = held._claim.time_left()
         finally:
-            was_held = await self._end_hold(held.lock, ttl, time_left)
+            was_held = await self._transport.runtime.shielded(self._end_hold(held.lock, ttl, time_left))
         if not was_held:
             raise _lock_lost(name)
 

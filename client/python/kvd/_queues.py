@@ -6,8 +6,8 @@ from typing import Literal
 from ._arguments import Duration, Json, Value, _bytes, _path
 from ._claims import _mark_settled, _require_not_lost
 from ._keys import _Calls
+from ._request import _Request
 from ._results import Depth, Message, _depth, _message
-from ._transport import _Request
 
 
 class _QueueCalls(_Calls):
@@ -30,7 +30,7 @@ class _QueueCalls(_Calls):
         def give_back(message: Json) -> _Request:
             return _Request("POST", _path("queues", queue, message["id"], "release"))
 
-        found = await self._transport.wait_for(wait, take, undo=give_back)
+        found = await self._transport.reporting(f"queue {queue!r}").wait_for(wait, take, undo=give_back)
         return _message(found) if found else None
 
     async def ack(self, queue: str, message: Message) -> None:
@@ -60,12 +60,12 @@ class _QueueCalls(_Calls):
 
     async def cancel_message(self, queue: str, push_id: str) -> bool:
         """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
-        request = self._transport.bulk_request("POST", _path("queues", queue, push_id, "cancel"))
+        request = _Request("POST", _path("queues", queue, push_id, "cancel")).slow()
         return bool(await self._transport.send_unless("not_found", request))
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
-        request = self._transport.bulk_request("POST", _path("queues", queue, "purge"))
+        request = _Request("POST", _path("queues", queue, "purge")).slow()
         return int((await self._transport.send(request))["purged"])
 
     async def depth(self, queue: str) -> Depth:

@@ -2,9 +2,9 @@
 
 import base64
 from dataclasses import dataclass, field
-from typing import TypedDict
+from typing import Literal, TypedDict
 
-from ._arguments import Json
+from ._arguments import Json, _key_text
 
 
 @dataclass(frozen=True)
@@ -25,6 +25,18 @@ class KeyValue:
     @property
     def text(self) -> str:
         return self.value.decode()
+
+
+_Change = tuple[Literal["put", "delete"], KeyValue]
+
+
+@dataclass(frozen=True)
+class Revision:
+    """All changes of one revision to the watched keys, or all keys that existed when the watch began."""
+
+    revision: int  # pass it to a watch to get every later change
+    changes: list[_Change]
+    initial: bool = False
 
 
 @dataclass(frozen=True)
@@ -91,7 +103,7 @@ class TxnResult(TypedDict):
 
 
 def _key_of(data: Json) -> str:
-    return data.get("key") or base64.b64decode(data["key_base64"]).decode(errors="backslashreplace")
+    return data.get("key") or _key_text(base64.b64decode(data["key_base64"]))
 
 
 def _value_of(data: Json) -> bytes:

@@ -11,6 +11,7 @@ from typing import Any, AsyncContextManager, Protocol, TypeVar, cast
 _T = TypeVar("_T")
 
 _TICK = 0.1  # seconds between two checks of a call that is blocked
+_CLEANUP_TIMEOUT = 2  # seconds that a canceled call may spend on giving back what it holds
 
 
 class _Event(Protocol):
@@ -26,7 +27,8 @@ class _Attempt:
     target: str
     headers: dict[str, str]
     body: bytes | None
-    send_timeout: float
+    own_connection: bool  # it must not use an idle connection
+    connect_timeout: float
     check: Callable[[], Awaitable[None]]  # must be called every _TICK without data; raises to end the attempt
 
 
@@ -37,10 +39,22 @@ class _Runtime(Protocol):
     def open(self, attempt: _Attempt) -> AsyncContextManager[tuple[int, _Read]]:
         """Sends a request, and provides the status and body of its response. All failures are of type Error."""
 
+    async def close_idle(self, node: int) -> None:
+        """Closes the idle connections to a node."""
+
     async def sleep(self, seconds: float) -> None: ...
 
     def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
         """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
+
+    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
+        """Runs a call that catches all its exceptions. It raises CancelledError only if the caller itself is canceled.
+
+        The call is then canceled too, and awaited. If the cancellation is due to a SystemExit, that is its __cause__.
+        """
+
+    async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
+        """Finishes a cleanup even if the caller is canceled. A canceled caller waits for it up to _CLEANUP_TIMEOUT."""
 
     async def close(self) -> None: ...
 

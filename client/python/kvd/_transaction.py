@@ -1,17 +1,23 @@
 """Optimistic transactions. After a conflict, a latch gives the next attempt its turn on the keys."""
 
+import inspect
+import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
 
-from ._arguments import Duration, Json, Value, _bytes, _path, _text, _txn_item
+from ._arguments import Duration, Json, Value, _bytes, _key_bytes, _key_text, _path, _text, _txn_item
 from ._claims import _mark_settled, _require_not_lost
-from ._errors import Error
-from ._keys import _fences, _KeyCalls, _txn_body
+from ._errors import Error, _NotSent
+from ._keys import _fences, _KeyCalls, _limit, _txn_body
 from ._queues import _QueueCalls
+from ._ranges import _KeyRange
+from ._request import _Request
 from ._results import KeyValue, Lock, Message
 from ._runtime import _T, _run
-from ._transport import _Request, _Transport
+from ._transport import _Transport
 
 
 class _TransactionState:
@@ -24,6 +30,60 @@ class _TransactionState:
         self.writes: dict[str, Json] = {}
         self.queue_ops: list[Json] = []
         self.acks: list[tuple[str, Message]] = []
+        self._lock = threading.Lock()  # orders the calls of other threads before or after the end
+        self._reads: list[Coroutine[Any, Any, Any]] = []
+        self._has_ended = False
+        self.is_unfinished = False  # the function has left work behind, so its writes may be incomplete
+
+    @contextmanager
+    def active(self) -> Iterator["_TransactionState"]:
+        with self._lock:
+            if self._has_ended:
+                self.is_unfinished = True
+                raise RuntimeError("the transaction has ended: use it only until its function returns")
+            yield self
+
+    def read(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Coroutine[Any, Any, _T]:
+        """A read is pending from its call, even if it is never awaited."""
+        with self.active():
+            read = call()
+            self._reads.append(read)
+        return read
+
+    def end(self) -> None:
+        with self._lock:
+            self._has_ended = True
+            self.is_unfinished = any(inspect.getcoroutinestate(read) != inspect.CORO_CLOSED for read in self._reads)
+
+    async def get(self, key: str) -> KeyValue | None:
+        if key not in self.known:
+            kv = await self.keys.get(key)
+            self.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
+            self.known.setdefault(key, kv)
+        return self.known[key]
+
+    async def scan(self, keys: _KeyRange, limit: int | None, reverse: bool, keys_only: bool) -> Sequence[KeyValue]:
+        if keys.is_empty():
+            return []
+        own = {key: kv for key, kv in self.known.copy().items() if key in keys}
+        deleted = sum(kv is None for kv in own.values())  # each may hide one of the listed keys
+        start, end = keys.bounds()
+        listing = await self.keys.list(
+            start=start, end=end, limit=limit and limit + deleted, reverse=reverse, keys_only=keys_only
+        )
+
+        merged = [kv for kv in ({kv.key: kv for kv in listing.kvs} | own).values() if kv]
+        found = sorted(merged, key=lambda kv: _key_bytes("key", kv.key), reverse=reverse)[:limit]
+        read = keys.up_to(found[-1].key, reverse) if len(found) == limit else keys
+
+        compared = read.widened_to_text()
+        start, end = compared.bounds()
+        if compared == read:
+            count = sum(kv.key in read for kv in listing.kvs)
+        else:
+            count = await self.keys.count(start=start, end=end, revision=listing.revision)
+        self.compares.append({"start": start, "end": end, "none_newer": listing.revision, "count": count})
+        return [replace(kv, value=b"") for kv in found] if keys_only else found
 
 
 class _Writes:
@@ -34,48 +94,50 @@ class _Writes:
         self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str | None = None
     ) -> None:
         """Writes a key at the commit."""
-        put = {"key": _text("key", key), "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
-        if keep_ttl and ttl is None and lease is None and key in self._state.writes:
-            # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
-            earlier = self._state.writes[key].get("put", {})
-            put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
-        self._state.writes[key] = _txn_item({"put": _without_none(put)})
-        self._state.known[key] = KeyValue(key, _bytes(value), 0)
+        key = _canonical_key(key)
+        put = {"key": key, "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        with self._state.active() as state:
+            if keep_ttl and ttl is None and lease is None and key in state.writes:
+                # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
+                earlier = state.writes[key].get("put", {})
+                put |= {name: earlier.get(name) for name in ("ttl", "keep_ttl", "lease")}
+            state.writes[key] = _txn_item({"put": _without_none(put)})
+            state.known[key] = KeyValue(key, _bytes(value), 0)
 
     def delete(self, key: str) -> None:
         """Deletes a key at the commit."""
-        self._state.writes[key] = {"delete": {"key": _text("key", key)}}
-        self._state.known[key] = None
+        key = _canonical_key(key)
+        with self._state.active() as state:
+            state.writes[key] = {"delete": {"key": key}}
+            state.known[key] = None
 
     def push(self, queue: str, value: Value, *, priority: int | None = None, delay: Duration | None = None) -> None:
         """Enqueues a message at the commit."""
         push = {"queue": _text("queue", queue), "value": _bytes(value), "priority": priority, "delay": delay}
-        self._state.queue_ops.append(_txn_item({"push": _without_none(push)}))
+        with self._state.active() as state:
+            state.queue_ops.append(_txn_item({"push": _without_none(push)}))
 
     def ack(self, queue: str, message: Message) -> None:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
-        _require_not_lost(message)
-        self._state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
-        self._state.acks.append((queue, message))
+        with self._state.active() as state:
+            _require_not_lost(message)
+            state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
+            state.acks.append((queue, message))
 
 
 class AsyncTransaction(_Writes):
-    """The argument of the function in AsyncClient.transact. Its reads see its own writes."""
+    """The argument of the function in AsyncClient.transact. Its reads see its own writes, and must be awaited."""
 
-    async def get(self, key: str) -> KeyValue | None:
-        state = self._state
-        if key not in state.known:
-            kv = await state.keys.get(key)
-            state.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
-            state.known.setdefault(key, kv)
-        return state.known[key]
+    def get(self, key: str) -> Coroutine[Any, Any, KeyValue | None]:
+        return self._state.read(lambda: self._state.get(_canonical_key(key)))
 
-    async def list(self, prefix: str) -> Sequence[KeyValue]:
-        state = self._state
-        listing = await state.keys.list(prefix)
-        state.compares.append({"prefix": prefix, "none_newer": listing.revision, "count": len(listing.kvs)})
-        merged = {kv.key: kv for kv in listing.kvs} | state.known
-        return [kv for key, kv in sorted(merged.items()) if kv and key.startswith(prefix)]
+    def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, reverse: bool = False, keys_only: bool = False,
+    ) -> Coroutine[Any, Any, Sequence[KeyValue]]:
+        """See Transaction.list."""
+        keys = _KeyRange.of(prefix, start, end)
+        return self._state.read(lambda: self._state.scan(keys, _limit(limit), reverse, keys_only))
 
 
 class Transaction(_Writes):
@@ -84,8 +146,18 @@ class Transaction(_Writes):
     def get(self, key: str) -> KeyValue | None:
         return _run(AsyncTransaction(self._state).get(key))
 
-    def list(self, prefix: str) -> Sequence[KeyValue]:
-        return _run(AsyncTransaction(self._state).list(prefix))
+    def list(
+        self, prefix: str = "", *, start: str | None = None, end: str | None = None,
+        limit: int | None = None, reverse: bool = False, keys_only: bool = False,
+    ) -> Sequence[KeyValue]:
+        """Returns the keys with a prefix, from start to before end. Keys beyond the limit cannot cause a conflict."""
+        tx = AsyncTransaction(self._state)
+        return _run(tx.list(prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=keys_only))
+
+
+def _canonical_key(key: str) -> str:
+    """Returns the key as a read would name it."""
+    return _key_text(_key_bytes("key", key))
 
 
 def _without_none(fields: Json) -> Json:
@@ -101,11 +173,16 @@ async def _transact(
     while True:
         state, started = _TransactionState(transport), time.monotonic()
         try:
-            result = await fn(state)
+            result = await _run_attempt(transport, fn, state)
         except Exception:
             # The reads are not from one snapshot. The exception counts only if they were consistent.
             if await _commit(transport, [], state.compares, (), latch):
                 raise
+        except GeneratorExit:
+            raise
+        except BaseException:  # KeyboardInterrupt, SystemExit or asyncio.CancelledError
+            await _release_latch(transport, latch)
+            raise
         else:
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
@@ -120,7 +197,26 @@ async def _transact(
         if not latch:
             await transport.back_off(conflicts)
         if time.monotonic() >= transport.deadline:
+            await _release_latch(transport, latch)
             raise Error("conflict", f"all {conflicts} attempts have conflicted with other writers; nothing was written")
+
+
+async def _run_attempt(
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], state: _TransactionState
+) -> _T:
+    try:
+        result = await fn(state)
+    finally:
+        state.end()
+
+    # A task that fn has created without awaiting it may not have started yet. This lets it make its first call.
+    await transport.runtime.sleep(0)
+    if state.is_unfinished:
+        raise RuntimeError(
+            "the function of transact has returned before its work was done, so nothing was written: "
+            "wait for every read, and for every task or thread that uses the transaction"
+        )
+    return result
 
 
 async def _commit(
@@ -132,18 +228,30 @@ async def _commit(
         return bool((await transport.send(request if ops else request.repeatable()))["succeeded"])
 
     # A single read is consistent by itself.
-    if latch:
-        with suppress(Error):  # the latch expires
-            await transport.for_cleanup().send(_Request("DELETE", _path("latches", latch)).repeatable())
+    await _release_latch(transport, latch)
     return True
+
+
+async def _release_latch(transport: _Transport, latch: str | None) -> None:
+    if latch:
+        request = _Request("DELETE", _path("latches", latch)).repeatable()
+        with suppress(Error):  # the latch expires
+            await transport.runtime.shielded(transport.for_cleanup().send(request))
 
 
 async def _await_turn(transport: _Transport, state: _TransactionState, took: float) -> str | None:
     """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
     # Only the keys matter, so deletes stand in for the writes and their values.
     writes = [{"delete": {"key": key}} for key in state.writes]
-    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable()
-    try:
-        return str((await transport.attempt(transport.nodes.current, request))["latch"])
-    except Error:
-        return None
+    # A new request would join the end of the queue, so this one waits for as long as the call may take.
+    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable().patient()
+    node = transport.nodes.current
+    for _ in transport.nodes.addresses:
+        try:
+            return str((await transport.attempt(node, request))["latch"])
+        except Error as error:
+            is_node_lost = isinstance(error, _NotSent) or error.reason == "network"
+            if transport.done or not is_node_lost:
+                break
+        node = transport.nodes.fail_over(node)
+    return None

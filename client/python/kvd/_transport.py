@@ -3,82 +3,24 @@
 import json
 import math
 import random
-import re
 import time
-import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, cast
-from urllib.parse import urlsplit
 
 import kvd as _settings
-from ._arguments import Duration, Json, _duration_text, _query, _seconds
-from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error
-from ._runtime import _TICK, _Attempt, _Event, _Read, _Runtime
+from ._arguments import Duration, Json, _seconds
+from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _TimedOut
+from ._nodes import _Nodes, _OutageLog
+from ._request import _Request
+from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Runtime
 
 # All in seconds.
 _MAX_WAIT = 240  # per request; kvd allows less than five minutes
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
 _PROBE_INTERVAL = 2
 _PROBE_TIMEOUT = 3
-_CLEANUP_TIMEOUT = 2
-
-
-class _Request:
-    """All attempts of a write share an idempotency key, so it is applied at most once."""
-
-    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
-        wait = params.pop("wait", None)
-        self.method = method
-        self.body = body
-        self.grants_lease = params.get("ttl") is not None
-        self.patience: float = 0  # how long a node may work on it in silence, in seconds
-        self.is_write = method != "GET"
-        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
-        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
-        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
-
-    def repeatable(self) -> "_Request":
-        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
-        self.is_write = False
-        self.headers.clear()
-        return self
-
-    def wait_left(self) -> float:
-        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
-
-    def end_wait(self) -> None:
-        self._wait_until = -math.inf
-
-    def target(self) -> str:
-        if self._wait_until is None:
-            return self._target
-        return f"{self._target}&wait={_duration_text('wait', self.wait_left())}"
-
-
-class _Nodes:
-    """The endpoints, the credentials for them, and the one that is in use."""
-
-    def __init__(self, endpoints: Sequence[str], token: str, randomize: bool) -> None:
-        urls = [urlsplit(endpoint) for endpoint in endpoints]
-        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
-            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
-        token = token.strip()
-        if not re.fullmatch("[ -~]*", token):
-            raise ValueError("the token must be one line of ASCII text")
-
-        self.addresses = [url.netloc for url in urls]
-        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
-        self.any_responded = False
-
-    def fail_over(self, failed: int) -> int:
-        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
-        node = (failed + 1) % len(self.addresses)
-        if self.current == failed:
-            self.current = node
-        return node
 
 
 @dataclass(frozen=True)
@@ -92,6 +34,7 @@ class _Transport:
     deadline: float = math.inf
     attempt_timeout: float = math.inf
     outlasts_outages: bool = False  # keeps trying while no node accepts connections
+    outage_log: _OutageLog | None = None
 
     def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
         seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
@@ -108,6 +51,10 @@ class _Transport:
     def for_cleanup(self, seconds: float | None = _CLEANUP_TIMEOUT) -> "_Transport":
         """Returns a transport that still works after the call was canceled or has timed out."""
         return replace(self, cancel=(), deadline=math.inf).within(seconds)
+
+    def reporting(self, subject: str) -> "_Transport":
+        """Logs outages, for a wait that retries instead of raising an error. A worker's pops share its log."""
+        return self if self.outage_log else replace(self, outage_log=_OutageLog(subject, self.nodes))
 
     @property
     def call_timeout(self) -> float:
@@ -133,13 +80,6 @@ class _Transport:
     async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
         return await self.send(_Request(method, path, body, **params))
 
-    def bulk_request(self, method: str, path: str, /, **params: Any) -> _Request:
-        """Gives one attempt the whole timeout, for a request whose duration grows with the data."""
-        timeout = min(self.call_timeout, _MAX_WAIT)
-        request = _Request(method, path, None, timeout=timeout, **params)
-        request.patience = timeout
-        return request
-
     async def send_unless(self, reason: str, request: _Request) -> Json | None:
         """Returns None if the request fails for the given reason."""
         try:
@@ -160,7 +100,8 @@ class _Transport:
         failure: Error | None = None
         while not retrying.done:
             try:
-                return await limited.attempt(node, request)
+                # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
+                return await (retrying if may_be_applied and request.body else limited).attempt(node, request)
             except Error as error:
                 if may_be_applied and isinstance(error, _Inconclusive):
                     raise Error("outcome_unknown", f"a retry failed: {error}") from error
@@ -169,6 +110,8 @@ class _Transport:
                 failure = error
 
             attempts += 1
+            if isinstance(failure, _TimedOut) and not request.wait_left():
+                request.slow()
             if not self.canceled:
                 node = self.nodes.fail_over(node)
             if isinstance(failure, _NotSent):
@@ -224,15 +167,17 @@ class _Transport:
         except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
             if isinstance(error, Error) and not self.canceled:
                 raise
-            # The node may have responded just now. A retry without a wait returns that result, or ends the request.
-            request.end_wait()
-            cleanup = self.for_cleanup()
-            with suppress(Error):
-                if result := await cleanup.send(request):
-                    await cleanup.send(undo(result))
+            await self.runtime.shielded(self.for_cleanup()._undo(request, undo))
             if isinstance(error, Error):
                 raise _canceled() from None
             raise
+
+    async def _undo(self, request: _Request, undo: Callable[[Json], _Request]) -> None:
+        # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+        request.end_wait()
+        with suppress(Error):
+            if result := await self.send(request):
+                await self.send(undo(result))
 
     async def attempt(self, node: int, request: _Request) -> Json:
         async with self.open(node, request) as (status, read):
@@ -244,19 +189,21 @@ class _Transport:
 
     @asynccontextmanager
     async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
-        """Makes one attempt. During a wait or a bulk request, silence is normal, so it probes the node."""
+        """Makes one attempt. During a wait or a patient request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
-        response_due = time.monotonic() + request.wait_left() + request.patience + timeout
+        patience = self._patience(request)
+        response_due = time.monotonic() + request.wait_left() + patience + timeout
         probe_due = time.monotonic() + _PROBE_INTERVAL
         parts = 0
 
         async def check() -> None:
             nonlocal probe_due
+            if self.canceled:
+                raise Error("network", f"{self.nodes.addresses[node]}: canceled", True)
             if self.done or time.monotonic() >= response_due:
-                cause = "canceled" if self.canceled else "timed out"
-                raise Error("network", f"{self.nodes.addresses[node]}: {cause}", True)
-            if (request.wait_left() or request.patience) and time.monotonic() >= probe_due:
-                await self._probe(node)
+                raise _TimedOut("network", f"{self.nodes.addresses[node]}: timed out", True)
+            if (request.wait_left() or patience) and time.monotonic() >= probe_due:
+                await self._probe(node, request.needs_own_connection)
                 probe_due = time.monotonic() + _PROBE_INTERVAL
 
         async def read_next() -> bytes:
@@ -269,19 +216,43 @@ class _Transport:
                 await check()
             return data
 
-        send_timeout = max(min(timeout, self.deadline - time.monotonic()), _TICK)
         headers = self.nodes.headers | request.headers
-        attempt = _Attempt(node, request.method, request.target(), headers, request.body, send_timeout, check)
-        async with self.runtime.open(attempt) as (status, read):
-            self.nodes.any_responded = True
-            if status >= 300:
-                raise _response_error(status, await _read_all(read_next))
-            yield status, read_next
+        if request.needs_own_connection:
+            # The side that closes first keeps its port in TIME_WAIT, and a busy client could run out of ports.
+            headers["Connection"] = "close"
+        attempt = _Attempt(
+            node, request.method, request.target(patience), headers, request.body, request.needs_own_connection,
+            connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
+        )
+        try:
+            async with self.runtime.open(attempt) as (status, read):
+                self.nodes.any_responded = True
+                if status >= 300:
+                    raise _response_error(status, await _read_all(read_next))
+                if self.outage_log:
+                    self.outage_log.node_reached()
+                yield status, read_next
+        except Error as error:
+            if isinstance(error, _TimedOut) and not parts:
+                # If a firewall has dropped this connection, each of the idle ones would cost another timeout.
+                await self.runtime.close_idle(node)
+            if self.outage_log and error.retryable and not self.done:
+                self.outage_log.attempt_failed(node, error)
+            raise
 
-    async def _probe(self, node: int) -> None:
+    def _patience(self, request: _Request) -> float:
+        """Returns how many seconds the node may spend on a patient request, and otherwise 0."""
+        if not request.is_patient or self.attempt_timeout < math.inf:
+            return 0
+        left = min(self.deadline - time.monotonic(), _MAX_WAIT)
+        return min(max(math.ceil(left), 1), self.call_timeout)
+
+    async def _probe(self, node: int, own_connection: bool) -> None:
         """Raises an error if a request should leave the node."""
-        error = await self._readiness_error(node)
+        error = await self._readiness_error(node, own_connection)
         if error is None or not error.retryable:  # a proxy may deny the path, which says nothing about the node
+            if self.outage_log:
+                self.outage_log.node_reached()
             return
         # One shard without a leader makes all nodes unready, although they still serve the other shards.
         is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
@@ -295,9 +266,11 @@ class _Transport:
                 return True
         return False
 
-    async def _readiness_error(self, node: int) -> Error | None:
+    async def _readiness_error(self, node: int, own_connection: bool = False) -> Error | None:
+        probe = _Request("GET", "/readyz")
+        probe.needs_own_connection = own_connection
         try:
-            async with self.within(_PROBE_TIMEOUT).open(node, _Request("GET", "/readyz")) as (_, read):
+            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, read):
                 await _read_all(read)
         except Error as error:
             return error

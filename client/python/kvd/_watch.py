@@ -7,10 +7,10 @@ from contextlib import aclosing
 
 from ._arguments import Duration, Json, _integer, _seconds
 from ._errors import Error, _NotSent
-from ._keys import _Calls, _Change, _span
-from ._results import _key_value
+from ._keys import _Calls, _span
+from ._request import _Request
+from ._results import Revision, _Change, _key_value
 from ._runtime import _Read
-from ._transport import _Request
 
 
 class _WatchCalls(_Calls):
@@ -19,14 +19,28 @@ class _WatchCalls(_Calls):
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
     ) -> AsyncGenerator[_Change, None]:
-        """Yields every change after a revision once, in order. Once connected, it retries until a permanent error.
+        """Yields the changes of watch_revisions one by one."""
+        revisions = self.watch_revisions(
+            prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait
+        )
+        async with aclosing(revisions):
+            async for revision in revisions:
+                for change in revision.changes:
+                    yield change
 
-        Without a revision, it starts at the first iteration, and with initial it first yields the existing keys.
-        The iteration ends after wait, or when the call is canceled.
+    async def watch_revisions(
+        self, prefix: str = "", after: int | None = None, *,
+        key: str | None = None, start: str | None = None, end: str | None = None,
+        initial: bool = False, prev: bool = False, wait: Duration = math.inf,
+    ) -> AsyncGenerator[Revision, None]:
+        """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
+
+        Without a revision, it starts at the first iteration. With initial, the first item has all existing keys, even
+        if there are none. The iteration ends after wait, or when the call is canceled.
         """
         if initial and after is not None:
             raise ValueError("after and initial are mutually exclusive")
-        transport = self._transport.within(_seconds("wait", wait))
+        transport = self._transport.within(_seconds("wait", wait)).reporting(f"watch of {key or start or prefix!r}")
         params = _span(prefix, start, end) | {"key": key, "prev": prev}
         node, was_sent, attempts = transport.nodes.current, False, 0
 
@@ -38,8 +52,9 @@ class _WatchCalls(_Calls):
                 async with transport.open(node, request) as (_, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
                     async for after, changes in revisions:
-                        for change in changes:
-                            yield change
+                        if changes or initial:
+                            yield Revision(after, changes, initial)
+                        initial = False
                         if transport.done:
                             return
             except _NotSent:
@@ -54,7 +69,7 @@ class _WatchCalls(_Calls):
 
 
 async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:
-    """Parses server-sent events. Only the last one of a revision has an ID, so a partial revision is never yielded."""
+    """Parses server-sent events. An ID ends a revision or the initial keys, so a part of them is never yielded."""
     rest = b""
     changes: list[_Change] = []
     while data := await read():

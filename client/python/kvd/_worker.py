@@ -1,7 +1,7 @@
 """The loop that runs a handler for each message of a queue."""
 
+import asyncio
 import inspect
-import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
@@ -11,11 +11,10 @@ from dataclasses import replace
 from ._arguments import Duration, _seconds
 from ._claims import Job, _renewing, _require_not_lost
 from ._errors import _TRANSIENT, Error
+from ._nodes import _log, _OutageLog
 from ._queues import _message_renewal, _QueueCalls
 from ._results import Message
 from ._transport import _Transport
-
-_log = logging.getLogger("kvd")
 
 _OUTAGE_PAUSE = 1  # seconds
 
@@ -28,6 +27,7 @@ class _Worker:
         if not callable(handler):
             raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
         self._transport = transport
+        self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self._queue = queue
         self._handler = handler
         self._visibility = _seconds("visibility", visibility)
@@ -40,7 +40,7 @@ class _Worker:
             raise ValueError("backoff must be finite")
 
     async def run(self) -> None:
-        calls = _QueueCalls(self._transport)
+        calls = _QueueCalls(replace(self._transport, outage_log=self._outage_log))
         while not self._transport.canceled:
             requested = time.monotonic()
             try:
@@ -50,40 +50,74 @@ class _Worker:
             except Error as error:
                 if error.reason == "canceled":
                     return
-                if error.reason not in ("not_taken", "answer_lost", "internal", *_TRANSIENT):
+                if error.reason in ("not_taken", "answer_lost"):
+                    _log.warning("queue %r: %s", self._queue, error)
+                elif error.reason in ("internal", *_TRANSIENT):
+                    self._outage_log.report("a request has failed", error)
+                else:
                     raise
-                _log.warning("queue %r: %s", self._queue, error)
                 await self._transport.sleep(_OUTAGE_PAUSE)
 
     async def _process(self, message: Message, requested: float) -> None:
         job = Job(message.id, message.value, message.attempts, message.push_id)
         renewal = _message_renewal(self._queue, job, self._visibility)
+        runtime = self._transport.runtime
         succeeded = False
-        try:
-            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
-                if job.lost:
-                    return
+        failure: BaseException | None = None
+
+        async def handle() -> None:
+            nonlocal succeeded, failure
+            try:
                 result = self._handler(job)
                 if inspect.isawaitable(result):  # a plain function has already done the job
                     await result
                 _require_not_lost(job)
-            succeeded = True
-        except Exception:
-            _log.exception("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id)
+                succeeded = True
+            except BaseException as error:
+                failure = error
+
+        try:
+            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
+                if job.lost:
+                    return
+                await runtime.isolated(handle())
+            # A CancelledError that isolated has not raised comes from something that the handler has awaited.
+            if failure is not None and not isinstance(failure, (Exception, asyncio.CancelledError)):
+                raise failure
         except GeneratorExit:
             raise
-        except BaseException:  # KeyboardInterrupt, SystemExit or asyncio.CancelledError
+        except BaseException as error:  # the worker ends
+            is_shutdown = _is_shutdown(error)
+            if not succeeded and not is_shutdown and not self._transport.canceled:
+                self._log_failure(job, error)
             with suppress(Error):
-                await _QueueCalls(self._transport.for_cleanup()).release(self._queue, job)
+                await runtime.shielded(self._settle(self._transport.for_cleanup(), job, succeeded, is_shutdown))
             raise
 
+        if not succeeded:
+            self._log_failure(job, failure)
+        transport = replace(self._transport.for_cleanup(None), outlasts_outages=True, outage_log=self._outage_log)
+        await runtime.shielded(self._settle(transport, job, succeeded, is_shutdown=False))
+
+    def _log_failure(self, job: Job, error: BaseException | None) -> None:
+        _log.error("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id, exc_info=error)
+
+    async def _settle(self, transport: _Transport, job: Job, succeeded: bool, is_shutdown: bool) -> None:
         if job._claim.settled:
             return
-        calls = _QueueCalls(replace(self._transport.for_cleanup(None), outlasts_outages=True))
+        calls = _QueueCalls(transport)
         if succeeded:
-            await calls.ack(self._queue, message)  # the job counts as lost once its renewals have ended
-        elif self._transport.canceled:  # a shutdown is not the message's fault
+            # The job itself counts as lost, because its renewals have ended.
+            await calls.ack(self._queue, Message(job.id, job.value, job.attempts))
+        elif is_shutdown or self._transport.canceled:  # a shutdown is not the message's fault
             await calls.release(self._queue, job)
         else:
             delay = min(self._backoff * 2 ** min(job.attempts - 1, 32), self._max_backoff)
             await calls.nack(self._queue, job, delay, max_attempts=self._max_attempts)
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    """Any job can reach sys.exit. If that excused an attempt, such a job would block its queue forever."""
+    if isinstance(error, asyncio.CancelledError):
+        return not isinstance(error.__cause__, SystemExit)
+    return isinstance(error, KeyboardInterrupt)

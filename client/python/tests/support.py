@@ -1,5 +1,6 @@
 """Fixtures for tests against three nodes. test/e2e/languages runs them, and describes the environment variables."""
 
+import math
 import os
 import socket
 import threading
@@ -18,8 +19,9 @@ PROXY = os.environ["PROXY_ENDPOINT"]
 NAMES = ["a/b", "/a//b/", "a b+c", "100%", "%2F", ".", "..", "../x", "a?b=c&d#e", "q/pop", "ключ🔑", "a\r\nb: c"]
 
 # What the proxy does with a request: pass it on, close the connection before or after the node has executed it, or
-# never respond. A number is the status of an error that the proxy returns itself, and "internal" is kvd's 500.
-Action = Literal["forward", "drop request", "drop response", "hang", "internal"] | int
+# never respond, after or without its execution. A number is the status of an error that the proxy returns itself, and
+# "internal" is kvd's 500.
+Action = Literal["forward", "drop request", "drop response", "swallow response", "hang", "internal"] | int
 
 
 def address(endpoint: str) -> tuple[str, int]:
@@ -36,6 +38,10 @@ class Proxy:
         self.connections: list[socket.socket] = []
         self.requests: list[str] = []  # the first line of each
         self.readiness: int | None = None  # if set, the status of /readyz
+        self.delays: dict[str, float] = {}  # seconds before it responds to a request with this text in its first line
+        self.upload_rate = math.inf  # bytes per second and connection
+        self.cuts: list[bytes] = []  # it closes a connection just before the first of these, and then removes that
+        self._dropped: list[socket.socket] = []
         self.listen()
 
     def count(self, text: str) -> int:
@@ -55,6 +61,10 @@ class Proxy:
         for connection in self.connections:
             shut_down(connection)
 
+    def drop_silently(self) -> None:
+        """Acts like a firewall that has forgotten the existing connections."""
+        self._dropped = list(self.connections)
+
     def freeze(self) -> None:
         """Acts like a hung node, also for the requests in progress."""
         self.default = "hang"
@@ -68,19 +78,29 @@ class Proxy:
 
     def _serve(self, client: socket.socket) -> None:
         action: Action = "forward"
+        response_due = 0.0
 
         def relay_responses() -> None:
             with suppress(OSError):
                 while (data := node.recv(1 << 16)) and action != "drop response":
-                    if self.default != "hang":
+                    time.sleep(max(response_due - time.monotonic(), 0))
+                    if self.cuts and self.cuts[0] in data:
+                        client.sendall(data.partition(self.cuts.pop(0))[0])
+                        break
+                    if self.default != "hang" and action != "swallow response":
                         client.sendall(data)
             shut_down(client)
 
         with client, socket.create_connection(address(ENDPOINTS[-1])) as node, suppress(OSError):
             threading.Thread(target=relay_responses, daemon=True).start()
             while data := client.recv(1 << 16):
+                if client in self._dropped:
+                    continue
+                time.sleep(len(data) / self.upload_rate)
                 if b" HTTP/1.1\r\n" in data:
-                    self.requests.append(data.partition(b"\r\n")[0].decode())
+                    line = data.partition(b"\r\n")[0].decode()
+                    self.requests.append(line)
+                    response_due = time.monotonic() + sum(s for text, s in self.delays.items() if text in line)
                     if self.readiness and data.startswith(b"GET /readyz"):
                         action = self.readiness
                     else:

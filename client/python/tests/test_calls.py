@@ -1,8 +1,10 @@
 """The basic calls, and connections."""
 
+import base64
 import multiprocessing
 import os
 import pickle
+import signal
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +35,18 @@ class TestCalls(Case):
                 self.assertEqual((message.value, message.attempts), (name.encode(), 2))
                 self.client.ack(name, message)
                 self.assertTrue(self.client.delete(name))
+
+    def test_keys_that_are_not_utf8(self) -> None:
+        raw = self.name.encode() + b"\xff\xc3"
+        self.client.txn([{"put": {"key_base64": base64.b64encode(raw).decode(), "text": "old"}}])
+        key = self.client.list(self.name).kvs[0].key
+        self.assertEqual(key.encode(errors="surrogateescape"), raw)
+
+        self.client.transact(lambda tx: tx.put(key, "new" if tx.get(key) else "missing"))
+        self.assertEqual(self.value(key), b"new")
+        self.assertRaisesRegex(ValueError, "UTF-8", self.client.txn, [{"delete": {"prefix": key}}])
+        self.assertTrue(self.client.delete(key))
+        self.assertEqual(self.client.count(self.name), 0)
 
     def test_token_stays_in_its_header(self) -> None:
         with self.assertRaisesRegex(ValueError, "one line"):
@@ -117,6 +131,19 @@ class TestConnections(Case):
             next(self.proxied.watch(self.name, 1))
         self.assertLess(time.monotonic() - started, kvd.RETRY_TIMEOUT / 2)
         self.assertEqual(self.proxy_first.increment(self.name), 1)
+
+    def test_alarm_interrupts_a_call(self) -> None:
+        def ring(*_: object) -> None:
+            raise TimeoutError("timed out")
+
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, ring))
+        self.proxy.freeze()
+        self.proxy.upload_rate = 1 << 16
+        for phase, size in ("response", 1), ("upload", 64 << 20):
+            value = bytes(size)
+            with self.subTest(phase), self.assertRaises(TimeoutError):
+                signal.setitimer(signal.ITIMER_REAL, 0.5)
+                self.proxied.put(self.name, value)
 
     def test_tls(self) -> None:
         endpoints = [os.environ["TLS_ENDPOINT"]]

@@ -1,8 +1,10 @@
 """Arguments, the options of calls, and transactions."""
 
+import asyncio
 import math
 import os
 import random
+import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -30,6 +32,31 @@ class TestArguments(Case):
             with self.subTest(method, args=args), self.assertRaises((TypeError, ValueError)):
                 getattr(self.proxied, method)(*args)
         self.assertEqual(self.proxy.connections, [])
+
+    def test_unknown_options(self) -> None:
+        def call_each(target: object) -> None:
+            for name in dir(target):
+                if name[0] != "_" and name != "request":
+                    with self.subTest(name), self.assertRaisesRegex(TypeError, "unexpected keyword argument 'limt'"):
+                        next(getattr(target, name)(limt=1))
+
+        async def call_each_async(tx: kvd.AsyncTransaction) -> None:
+            call_each(tx)
+
+        call_each(self.client)
+        call_each(kvd.AsyncClient(ENDPOINTS))
+        self.client.transact(call_each)
+        asyncio.run(kvd.AsyncClient(ENDPOINTS).transact(call_each_async))
+        self.assertRaisesRegex(kvd.Error, "limt", self.client.request, "GET", "keys", limt=1)
+        self.assertRaisesRegex(kvd.Error, "limt", self.client.txn, [{"range": {"prefix": self.name, "limt": 1}}])
+
+    def test_endpoints_are_not_ignored_in_part(self) -> None:
+        for new_client in kvd.Client, kvd.AsyncClient:
+            for suffix in "/kvd", "/kvd/v1", "?token=a", "#a":
+                self.assertRaisesRegex(ValueError, "path or query", new_client, [PROXY + suffix])
+            self.assertRaisesRegex(ValueError, "https://", new_client, [PROXY], tls=ssl.create_default_context())
+        for suffix in "/", "/v1", "/v1/":
+            self.assertIsNone(kvd.Client([PROXY + suffix]).get(self.name))
 
     def test_random_durations(self) -> None:
         seed = int(os.environ.get("SEED") or 1)
