@@ -1,6 +1,7 @@
 package s3_test
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -44,7 +45,7 @@ func startAWS(t *testing.T, env, config, credentials string) *fakeAWS {
 	aws.url = server.URL
 
 	aws.writeFile(t, "config", config)
-	aws.writeFile(t, "credentials", credentials)
+	aws.writeFile(t, "credentials", cmp.Or(credentials, "# no profiles"))
 	aws.writeFile(t, "token", "jwt")
 	aws.writeFile(t, "process", `{"Version":1,"AccessKeyId":"PROCESS","SecretAccessKey":"s"}`)
 	aws.writeFile(t, "count args", `#!/bin/sh

@@ -7,8 +7,10 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"sync/atomic"
 	"time"
+	"unicode"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/aws/retry"
@@ -134,13 +136,34 @@ func (r *retriever) refresh(ctx context.Context) error {
 		r.reached = r.reached || httpStatus(err) != 0
 		return err
 	}
-	if !retrieved.HasKeys() {
-		return errors.New("the access key ID or the secret access key is missing")
+	if err := cleanKeys(&retrieved); err != nil {
+		return err
 	}
 
 	r.current = retrieved
 	r.succeeded = true
 	r.whyAnonymous.Store(nil)
+	return nil
+}
+
+// cleanKeys removes what echo and editors add to a key, such as a trailing newline, and checks the rest. The secret keeps its
+// spaces, because some stores accept any password.
+func cleanKeys(c *aws.Credentials) error {
+	const lineEnds = byteOrderMark + "\r\n"
+	c.AccessKeyID = strings.Trim(c.AccessKeyID, lineEnds+" \t")
+	c.SessionToken = strings.Trim(c.SessionToken, lineEnds+" \t")
+	c.SecretAccessKey = strings.Trim(c.SecretAccessKey, lineEnds)
+
+	switch {
+	case !c.HasKeys():
+		return errors.New("the access key ID or the secret access key is missing")
+	case strings.ContainsFunc(c.AccessKeyID, unicode.IsControl):
+		return errors.New("the access key ID contains a line break or another control character: remove it")
+	case strings.ContainsFunc(c.SessionToken, unicode.IsControl):
+		return errors.New("the session token contains a line break or another control character: remove it")
+	case strings.ContainsAny(c.SecretAccessKey, "\r\n"):
+		return errors.New("the secret access key contains a line break: remove it")
+	}
 	return nil
 }
 
@@ -162,6 +185,9 @@ func (r *retriever) describe(err error) *credentialsError {
 	cause := err.Error()
 	if status := httpStatus(err); status >= http.StatusBadRequest {
 		cause = fmt.Sprintf("%d %s: %s", status, http.StatusText(status), cause)
+	}
+	if isInvalidHeader(err) {
+		cause += ": remove the line break from the key or token"
 	}
 	if r.settings.profile.SSOAccountID != "" {
 		cause += ": if the session has expired, run 'aws sso login'"
@@ -195,5 +221,9 @@ func isTransient(err error) bool {
 	if isTemporary(httpStatus(err)) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return true
 	}
-	return !isWrongEndpoint(err) && retryables.IsErrorRetryable(err).Bool()
+	return !isWrongEndpoint(err) && !isInvalidHeader(err) && retryables.IsErrorRetryable(err).Bool()
 }
+
+// isInvalidHeader reports whether net/http has rejected a request that the SDK has signed with a malformed key, as when it
+// assumes a role. That error has no type.
+func isInvalidHeader(err error) bool { return strings.Contains(err.Error(), "invalid header field") }

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"time"
+	"unicode"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
@@ -39,8 +41,11 @@ func loadSettings(ctx context.Context) (*settings, error) {
 	}
 	configFile := cmp.Or(env.SharedConfigFile, config.DefaultSharedConfigFilename())
 	credentialsFile := cmp.Or(env.SharedCredentialsFile, config.DefaultSharedCredentialsFilename())
-	err = cmp.Or(checkReadable(configFile, "AWS_CONFIG_FILE"), checkReadable(credentialsFile, "AWS_SHARED_CREDENTIALS_FILE"))
+	files, err := readSharedFiles(configFile, credentialsFile)
 	if err != nil {
+		return nil, err
+	}
+	if err := files.check(&env, (*sharedFile).checkSyntax); err != nil {
 		return nil, err
 	}
 
@@ -70,39 +75,40 @@ func loadSettings(ctx context.Context) (*settings, error) {
 		return nil, fmt.Errorf("%s names the profile %q, which does not exist: add [%[2]s] to %s, or [profile %[2]s] to %[4]s",
 			firstSetVariable("AWS_PROFILE", "AWS_DEFAULT_PROFILE"), env.SharedConfigProfile, credentialsFile, configFile)
 	}
-	return s, cmp.Or(s.checkVariablePairs(), s.checkProfileIsUsed(ctx, credentialsFile))
+	if err := files.check(&env, (*sharedFile).checkHeader); err != nil {
+		return nil, err
+	}
+	return s, cmp.Or(s.checkVariablePairs(), s.checkProfileIsUsed(ctx, files.credentials), s.checkRegion())
 }
 
-// checkProfileIsUsed rejects a profile in the credentials file that leaves the SDK with the host's role, as misspelled keys do.
-func (s *settings) checkProfileIsUsed(ctx context.Context, credentialsFile string) error {
+// checkProfileIsUsed rejects a credentials file that leaves the SDK with the host's role, as misspelled keys do.
+func (s *settings) checkProfileIsUsed(ctx context.Context, credentials *sharedFile) error {
 	if !s.usesHostRole() || s.profile.CredentialSource != "" {
 		return nil
+	}
+	if err := credentials.checkNotEmpty(s.source()); err != nil {
+		return err
 	}
 
 	_, err := config.LoadSharedConfigProfile(ctx, s.profile.Profile, func(o *config.LoadSharedConfigOptions) {
 		o.ConfigFiles = []string{} // nil selects the default
-		o.CredentialsFiles = []string{credentialsFile}
+		o.CredentialsFiles = []string{credentials.path}
 	})
 	if _, missing := errors.AsType[config.SharedConfigProfileNotExistError](err); missing {
 		return nil
 	}
 	return fmt.Errorf("%s in %s has no credentials: set aws_access_key_id and aws_secret_access_key, or remove it from that file to use %s",
-		s.profileSource(), credentialsFile, s.source())
+		s.profileSource(), credentials.path, s.source())
 }
 
 func (s *settings) usesHostRole() bool {
 	return s.source() == containerSource || s.source() == instanceSource
 }
 
-// checkReadable checks a shared file. Unless the variable names it, it may be absent, or in a home directory that is
-// inaccessible, as with systemd's ProtectHome.
-func checkReadable(path, variable string) error {
-	_, err := os.Stat(path)
-	if found := err == nil; !found && os.Getenv(variable) == "" {
-		return nil
-	}
-	if _, err := os.ReadFile(path); err != nil {
-		return &credentialsError{message: fmt.Sprintf("%v: make the file readable, or change %s", err, variable)}
+// checkRegion rejects a region that cannot be sent in a header. The requests would fail as if the store were unavailable.
+func (s *settings) checkRegion() error {
+	if strings.ContainsFunc(cmp.Or(s.env.Region, s.profile.Region), unicode.IsControl) {
+		return fmt.Errorf("%s contains a line break or another control character: remove it", s.origin("region", "AWS_REGION", "AWS_DEFAULT_REGION"))
 	}
 	return nil
 }
