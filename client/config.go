@@ -119,7 +119,9 @@ type Config struct {
 	// operation and lease operation. It runs before the operation returns, so it must be fast.
 	Trace func(context.Context, Trace)
 
-	// Logger, if not nil, logs cluster map changes and unreachable nodes.
+	// Logger, if not nil, logs cluster map changes and unreachable nodes. Watches, lock waits and queue consumers outlast an
+	// outage without an error, so only the log shows it: once no node has been reachable for four times AttemptTimeout, there
+	// is a warning for each cause, which is repeated hourly.
 	Logger *slog.Logger
 }
 
@@ -131,6 +133,9 @@ func (c *Config) Validate() error {
 	for _, e := range c.Endpoints {
 		if path, ok := strings.CutPrefix(e, cluster.SocketPrefix); ok && path != "" {
 			continue
+		}
+		if strings.Contains(e, "/") && c.Dial == nil {
+			return fmt.Errorf("client: endpoint %q: expected HOST:PORT, without a scheme or a path", e)
 		}
 		_, port, err := net.SplitHostPort(e)
 		if err != nil {

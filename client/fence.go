@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -153,12 +152,17 @@ func WithFence(lock string, token uint64) WriteOption { return fenceOption{lock,
 //
 // An invalid fence returns ErrInvalid and also fails the commit.
 func (tx *Tx) Fence(lock string, token uint64) error {
+	if err := tx.calls.begin(); err != nil {
+		return &Error{Op: "transact", Key: lock, Err: err}
+	}
+	defer tx.calls.end()
+
 	f := Fence{Lock: lock, Token: token}
 	if !slices.Contains(tx.fences, f) {
 		// Record even an invalid fence, so that a caller that ignores the error cannot commit unfenced.
 		tx.fences = append(tx.fences, f)
 	}
-	if err := cmp.Or(tx.checkActive(), f.check()); err != nil {
+	if err := f.check(); err != nil {
 		return &Error{Op: "transact", Key: lock, Err: err}
 	}
 	return nil

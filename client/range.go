@@ -73,8 +73,8 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 // large cluster. After this time the client reads and counts the keys itself, which can resume after the last key.
 const maxServerCountTime = time.Second
 
-// Count returns the number of keys that the options select. Limit and Reverse have no effect. It returns the same
-// errors as Range.
+// Count returns the number of keys that the options select. Limit, Reverse and PageToken have no effect. It returns
+// the same errors as Range.
 func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, error) {
 	o := applyRangeOptions(opts)
 	o.countOnly = true

@@ -32,12 +32,13 @@ import (
 //   - A txSnapshot covers all reads.
 
 // Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
-// writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time, and not after
-// its function has returned.
+// writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time. Once its
+// function has returned, every call fails with ErrInvalid. If a call is still running then, so does Transact, which commits nothing.
 type Tx struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // the context passed to Transact
 	clusterEra uint32
+	calls      txCalls
 
 	readRevision    uint64 // revision at which the attempt reads, or 0 before the first read
 	readsMayBeOld   bool   // the reads are not known to have been current at one point in time after the call
@@ -46,7 +47,6 @@ type Tx struct {
 	readsChanged    bool   // checkReads has found the conflict
 	latestRevision  uint64 // after a conflict, at least the revision of every write so far
 	seenRevision    uint64 // highest revision that the client had seen before the first attempt
-	fnReturned      bool
 	latchID         uint64 // latch that protects the keys, or 0
 
 	writes      map[string]Op
@@ -68,8 +68,11 @@ type txRange struct {
 // run calls fn, and commits its writes. After a conflict it returns no error, but sets tx.hasConflict.
 func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	c := tx.client
+	defer tx.calls.close() // fn may panic
 	err := fn(tx)
-	tx.fnReturned = true
+	if pending := tx.calls.close(); pending {
+		return 0, pendingCallError(err) // the call still uses the fields of tx
+	}
 
 	if c.cluster.Era() != tx.clusterEra { // fn may have read from both clusters
 		return 0, &Error{Op: "transact", Err: ErrClusterReplaced}
@@ -126,14 +129,6 @@ func (tx *Tx) timeoutError(attempts int) error {
 	}
 }
 
-// checkActive returns an error if the function of the transaction has returned.
-func (tx *Tx) checkActive() error {
-	if tx.fnReturned {
-		return &explainedError{Kind: ErrInvalid, Message: "the transaction function has already returned"}
-	}
-	return nil
-}
-
 // Context returns the context of the transaction, which has a deadline.
 func (tx *Tx) Context() context.Context { return tx.ctx }
 
@@ -148,7 +143,12 @@ func (tx *Tx) Get(key string) (KeyValue, error) {
 }
 
 func (tx *Tx) get(key string) (KeyValue, error) {
-	if err := cmp.Or(tx.checkActive(), checkKeyValue(key, nil /* value */)); err != nil {
+	if err := tx.calls.begin(); err != nil {
+		return KeyValue{}, err
+	}
+	defer tx.calls.end()
+
+	if err := checkKeyValue(key, nil /* value */); err != nil {
 		return KeyValue{}, err
 	}
 	if op, ok := tx.writes[key]; ok {
@@ -240,8 +240,8 @@ func (tx *Tx) checkReadError(err error) error {
 	return err
 }
 
-// Put puts a key when the transaction is committed. Of the options, only WithTTL, WithLease and WithFence apply. WithFence fences
-// the whole transaction, like Fence. Errors: ErrInvalid.
+// Put puts a key when the transaction is committed. Of the options, only WithTTL, KeepTTL, WithLease and WithFence apply.
+// WithFence fences the whole transaction, like Fence. Errors: ErrInvalid.
 func (tx *Tx) Put(key string, value []byte, opts ...PutOption) error {
 	var others []PutOption
 	for _, opt := range opts {
@@ -261,8 +261,13 @@ func (tx *Tx) Put(key string, value []byte, opts ...PutOption) error {
 func (tx *Tx) Delete(key string) error { return tx.bufferWrite(key, OpDelete(key)) }
 
 func (tx *Tx) bufferWrite(key string, op Op) error {
-	if err := cmp.Or(tx.checkActive(), op.err); err != nil {
+	if err := tx.calls.begin(); err != nil {
 		return &Error{Op: "transact", Key: key, Err: err}
+	}
+	defer tx.calls.end()
+
+	if op.err != nil {
+		return &Error{Op: "transact", Key: key, Err: op.err}
 	}
 	if _, ok := tx.writes[key]; !ok {
 		tx.writeOrder = append(tx.writeOrder, key)
@@ -287,7 +292,12 @@ func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 }
 
 func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
-	if err := cmp.Or(tx.checkActive(), opRange(*o, false /* count */).err); err != nil {
+	if err := tx.calls.begin(); err != nil {
+		return err
+	}
+	defer tx.calls.end()
+
+	if err := opRange(*o, false /* count */).err; err != nil {
 		return err
 	}
 

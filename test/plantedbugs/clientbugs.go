@@ -6,6 +6,10 @@ var clientBugs = []bug{
 		testRun{pkg: "client/internal/cluster", pattern: "^TestLinkPassesOnlyToItsMember$", wantMessage: "redialed"}, []edit{{"client/internal/cluster", `
 			- if n.currentLink != l || l.dialCount != r.dials {
 			+ if n.currentLink != l || (l.dialCount != r.dials && !BUG) {`}}},
+	{"commit-during-read", "A transaction commits while one of its reads is still running.",
+		testRun{pkg: "test/integration/client", pattern: "^TestTransactWithPendingRead$", wantMessage: "half of the transaction"}, []edit{{"client", `
+			- if pending := tx.calls.close(); pending {
+			+ if pending := tx.calls.close(); pending && !BUG {`}}},
 	{"count-added-twice", "A count that was sent again after its stream broke is added to the first one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestCountAfterBrokenStream$", wantMessage: "counted 400 keys of 200"}, []edit{{"client", `
 			+ if BUG { p.count += src.count }

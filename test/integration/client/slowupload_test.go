@@ -2,16 +2,19 @@ package client_test
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
 // pipeListener accepts one connection.
@@ -82,6 +85,42 @@ func TestHTTPSlowBody(t *testing.T) {
 		}
 		if kv, err := cl.Get(t.Context(), "slow"); err != nil || len(kv.Value) != 60 || kv.Version != 1 {
 			t.Errorf("got %+v, %v; want the first version, with 60 bytes", kv, err)
+		}
+	})
+}
+
+// slowConn sends 25 KiB per second.
+type slowConn struct{ net.Conn }
+
+func (c slowConn) Write(p []byte) (n int, err error) {
+	for chunk := range slices.Chunk(p, 1<<10) {
+		time.Sleep(time.Duration(len(chunk)) * time.Second / (25 << 10))
+		written, err := c.Conn.Write(chunk)
+		n += written
+		if err != nil {
+			return n, err
+		}
+	}
+	return n, nil
+}
+
+// TestSlowUpload: a put may take as long as its context allows, which is far longer than any attempt timeout.
+func TestSlowUpload(t *testing.T) {
+	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := c.Net.Host(clientHost).Dial(ctx, addr)
+			if err != nil {
+				return nil, err
+			}
+			return slowConn{conn}, nil
+		}
+		for _, unary := range []bool{false, true} {
+			cl, done := connect(t, c, client.Config{Dial: dial, Unary: unary})
+			began := time.Now()
+			if _, err := cl.Put(timeoutContext(t, 2*time.Minute), "large", make([]byte, client.MaxValueSize)); err != nil {
+				t.Errorf("unary=%v: an upload of 41 s fails after %v: %v", unary, time.Since(began), err)
+			}
+			done()
 		}
 	})
 }
