@@ -41,7 +41,9 @@ func newWatch(a *cli.App) *cobra.Command {
 		Long: "Stream changes until interrupted. Watch a single KEY, a --prefix, or a range from --start to --end; by default, all\n" +
 			"keys are watched. Events arrive in revision order across all shards. Each line contains the revision, event type\n" +
 			"(put or delete), key and value, separated by tabs and quoted as in 'kvctl range'. With -o json, each line is an\n" +
-			"object, in which \"expired\" marks the deletion of a key whose TTL or lease has expired.\n\n" +
+			"object, in which \"expired\" marks the deletion of a key whose TTL or lease has expired. \"last\" marks the last\n" +
+			"event of a revision and the last initial key: to see only whole transactions, buffer events until then. If there\n" +
+			"are no initial keys, only --progress shows that, with an immediate notification.\n\n" +
 			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
@@ -193,35 +195,64 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 	requester.UpTo(max(w.flags.fromRevision, 1))
 	opts := append(w.flags.options(), client.WithProgressRequester(&requester))
 
+	var heldBack []*client.Event // the latest initial key, which is the last one if the rest is hidden metadata
 	for update, err := range c.Watch(ctx, opts...) {
 		if err != nil {
 			return err
 		}
 
 		w.started = update.Revision != 0
-		update.Events = w.flags.space.plainEvents(update.Events)
+		update.Events = append(heldBack, w.flags.space.plainEvents(update.Events)...)
+		heldBack = nil
+		if n := len(update.Events); n > 0 && !w.started {
+			heldBack = []*client.Event{update.Events[n-1]}
+			update.Events = update.Events[:n-1]
+		}
+
 		for i, e := range update.Events {
-			if err := w.handle(ctx, e, update.Initial); err != nil {
+			event := watchEvent{Event: view.NewEvent(e, update.Initial), Last: isLast(update, i)}
+			if err := w.handle(ctx, e, event); err != nil {
 				return err
 			}
 			w.count++
 			if w.count == w.flags.limit {
-				w.setPrinted(update, i+1)
-				return nil
+				return w.flush(update, i+1)
 			}
 		}
 
-		w.printedUpTo = update.Revision
 		printsProgress := len(w.flags.command) == 0 && w.flags.progressInterval > 0
-		if len(update.Events) == 0 && printsProgress {
+		if len(update.Events) == 0 && w.started && printsProgress {
 			if err := w.PrintJSON(view.Progress{Type: "progress", Revision: update.Revision}); err != nil {
 				return err
 			}
 		}
-		if err := w.Stdout.Flush(); err != nil {
-			return fmt.Errorf("write output: %w", err)
+		if err := w.flush(update, len(update.Events)); err != nil {
+			return err
 		}
 	}
+	return nil
+}
+
+// watchEvent is an event in JSON.
+type watchEvent struct {
+	view.Event
+	Last bool `json:"last,omitempty"` // no further event belongs to its revision, or to the initial keys
+}
+
+// isLast reports whether event i of an update ends its revision, or the initial keys.
+func isLast(u client.Update, i int) bool {
+	if i+1 == len(u.Events) {
+		return u.Revision != 0
+	}
+	return !u.Initial && u.Events[i+1].KV.ModRevision != u.Events[i].KV.ModRevision
+}
+
+// flush writes out the first n events of an update. They count as printed only then, because a signal can interrupt the write.
+func (w *watchWriter) flush(u client.Update, n int) error {
+	if err := w.Stdout.Flush(); err != nil {
+		return fmt.Errorf("write output: %w", err)
+	}
+	w.setPrinted(u, n)
 	return nil
 }
 
@@ -240,8 +271,7 @@ func (w *watchWriter) setPrinted(u client.Update, n int) {
 }
 
 // handle prints an event, or runs the user's command for it.
-func (w *watchWriter) handle(ctx context.Context, e *client.Event, initial bool) error {
-	event := view.NewEvent(e, initial)
+func (w *watchWriter) handle(ctx context.Context, e *client.Event, event watchEvent) error {
 	switch {
 	case len(w.flags.command) > 0:
 		return w.runProgram(ctx, e, event)
@@ -263,7 +293,7 @@ func (w *watchWriter) handle(ctx context.Context, e *client.Event, initial bool)
 const handlerGrace = 5 * time.Second
 
 // runProgram runs the user's command, passing the event on stdin and in the environment.
-func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, event view.Event) error {
+func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, event watchEvent) error {
 	input, err := cli.MarshalJSON(event)
 	if err != nil {
 		return err
