@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/outagelog"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
@@ -65,6 +66,7 @@ type sharedState struct {
 	mapChanged       notify.Signal                // table has changed
 
 	reachability reachability
+	outageLog    *outagelog.Log
 	refresh      refreshSignals
 	download     mapDownload
 	usedRelay    atomic.Bool          // some node was reached through a relay
@@ -126,6 +128,7 @@ func open(
 		foreignMaps:      make(map[string]*kvdpb.GetMapResponse),
 		onReplaced:       make(map[*func()]func()),
 	}
+	c.outageLog = outagelog.New(cfg.Logger, c.MaxAttemptTimeout())
 	if source != nil {
 		c.certRotation.oldest.Store(source.Certificate())
 	}

@@ -170,10 +170,12 @@ func (c *Cluster) refreshLoop() {
 			}
 			failures = 0
 			c.reachability.recordSuccess()
+			c.outageLog.End()
 			wait = unchangedBackoff.Next(wait)
 		} else {
 			failures++
 			c.reachability.recordFailure(began, c.permanentEndpointsErr())
+			c.outageLog.Begin(c.started.Add(began))
 			wait = failureBackoff.Next(wait)
 			c.resolveEndpoints()
 			c.requestRefresh()
@@ -296,6 +298,7 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 
 	if err != nil && c.ctx.Err() == nil {
 		c.reachability.mapErr.Store(&err)
+		c.outageLog.RecordError(err)
 		c.cfg.Logger.Debug("failed to fetch the cluster map", "node", n.id, "addr", n.addr, "error", err)
 	}
 	return err == nil

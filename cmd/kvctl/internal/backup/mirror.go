@@ -49,6 +49,7 @@ func withSource(
 		TLSDir:    from.TLSDir + from.CA, // at most one is set
 		TokenFile: from.TokenFile,
 		Timeout:   cmp.Or(a.Timeout, cli.DefaultTimeout),
+		Logger:    cli.ClientLogger(a.Stderr),
 	})
 	if err != nil {
 		return &cli.TargetError{Err: err}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -270,7 +269,7 @@ func (f *targetFlags) Configure(cfg *client.Config) error {
 	}
 	f.exposedFiles = nil
 
-	cfg.Logger = slog.New(certificateWarnings{f.warnings})
+	cfg.Logger = ClientLogger(f.warnings)
 	cfg.Endpoints = f.Endpoints
 	cfg.TLSDir = f.TLSDir + f.CA // one of them is empty
 	cfg.Token = f.token

@@ -182,6 +182,7 @@ func printMoves(a *cli.App, moves []client.Move) error {
 func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 	progress := cli.NewProgress(a.RawStdout)
 	lastJSON := ""
+	wasUnavailable := false
 	for first := true; ctx.Err() == nil; first = false {
 		members, err := c.Admin().Members(ctx)
 		retryable := !first && errors.Is(err, client.ErrUnavailable)
@@ -193,7 +194,9 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 			return err
 
 		case err != nil:
-			fmt.Fprintln(a.Stderr, "kvctl: the cluster is unreachable: "+cli.OneLine(err.Error()))
+			if !wasUnavailable { // the client logs any further causes
+				fmt.Fprintln(a.Stderr, "kvctl: the cluster is unreachable: "+cli.OneLine(err.Error()))
+			}
 
 		case a.Output == cli.OutputJSON:
 			plan := view.NewPlan(members)
@@ -216,6 +219,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 			}
 		}
 
+		wasUnavailable = err != nil
 		_ = waitForNextPoll(ctx)
 	}
 	return nil
