@@ -12,6 +12,21 @@ var kvctlBugs = []bug{
 		[]edit{{"cmd/kvctl/internal/coordination", `
 			- if !requeue {
 			+ if !requeue || BUG {`}}},
+	{"outage-not-logged", "A wait that reaches no node stays silent.",
+		testRun{pkg: "cmd/kvctl/internal/coordination", pattern: "^TestWaitsReportOutages$", wantMessage: "no node is reachable"},
+		[]edit{{"client/internal/cluster", `
+			- c.outageLog.RecordError(err)
+			+ if !BUG { c.outageLog.RecordError(err) }`}}},
+	{"timeout-misses-stdin", "--timeout does not end a kvctl whose input stalls.",
+		testRun{pkg: "cmd/kvctl", pattern: "^TestBlockedInput$", wantMessage: "is still blocked"},
+		[]edit{{"cmd/kvctl/internal/cli", `
+			- timer := time.AfterFunc(a.Timeout, func() { a.endStreams(errStreamTimeout) })
+			+ timer := time.AfterFunc(a.Timeout, func() { if !BUG { a.endStreams(errStreamTimeout) } })`}}},
+	{"byte-order-mark-selects-role", "A credentials file with a byte order mark makes a backup use the host's role.",
+		testRun{pkg: "client/archive/s3", pattern: "^TestSkippedCredentials$", wantMessage: "HOST/env"},
+		[]edit{{"client/archive/s3", `
+			- if s.hasMark && (isMerged || f.isSectionOf(s.name, profile)) {
+			+ if !BUG && s.hasMark && (isMerged || f.isSectionOf(s.name, profile)) {`}}},
 	{"import-ignores-ttl-column", "An import makes the keys of a file with a ttl column permanent.",
 		testRun{pkg: "cmd/kvctl/internal/keyfile", pattern: "^TestExpiryColumns$", wantMessage: "got 0001"},
 		[]edit{{"cmd/kvctl/internal/keyfile", `

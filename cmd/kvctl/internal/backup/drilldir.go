@@ -91,7 +91,7 @@ func newDrillDir(a *cli.App) *cobra.Command {
 				return errors.Join(err, remove())
 			}
 
-			_, _ = io.Copy(io.Discard, a.Stdin) // wait for EOF
+			_, _ = io.Copy(io.Discard, cli.Underlying(a.Stdin)) // wait for EOF, even after a signal
 
 			// Retry, because a killed node may briefly keep writing.
 			deadline := time.Now().Add(drillStopTimeout)

@@ -3,7 +3,9 @@ package backup
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"time"
 
@@ -62,10 +64,16 @@ func newImport(a *cli.App) *cobra.Command {
 			"  consul kv export | kvctl import -",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			file, err := keyfile.Open(args[0], a.Stdin, f.Options)
+			// Opening a named pipe blocks until it has a writer.
+			file, err := cli.Await(cmd.Context(), func() (*keyfile.File, error) { return keyfile.Open(args[0], a.Stdin, f.Options) })
+			if errors.Is(err, context.Canceled) {
+				return err
+			}
 			if err != nil {
 				return &cli.UsageError{Err: err}
 			}
+
+			file.WrapPipe(func(pipe io.Reader) io.Reader { return cli.Interruptible(a, pipe) })
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
 				return importFile(ctx, a, c, args[0], file, &f)
 			})

@@ -105,7 +105,7 @@ func (a *App) WarnIfTokenExposed() {
 
 // isReadableByOthers reports whether out is a file that other users of the host can read.
 func isReadableByOthers(out io.Writer) bool {
-	f, ok := out.(*os.File)
+	f, ok := Underlying(out).(*os.File)
 	if !ok || runtime.GOOS == "windows" {
 		return false
 	}

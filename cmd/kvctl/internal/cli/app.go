@@ -57,7 +57,7 @@ type App struct {
 	Stdout *bufio.Writer
 	Stderr io.Writer
 	Env    map[string]string
-	// RawStdout and RawStderr are for subprocesses. They are unbuffered and do not escape control characters.
+	// RawStdout and RawStderr are for RunWhile. They are unbuffered and do not escape control characters.
 	RawStdout, RawStderr io.Writer
 	// Terminal reports whether stdout is a terminal.
 	Terminal bool
@@ -70,30 +70,19 @@ type App struct {
 	Output  string
 
 	trace bool // see AddTraceFlag
+
+	streamCtx  context.Context //nolint:containedctx // ends blocked reads and writes
+	endStreams context.CancelCauseFunc
 }
 
 // Run executes kvctl with the arguments and environment, and returns its exit status.
 func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer, env []string) int {
-	return p.newApp(stdin, stdout, stderr, env).run(ctx, args)
+	return p.newApp(ctx, stdin, stdout, stderr, env).run(ctx, args)
 }
 
-func (p Program) newApp(stdin io.Reader, stdout, stderr io.Writer, env []string) *App {
-	a := &App{
-		Program:   p,
-		Stdin:     stdin,
-		Stderr:    stderr,
-		Env:       make(map[string]string),
-		RawStdout: stdout,
-		RawStderr: stderr,
-		Terminal:  IsTerminal(stdout),
-	}
-	if a.Terminal {
-		stdout = &escapingWriter{w: stdout}
-	}
-	if IsTerminal(stderr) {
-		a.Stderr = &escapingWriter{w: stderr}
-	}
-	a.Stdout = bufio.NewWriterSize(stdout, 64<<10)
+func (p Program) newApp(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer, env []string) *App {
+	a := &App{Program: p, Env: make(map[string]string)}
+	a.setStreams(ctx, stdin, stdout, stderr)
 	for _, kv := range env {
 		if name, value, ok := strings.Cut(kv, "="); ok {
 			a.Env[name] = value
@@ -183,7 +172,7 @@ func (a *App) newRoot() *cobra.Command {
 	}
 	AddCommands(root, a.newContext(), a.newVersionCommand(), a.newCompletion())
 
-	helptext.Install(root, helptext.Width(a.RawStdout, a.Env["COLUMNS"]))
+	helptext.Install(root, helptext.Width(Underlying(a.RawStdout), a.Env["COLUMNS"]))
 	checkHelp(root)
 	a.addVersionFlag(root)
 	return root
@@ -237,7 +226,7 @@ func AddCommands(parent *cobra.Command, commands ...*cobra.Command) {
 	}
 	parent.RunE = func(cmd *cobra.Command, _ []string) error {
 		stderr := cmd.ErrOrStderr()
-		width := helptext.Width(unescaped(stderr), "" /* columns */)
+		width := helptext.Width(Underlying(unescaped(stderr)), "" /* columns */)
 		help := helptext.Commands(cmd, width)
 		fmt.Fprintln(stderr, strings.TrimPrefix(help, "\n"))
 		return Usagef("a command is required")

@@ -39,6 +39,8 @@ func (a *App) withConfiguredClient(
 
 	if a.Timeout == 0 {
 		cfg.ConnectTimeout = DefaultTimeout // fail fast if no node responds, even if the work may take long
+	} else {
+		a.limitStreams(ctx)
 	}
 	return a.Connect(ctx, cmd, cfg, do)
 }

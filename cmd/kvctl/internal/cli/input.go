@@ -39,14 +39,18 @@ func (a *App) ValueFromArgs(cmd *cobra.Command, args []string, file string) ([]b
 
 // ReadValue returns the argument if there is one, or else the content of file or stdin.
 func (a *App) ReadValue(args []string, hasFile bool, file string) ([]byte, error) {
+	stop := a.LimitInput()
+	defer stop()
+
 	switch {
 	case hasFile && file != "-":
-		f, err := os.Open(file) //nolint:gosec // the user names it
+		// Opening a named pipe blocks until it has a writer.
+		f, err := Await(a.streamCtx, func() (*os.File, error) { return os.Open(file) }) //nolint:gosec // the user names it
 		if err != nil {
 			return nil, fmt.Errorf("read value: %w", err)
 		}
 		defer f.Close()
-		return readBounded(f, file)
+		return readBounded(Interruptible[io.Reader](a, f), file)
 	case hasFile, len(args) > 0 && args[0] == "-":
 		return readBounded(a.Stdin, "stdin")
 	case len(args) > 0:
@@ -73,7 +77,7 @@ func readBounded(r io.Reader, name string) ([]byte, error) {
 // isPiped reports whether r is a pipe or a regular file. If VALUE is omitted, kvctl must not accidentally read an empty
 // value from a terminal, or from /dev/null when run by a daemon.
 func isPiped(r io.Reader) bool {
-	f, ok := r.(*os.File)
+	f, ok := Underlying(r).(*os.File)
 	if !ok {
 		return r != nil
 	}

@@ -27,7 +27,7 @@ func (p Program) Main() int {
 	ctx, cancel := context.WithCancel(context.Background())
 	context.AfterFunc(signalCtx, cancel)
 
-	a := p.newApp(os.Stdin, os.Stdout, os.Stderr, os.Environ())
+	a := p.newApp(ctx, os.Stdin, os.Stdout, os.Stderr, os.Environ())
 	status := a.run(ctx, os.Args[1:])
 	stop()
 	if a.RunsUntilInterrupted {

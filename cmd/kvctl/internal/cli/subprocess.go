@@ -76,6 +76,9 @@ func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.st
 //
 // The caller must not run other subprocesses meanwhile, because RunWhile reaps every child of this process.
 func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) error {
+	cmd.Stdin = Underlying(cmd.Stdin)
+	cmd.Stdout = Underlying(cmd.Stdout)
+
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT)...)
 	defer signal.Stop(signals)

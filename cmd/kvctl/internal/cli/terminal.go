@@ -74,7 +74,7 @@ func IsTerminal(stream any) bool {
 	if w, ok := stream.(io.Writer); ok {
 		stream = unescaped(w)
 	}
-	f, ok := stream.(*os.File)
+	f, ok := Underlying(stream).(*os.File)
 	return ok && term.IsTerminal(int(f.Fd()))
 }
 
@@ -83,7 +83,7 @@ const defaultColumns = 80
 
 // terminalColumns returns the current width of a terminal.
 func terminalColumns(w io.Writer) int {
-	if f, ok := w.(*os.File); ok {
+	if f, ok := Underlying(w).(*os.File); ok {
 		if columns, _, err := term.GetSize(int(f.Fd())); err == nil && columns > 0 {
 			return columns
 		}

@@ -86,6 +86,8 @@ func readPlan(a *cli.App, file string) (*client.RecoveryPlan, error) {
 	var data []byte
 	var err error
 	if file == "-" {
+		stop := a.LimitInput()
+		defer stop()
 		data, err = io.ReadAll(a.Stdin)
 	} else {
 		data, err = os.ReadFile(file) //nolint:gosec // the user names it

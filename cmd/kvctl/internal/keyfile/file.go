@@ -87,6 +87,13 @@ func Open(name string, stdin io.Reader, opts Options) (*File, error) {
 	}, nil
 }
 
+// WrapPipe replaces the reader of a file that is not a regular one.
+func (f *File) WrapPipe(wrap func(io.Reader) io.Reader) {
+	if f.pipe != nil {
+		f.pipe = wrap(f.pipe)
+	}
+}
+
 // Rereadable reports whether Entries can be called more than once.
 func (f *File) Rereadable() bool { return f.path != "" }
 

@@ -39,6 +39,9 @@ var txnPrompts = [...]string{
 
 // readTxnText reads a transaction from stdin, line by line.
 func readTxnText(a *cli.App) (*view.Txn, error) {
+	stop := a.LimitInput()
+	defer stop()
+
 	lines := newLineReader(a.Stdin)
 	prompts := io.Discard
 	if cli.IsTerminal(a.Stdin) {
