@@ -390,17 +390,21 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   visibility: ["visibility", toDuration],
 };
 
+function isPlainObject(value: unknown): value is object {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
 /** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
 function checkOptions(options: unknown, allowed: string[]): void {
-  if (Object.prototype.toString.call(options) !== "[object Object]") throw invalid("options", options, "an object");
-  for (const name of Object.keys(options as object)) {
+  if (!isPlainObject(options)) throw invalid("options", options, "an object");
+  for (const name of Object.keys(options)) {
     if (!allowed.includes(name)) throw new TypeError(`unknown option ${inspect(name)}: use ${allowed.join(", ")}`);
   }
 }
 
 /** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
 function rejectExtraOptions(method: string, extra: unknown[]): void {
-  const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+  const options = extra.find((argument) => isPlainObject(argument) && Object.keys(argument).length > 0);
   if (!options) return;
   const name = inspect(Object.keys(options)[0]);
   throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);
@@ -1189,7 +1193,7 @@ async function releaseClaim(cluster: Cluster, lock: Lock, claim: Claim, { timeou
 }
 
 const POP_RETRY_MS = 1_000;
-const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
+const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
 
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 const settledMessages = new WeakSet<Message>();

@@ -215,9 +215,12 @@ const PARAMETERS = {
     ttl: ["ttl", toDuration],
     visibility: ["visibility", toDuration],
 };
+function isPlainObject(value) {
+    return Object.prototype.toString.call(value) === "[object Object]";
+}
 /** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
 function checkOptions(options, allowed) {
-    if (Object.prototype.toString.call(options) !== "[object Object]")
+    if (!isPlainObject(options))
         throw invalid("options", options, "an object");
     for (const name of Object.keys(options)) {
         if (!allowed.includes(name))
@@ -226,7 +229,7 @@ function checkOptions(options, allowed) {
 }
 /** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
 function rejectExtraOptions(method, extra) {
-    const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+    const options = extra.find((argument) => isPlainObject(argument) && Object.keys(argument).length > 0);
     if (!options)
         return;
     const name = inspect(Object.keys(options)[0]);
@@ -947,7 +950,7 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
     return leftMs > 0;
 }
 const POP_RETRY_MS = 1_000;
-const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
+const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 const settledMessages = new WeakSet();
 /** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */

@@ -113,17 +113,21 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   visibility: ["visibility", toDuration],
 };
 
+function isPlainObject(value: unknown): value is object {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
 /** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
 export function checkOptions(options: unknown, allowed: string[]): void {
-  if (Object.prototype.toString.call(options) !== "[object Object]") throw invalid("options", options, "an object");
-  for (const name of Object.keys(options as object)) {
+  if (!isPlainObject(options)) throw invalid("options", options, "an object");
+  for (const name of Object.keys(options)) {
     if (!allowed.includes(name)) throw new TypeError(`unknown option ${inspect(name)}: use ${allowed.join(", ")}`);
   }
 }
 
 /** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
 export function rejectExtraOptions(method: string, extra: unknown[]): void {
-  const options = extra.find((argument) => argument?.constructor === Object && Object.keys(argument).length > 0);
+  const options = extra.find((argument) => isPlainObject(argument) && Object.keys(argument).length > 0);
   if (!options) return;
   const name = inspect(Object.keys(options)[0]);
   throw new TypeError(`unknown option ${name}: ${method} takes no options in this position`);

@@ -8,7 +8,7 @@ import type { Job, Message, Params, WorkOptions } from "./types.js";
 import { messageCall, popMessage } from "./waits.js";
 
 const POP_RETRY_MS = 1_000;
-const TRANSIENT_REASONS = ["unavailable", "outcome_unknown", "answer_lost", "request_expired", "internal"];
+const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
 
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 export const settledMessages = new WeakSet<Message>();

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import type { ServerResponse } from "node:http";
+import type { IncomingMessage, ServerResponse } from "node:http";
 import { type AddressInfo, connect, createServer } from "node:net";
 import { describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -85,7 +85,8 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
       t.after(() => stop.abort());
       const result = wait(new Client([node.url], { onOutage: record }), stop.signal, record);
       const isServed = async () => {
-        const { probes, requests } = { ...node, requests: node.requests.length };
+        const { probes } = node;
+        const requests = node.requests.length;
         await until(() => (name.startsWith("watch") ? node.requests.length > requests : node.probes > probes + 1));
         await sleep(500);
       };
@@ -121,6 +122,20 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     await until(() =>
       /^kvd: unavailable: no node is available, still retrying: .*timed out.*HTTP port/.test(program.stderr),
     );
+  });
+
+  test("an outage handler that throws ends its wait", async (t) => {
+    const node = await startMock(t, (_, res) => reply(res, { error: { reason: "unavailable" } }, 503));
+    const rethrow = (error: unknown) => {
+      throw error;
+    };
+    const c = new Client([node.url], { onOutage: rethrow });
+    await fails(
+      c.work("q", () => {}, { onError: rethrow }),
+      "unavailable",
+    );
+    await fails(c.watch("k").next(), "unavailable");
+    await fails(c.lock("l", { wait: Infinity }), "unavailable");
   });
 
   test("a slow upload is sent once", async (t) => {
@@ -166,14 +181,13 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
 
     test(`${name} leaves a dropped connection to a healthy node`, async (t) => {
       const node = await startMock(t, (req, res) => req.resume().on("end", () => reply(res, {})));
-      let drops = 0;
-      node.server.on("checkContinue", (req, res) => {
-        if (drops++ > 0) node.server.emit("request", req, res);
-      });
+      // The first request gets no response at all, not even "100 Continue".
       const [serve] = node.server.listeners("request");
-      node.server.removeAllListeners("request").on("request", (req, res) => {
-        if (req.url === "/readyz" || drops++ > 0) serve?.(req, res);
-      });
+      let requests = 0;
+      const dropFirst = (req: IncomingMessage, res: ServerResponse) => {
+        if (req.url === "/readyz" || requests++ > 0) serve?.(req, res);
+      };
+      node.server.removeAllListeners("request").on("request", dropFirst).on("checkContinue", dropFirst);
       await call(inOrder(node));
       assert.equal(node.requests.length, 1);
     });
