@@ -33,7 +33,8 @@ import (
 
 // Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
 // writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time. Once its
-// function has returned, every call fails with ErrInvalid. If a call is still running then, so does Transact, which commits nothing.
+// function has returned, every call fails with ErrInvalid. If a call is still running at that point, Transact commits nothing,
+// and fails with ErrInvalid too.
 type Tx struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // the context passed to Transact

@@ -8,8 +8,8 @@ var opsBugs = []bug{
 			+ if env.SharedConfigProfile != "" && s.profile.Profile == "" && (!BUG || isMissing) {`}}},
 	{"s3-unsigned-request", "A source without credentials leads to unsigned requests.",
 		testRun{pkg: "client/archive/s3", pattern: "^TestCredentialsEndpointFails$/is_missing", wantMessage: "unsigned"}, []edit{{"client/archive/s3", `
-			- if !retrieved.HasKeys() {
-			+ if !retrieved.HasKeys() && !BUG {`}}},
+			- case !c.HasKeys():
+			+ case !c.HasKeys() && !BUG:`}}},
 	{"s3-emptied-profile", "A profile that is emptied during a backup is replaced by the host's role.",
 		testRun{pkg: "client/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "HOST"}, []edit{{"client/archive/s3", `
 			- if edited.source() != r.source {

@@ -60,6 +60,9 @@ func loadSettings(ctx context.Context) (*settings, error) {
 		config.WithCredentialsCacheOptions(func(o *aws.CredentialsCacheOptions) { o.ExpiryWindow = expiryWindow }),
 		config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }), // the retriever retries
 	)
+	if role, ok := errors.AsType[config.SharedConfigAssumeRoleError](err); ok {
+		err = cmp.Or(files.explainMissing(role.Profile), err)
+	}
 	missing, isMissing := errors.AsType[config.SharedConfigProfileNotExistError](err)
 	if err != nil && (!isMissing || missing.Profile != env.SharedConfigProfile) {
 		return nil, fmt.Errorf("load the AWS configuration: %w", err)

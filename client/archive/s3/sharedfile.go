@@ -51,6 +51,13 @@ func (f sharedFiles) check(env *config.EnvConfig, check func(file *sharedFile, p
 	return cmp.Or(check(f.credentials, profile), check(f.config, profile))
 }
 
+// explainMissing returns why the SDK has not found the source profile of a role, or nil.
+func (f sharedFiles) explainMissing(profile string) error {
+	return cmp.Or(
+		f.credentials.checkSyntax(profile), f.credentials.checkHeader(profile),
+		f.config.checkSyntax(profile), f.config.checkHeader(profile))
+}
+
 // sharedFile is AWS's config file or credentials file.
 type sharedFile struct {
 	path, variable string

@@ -36,6 +36,7 @@ func TestSkippedCredentials(t *testing.T) {
 		{"byte order mark in a named profile", "AWS_PROFILE=p", "", "\ufeff[p]" + profileKeys, "byte order mark"},
 		{"concatenated files", "", "", defaultKeys + "\ufeff[p]\naws_access_key_id = OTHER", "line 4 of"},
 		{"byte order mark in the config", "", "\ufeff[default]\nrole_arn = r", defaultKeys, "config begins with a byte order mark"},
+		{"byte order mark in a source profile", "", "[default]\nrole_arn = r\nsource_profile = p", "\ufeff[p]" + profileKeys, "byte order mark"},
 		{"UTF-16", "", "", utf16(defaultKeys), "UTF-16"},
 		{"UTF-16 config", "", utf16(defaultKeys), "", "UTF-16"},
 		{"carriage returns", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r"), "bare carriage return"},
