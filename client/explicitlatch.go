@@ -42,6 +42,7 @@ func (c *Client) awaitLatch(ctx context.Context, spans []span, o latchOptions) (
 	if _, err := c.cluster.WaitForTable(ctx, c.cfg.Timeout); err != nil {
 		return keyLatch{}, err
 	}
+	o.since = cmp.Or(o.since, c.cluster.Revision(), 1) // otherwise each shard would choose its own
 	held, err := c.latchKeys(ctx, planForSpans(spans), o)
 	if err == nil && !held.granted() {
 		err = &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}

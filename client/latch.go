@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"math/rand/v2"
@@ -41,6 +42,8 @@ type keyLatch struct {
 	latestRevision uint64
 	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
 	appliedRevision uint64
+	// firstGrant is when the first shard responded. The latch expires there first.
+	firstGrant time.Time
 	// outdated are the shards whose slots have changed since the routing table.
 	outdated []*cluster.Shard
 }
@@ -59,6 +62,8 @@ type latchOptions struct {
 	since     uint64        // highest revision that the client had seen before the first attempt
 	duration  time.Duration // time until the latch expires
 	exclusive bool          // the client is going to write, so the latch also excludes readers
+	// forOtherProcess ends the wait with a DismissedError when the leader doubts that its waiters are alive.
+	forOtherProcess bool
 }
 
 // latchPlan returns the keys to latch in each shard, according to a routing table.
@@ -110,6 +115,7 @@ func (c *Client) latchKeys(ctx context.Context, requestsFor latchPlan, o latchOp
 
 		if granted > 0 {
 			highestHeld = shards[granted-1].ID
+			latch.firstGrant = cmp.Or(latch.firstGrant, time.Now())
 		}
 		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return sh.ID > highestHeld })
 		wait = granted < len(shards) || pass >= 2*maxConcurrentLatchPasses
@@ -139,8 +145,9 @@ func (h *keyLatch) request(
 		}
 	}
 
-	var mu sync.Mutex // guards h and granted
+	var mu sync.Mutex // guards h, granted and dismissed
 	granted = len(shards)
+	dismissed := false
 	var requests errgroup.Group
 	for i, sh := range shards {
 		req := reqs[sh]
@@ -153,12 +160,16 @@ func (h *keyLatch) request(
 			return c.cluster.QueueAtLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 				req.Header = leader.Header
 				resp, err := leader.KV.Hold(ctx, req)
+				for isDismissal(err) && !h.options.forOtherProcess {
+					resp, err = leader.KV.Hold(ctx, req)
+				}
 
 				mu.Lock()
 				defer mu.Unlock()
 				h.requested[latchTarget{sh, leader.Conn}] = leader
 				if detail, _ := cluster.NodeErrorFromStatus(err); detail.GetReason() == kvdpb.Reason_REASON_LOCKED {
 					granted = min(granted, i) // a retry would keep the other shards latched
+					dismissed = dismissed || detail.Dismissed
 					return nil, nil
 				}
 				h.latestRevision = max(h.latestRevision, resp.GetPresent())
@@ -172,7 +183,16 @@ func (h *keyLatch) request(
 	}
 
 	err = requests.Wait()
+	if dismissed {
+		return granted, &DismissedError{Since: h.options.since}
+	}
 	return granted, err
+}
+
+// isDismissal reports whether the leader has ended a wait for a latch, to find out whether its client is still there.
+func isDismissal(err error) bool {
+	detail, _ := cluster.NodeErrorFromStatus(err)
+	return detail.GetDismissed()
 }
 
 // latchForTxn latches the keys that an attempt at a transaction has read and would write. If it fails, it returns no latch.
@@ -273,8 +293,8 @@ func (tx *Tx) spans() []span {
 // spans returns the keys that the transaction reads or writes in either branch.
 func (t *Txn) spans() []span {
 	var spans []span
-	for _, cmp := range t.If {
-		spans = append(spans, cmp.span)
+	for _, compare := range t.If {
+		spans = append(spans, compare.span)
 	}
 	for _, op := range slices.Concat(t.Then, t.Else) {
 		spans = append(spans, op.span)

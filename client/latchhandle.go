@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/binary"
+	"slices"
 	"sync"
 	"time"
 
@@ -41,23 +42,83 @@ func (h LatchHandle) parse() (id uint64, shards map[uint32]bool, err error) {
 	return binary.BigEndian.Uint64(data), shards, nil
 }
 
-// LatchTxn is Latch for all keys and ranges of a transaction that has lost to other writers. It does not execute t.
+// DismissedError means that a latch ahead has expired. The process on whose behalf LatchTxn waits may be lost too, so it has to
+// repeat its request itself. It keeps its place with Since.
 //
 // Experimental: see [LatchHandle].
-func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration) (LatchHandle, error) {
+type DismissedError struct {
+	Since uint64
+}
+
+func (e *DismissedError) Error() string {
+	return "a latch ahead of this request has expired: repeat the request to keep its place"
+}
+
+// LatchTxn is Latch for all keys and ranges of a transaction that has lost to other writers. It does not execute t. When it
+// returns, a plain get sees every write of these keys that precedes the latch. since is 0, or from a [DismissedError].
+//
+// Experimental: see [LatchHandle].
+func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration, since uint64) (LatchHandle, error) {
 	if _, err := t.fillRequest(new(kvdpb.TxnRequest)); err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}
-	held, err := c.awaitLatch(ctx, t.spans(), latchOptions{duration: timing.TransactLatch(min(expected, timing.LockedKeyWait)), exclusive: t.mayWrite()})
+	spans := t.spans()
+	held, err := c.awaitUsableLatch(ctx, spans, latchOptions{
+		since:           since,
+		duration:        timing.TransactLatch(min(expected, timing.LockedKeyWait)),
+		exclusive:       t.mayWrite(),
+		forOtherProcess: true,
+	})
 	if err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}
+	c.awaitEarlierWrites(ctx, spans, &held)
 
 	var shards []uint32
 	for target := range held.requested {
 		shards = append(shards, target.shard.ID)
 	}
 	return newLatchHandle(held.id, shards), nil
+}
+
+// awaitUsableLatch is awaitLatch, but starts again if the wait for later shards has used up half of the latch on the first. The request
+// keeps its age, so it then waits only for the current holders. The latch doubles until it outlasts those.
+func (c *Client) awaitUsableLatch(ctx context.Context, spans []span, o latchOptions) (keyLatch, error) {
+	for isRetry := false; ; isRetry = true {
+		held, err := c.awaitLatch(ctx, spans, o)
+		if err != nil {
+			return held, err
+		}
+		isUsable := len(held.requested) <= 1 || time.Since(held.firstGrant) <= o.duration/2
+		if isUsable || (isRetry && o.duration >= timing.MaxLatch) {
+			return held, nil
+		}
+
+		held.release(ctx)
+		o.since = held.options.since
+		o.duration = max(o.duration, min(2*o.duration, timing.MaxLatch))
+	}
+}
+
+// awaitEarlierWrites waits until the writes ahead of a latch are applied. They have revisions, but may still be in flight, so only a
+// read at latestRevision would wait for them. An error, such as a missing permission to read, costs the caller at most an attempt.
+func (c *Client) awaitEarlierWrites(ctx context.Context, spans []span, held *keyLatch) {
+	ctx, cancel := context.WithDeadline(ctx, held.firstGrant.Add(held.options.duration))
+	defer cancel()
+
+	var keys []string
+	var ranges []span
+	for _, sp := range spans {
+		if sp.isKey() {
+			keys = append(keys, string(sp.start))
+		} else {
+			ranges = append(ranges, sp)
+		}
+	}
+	retry := c.cluster.NewRetry(ctx)
+	if sets, err := c.readSetsOf(ctx, retry, slices.Values(keys), ranges); err == nil {
+		_ = c.cluster.ReadShards(ctx, retry.Deadline, checkOnlyReads(sets, held.latestRevision, nil /* since */))
+	}
 }
 
 // TxnWithHandle is Txn for the holder of a latch, and releases it. The latch may have expired.

@@ -55,7 +55,11 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 	for attempt := 1; ; attempt++ {
 		start := time.Now()
 		tx := next.newAttempt(ctx, attempt)
-		revision, err := tx.run(fn)
+		var fnTook time.Duration
+		revision, err := tx.run(func(tx *Tx) error {
+			defer func() { fnTook = time.Since(start) }()
+			return fn(tx)
+		})
 		outOfTime := ctx.Err() != nil || retry.TimeLeft() <= 0 // an RPC may time out just before ctx does
 		retryTimedOut := err != nil && attempt > 1 && outOfTime
 		switch {
@@ -73,7 +77,13 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			return revision, nil
 		}
 
-		retryNow := next.prepareRetry(ctx, tx, attempt, time.Since(start))
+		took := time.Since(start)
+		if len(tx.writes) > 0 && !next.latch.granted() {
+			// The commit has waited in the queue of its keys. If that counted, the latch would grow with the number of waiters, and
+			// so would the delay when its holder is lost.
+			took = fnTook
+		}
+		retryNow := next.prepareRetry(ctx, tx, attempt, took)
 		if !retryNow {
 			if err := notify.Pause(ctx, retry.NextPause()); err != nil {
 				return 0, tx.timeoutError(attempt)

@@ -360,12 +360,13 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 	ctx, cancel := context.WithDeadline(ctx, retry.Deadline)
 	defer cancel()
 	keys := t.spans()
+	var tookWithLatch time.Duration // an attempt without a latch mostly waits for others
 	for blockedWithoutEffect(err) {
 		retry.LastErr = err
 		if since == 0 { // the client had seen no revision before
 			since = c.cluster.Revision()
 		}
-		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, timing.TxnLatch(time.Since(start)))
+		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, timing.TxnLatch(tookWithLatch))
 		var backoffErr error
 		if !latch.granted() {
 			backoffErr = notify.Pause(ctx, retry.NextPause())
@@ -379,6 +380,9 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 
 		start = time.Now()
 		res, err = c.tryTxn(ctx, retry.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: latch.id, Since: since})
+		if latch.granted() {
+			tookWithLatch = time.Since(start)
+		}
 		if err == nil {
 			latch.releaseUnusedShards(ctx, c, keys)
 		} else {

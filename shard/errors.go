@@ -33,6 +33,8 @@ var (
 	ErrLocked = latch.ErrLocked
 	// ErrSendAlone is an ErrLocked after which the transaction should be sent in a request of its own.
 	ErrSendAlone = twophase.ErrSendAlone
+	// ErrDismissed accompanies an ErrLocked after which the client should request its latch again.
+	ErrDismissed = latch.ErrDismissed
 	// ErrNoQuorum means that too few voters responded in time. The operation had no effect.
 	ErrNoQuorum = consensus.ErrNoQuorum
 	// ErrOldAccess means that newer permissions exist, but the node cannot get them. Nothing was done.

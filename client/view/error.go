@@ -15,7 +15,7 @@ type Error struct {
 	Reason     string `json:"reason"`
 	Message    string `json:"message"`
 	// Revision depends on Reason. With condition_failed, it is the mod revision of the key. With compacted, it is the
-	// oldest revision that can still be read.
+	// oldest revision that can still be read. With dismissed, it is the age of the request for a latch.
 	Revision uint64 `json:"revision,omitempty"`
 }
 

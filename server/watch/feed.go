@@ -1,8 +1,10 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -168,14 +170,8 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	}
 
 	if fromNow {
-		present, err := f.startRevision(ctx, todo.watches)
-		if err != nil {
+		if err := f.chooseStarts(ctx, todo.watches); err != nil {
 			return err
-		}
-		for _, w := range todo.watches {
-			if w.startsNow() {
-				w.afterRevision = present
-			}
 		}
 	}
 
@@ -205,25 +201,33 @@ func (f *feed) extendToPresent(ctx context.Context, request *progressRequest) er
 	return nil
 }
 
-// startRevision returns the current revision. The watches that start now receive the changes above it.
-func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, error) {
+// chooseStarts sets afterRevision to the current revision for the watches that start now. They receive the changes above it.
+//
+// It waits for intents twice. A transaction that was acknowledged before the call may still be unresolved in this shard, and a watch
+// that began before its writes would report them as new. The second wait is for the transactions that may still write at or below
+// the chosen revision. A retry resumes the same wait, because on a busy key there is always a newer intent.
+func (f *feed) chooseStarts(ctx context.Context, watches []*watch) error {
 	ctx, cancel := context.WithTimeout(ctx, awaitIntentsTimeout)
 	defer cancel()
 
-	// A transaction that was acknowledged before the call may still be unresolved in this shard. A watch that began before
-	// its writes would report them as new.
-	var accesses []conflict.Access
-	for _, w := range created {
-		if w.startsNow() {
-			accesses = append(accesses, conflict.Range(w.start, w.end, false /* write */))
+	watches = slices.DeleteFunc(slices.Clone(watches), func(w *watch) bool { return !w.startsNow() })
+	for wait := range len(watch{}.startBounds) {
+		present := f.shard.Store().Revision()
+		for _, w := range watches {
+			w.startBounds[wait] = cmp.Or(w.startBounds[wait], present)
+		}
+		for _, w := range watches {
+			keys := []conflict.Access{conflict.Range(w.start, w.end, false /* write */)}
+			if err := f.shard.AwaitIntents(ctx, keys, w.startBounds[wait]); err != nil {
+				return err
+			}
 		}
 	}
-	if err := f.shard.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
-		return 0, err
-	}
 
-	rev := f.shard.Store().Revision()
-	return rev, f.shard.AwaitIntents(ctx, accesses, rev)
+	for _, w := range watches {
+		w.afterRevision = w.startBounds[1]
+	}
+	return nil
 }
 
 // requestProgress queues a progress request from the client.

@@ -20,8 +20,10 @@ type watch struct {
 	withPrev      bool // send the previous versions, too
 	spansShards   bool // the range has keys on several shards
 	feed          *feed
-	deniedErr     error              // set if the watch lost authorization; guarded by the inbox's mu
-	reservation   memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
+	// startBounds are the revisions up to which a watch that starts now waits for intents, or 0; see feed.chooseStarts.
+	startBounds [2]uint64
+	deniedErr   error              // set if the watch lost authorization; guarded by the inbox's mu
+	reservation memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
 }
 
 // startsNow reports whether the watch starts at the current revision, which prepare has yet to store in afterRevision.

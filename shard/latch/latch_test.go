@@ -60,8 +60,8 @@ func parseAccess(word string) conflict.Access {
 func (s *story) runLine(line string) string {
 	words := strings.Fields(line)
 	name := words[0]
-	if words[1] == "gives" {
-		s.table.Release(s.ids[name])
+	if end := map[string]func(ID){"gives": s.table.Release, "expires": s.table.Expire}[words[1]]; end != nil {
+		end(s.ids[name])
 		delete(s.ids, name)
 		delete(s.waits, name)
 		return s.newlyGranted()
@@ -81,6 +81,10 @@ func (s *story) runLine(line string) string {
 			q.ID, q.IsTurn, q.Waits = ID{ClientLatch: numberFromName(name)}, true, true
 		case "moves":
 			q.MovesSlots = true
+		case "first":
+			q.GoesFirst = true
+		case "ends":
+			q.EndsLease = true
 		case "joins":
 			q.JoinsSlice = true
 		case "order":
@@ -123,7 +127,7 @@ func (s *story) newlyGranted() string {
 	var names []string
 	for name := range s.waits {
 		l := s.table.latches[s.ids[name]]
-		if l == nil { // evicted
+		if l == nil { // evicted or dismissed
 			continue
 		}
 		select {

@@ -1,11 +1,5 @@
 package latch
 
-import (
-	"slices"
-
-	"github.com/kvd-io/kvd/fsm/conflict"
-)
-
 // relation is how a latch relates to the one that is being added.
 type relation uint8
 
@@ -100,7 +94,9 @@ func (t *Table) markForWait(req *Request, own *latch) error {
 
 	givesWay := req.MovesSlots && !req.Waits
 	admitted := t.forConflicts(req, own, func(other *latch) bool {
-		if givesWay && (other.Age.Older(req.Age) || other.isGrantedRead()) {
+		// There is no end to the requests that go first, so a move cannot wait for a time without any.
+		isOlder := !other.GoesFirst && other.Age.Older(req.Age)
+		if givesWay && (isOlder || other.isGrantedRead()) {
 			return false
 		}
 		if req.goesBefore(other) {
@@ -133,13 +129,21 @@ func (t *Table) forConflicts(req *Request, own *latch, yield func(*latch) bool) 
 	return true
 }
 
-// goesBefore defines the order of waiters: slot moves as they arrive, and then all others by age.
+// goesBefore defines the order of waiters: slot moves as they arrive, then the requests that go first, and then all others by age.
 func (r *Request) goesBefore(other *latch) bool {
-	return other.canBeOvertaken() && (r.MovesSlots || r.Age.Older(other.Age))
+	return other.canBeOvertaken() && (r.MovesSlots || r.isOlder(&other.Request))
+}
+
+func (r *Request) isOlder(other *Request) bool {
+	if r.GoesFirst || other.GoesFirst {
+		return !other.GoesFirst
+	}
+	return r.Age.Older(other.Age)
 }
 
 func (r *Request) sharesWith(other *latch) bool {
-	return (r.Order != 0 && r.Order == other.Order) || r.retries(other)
+	passesHolder := r.EndsLease && other.ID.ClientLatch != 0 && !other.waits()
+	return (r.Order != 0 && r.Order == other.Order) || r.retries(other) || passesHolder
 }
 
 // retries reports whether r is a later attempt at the transaction of other, whose abort is then on its way. If that counted as a
@@ -154,25 +158,19 @@ func (l *latch) canBeOvertaken() bool { return l.waits() && !l.MovesSlots }
 
 // isGrantedRead reports whether a client holds the latch only to read.
 func (l *latch) isGrantedRead() bool {
-	isWrite := func(a conflict.Access) bool { return a.IsWrite }
-	return l.protectsReads() && !l.waits() && !slices.ContainsFunc(l.Accesses, isWrite)
+	return l.protectsReads() && !l.waits() && !l.writes()
 }
 
 // evictClients releases all client latches. The caller holds mu.
 func (t *Table) evictClients() {
-	// Remove all of them first, so that none is granted by the release of another.
 	var evicted []*latch
 	for _, l := range t.latches {
 		if l.ID.ClientLatch != 0 {
 			l.evicted = true
-			t.remove(l)
 			evicted = append(evicted, l)
 		}
 	}
-
-	for _, l := range evicted {
-		t.unblockWaiters(l)
-	}
+	t.releaseAll(evicted)
 }
 
 // mark sets the relation of a latch that has none yet. The caller holds mu.

@@ -2,26 +2,17 @@ package leases
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"slices"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/fsm"
-	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
-	"github.com/kvd-io/kvd/shard/latch"
 )
-
-// maxDropWait limits how long deleteAttached waits for a transaction on one of its keys. The lease's shard sends one
-// batch at a time, so the keys of other ended leases wait for the reply.
-const maxDropWait = 500 * time.Millisecond
 
 // maxParallelAttachments is how many attachments are created at a time for one transaction.
 const maxParallelAttachments = 256
@@ -262,75 +253,4 @@ func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseRegisterSlot) (*
 		return nil, fmt.Errorf("attach a key to the TTL of another key: shard %d has %d leases", l.shard, lock.MaxLeases)
 	}
 	return registerSlotReply(lock.LeaseInfo{}, false /* found */), nil
-}
-
-// deleteAttached deletes the keys that are attached to ended leases in slots of this shard, and then the attachments.
-// It returns the slots that still have such keys: there were too many for one entry, a prepared transaction accesses
-// some of them, or the slot belongs to another shard.
-func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (remaining []*logpb.LeaseSlot, err error) {
-	term, err := l.replica.AwaitLeadership(ctx)
-	if err != nil {
-		return nil, err
-	}
-
-	owned, layout := l.replica.Slots()
-	isOwned := func(s *logpb.LeaseSlot) bool { return owned.Has(uint16(s.Slot)) }
-	if !slices.ContainsFunc(op.Slots, isOwned) {
-		return op.Slots, nil
-	}
-
-	for _, s := range op.Slots {
-		if err := l.pending.cancel(ctx, attemptKey{term, attachment{s.Lease, s.Slot}}); err != nil {
-			return nil, err
-		}
-	}
-
-	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: op}})
-	if _, err := l.replica.Propose(ctx, cmd, 0 /* above */); err != nil {
-		return nil, err
-	}
-	remaining = l.slotsNotDone(layout, op.Slots)
-	if len(remaining) < len(op.Slots) {
-		return remaining, nil // report progress immediately, before waiting for transactions
-	}
-
-	if accesses := l.accessesOfDeletion(remaining); l.replica.HasConflict(accesses...) {
-		ctx, cancel := context.WithTimeout(ctx, maxDropWait)
-		defer cancel()
-		_, err := l.replica.ProposeInTurn(ctx, term, cmd, accesses)
-		if err != nil && ctx.Err() == nil && !errors.Is(err, latch.ErrLocked) {
-			return nil, err
-		}
-	}
-	return l.slotsNotDone(layout, remaining), nil
-}
-
-// slotsNotDone returns the slots that are not done, because they still have an attachment for their lease, or belong to
-// another shard. The lease's shard retries these. A layout is the revision at which the shard's slots last changed. If it
-// has changed again, the result is uncertain, and slotsNotDone returns all slots.
-func (l *Lessor) slotsNotDone(layout uint64, slots []*logpb.LeaseSlot) (remaining []*logpb.LeaseSlot) {
-	owned, _ := l.replica.Slots()
-	for _, s := range slots {
-		if l.replica.Leases().HasAttachment(s.Lease, uint16(s.Slot)) || !owned.Has(uint16(s.Slot)) {
-			remaining = append(remaining, s)
-		}
-	}
-	if _, current := l.replica.Slots(); current != layout {
-		return slots
-	}
-	return remaining
-}
-
-// accessesOfDeletion returns the accesses of the next entry that deletes keys in these slots, at most fsm.MaxLeaseDropKeys.
-func (l *Lessor) accessesOfDeletion(slots []*logpb.LeaseSlot) (accesses []conflict.Access) {
-	keysLeft := fsm.MaxLeaseDropKeys
-	for _, s := range slots {
-		accesses = append(accesses, conflict.Lease(s.Lease, true /* write */))
-		keys, _ := l.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), keysLeft)
-		for _, key := range keys {
-			accesses = append(accesses, conflict.Key(key, true /* write */))
-		}
-		keysLeft -= len(keys)
-	}
-	return accesses
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/latch"
 )
@@ -26,11 +27,11 @@ type ClientLatch struct {
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; see latch.Table.ExpireAfter
 	JoinsSlice  bool          // see latch.Request
+	GoesFirst   bool          // see latch.Request
 }
 
 // LatchKeys excludes others until ReleaseLatch is called or h.Duration has passed. It only makes a retry likely to
-// succeed, because the next leader does not know about the latch. Also, a write that is accepted just as the latch begins may
-// still happen during it. The channel is closed when the latch has ended.
+// succeed, because the next leader does not know about the latch. The channel is closed when the latch has ended.
 //
 // It fails with latch.ErrLocked if others exclude the latch for too long, with ErrOverloaded if too many requests wait, or
 // with the same errors as CloseRevision.
@@ -47,11 +48,16 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (<-chan struct{}
 		Accesses:   h.Accesses,
 		Waits:      h.AlwaysWaits,
 		JoinsSlice: h.JoinsSlice,
+		GoesFirst:  h.GoesFirst,
 	}
 	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
 	released := l.Latches.Done(id)
+	if slices.ContainsFunc(h.Accesses, func(a conflict.Access) bool { return a.IsWrite }) {
+		// The client cannot read before the writes ahead of it are applied, and may not know how slow the log is.
+		h.Duration = max(h.Duration, min(timing.LatchFactor*view{r}.EntryTime(), timing.MaxLatch))
+	}
 	l.Latches.ExpireAfter(id, h.Duration)
 
 	// The latch only holds back new requests. Wait for the writes that are ahead of it: first those in the queue, and then
@@ -129,6 +135,13 @@ func (r *Replica) HasLatch(number uint64) bool {
 func (r *Replica) ReleaseLatch(number uint64) {
 	if l := r.Leadership(); l != nil && number != 0 {
 		l.Latches.Release(latch.ID{ClientLatch: number})
+	}
+}
+
+// ExpireLatch is ReleaseLatch for a latch whose client has not released it in time.
+func (r *Replica) ExpireLatch(number uint64) {
+	if l := r.Leadership(); l != nil {
+		l.Latches.Expire(latch.ID{ClientLatch: number})
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/consensus"
+	"github.com/kvd-io/kvd/shard/latch"
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
@@ -57,7 +58,9 @@ type proposal struct {
 	urgency       urgency
 	hurry         <-chan struct{} // ends the wait of a lazy proposal
 	onQueued      func()          // if set, it is called once later groups will follow this one
-	arrival       uint64          // position among all groups that were queued
+	latches       *latch.Table    // if set, the queue rejects the group while a client latch other than ownLatch blocks it
+	ownLatch      uint64
+	arrival       uint64 // position among all groups that were queued
 	state         atomic.Uint32
 	done          chan struct{} // receives once, after outcomes and err are set
 
@@ -74,6 +77,15 @@ func newProposal(g *logpb.Group) *proposal {
 		call:    &Call{PermissionsRevision: InternalPermissionsRevision},
 		done:    make(chan struct{}, 1),
 	}
+}
+
+func (p *proposal) isLatched() bool {
+	if p.latches == nil || !p.latches.HasClientLatches() {
+		return false
+	}
+	return slices.ContainsFunc(p.group.Commands, func(c *logpb.Command) bool {
+		return p.latches.ConflictsWithClientLatch(p.ownLatch, fsm.AppendAccesses(nil, c)...)
+	})
 }
 
 func (p *proposal) respond(outcomes []fsm.Outcome, err error) {
@@ -170,6 +182,10 @@ func (q *queue) push(p *proposal) error {
 	if !q.accepts(p) {
 		q.mu.Unlock()
 		return ErrOverloaded
+	}
+	if p.isLatched() {
+		q.mu.Unlock()
+		return errLatched
 	}
 
 	if q.groups.count == 0 {

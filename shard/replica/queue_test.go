@@ -1,10 +1,13 @@
 package replica
 
 import (
+	"errors"
 	"slices"
 	"testing"
 
+	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/shard/latch"
 )
 
 func takeWakeup(q *queue) bool {
@@ -98,5 +101,24 @@ func TestEntryKeepsOrderOfArrival(t *testing.T) {
 	}
 	if got := q.takeBatch(0); !slices.Equal(got, want) {
 		t.Errorf("got the groups %v, want %v", got, want)
+	}
+}
+
+// TestQueueRejectsLatchedWrite: a latch that has begun since the writer's own check keeps the write out of the queue.
+func TestQueueRejectsLatchedWrite(t *testing.T) {
+	latches := latch.New(nil)
+	latches.Grant(latch.Request{ID: latch.ID{ClientLatch: 7}, Accesses: []conflict.Access{conflict.Key([]byte("hot"), true /* write */)}})
+	q := newQueue(10, 1000, 1000)
+	for _, c := range []struct {
+		key      string
+		ownLatch uint64
+		want     error
+	}{{"hot", 0, errLatched}, {"hot", 7, nil}, {"cold", 0, nil}} {
+		p := newProposal(&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{Put: &logpb.Put{Key: []byte(c.key)}}}}})
+		p.latches = latches
+		p.ownLatch = c.ownLatch
+		if err := q.push(p); !errors.Is(err, c.want) {
+			t.Errorf("put of %s with latch %d: got %v, want %v", c.key, c.ownLatch, err, c.want)
+		}
 	}
 }

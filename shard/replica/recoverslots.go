@@ -377,7 +377,7 @@ func (r *Replica) proposeAdoption(ctx context.Context, m *meta.Map, owned *slot.
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout)
 	defer cancel()
 	group := &logpb.Group{Commands: []*logpb.Command{adopt}}
-	out, err := r.proposeWithLatch(ctx, l, group, latch.Request{Age: r.ageOf(group), Accesses: conflict.Everything()})
+	out, err := r.proposeWithLatch(ctx, l, group, latch.Request{GoesFirst: true, Accesses: conflict.Everything()})
 	if err != nil {
 		return err
 	}

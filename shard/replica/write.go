@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"errors"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -40,9 +41,19 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 		// leads. A latch that begins later treats it like any other queued write; see LatchKeys.
 		return r.proposer.propose(ctx, g)
 	}
+	for {
+		outcomes, err := r.proposeUnblocked(ctx, l, g, recorded)
+		if !errors.Is(err, errLatched) {
+			return outcomes, err
+		}
+	}
+}
+
+// proposeUnblocked is Propose for a leader. It fails with errLatched if a latch begins before the commands are queued.
+func (r *Replica) proposeUnblocked(ctx context.Context, l *Leadership, g *logpb.Group, recorded map[int]fsm.Outcome) ([]fsm.Outcome, error) {
 	latched := l.Latches.HasClientLatches()
 	if !latched && len(recorded) == 0 {
-		return r.proposer.propose(ctx, g)
+		return r.proposeUnlessLatched(ctx, l, g, 0 /* ownLatch */)
 	}
 
 	// Propose only the commands that have no recorded outcome and no conflicting client latch.
@@ -65,7 +76,7 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 		return outcomes, nil
 	}
 
-	executed, err := r.proposer.propose(ctx, unblocked)
+	executed, err := r.proposeUnlessLatched(ctx, l, unblocked, 0 /* ownLatch */)
 	if err != nil {
 		return nil, err
 	}
@@ -73,6 +84,18 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 		outcomes[i] = executed[k]
 	}
 	return outcomes, nil
+}
+
+// errLatched means that a client latch has kept a group out of the queue.
+var errLatched = errors.New("a client latch blocks the write")
+
+// proposeUnlessLatched proposes a group, or fails with errLatched. The queue checks for latches as it adds the group, so a latch
+// either blocks the group or finds it there; see awaitQueuedWrites.
+func (r *Replica) proposeUnlessLatched(ctx context.Context, l *Leadership, g *logpb.Group, ownLatch uint64) ([]fsm.Outcome, error) {
+	prop := newProposal(g)
+	prop.latches = l.Latches
+	prop.ownLatch = ownLatch
+	return r.proposer.queueAndWait(ctx, prop)
 }
 
 // ProposeInTurn is Propose for a single command, but waits while a transaction or a client latch blocks the command.
@@ -102,11 +125,11 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		latched = l.Latches.ConflictsWithClientLatch(ownLatch, accesses...)
 	}
 	if !latched {
-		outcomes, err := r.proposer.propose(ctx, g)
-		if err != nil {
+		outcomes, err := r.proposeUnlessLatched(ctx, l, g, ownLatch)
+		if err != nil && !errors.Is(err, errLatched) {
 			return nil, err
 		}
-		if outcomes[0].Code != fsm.Blocked {
+		if err == nil && outcomes[0].Code != fsm.Blocked {
 			return &outcomes[0], nil
 		}
 	}

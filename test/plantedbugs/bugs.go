@@ -556,7 +556,8 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
-	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
+	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
+	slowDiskBugs, slowNodeBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs, queueOpsBugs,
 	kvctlBugs,
 )...)

@@ -59,8 +59,8 @@ var growthBugs = []bug{
 			+ if !BUG && r.HasLatch(clientLatch.ID) {`}}},
 	{"move-dies-for-queued-reads", "A slot move starves while reads wait in the queue of a hot key.",
 		latchStoriesTest, []edit{{"shard/latch", `
-			- return l.protectsReads() && !l.waits() && !slices.ContainsFunc(l.Accesses, isWrite)
-			+ return l.protectsReads() && (!l.waits() || BUG) && !slices.ContainsFunc(l.Accesses, isWrite)`}}},
+			- return l.protectsReads() && !l.waits() && !l.writes()
+			+ return l.protectsReads() && (!l.waits() || BUG) && !l.writes()`}}},
 	{"latch-keeps-first-table", "The latch of a read misses a shard that gained slots while the client waited for the first shard.",
 		testRun{pkg: "test/integration/client", pattern: "^TestReadLatchCoversShardThatGainedSlots$", wantMessage: "latched shards"},
 		[]edit{{"client", `

@@ -26,8 +26,8 @@ var turnBugs = []bug{
 	// The order of waiters
 	{"waiters-by-arrival", "A request that has lost its latch joins the end of the queue.",
 		servedInTime("TestTxnGetsThroughTwoQueues"), []edit{{"shard/latch", `
-			- return other.canBeOvertaken() && (r.MovesSlots || r.Age.Older(other.Age))
-			+ return other.canBeOvertaken() && (r.MovesSlots || (r.Age.Older(other.Age) && !BUG))`}}},
+			- return r.Age.Older(other.Age)
+			+ return r.Age.Older(other.Age) && !BUG`}}},
 	{"resent-put-is-young", "A write loses its place when its client resends it.",
 		servedInTime("TestPutGetsThroughLongQueue"), []edit{{"shard/replica", `
 			  func (r *Replica) ageOf(g *logpb.Group) fsm.Age {
@@ -46,8 +46,8 @@ var turnBugs = []bug{
 			+ if BUG { return false }`}}},
 	{"move-evicts-older", "Each of a series of slot moves evicts the same transaction.",
 		latchStoriesTest, []edit{{"shard/latch", `
-			- if givesWay && (other.Age.Older(req.Age) || other.isGrantedRead()) {
-			+ if givesWay && ((other.Age.Older(req.Age) && !BUG) || other.isGrantedRead()) {`}}},
+			- if givesWay && (isOlder || other.isGrantedRead()) {
+			+ if givesWay && ((isOlder && !BUG) || other.isGrantedRead()) {`}}},
 	{"latch-misses-handover", "A client latches its keys only on the shard that has just handed them over.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchFollowsHandover$", wantMessage: "on the destination"}, []edit{{"client", `
 			- latch.followHandovers(t, reqs)

@@ -204,9 +204,11 @@ paths:
       description: |
         The body is a transaction whose comparisons have failed. It is not executed. The latch delays other writers of its keys
         while you read them again and commit with ?latch=. A latch can be lost, so keep the comparisons. Each request acquires a
-        new latch, even with the same Idempotency-Key.
+        new latch, even with the same Idempotency-Key. If a latch ahead expires, the response is a 307 redirect with the reason
+        dismissed. Follow it to keep your place.
       parameters:
         - {name: expected, in: query, schema: {type: string}, description: "How long the last attempt took. The latch lasts four times as long, within 0.5 to 4 seconds", example: 40ms}
+        - {name: since, in: query, schema: {type: integer, format: int64}, description: "The age of the request, from a redirect. Older requests are served first"}
         - {$ref: "#/components/parameters/idempotency-key"}
       requestBody:
         required: true

@@ -99,7 +99,7 @@ var routes = []route{
 		method:       http.MethodPost,
 		path:         "latches",
 		accessesData: true,
-		params:       []string{"expected"},
+		params:       []string{"expected", "since"},
 		maxBody:      maxTxnBody,
 		serve:        acquireLatch,
 	},

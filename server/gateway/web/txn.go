@@ -3,6 +3,10 @@ package web
 import (
 	"bytes"
 	"context"
+	"errors"
+	"math"
+	"net/http"
+	"strconv"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
@@ -70,6 +74,10 @@ func acquireLatch(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	since, err := c.uintParam("since", math.MaxInt64)
+	if err != nil {
+		return err
+	}
 	_, txn, err := c.parseTxn(ctx)
 	if err != nil {
 		return err
@@ -81,11 +89,26 @@ func acquireLatch(ctx context.Context, c *call) error {
 		return err
 	}
 	defer endWait()
-	handle, err := c.client.LatchTxn(ctx, txn, expected)
+	handle, err := c.client.LatchTxn(ctx, txn, expected, since)
+	if dismissed, ok := errors.AsType[*client.DismissedError](err); ok {
+		return c.redirectWaiter(dismissed)
+	}
 	if err != nil {
 		return err
 	}
 	return c.respond(latchResponse{handle})
+}
+
+// redirectWaiter tells the caller to repeat its request with its age. Only a caller that is still there follows the redirect.
+func (c *call) redirectWaiter(dismissed *client.DismissedError) error {
+	c.params.Set("since", strconv.FormatUint(dismissed.Since, 10))
+	c.Header().Set("Location", "latches?"+c.params.Encode())
+	return &apiError{
+		HTTPStatus: http.StatusTemporaryRedirect,
+		Reason:     "dismissed",
+		Message:    dismissed.Error(),
+		Revision:   dismissed.Since,
+	}
 }
 
 // latchBodyCopies estimates the memory of a parsed transaction, in multiples of its JSON.

@@ -181,6 +181,7 @@ func Convert(err error) *kvdpb.Error {
 			if errors.Is(err, target) {
 				pb.Reason = row.Reason
 				pb.RetryAlone = errors.Is(err, shard.ErrSendAlone)
+				pb.Dismissed = errors.Is(err, shard.ErrDismissed)
 				if errors.Is(err, shard.ErrNoSpace) {
 					pb.RetryAfterMs = uint32(diskFullRetryDelay / time.Millisecond)
 				} else if row.Reason == kvdpb.Reason_REASON_OVERLOADED {

@@ -115,10 +115,11 @@ func (s *kvService) prepareRange(
 		return req.Revision, 0, s.prepareReadAt(ctx, r, req.Revision, keys)
 	}
 
+	began := time.Now()
 	if err := prepareRead(ctx, r, keys); err != nil {
 		return 0, 0, err
 	}
-	rev, err = currentRevision(ctx, r, keys)
+	rev, err = currentRevision(ctx, r, keys, began)
 	return rev, 0, err
 }
 

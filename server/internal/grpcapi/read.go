@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -86,7 +85,8 @@ func staleRevision(r *shard.Replica, keys []conflict.Access) uint64 {
 	return rev
 }
 
-// waitsBeforeLatch is how often currentRevision lets new transactions overtake a read before it delays them.
+// waitsBeforeLatch is how often currentRevision lets new transactions overtake a read before it delays them. A read that has waited
+// for a whole time slice does so at once. Otherwise slow transactions would outlast each request, and the count would start again.
 const waitsBeforeLatch = 2
 
 // currentRevision returns the current revision. The caller must first call prepareRead for the same keys. From now on, a
@@ -94,7 +94,7 @@ const waitsBeforeLatch = 2
 //
 // The keys must have no intent when the revision is chosen. Its transaction could already be acknowledged at a higher
 // revision, from a coordinator whose clock is ahead. The read would miss it, and yet see later writes.
-func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access) (uint64, error) {
+func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Access, readBegan time.Time) (uint64, error) {
 	rev, resolved := r.FSM().ResolvedRevision(keys)
 	for waits := 0; !resolved; waits++ {
 		// A former leader cannot latch, so the new leader's transactions could overtake the read forever.
@@ -103,7 +103,7 @@ func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Acce
 		}
 
 		var latchID uint64
-		if waits >= waitsBeforeLatch {
+		if waits >= waitsBeforeLatch || time.Since(readBegan) > timing.ReadTimeSlice {
 			latchID = tryLatch(ctx, r, keys)
 		}
 		err := r.AwaitIntents(ctx, keys, 0 /* upTo */)
@@ -118,13 +118,13 @@ func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Acce
 
 // tryLatch blocks new transactions on keys. It returns the latch ID, or 0 if the latch is not granted in time. No time
 // slice is needed, because writers have just had their turn, and the read releases the latch once earlier transactions
-// finish.
+// finish. For the same reason it goes first: it has no age that it could keep when its client resends the read.
 func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uint64 {
 	ctx, cancel := context.WithTimeout(ctx, timing.MaxLatch)
 	defer cancel()
 	clientLatch := replica.ClientLatch{
 		ID:          rand.Uint64() | 1, // never 0
-		Age:         fsm.Age{Revision: r.Store().Revision()},
+		GoesFirst:   true,
 		Accesses:    keys,
 		AlwaysWaits: true,
 		Duration:    timing.MaxLatch,

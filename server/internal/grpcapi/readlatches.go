@@ -95,7 +95,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatc
 		select {
 		case <-released:
 		case <-time.After(time.Until(end)):
-			r.ReleaseLatch(clientLatch.ID)
+			r.ExpireLatch(clientLatch.ID)
 		}
 		s.timeSlices.release(l)
 	})

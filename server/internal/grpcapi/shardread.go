@@ -197,7 +197,7 @@ func (s *shardReader) chooseRevisions(ctx context.Context, op *kvdpb.ShardRead, 
 			return apierr.ErrLocked()
 		}
 		if !resolved {
-			res.Revision, err = currentRevision(ctx, r, keys)
+			res.Revision, err = currentRevision(ctx, r, keys, time.Now())
 		}
 		res.Resolved = res.Revision
 		return err

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/lock"
@@ -305,6 +306,7 @@ func (s *kvService) executeReadOnlyTxn(
 	st := r.Store()
 	accesses := fsm.AccessesOf(t.command)
 	for {
+		began := time.Now()
 		if err := prepareRead(ctx, r, accesses); err != nil {
 			return nil, err
 		}
@@ -315,7 +317,7 @@ func (s *kvService) executeReadOnlyTxn(
 		if err := s.checkSlotsAndFences(r, t); err != nil {
 			return nil, err
 		}
-		rev, err := currentRevision(ctx, r, accesses)
+		rev, err := currentRevision(ctx, r, accesses, began)
 		if err != nil {
 			return nil, err
 		}

@@ -145,8 +145,8 @@ func (s *Shard) HasClientLatch(conflict.Access) bool { return false }
 // ClientCommands implements leases.Replica.
 func (s *Shard) ClientCommands() uint64 { return 0 }
 
-// ProposeInTurn waits until no prepared transaction conflicts with the accesses, and then proposes.
-func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
+// ProposeFirst waits until no prepared transaction conflicts with the accesses, and then proposes.
+func (s *Shard) ProposeFirst(ctx context.Context, _ uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
 	if err := s.fsm.Intents().AwaitConflicting(ctx, accesses, 0); err != nil {
 		return nil, fmt.Errorf("%w: %w", latch.ErrLocked, err)
 	}

@@ -1,0 +1,111 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// maxLostWaitersDelay is how long the manual allows lost waiters to delay a live writer.
+const maxLostWaitersDelay = 3 * time.Second
+
+// repeat runs do in n loops until ctx is done.
+func (f *txnFleet) repeat(ctx context.Context, n int, do func(i int)) {
+	for i := range n {
+		f.running.Go(func() {
+			for sleepFor(ctx, rand.N(2*time.Millisecond)) {
+				do(i)
+			}
+		})
+	}
+}
+
+// TestLostWaitersCostNothing: hosts hang while their callers queue for a key.
+func TestLostWaitersCostNothing(t *testing.T) {
+	// Each case starts callers, and returns the hosts that are going to hang. Node n1 leads the keys' shard.
+	type callers func(ctx context.Context, f *txnFleet, keys []string) (lost []string)
+	inGo := func(hosts, each int) callers {
+		return func(ctx context.Context, f *txnFleet, keys []string) (lost []string) {
+			for i := range hosts {
+				lost = append(lost, fmt.Sprint("lost", i))
+				cl := f.Connect(lost[i], client.Config{})
+				f.repeat(ctx, each, func(int) { _ = addOne(ctx, cl, 0, keys[0]) })
+			}
+			return lost
+		}
+	}
+	overHTTP := func(count int, isReleased bool, lost string) callers {
+		return func(ctx context.Context, f *txnFleet, keys []string) []string {
+			h := f.httpCaller("callers", "n2")
+			h.isReleased = isReleased
+			f.repeat(ctx, count, func(int) { _, _ = h.increment(ctx, keys[0]) })
+			return []string{lost}
+		}
+	}
+
+	for name, start := range map[string]callers{
+		"host":                        inGo(1, 32),
+		"host with many callers":      inGo(1, 320),
+		"many hosts":                  inGo(50, 1),
+		"gateway":                     overHTTP(32, true /* isReleased */, "n2"),
+		"gateway with many callers":   overHTTP(200, false /* isReleased */, "n2"),
+		"HTTP host":                   overHTTP(32, true /* isReleased */, "callers"),
+		"HTTP host with many callers": overHTTP(200, false /* isReleased */, "callers"),
+		"chain of keys": func(ctx context.Context, f *txnFleet, keys []string) []string {
+			cl := f.Connect("lost", client.Config{})
+			f.repeat(ctx, 64, func(i int) { _ = addOne(ctx, cl, 0, keys[i%32], keys[(i+1)%32]) })
+			return []string{"lost"}
+		},
+		"two shards": func(ctx context.Context, f *txnFleet, keys []string) []string {
+			cl := f.Connect("lost", client.Config{})
+			f.repeat(ctx, 32, func(int) { _ = addOne(ctx, cl, 0, keys[0], f.keyOn(3, "other")) })
+			return []string{"lost"}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withZonedFleet(t, 1, func(t *testing.T, f *txnFleet) {
+				var keys []string
+				for i := range 32 {
+					keys = append(keys, f.keyOn(1, fmt.Sprint("stock", i, "-")))
+				}
+				ctx, stop := context.WithCancel(f.ctx)
+				defer stop()
+				lost := start(ctx, f, keys)
+				time.Sleep(3 * time.Second)
+				put(t, f.clients[0], "other", "") // its age is now
+
+				for _, host := range lost {
+					f.Net.SetPaused(host, true)
+					defer f.Net.SetPaused(host, false)
+				}
+				f.wantServed(maxLostWaitersDelay, func(f *txnFleet, cl *client.Client) error {
+					if _, err := cl.Increment(f.ctx, keys[0], 1); err != nil {
+						return err
+					}
+					return addOne(f.ctx, cl, 0, keys[0])
+				})
+			})
+		})
+	}
+}
+
+// TestDismissedClientLosesNoAttempt: a Go client that is dismissed repeats its request for the latch, and not its function.
+func TestDismissedClientLosesNoAttempt(t *testing.T) {
+	withZonedFleet(t, 2, func(t *testing.T, f *txnFleet) {
+		put(t, f.clients[0], "other", "")
+		_, err := f.clients[0].Latch(f.ctx, 0, "stock") // and never used
+		noError(t, err)
+
+		put(t, f.clients[1], "other", "")
+		f.clients[0] = f.clients[1]
+		f.wantServed(time.Second, func(f *txnFleet, cl *client.Client) error {
+			held, err := cl.Latch(f.ctx, 0, "stock")
+			held.Release(f.ctx)
+			return err
+		})
+	})
+}
