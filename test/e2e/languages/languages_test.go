@@ -161,7 +161,7 @@ import { Client } from "./typescript/dist/kvd.js";
 let now = 0;
 performance.now = () => now;
 subscribe("http.client.response.finish", () => { now += 50_000; });
-await new Client(process.argv.slice(1)).pop("jobs", 60).catch((error) => console.log(error.reason));`
+await new Client(process.argv.slice(1), { onOutage() {} }).pop("jobs", 60).catch((error) => console.log(error.reason));`
 
 	for _, command := range [][]string{{"python3", "-B", "-c", python}, {"node", "--input-type=module", "-e", javascript}} {
 		t.Run(command[0], func(t *testing.T) {
