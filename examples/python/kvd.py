@@ -186,6 +186,12 @@ class _Inconclusive(Error):
     """A failure that says nothing about earlier attempts, such as a token that has just expired."""
 
 
+class _Dismissed(Error):
+    """A request for a latch that has to be repeated. It keeps its place if it passes its age as the parameter since."""
+
+    since = 0
+
+
 def _canceled() -> Error:
     return Error("canceled", "the call was canceled")
 
@@ -206,6 +212,10 @@ def _response_error(status: int, body: bytes) -> Error:
         error = {}
 
     reason, message = error.get("reason", "http"), error.get("message", text)
+    if reason == "dismissed" and "revision" in error:
+        dismissal = _Dismissed(reason, message)
+        dismissal.since = error["revision"]
+        return dismissal
     if 502 <= status <= 504:
         return Error(reason, message, True)
     if reason == "http" or status in (401, 403, 500):
@@ -2025,6 +2035,7 @@ async def _transact(
         try:
             result = await _run_attempt(transport, fn, state)
         except Exception:
+            returned = time.monotonic()
             # The reads are not from one snapshot. The exception counts only if they were consistent.
             if await _commit(transport, [], state.compares, (), latch):
                 raise
@@ -2034,6 +2045,7 @@ async def _transact(
             await _release_latch(transport, latch)
             raise
         else:
+            returned = time.monotonic()
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
                     _mark_settled(message)
@@ -2043,7 +2055,9 @@ async def _transact(
                 await _QueueCalls(transport).renew_message(queue, message)
 
         conflicts += 1
-        latch = await _await_turn(transport, state, time.monotonic() - started)
+        # Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
+        took = (time.monotonic() if latch else returned) - started
+        latch = await _await_turn(transport, state, took)
         if not latch:
             await transport.back_off(conflicts)
         if time.monotonic() >= transport.deadline:
@@ -2093,17 +2107,28 @@ async def _await_turn(transport: _Transport, state: _TransactionState, took: flo
     """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
     # Only the keys matter, so deletes stand in for the writes and their values.
     writes = [{"delete": {"key": key}} for key in state.writes]
-    # A new request would join the end of the queue, so this one waits for as long as the call may take.
-    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable().patient()
+    body = _txn_body(writes, state.compares, ())
     node = transport.nodes.current
     for _ in transport.nodes.addresses:
         try:
-            return str((await transport.attempt(node, request))["latch"])
+            return await _request_latch(transport, node, body, took)
         except Error as error:
             is_node_lost = isinstance(error, _NotSent) or error.reason == "network"
             if transport.done or not is_node_lost:
                 break
         node = transport.nodes.fail_over(node)
+    return None
+
+
+async def _request_latch(transport: _Transport, node: int, body: bytes, took: float) -> str | None:
+    """Keeps its place in the queue for as long as the call may take."""
+    since = None  # a node of 1.3 rejects it, so only a node that has dismissed the request gets it
+    while not transport.done:
+        request = _Request("POST", "latches", body, expected=took, since=since).repeatable().patient()
+        try:
+            return str((await transport.attempt(node, request))["latch"])
+        except _Dismissed as dismissal:
+            since = dismissal.since
     return None
 
 

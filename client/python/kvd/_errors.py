@@ -38,6 +38,12 @@ class _Inconclusive(Error):
     """A failure that says nothing about earlier attempts, such as a token that has just expired."""
 
 
+class _Dismissed(Error):
+    """A request for a latch that has to be repeated. It keeps its place if it passes its age as the parameter since."""
+
+    since = 0
+
+
 def _canceled() -> Error:
     return Error("canceled", "the call was canceled")
 
@@ -58,6 +64,10 @@ def _response_error(status: int, body: bytes) -> Error:
         error = {}
 
     reason, message = error.get("reason", "http"), error.get("message", text)
+    if reason == "dismissed" and "revision" in error:
+        dismissal = _Dismissed(reason, message)
+        dismissal.since = error["revision"]
+        return dismissal
     if 502 <= status <= 504:
         return Error(reason, message, True)
     if reason == "http" or status in (401, 403, 500):

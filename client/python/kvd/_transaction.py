@@ -10,7 +10,7 @@ from typing import Any
 
 from ._arguments import Duration, Json, Value, _bytes, _key_bytes, _key_text, _path, _text, _txn_item
 from ._claims import _mark_settled, _require_not_lost
-from ._errors import Error, _NotSent
+from ._errors import Error, _Dismissed, _NotSent
 from ._keys import _fences, _KeyCalls, _limit, _txn_body
 from ._queues import _QueueCalls
 from ._ranges import _KeyRange
@@ -175,6 +175,7 @@ async def _transact(
         try:
             result = await _run_attempt(transport, fn, state)
         except Exception:
+            returned = time.monotonic()
             # The reads are not from one snapshot. The exception counts only if they were consistent.
             if await _commit(transport, [], state.compares, (), latch):
                 raise
@@ -184,6 +185,7 @@ async def _transact(
             await _release_latch(transport, latch)
             raise
         else:
+            returned = time.monotonic()
             if await _commit(transport, [*state.writes.values(), *state.queue_ops], state.compares, fences, latch):
                 for _, message in state.acks:
                     _mark_settled(message)
@@ -193,7 +195,9 @@ async def _transact(
                 await _QueueCalls(transport).renew_message(queue, message)
 
         conflicts += 1
-        latch = await _await_turn(transport, state, time.monotonic() - started)
+        # Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
+        took = (time.monotonic() if latch else returned) - started
+        latch = await _await_turn(transport, state, took)
         if not latch:
             await transport.back_off(conflicts)
         if time.monotonic() >= transport.deadline:
@@ -243,15 +247,26 @@ async def _await_turn(transport: _Transport, state: _TransactionState, took: flo
     """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
     # Only the keys matter, so deletes stand in for the writes and their values.
     writes = [{"delete": {"key": key}} for key in state.writes]
-    # A new request would join the end of the queue, so this one waits for as long as the call may take.
-    request = _Request("POST", "latches", _txn_body(writes, state.compares, ()), expected=took).repeatable().patient()
+    body = _txn_body(writes, state.compares, ())
     node = transport.nodes.current
     for _ in transport.nodes.addresses:
         try:
-            return str((await transport.attempt(node, request))["latch"])
+            return await _request_latch(transport, node, body, took)
         except Error as error:
             is_node_lost = isinstance(error, _NotSent) or error.reason == "network"
             if transport.done or not is_node_lost:
                 break
         node = transport.nodes.fail_over(node)
+    return None
+
+
+async def _request_latch(transport: _Transport, node: int, body: bytes, took: float) -> str | None:
+    """Keeps its place in the queue for as long as the call may take."""
+    since = None  # a node of 1.3 rejects it, so only a node that has dismissed the request gets it
+    while not transport.done:
+        request = _Request("POST", "latches", body, expected=took, since=since).repeatable().patient()
+        try:
+            return str((await transport.attempt(node, request))["latch"])
+        except _Dismissed as dismissal:
+            since = dismissal.since
     return None

@@ -218,6 +218,49 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     assert.ok(timeoutMs(node.requests[1]) > 80_000 && timeoutMs(node.requests[1]) <= 100_000);
   });
 
+  const dismiss = (res: ServerResponse, revision: number) =>
+    reply(res.setHeader("Location", "/followed"), { error: { reason: "dismissed", revision } }, 307);
+
+  test("a dismissed request for a latch returns to its node with its age", async (t) => {
+    const node = await startContended(t, (res) =>
+      sleep(5).then(() =>
+        node.requests.length <= 21 ? dismiss(res, node.requests.length) : reply(res, { latch: "1" }),
+      ),
+    );
+    const other = await startMock(t, () => {});
+    await inOrder(node, other).transact((tx) => tx.put("k", ""), { timeout: 100 });
+    const latches = node.requests.slice(1, -1);
+    assert.deepEqual(
+      latches.map(({ pathname, searchParams }) => [pathname, searchParams.get("since")]),
+      Array.from({ length: 21 }, (_, i) => ["/v1/latches", i === 0 ? null : String(i + 1)]),
+    );
+    assert.ok(timeoutMs(latches[20]) < timeoutMs(latches[0]));
+    assert.equal(other.requests.length, 0);
+  });
+
+  test("dismissals end with the call", async (t) => {
+    const node = await startContended(t, (res) => sleep(50).then(() => dismiss(res, 7)));
+    await fails(
+      inOrder(node).transact((tx) => tx.put("k", ""), { timeout: 5 }),
+      "conflict",
+    );
+    assert.equal(node.requests.filter(({ pathname }) => pathname === "/v1/txn").length, 1);
+  });
+
+  test("a latch is expected to cover a commit only if that had a latch", async (t) => {
+    const node = await startMock(t, (_, res, { pathname }) => {
+      if (pathname === "/v1/latches") reply(res, { latch: "1" });
+      else if (node.requests.length > 4) reply(res, { succeeded: true });
+      else setTimeout(() => reply(res, { succeeded: false }), 2100);
+    });
+    await inOrder(node).transact((tx) => tx.put("k", ""));
+    const expected = node.requests.flatMap(({ searchParams }) => searchParams.getAll("expected"));
+    assert.deepEqual(
+      expected.map((ms) => Number.parseInt(ms, 10) >= 2000),
+      [false, true],
+    );
+  });
+
   test("a wait for a latch leaves a hung node, and ends with its call", async (t) => {
     const hung = await startContended(t, () => {
       hung.hangs = true;

@@ -1360,6 +1360,7 @@ async function runTransaction(cluster, fn, options) {
         const tx = new TransactionRun(cluster, scope);
         const result = tx.run(fn);
         const [{ status }] = await Promise.allSettled([result]);
+        const returned = performance.now();
         // An exception may stem from reads that never held together, so it counts only if they are still current.
         const ops = status === "fulfilled" ? tx.ops : [];
         const acks = status === "fulfilled" ? tx.acks : [];
@@ -1382,8 +1383,9 @@ async function runTransaction(cluster, fn, options) {
                 settledMessages.add(message);
             return result;
         }
+        // Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
+        const tookMs = (latch ? performance.now() : returned) - started;
         // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
-        const tookMs = performance.now() - started;
         for (const { queue, message } of acks) {
             await cluster.send({ ...messageCall(queue, message, "renew"), isRead: true }, scope);
         }
@@ -1401,18 +1403,25 @@ function conflictError(conflicts) {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster, body, tookMs, scope) {
     const node = cluster.current;
-    // A new request would lose its place, so this one lasts as long as the call may, unless the node hangs.
-    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
-    const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs) };
-    const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
-    try {
-        return (await node.send(attempt, scope)).latch;
+    // A node of 1.3 rejects this parameter, so only a node that has dismissed the request gets it.
+    let since;
+    while (!scope.isOver) {
+        // The request keeps its place for as long as the call may take, unless the node hangs.
+        const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+        const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs), since };
+        const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
+        try {
+            return (await node.send(attempt, scope)).latch;
+        }
+        catch (error) {
+            if (isRetryable(error))
+                cluster.failOver(node);
+            since = error instanceof KvdError && error.reason === "dismissed" ? error.revision : undefined;
+            if (since === undefined)
+                break;
+        }
     }
-    catch (error) {
-        if (isRetryable(error))
-            cluster.failOver(node);
-        return undefined;
-    }
+    return undefined;
 }
 /** The HTTP API omits this count if it is 0. */
 function withDelayed(depth) {

@@ -31,11 +31,7 @@ import (
 func startServers(t *testing.T) {
 	t.Helper()
 	c := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})
-	var endpoints []string
-	for node := range 3 {
-		endpoints = append(endpoints, "http://"+c.Node(node).HTTPAddr)
-	}
-	t.Setenv("ENDPOINTS", strings.Join(endpoints, ","))
+	t.Setenv("ENDPOINTS", strings.Join(httpEndpoints(c), ","))
 	t.Setenv("FIRST_NODE_PID", strconv.Itoa(c.Node(0).PID()))
 	t.Setenv("GRPC_ENDPOINT", "http://"+c.Node(2).ClientAddr)
 	t.Setenv("KVCTL", filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"))
@@ -49,6 +45,13 @@ func startServers(t *testing.T) {
 	writeFile(t, caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: secure.Certificate().Raw}))
 	t.Setenv("TLS_ENDPOINT", secure.URL)
 	t.Setenv("TLS_CA", caFile)
+}
+
+func httpEndpoints(c *cluster.Cluster) (urls []string) {
+	for node := range c.Endpoints() {
+		urls = append(urls, "http://"+c.Node(node).HTTPAddr)
+	}
+	return urls
 }
 
 // example returns the absolute path of a file or directory below examples/.

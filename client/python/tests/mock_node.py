@@ -1,0 +1,101 @@
+"""A scripted stand-in for a node, and a way to run one test with both clients."""
+
+import asyncio
+import inspect
+import json
+import threading
+import unittest
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+from unittest import mock
+from urllib.parse import parse_qsl, urlsplit
+
+import kvd
+
+
+@dataclass
+class Request:
+    path: str
+    params: dict[str, str]
+    headers: dict[str, str]
+
+
+@dataclass
+class Response:
+    body: kvd.Json
+    status: int = 200
+    headers: dict[str, str] = field(default_factory=dict)
+    is_truncated: bool = False
+
+
+def failure(status: int, reason: str, **fields: object) -> Response:
+    return Response({"error": {"reason": reason, "message": reason, **fields}}, status)
+
+
+class MockNode:
+    """It is always ready, and passes other requests to serve. If that returns None, it closes the connection."""
+
+    def __init__(self, test: unittest.TestCase, serve: Callable[[Request], Response | None]) -> None:
+        self.requests: list[Request] = []
+        requests = self.requests
+
+        class Handler(BaseHTTPRequestHandler):
+            def respond(self) -> None:
+                self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                url = urlsplit(self.path)
+                request = Request(url.path.removeprefix("/v1/"), dict(parse_qsl(url.query)), dict(self.headers))
+                response: Response | None = Response({})
+                if url.path != "/readyz":
+                    requests.append(request)
+                    response = serve(request)
+                if response is None:
+                    return
+
+                body = b"" if response.status == 204 else json.dumps(response.body).encode()
+                with suppress(OSError):
+                    self.send_response_only(response.status)
+                    for name, value in (response.headers | {"Content-Length": str(len(body))}).items():
+                        self.send_header(name, value)
+                    self.end_headers()
+                    self.wfile.write(body[:-1] if response.is_truncated else body)
+
+            do_GET = do_PUT = do_POST = do_DELETE = respond
+
+        class Server(ThreadingHTTPServer):
+            request_queue_size = 64
+
+        server = Server(("127.0.0.1", 0), Handler)
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        test.addCleanup(server.server_close)
+        test.addCleanup(server.shutdown)
+        self.url = f"http://127.0.0.1:{server.server_port}"
+
+    def paths(self) -> list[str]:
+        return [request.path for request in self.requests]
+
+
+class MockCase(unittest.TestCase):
+    """A subclass that sets new_client to AsyncClient repeats the tests with asyncio."""
+
+    new_client: Any = kvd.Client
+
+    def setUp(self) -> None:
+        # On a busy host, a timeout would add a request.
+        patch = mock.patch.object(kvd, "REQUEST_TIMEOUT", kvd.RETRY_TIMEOUT)
+        patch.start()
+        self.addCleanup(patch.stop)
+
+    def connect(self, *nodes: MockNode, **options: Any) -> Any:
+        return self.new_client([node.url for node in nodes], randomize=False, **options)
+
+    def call(self, method: Callable[..., Any], *args: Any) -> Any:
+        result = method(*args)
+        return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+    def assert_fails(self, reason: str, method: Callable[..., Any], *args: Any) -> None:
+        with self.assertRaises(kvd.Error) as raised:
+            self.call(method, *args)
+        self.assertEqual(raised.exception.reason, reason, raised.exception)
