@@ -321,7 +321,7 @@ func TestProfileBreaks(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, text := range []string{"", "[default]\n", "[default]\nhushhush\n", "[default]\nrole_arn = r\nsource_profile = absent"} {
+	for _, text := range []string{"", "# no profiles", "[default]\n", "[default]\nhushhush\n", "[default]\nrole_arn = r\nsource_profile = absent"} {
 		aws.writeFile(t, "credentials", text)
 		if _, err := store.List(t.Context(), ""); !errors.Is(err, archive.ErrStoreDenied) || strings.Contains(err.Error(), "hushhush") {
 			t.Errorf("%q: got %v, want ErrStoreDenied without the secret", text, err)
