@@ -30,7 +30,7 @@ from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager,
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property, partial
-from typing import Any, AsyncContextManager, Concatenate, Literal, ParamSpec, Protocol, TypeVar, TypedDict, Union, cast
+from typing import Any, AsyncContextManager, Concatenate, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, TypedDict, Union, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 _settings = sys.modules[__name__]
@@ -250,9 +250,15 @@ class _Attempt:
 _Read = Callable[[], Awaitable[bytes]]  # returns the next part of a body, or b"" at its end
 
 
+class _Response(NamedTuple):
+    status: int
+    header: Callable[[str], str | None]
+    read: _Read
+
+
 class _Runtime(Protocol):
-    def open(self, attempt: _Attempt) -> AsyncContextManager[tuple[int, _Read]]:
-        """Sends a request, and provides the status and body of its response. All failures are of type Error."""
+    def open(self, attempt: _Attempt) -> AsyncContextManager[_Response]:
+        """Sends a request, and provides its response. It follows no redirect. All failures are of type Error."""
 
     async def close_idle(self, node: int) -> None:
         """Closes the idle connections to a node."""
@@ -280,6 +286,82 @@ def _run(call: Awaitable[_T]) -> _T:
     except StopIteration as done:
         return cast(_T, done.value)
     raise RuntimeError("a call of the blocking client was suspended")
+
+
+_KEY_LIFETIME = 10  # seconds; with RETRY_TIMEOUT, a key is in use for less than the minute that kvd guarantees
+_MAX_KEYS = 1024  # a client needs one per concurrent write
+
+_fork_depth = 0
+
+
+def _count_fork() -> None:
+    global _fork_depth
+    _fork_depth += 1
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_count_fork)
+
+
+def _process() -> tuple[int, int]:
+    """A descendant can have the same process ID, and a fork in C code may skip Python's handlers."""
+    return os.getpid(), _fork_depth
+
+
+@dataclass(frozen=True)
+class _Stamp:
+    """A point in time in one process. It has two clocks, because the monotonic one stops while a host is suspended."""
+
+    monotonic: float = field(default_factory=lambda: time.monotonic())
+    wall: float = field(default_factory=lambda: time.time())
+    process: tuple[int, int] = field(default_factory=_process)
+
+    def is_recent(self) -> bool:
+        ages = time.monotonic() - self.monotonic, time.time() - self.wall
+        return self.process == _process() and all(0 <= age < _KEY_LIFETIME for age in ages)
+
+
+@dataclass(frozen=True)
+class _Key:
+    text: str
+    # The start of the attempt that has obtained it. Its end would hide a freeze before the response was read.
+    requested: _Stamp
+
+
+class _KeyStack:
+    """The unused keys of one client. It has no lock, which a fork could leave locked: a deque is thread-safe."""
+
+    def __init__(self) -> None:
+        self._keys: deque[_Key] = deque(maxlen=_MAX_KEYS)
+        self._refusal: _Stamp | None = None
+
+    def __reduce__(self) -> tuple[type["_KeyStack"], tuple[()]]:
+        """A copy starts empty."""
+        return _KeyStack, ()
+
+    def take(self) -> _Key | None:
+        """Returns None if the caller has to request a key."""
+        with suppress(IndexError):
+            while True:
+                key = self._keys.pop()
+                if key.requested.is_recent():
+                    return key
+        return _random_key() if self._refusal and self._refusal.is_recent() else None
+
+    def add(self, key: _Key) -> None:
+        self._keys.append(key)
+
+    def clear(self) -> None:
+        self._keys.clear()
+
+    def fall_back(self) -> _Key:
+        """Notes that the cluster issues no keys, and returns a substitute."""
+        self._refusal = _Stamp()
+        return _random_key()
+
+
+def _random_key() -> _Key:
+    return _Key(str(uuid.uuid4()), _Stamp())
 
 
 @dataclass(frozen=True)
@@ -326,61 +408,6 @@ def _valid_prefix(data: bytes) -> str:
         return data.decode()
     except UnicodeDecodeError as error:
         return data[:error.start].decode()
-
-
-_LARGE_BODY = 1 << 16  # bytes; a smaller body takes less than REQUEST_TIMEOUT on a link of 128 kbit/s
-
-
-class _Request:
-    """All attempts of a write share an idempotency key, so it is applied at most once."""
-
-    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
-        wait = params.pop("wait", None)
-        self.method = method
-        self.body = body
-        self.grants_lease = params.get("ttl") is not None
-        self.is_write = method != "GET"
-        self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
-        self.needs_own_connection = False
-        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
-        self._has_timeout = params.get("timeout") is not None
-        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
-        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
-        if body and len(body) > _LARGE_BODY:
-            self.slow()
-
-    def repeatable(self) -> "_Request":
-        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
-        self.is_write = False
-        self.headers.clear()
-        return self
-
-    def patient(self) -> "_Request":
-        self.is_patient = True
-        return self
-
-    def slow(self) -> "_Request":
-        """Marks a request whose duration grows with the data, or that has timed out before.
-
-        It avoids the idle connections. If a firewall had dropped one, that would look like a node that is still busy.
-        """
-        self.needs_own_connection = True
-        return self.patient()
-
-    def wait_left(self) -> float:
-        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
-
-    def end_wait(self) -> None:
-        self._wait_until = -math.inf
-
-    def target(self, timeout: float) -> str:
-        """A timeout of 0 leaves the node's default of 10 s, which includes the upload."""
-        target = self._target
-        if self._wait_until is not None:
-            target += f"&wait={_duration_text('wait', self.wait_left())}"
-        if timeout and not self._has_timeout:
-            target += f"&timeout={_duration_text('timeout', timeout)}"
-        return target
 
 
 @dataclass(frozen=True)
@@ -518,71 +545,6 @@ def _contenders(lock: Json) -> list[Contender]:
     return [Contender(t["owner"], t["token"], t["held"], t["shared"], _value_of(t)) for t in lock["queue"]]
 
 
-_log = logging.getLogger("kvd")
-
-
-class _Nodes:
-    """The endpoints, the credentials for them, and the one that is in use."""
-
-    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool) -> None:
-        urls = [urlsplit(endpoint) for endpoint in endpoints]
-        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
-            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
-        if tls is not None and not isinstance(tls, ssl.SSLContext):
-            raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
-        for url in urls:
-            # The client adds /v1/ itself, so that path leads where the caller expects.
-            if url.path.rstrip("/") not in ("", "/v1") or url.query or url.fragment:
-                raise ValueError(f"the endpoint at {url.hostname} has a path or query: pass only scheme, host and port")
-            if tls is not None and url.scheme == "http":
-                raise ValueError(f"tls is set, but the endpoint at {url.hostname} is not encrypted: use https://")
-        token = token.strip()
-        if not re.fullmatch("[ -~]*", token):
-            raise ValueError("the token must be one line of ASCII text")
-
-        self.addresses = [url.netloc for url in urls]
-        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
-        self.any_responded = False
-
-    def fail_over(self, failed: int) -> int:
-        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
-        node = (failed + 1) % len(self.addresses)
-        if self.current == failed:
-            self.current = node
-        return node
-
-
-class _OutageLog:
-    """Reports the failures that one wait hides from its caller. It logs each cause once per outage."""
-
-    def __init__(self, subject: str, nodes: _Nodes) -> None:
-        self._subject = subject
-        self._node_count = len(nodes.addresses)
-        self._failures: dict[int, Error] = {}  # the latest of each node
-        self._reported: set[str] = set()
-
-    def attempt_failed(self, node: int, error: Error) -> None:
-        # One broken connection is no outage, even with a single node. Every node must have failed before this attempt.
-        is_outage = len(self._failures) == self._node_count
-        self._failures[node] = error
-        if is_outage:
-            self.report("no node is available", *self._failures.values())
-
-    def report(self, problem: str, *errors: Error) -> None:
-        # Ports, IDs and durations vary between the errors of one cause.
-        causes = {re.sub(r"\w*\d\w*", "", str(error)) for error in errors}
-        if not causes <= self._reported:
-            self._reported |= causes
-            _log.warning("%s: %s; retrying: %s", self._subject, problem, "; ".join(map(str, errors)))
-
-    def node_reached(self) -> None:
-        if self._reported:
-            _log.info("%s: a node is available again", self._subject)
-        self._failures.clear()
-        self._reported.clear()
-
-
 @dataclass(eq=False)
 class _Session:
     http: Any  # an aiohttp.ClientSession
@@ -629,7 +591,7 @@ class _AsyncRuntime:
         self._cleanups: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
 
     @asynccontextmanager
-    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, attempt: _Attempt) -> AsyncIterator[_Response]:
         aiohttp, endpoint = self._aiohttp, self._endpoints[attempt.node]
         url = self._yarl.URL(f"{endpoint.scheme}://{endpoint.netloc}{attempt.target}", encoded=True)
         response: Any = None
@@ -645,7 +607,8 @@ class _AsyncRuntime:
         async with self._session(attempt) as session:
             try:
                 await _checked(send(session), attempt)
-                yield response.status, lambda: _checked(response.content.readany(), attempt)
+                status, header = response.status, response.headers.get
+                yield _Response(status, header, lambda: _checked(response.content.readany(), attempt))
             except (OSError, aiohttp.ClientError) as cause:
                 # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
                 raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause
@@ -779,7 +742,7 @@ class _BlockingRuntime:
         self._pools = [_Pool(endpoint, tls) for endpoint in endpoints]
 
     @asynccontextmanager
-    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, attempt: _Attempt) -> AsyncIterator[_Response]:
         pool = self._pools[attempt.node]
         connection = (None if attempt.own_connection else pool.take()) or pool.connect(attempt.connect_timeout)
         reusable = False
@@ -801,7 +764,7 @@ class _BlockingRuntime:
             with _suppress_io(ConnectionError, ssl.SSLEOFError):
                 connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
-                yield response.status, partial(read, response)
+                yield _Response(response.status, response.getheader, partial(read, response))
         except (OSError, http.client.HTTPException) as cause:
             if _is_from_signal_handler(cause):
                 raise
@@ -963,6 +926,188 @@ def _is_closed_by_peer(connection: http.client.HTTPConnection) -> bool:
         return bool(selector.select(0))
 
 
+_log = logging.getLogger("kvd")
+
+
+class _Nodes:
+    """The endpoints, the credentials and idempotency keys for them, and the one that is in use."""
+
+    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool) -> None:
+        urls = [urlsplit(endpoint) for endpoint in endpoints]
+        if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
+            raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
+        if tls is not None and not isinstance(tls, ssl.SSLContext):
+            raise TypeError("tls must be an SSLContext, such as ssl.create_default_context(cafile='ca.crt')")
+        for url in urls:
+            # The client adds /v1/ itself, so that path leads where the caller expects.
+            if url.path.rstrip("/") not in ("", "/v1") or url.query or url.fragment:
+                raise ValueError(f"the endpoint at {url.hostname} has a path or query: pass only scheme, host and port")
+            if tls is not None and url.scheme == "http":
+                raise ValueError(f"tls is set, but the endpoint at {url.hostname} is not encrypted: use https://")
+        token = token.strip()
+        if not re.fullmatch("[ -~]*", token):
+            raise ValueError("the token must be one line of ASCII text")
+
+        self.addresses = [url.netloc for url in urls]
+        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.any_responded = False
+        self.keys = _KeyStack()
+
+    def fail_over(self, failed: int) -> int:
+        """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""
+        node = (failed + 1) % len(self.addresses)
+        if self.current == failed:
+            self.current = node
+        return node
+
+
+class _OutageLog:
+    """Reports the failures that one wait hides from its caller. It logs each cause once per outage."""
+
+    def __init__(self, subject: str, nodes: _Nodes) -> None:
+        self._subject = subject
+        self._node_count = len(nodes.addresses)
+        self._failures: dict[int, Error] = {}  # the latest of each node
+        self._reported: set[str] = set()
+
+    def attempt_failed(self, node: int, error: Error) -> None:
+        # One broken connection is no outage, even with a single node. Every node must have failed before this attempt.
+        is_outage = len(self._failures) == self._node_count
+        self._failures[node] = error
+        if is_outage:
+            self.report("no node is available", *self._failures.values())
+
+    def report(self, problem: str, *errors: Error) -> None:
+        # Ports, IDs and durations vary between the errors of one cause.
+        causes = {re.sub(r"\w*\d\w*", "", str(error)) for error in errors}
+        if not causes <= self._reported:
+            self._reported |= causes
+            _log.warning("%s: %s; retrying: %s", self._subject, problem, "; ".join(map(str, errors)))
+
+    def node_reached(self) -> None:
+        if self._reported:
+            _log.info("%s: a node is available again", self._subject)
+        self._failures.clear()
+        self._reported.clear()
+
+
+_LARGE_BODY = 1 << 16  # bytes; a smaller body takes less than REQUEST_TIMEOUT on a link of 128 kbit/s
+
+
+class _Request:
+    """All attempts of a write share an idempotency key, so it is applied at most once."""
+
+    def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
+        wait = params.pop("wait", None)
+        self.method = method
+        self.body = body
+        self.grants_lease = params.get("ttl") is not None
+        self.is_write = method != "GET"
+        self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
+        self.needs_own_connection = False
+        self.ends_outage = True  # its success shows that the cluster is available
+        self.headers: dict[str, str] = {}
+        self.key: _Key | None = None
+        self.was_sent = False  # an attempt of this write may have been applied
+        self.status = 0  # of the latest response
+        self.next_key: str | None = None  # from the latest response
+        # Once its next key is in use, kvd forgets the result of a write. It is kept here, and is empty after an error.
+        self.result: Json | None = None
+        self._has_timeout = params.get("timeout") is not None
+        self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
+        self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
+        if body and len(body) > _LARGE_BODY:
+            self.slow()
+
+    def repeatable(self) -> "_Request":
+        """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
+        self.is_write = False
+        return self
+
+    def patient(self) -> "_Request":
+        self.is_patient = True
+        return self
+
+    def slow(self) -> "_Request":
+        """Marks a request whose duration grows with the data, or that has timed out before.
+
+        It avoids the idle connections. If a firewall had dropped one, that would look like a node that is still busy.
+        """
+        self.needs_own_connection = True
+        return self.patient()
+
+    def wait_left(self) -> float:
+        return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
+
+    def end_wait(self) -> None:
+        self._wait_until = -math.inf
+
+    def needs_key(self) -> bool:
+        """A key that has aged before its first use is replaced."""
+        return self.is_write and not self.was_sent and not (self.key and self.key.requested.is_recent())
+
+    def target(self, timeout: float) -> str:
+        """A timeout of 0 leaves the node's default of 10 s, which includes the upload."""
+        target = self._target
+        if self._wait_until is not None:
+            target += f"&wait={_duration_text('wait', self.wait_left())}"
+        if timeout and not self._has_timeout:
+            target += f"&timeout={_duration_text('timeout', timeout)}"
+        return target
+
+
+_Send = Callable[[_Request], Awaitable[Json]]  # makes one attempt
+
+
+def _new_key_request() -> _Request:
+    request = _Request("POST", "idempotency-keys").repeatable()
+    request.ends_outage = False  # a node issues keys even without a quorum
+    return request
+
+
+async def _request_key(keys: _KeyStack, request: _Request, send: _Send) -> _Key:
+    requested, text = _Stamp(), None
+    try:
+        text = (await send(request)).get("key")
+    except Error as error:
+        # Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
+        if error.retryable or not 400 <= request.status < 500 or request.status in (401, 403, 429):
+            raise
+    return _Key(text, requested) if text else keys.fall_back()
+
+
+async def _attempt_write(keys: _KeyStack, request: _Request, key: _Key, send: _Send) -> Json:
+    requested, is_resend = _Stamp(), request.was_sent
+
+    def finish(result: Json) -> None:
+        # If the call continues on both sides of a fork, both get the same next key.
+        if request.next_key and request.status < 500 and key.requested.process == requested.process:
+            request.result = result
+            keys.add(_Key(request.next_key, requested))
+
+    request.headers["Idempotency-Key"] = key.text
+    if is_resend:
+        request.headers["Idempotency-Retry"] = "1"
+    request.was_sent = True
+    try:
+        result = await send(request)
+    except Error as error:
+        is_key_invalid = error.reason == "idempotency_key_invalid"
+        if is_key_invalid or error.reason == "request_expired":
+            keys.clear()
+        elif not error.retryable and error.reason != "http":  # a truncated error has that reason too
+            finish({})
+
+        if is_key_invalid and is_resend:
+            raise Error("outcome_unknown", f"a retry failed: {error}") from error
+        if is_key_invalid or isinstance(error, _NotSent):
+            request.was_sent = is_resend
+        raise
+    finish(result)
+    return result
+
+
 # All in seconds.
 _MAX_WAIT = 240  # per request; kvd allows less than five minutes
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
@@ -1044,12 +1189,30 @@ class _Transport:
         retrying = limited.within(wait + _settings.RETRY_TIMEOUT) if request.is_write else limited
 
         node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
+        keys = self.nodes.keys
+        key_request: _Request | None = None
+        has_replaced_key = has_waited = False
         failure: Error | None = None
         while not retrying.done:
+            if request.needs_key():
+                # After a rejection, concurrent writes may still add keys of the same origin.
+                request.key = None if has_replaced_key else keys.take()
+            attempted = request
+            # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
+            attempt = partial((retrying if may_be_applied and request.body else limited).attempt, node)
             try:
-                # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
-                return await (retrying if may_be_applied and request.body else limited).attempt(node, request)
+                if not request.is_write:
+                    return await attempt(request)
+                if request.key:
+                    return await _attempt_write(keys, request, request.key, attempt)
+                attempted = key_request = key_request or _new_key_request()
+                request.key = await _request_key(keys, key_request, attempt)
+                continue
             except Error as error:
+                if error.reason == "idempotency_key_invalid" and not has_replaced_key:
+                    has_replaced_key = True
+                    request.key = None
+                    continue
                 if may_be_applied and isinstance(error, _Inconclusive):
                     raise Error("outcome_unknown", f"a retry failed: {error}") from error
                 if not error.retryable:
@@ -1057,18 +1220,19 @@ class _Transport:
                 failure = error
 
             attempts += 1
-            if isinstance(failure, _TimedOut) and not request.wait_left():
-                request.slow()
+            if isinstance(failure, _TimedOut) and not attempted.wait_left():
+                attempted.slow()
             if not self.canceled:
                 node = self.nodes.fail_over(node)
             if isinstance(failure, _NotSent):
                 unreachable += 1
             else:
                 unreachable = 0
-                may_be_applied = request.is_write
+                may_be_applied = request.was_sent
+                has_waited = request.is_write and wait > 0
 
             # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-            awaits_node = may_be_applied or self.outlasts_outages
+            awaits_node = may_be_applied or has_waited or self.outlasts_outages
             if unreachable == len(self.nodes.addresses) and not awaits_node:
                 raise failure
             if awaits_node or unreachable == 0:
@@ -1120,14 +1284,17 @@ class _Transport:
             raise
 
     async def _undo(self, request: _Request, undo: Callable[[Json], _Request]) -> None:
-        # The node may have responded just now. A retry without a wait returns that result, or ends the request.
-        request.end_wait()
+        result = request.result
         with suppress(Error):
-            if result := await self.send(request):
+            if result is None and request.was_sent:
+                # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+                request.end_wait()
+                result = await self.send(request)
+            if result:
                 await self.send(undo(result))
 
     async def attempt(self, node: int, request: _Request) -> Json:
-        async with self.open(node, request) as (status, read):
+        async with self.open(node, request) as (status, _, read):
             body = await _read_all(read)
         try:
             return {} if status == 204 else cast(Json, json.loads(body))
@@ -1135,7 +1302,7 @@ class _Transport:
             raise Error("network", f"the response is incomplete or not JSON: {cause}", True) from cause
 
     @asynccontextmanager
-    async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, node: int, request: _Request) -> AsyncIterator[_Response]:
         """Makes one attempt. During a wait or a patient request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
         patience = self._patience(request)
@@ -1172,13 +1339,15 @@ class _Transport:
             connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
         )
         try:
-            async with self.runtime.open(attempt) as (status, read):
+            async with self.runtime.open(attempt) as (status, header, read):
                 self.nodes.any_responded = True
+                request.status = status
+                request.next_key = header("Next-Idempotency-Key")
                 if status >= 300:
                     raise _response_error(status, await _read_all(read_next))
-                if self.outage_log:
+                if self.outage_log and request.ends_outage:
                     self.outage_log.node_reached()
-                yield status, read_next
+                yield _Response(status, header, read_next)
         except Error as error:
             if isinstance(error, _TimedOut) and not parts:
                 # If a firewall has dropped this connection, each of the idle ones would cost another timeout.
@@ -1217,7 +1386,7 @@ class _Transport:
         probe = _Request("GET", "/readyz")
         probe.needs_own_connection = own_connection
         try:
-            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, read):
+            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, _, read):
                 await _read_all(read)
         except Error as error:
             return error
@@ -1530,7 +1699,7 @@ class _KeyCalls(_Calls):
 
     async def renew_lease(self, lease: str) -> None:
         """Restarts the TTL of a lease, or fails with "lease_not_found"."""
-        await self._transport.call("POST", _path("leases", lease))
+        await self._transport.send(_Request("POST", _path("leases", lease)).repeatable())
 
     async def revoke_lease(self, lease: str) -> None:
         """Deletes a lease with its keys, and releases its locks."""
@@ -1621,7 +1790,7 @@ class _LockCalls(_Calls):
 
     async def renew(self, lock: Lock) -> None:
         """Restarts the TTL of a lock, or fails with "lease_not_found"."""
-        await self._transport.call("POST", _path("leases", lock["lease"]))
+        await self._transport.send(_lock_renewal(lock))
 
     async def unlock(self, lock: Lock) -> None:
         """Releases a lock, or fails with "not_held"."""
@@ -1669,7 +1838,7 @@ class _LockCalls(_Calls):
         ttl = _seconds("ttl", ttl)
         requested = time.monotonic()
         held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
-        renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+        renewal = _lock_renewal(held.lock)
         is_released = partial(_is_released, held.lock)
 
         time_left = 0.0
@@ -1705,6 +1874,10 @@ async def _is_released(lock: Lock, transport: _Transport) -> bool:
     except Error:
         return False
     return not lease["locks"]
+
+
+def _lock_renewal(lock: Lock) -> _Request:
+    return _Request("POST", _path("leases", lock["lease"])).repeatable()
 
 
 def _unlock(lock: Json) -> _Request:
@@ -1843,7 +2016,7 @@ class _WatchCalls(_Calls):
             position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
             request = _Request("GET", "watch", None, **params, **position)
             try:
-                async with transport.open(node, request) as (_, read), aclosing(_revisions(read)) as revisions:
+                async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
                     async for after, changes in revisions:
                         if changes or initial:

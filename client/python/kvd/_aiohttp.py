@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error
-from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Read
+from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Response
 
 
 @dataclass(eq=False)
@@ -62,7 +62,7 @@ class _AsyncRuntime:
         self._cleanups: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
 
     @asynccontextmanager
-    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, attempt: _Attempt) -> AsyncIterator[_Response]:
         aiohttp, endpoint = self._aiohttp, self._endpoints[attempt.node]
         url = self._yarl.URL(f"{endpoint.scheme}://{endpoint.netloc}{attempt.target}", encoded=True)
         response: Any = None
@@ -78,7 +78,8 @@ class _AsyncRuntime:
         async with self._session(attempt) as session:
             try:
                 await _checked(send(session), attempt)
-                yield response.status, lambda: _checked(response.content.readany(), attempt)
+                status, header = response.status, response.headers.get
+                yield _Response(status, header, lambda: _checked(response.content.readany(), attempt))
             except (OSError, aiohttp.ClientError) as cause:
                 # aiohttp may resend a request by itself, so a refused connection does not prove that nothing was sent.
                 raise _connection_error(endpoint.netloc, cause, connected=bool(connections)) from cause

@@ -17,7 +17,7 @@ from typing import Any, cast
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error
-from ._runtime import _T, _TICK, _Attempt, _Read, _run
+from ._runtime import _T, _TICK, _Attempt, _Response, _run
 
 _MAX_IDLE_CONNECTIONS = 16  # per endpoint
 _MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
@@ -29,7 +29,7 @@ class _BlockingRuntime:
         self._pools = [_Pool(endpoint, tls) for endpoint in endpoints]
 
     @asynccontextmanager
-    async def open(self, attempt: _Attempt) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, attempt: _Attempt) -> AsyncIterator[_Response]:
         pool = self._pools[attempt.node]
         connection = (None if attempt.own_connection else pool.take()) or pool.connect(attempt.connect_timeout)
         reusable = False
@@ -51,7 +51,7 @@ class _BlockingRuntime:
             with _suppress_io(ConnectionError, ssl.SSLEOFError):
                 connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
-                yield response.status, partial(read, response)
+                yield _Response(response.status, response.getheader, partial(read, response))
         except (OSError, http.client.HTTPException) as cause:
             if _is_from_signal_handler(cause):
                 raise

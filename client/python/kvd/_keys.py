@@ -166,7 +166,7 @@ class _KeyCalls(_Calls):
 
     async def renew_lease(self, lease: str) -> None:
         """Restarts the TTL of a lease, or fails with "lease_not_found"."""
-        await self._transport.call("POST", _path("leases", lease))
+        await self._transport.send(_Request("POST", _path("leases", lease)).repeatable())
 
     async def revoke_lease(self, lease: str) -> None:
         """Deletes a lease with its keys, and releases its locks."""

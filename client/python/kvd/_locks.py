@@ -43,7 +43,7 @@ class _LockCalls(_Calls):
 
     async def renew(self, lock: Lock) -> None:
         """Restarts the TTL of a lock, or fails with "lease_not_found"."""
-        await self._transport.call("POST", _path("leases", lock["lease"]))
+        await self._transport.send(_lock_renewal(lock))
 
     async def unlock(self, lock: Lock) -> None:
         """Releases a lock, or fails with "not_held"."""
@@ -91,7 +91,7 @@ class _LockCalls(_Calls):
         ttl = _seconds("ttl", ttl)
         requested = time.monotonic()
         held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
-        renewal = _Request("POST", _path("leases", held.lock["lease"])).repeatable()
+        renewal = _lock_renewal(held.lock)
         is_released = partial(_is_released, held.lock)
 
         time_left = 0.0
@@ -127,6 +127,10 @@ async def _is_released(lock: Lock, transport: _Transport) -> bool:
     except Error:
         return False
     return not lease["locks"]
+
+
+def _lock_renewal(lock: Lock) -> _Request:
+    return _Request("POST", _path("leases", lock["lease"])).repeatable()
 
 
 def _unlock(lock: Json) -> _Request:

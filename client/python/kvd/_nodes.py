@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from ._errors import Error
+from ._idempotency import _KeyStack
 
 _log = logging.getLogger("kvd")
 
 
 class _Nodes:
-    """The endpoints, the credentials for them, and the one that is in use."""
+    """The endpoints, the credentials and idempotency keys for them, and the one that is in use."""
 
     def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool) -> None:
         urls = [urlsplit(endpoint) for endpoint in endpoints]
@@ -35,6 +36,7 @@ class _Nodes:
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
         self.any_responded = False
+        self.keys = _KeyStack()
 
     def fail_over(self, failed: int) -> int:
         """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""

@@ -2,10 +2,10 @@
 
 import math
 import time
-import uuid
 from typing import Any
 
-from ._arguments import _duration_text, _query, _seconds
+from ._arguments import Json, _duration_text, _query, _seconds
+from ._idempotency import _Key
 
 _LARGE_BODY = 1 << 16  # bytes; a smaller body takes less than REQUEST_TIMEOUT on a link of 128 kbit/s
 
@@ -21,7 +21,14 @@ class _Request:
         self.is_write = method != "GET"
         self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
         self.needs_own_connection = False
-        self.headers = {"Idempotency-Key": str(uuid.uuid4())} if self.is_write else {}
+        self.ends_outage = True  # its success shows that the cluster is available
+        self.headers: dict[str, str] = {}
+        self.key: _Key | None = None
+        self.was_sent = False  # an attempt of this write may have been applied
+        self.status = 0  # of the latest response
+        self.next_key: str | None = None  # from the latest response
+        # Once its next key is in use, kvd forgets the result of a write. It is kept here, and is empty after an error.
+        self.result: Json | None = None
         self._has_timeout = params.get("timeout") is not None
         self._wait_until = None if wait is None else time.monotonic() + _seconds("wait", wait)
         self._target = f"{path if path.startswith('/') else '/v1/' + path}?{_query(params)}"
@@ -31,7 +38,6 @@ class _Request:
     def repeatable(self) -> "_Request":
         """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
         self.is_write = False
-        self.headers.clear()
         return self
 
     def patient(self) -> "_Request":
@@ -51,6 +57,10 @@ class _Request:
 
     def end_wait(self) -> None:
         self._wait_until = -math.inf
+
+    def needs_key(self) -> bool:
+        """A key that has aged before its first use is replaced."""
+        return self.is_write and not self.was_sent and not (self.key and self.key.requested.is_recent())
 
     def target(self, timeout: float) -> str:
         """A timeout of 0 leaves the node's default of 10 s, which includes the upload."""

@@ -6,7 +6,7 @@ them, so _run completes them on the caller's thread, without an event loop.
 
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, AsyncContextManager, Protocol, TypeVar, cast
+from typing import Any, AsyncContextManager, NamedTuple, Protocol, TypeVar, cast
 
 _T = TypeVar("_T")
 
@@ -35,9 +35,15 @@ class _Attempt:
 _Read = Callable[[], Awaitable[bytes]]  # returns the next part of a body, or b"" at its end
 
 
+class _Response(NamedTuple):
+    status: int
+    header: Callable[[str], str | None]
+    read: _Read
+
+
 class _Runtime(Protocol):
-    def open(self, attempt: _Attempt) -> AsyncContextManager[tuple[int, _Read]]:
-        """Sends a request, and provides the status and body of its response. All failures are of type Error."""
+    def open(self, attempt: _Attempt) -> AsyncContextManager[_Response]:
+        """Sends a request, and provides its response. It follows no redirect. All failures are of type Error."""
 
     async def close_idle(self, node: int) -> None:
         """Closes the idle connections to a node."""

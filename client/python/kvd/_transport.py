@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import kvd as _settings
@@ -14,7 +15,8 @@ from ._arguments import Duration, Json, _seconds
 from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _TimedOut
 from ._nodes import _Nodes, _OutageLog
 from ._request import _Request
-from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Runtime
+from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Response, _Runtime
+from ._writes import _attempt_write, _new_key_request, _request_key
 
 # All in seconds.
 _MAX_WAIT = 240  # per request; kvd allows less than five minutes
@@ -97,12 +99,30 @@ class _Transport:
         retrying = limited.within(wait + _settings.RETRY_TIMEOUT) if request.is_write else limited
 
         node, may_be_applied, attempts, unreachable = self.nodes.current, False, 0, 0
+        keys = self.nodes.keys
+        key_request: _Request | None = None
+        has_replaced_key = has_waited = False
         failure: Error | None = None
         while not retrying.done:
+            if request.needs_key():
+                # After a rejection, concurrent writes may still add keys of the same origin.
+                request.key = None if has_replaced_key else keys.take()
+            attempted = request
+            # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
+            attempt = partial((retrying if may_be_applied and request.body else limited).attempt, node)
             try:
-                # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
-                return await (retrying if may_be_applied and request.body else limited).attempt(node, request)
+                if not request.is_write:
+                    return await attempt(request)
+                if request.key:
+                    return await _attempt_write(keys, request, request.key, attempt)
+                attempted = key_request = key_request or _new_key_request()
+                request.key = await _request_key(keys, key_request, attempt)
+                continue
             except Error as error:
+                if error.reason == "idempotency_key_invalid" and not has_replaced_key:
+                    has_replaced_key = True
+                    request.key = None
+                    continue
                 if may_be_applied and isinstance(error, _Inconclusive):
                     raise Error("outcome_unknown", f"a retry failed: {error}") from error
                 if not error.retryable:
@@ -110,18 +130,19 @@ class _Transport:
                 failure = error
 
             attempts += 1
-            if isinstance(failure, _TimedOut) and not request.wait_left():
-                request.slow()
+            if isinstance(failure, _TimedOut) and not attempted.wait_left():
+                attempted.slow()
             if not self.canceled:
                 node = self.nodes.fail_over(node)
             if isinstance(failure, _NotSent):
                 unreachable += 1
             else:
                 unreachable = 0
-                may_be_applied = request.is_write
+                may_be_applied = request.was_sent
+                has_waited = request.is_write and wait > 0
 
             # Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
-            awaits_node = may_be_applied or self.outlasts_outages
+            awaits_node = may_be_applied or has_waited or self.outlasts_outages
             if unreachable == len(self.nodes.addresses) and not awaits_node:
                 raise failure
             if awaits_node or unreachable == 0:
@@ -173,14 +194,17 @@ class _Transport:
             raise
 
     async def _undo(self, request: _Request, undo: Callable[[Json], _Request]) -> None:
-        # The node may have responded just now. A retry without a wait returns that result, or ends the request.
-        request.end_wait()
+        result = request.result
         with suppress(Error):
-            if result := await self.send(request):
+            if result is None and request.was_sent:
+                # The node may have responded just now. A retry without a wait returns that result, or ends the request.
+                request.end_wait()
+                result = await self.send(request)
+            if result:
                 await self.send(undo(result))
 
     async def attempt(self, node: int, request: _Request) -> Json:
-        async with self.open(node, request) as (status, read):
+        async with self.open(node, request) as (status, _, read):
             body = await _read_all(read)
         try:
             return {} if status == 204 else cast(Json, json.loads(body))
@@ -188,7 +212,7 @@ class _Transport:
             raise Error("network", f"the response is incomplete or not JSON: {cause}", True) from cause
 
     @asynccontextmanager
-    async def open(self, node: int, request: _Request) -> AsyncIterator[tuple[int, _Read]]:
+    async def open(self, node: int, request: _Request) -> AsyncIterator[_Response]:
         """Makes one attempt. During a wait or a patient request, silence is normal, so it probes the node."""
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
         patience = self._patience(request)
@@ -225,13 +249,15 @@ class _Transport:
             connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
         )
         try:
-            async with self.runtime.open(attempt) as (status, read):
+            async with self.runtime.open(attempt) as (status, header, read):
                 self.nodes.any_responded = True
+                request.status = status
+                request.next_key = header("Next-Idempotency-Key")
                 if status >= 300:
                     raise _response_error(status, await _read_all(read_next))
-                if self.outage_log:
+                if self.outage_log and request.ends_outage:
                     self.outage_log.node_reached()
-                yield status, read_next
+                yield _Response(status, header, read_next)
         except Error as error:
             if isinstance(error, _TimedOut) and not parts:
                 # If a firewall has dropped this connection, each of the idle ones would cost another timeout.
@@ -270,7 +296,7 @@ class _Transport:
         probe = _Request("GET", "/readyz")
         probe.needs_own_connection = own_connection
         try:
-            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, read):
+            async with replace(self, outage_log=None).within(_PROBE_TIMEOUT).open(node, probe) as (_, _, read):
                 await _read_all(read)
         except Error as error:
             return error

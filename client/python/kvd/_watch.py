@@ -49,7 +49,7 @@ class _WatchCalls(_Calls):
             position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
             request = _Request("GET", "watch", None, **params, **position)
             try:
-                async with transport.open(node, request) as (_, read), aclosing(_revisions(read)) as revisions:
+                async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
                     async for after, changes in revisions:
                         if changes or initial:

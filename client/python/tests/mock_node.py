@@ -15,6 +15,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import kvd
 
+KEYS = "idempotency-keys"
+
 
 @dataclass
 class Request:
@@ -36,9 +38,14 @@ def failure(status: int, reason: str, **fields: object) -> Response:
 
 
 class MockNode:
-    """It is always ready, and passes other requests to serve. If that returns None, it closes the connection."""
+    """It is always ready, and passes other requests to serve. If that returns None, it closes the connection.
 
-    def __init__(self, test: unittest.TestCase, serve: Callable[[Request], Response | None]) -> None:
+    With hides_keys, it issues idempotency keys itself, and does not record those requests.
+    """
+
+    def __init__(
+        self, test: unittest.TestCase, serve: Callable[[Request], Response | None], hides_keys: bool = True
+    ) -> None:
         self.requests: list[Request] = []
         requests = self.requests
 
@@ -48,7 +55,9 @@ class MockNode:
                 url = urlsplit(self.path)
                 request = Request(url.path.removeprefix("/v1/"), dict(parse_qsl(url.query)), dict(self.headers))
                 response: Response | None = Response({})
-                if url.path != "/readyz":
+                if request.path == KEYS and hides_keys:
+                    response = Response({"key": "issued"})
+                elif url.path != "/readyz":
                     requests.append(request)
                     response = serve(request)
                 if response is None:

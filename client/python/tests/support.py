@@ -30,7 +30,10 @@ def address(endpoint: str) -> tuple[str, int]:
 
 
 class Proxy:
-    """Forwards connections to the last node. It applies the actions in script to the next requests, then default."""
+    """Forwards connections to the last node. It applies the actions in script to the next requests, then default.
+
+    It always forwards a request for an idempotency key, and does not record it, so that the faults hit the write.
+    """
 
     def __init__(self) -> None:
         self.script: list[Action] = []
@@ -79,6 +82,7 @@ class Proxy:
     def _serve(self, client: socket.socket) -> None:
         action: Action = "forward"
         response_due = 0.0
+        is_key_request = False
 
         def relay_responses() -> None:
             with suppress(OSError):
@@ -87,7 +91,7 @@ class Proxy:
                     if self.cuts and self.cuts[0] in data:
                         client.sendall(data.partition(self.cuts.pop(0))[0])
                         break
-                    if self.default != "hang" and action != "swallow response":
+                    if is_key_request or (self.default != "hang" and action != "swallow response"):
                         client.sendall(data)
             shut_down(client)
 
@@ -99,9 +103,13 @@ class Proxy:
                 time.sleep(len(data) / self.upload_rate)
                 if b" HTTP/1.1\r\n" in data:
                     line = data.partition(b"\r\n")[0].decode()
-                    self.requests.append(line)
+                    is_key_request = line.startswith("POST /v1/idempotency-keys")
+                    if not is_key_request:
+                        self.requests.append(line)
                     response_due = time.monotonic() + sum(s for text, s in self.delays.items() if text in line)
-                    if self.readiness and data.startswith(b"GET /readyz"):
+                    if is_key_request:
+                        action = "forward"
+                    elif self.readiness and data.startswith(b"GET /readyz"):
                         action = self.readiness
                     else:
                         action = self.script.pop(0) if self.script else self.default

@@ -1,9 +1,12 @@
 """A slow request may use its whole timeout, but neither a hung node nor a dropped connection does."""
 
 import asyncio
+import re
 import socket
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
@@ -35,7 +38,10 @@ class TestSlowRequests(Case):
             [PROXY], ("put", self.name, LARGE), ("push", self.name, LARGE), ("count", self.name),
             ("search", "x", self.name), ("txn", [{"put": {"key": self.name, "value": LARGE[len(LARGE) // 4:]}}]),
         )
-        self.assertEqual((self.proxy.count("/v1/"), self.proxy.count(f"timeout={TIMEOUT}000ms")), (10, 10))
+        # A write gets the time that is left after the request for its key.
+        timeouts = [int(seconds) for seconds in re.findall(r"timeout=(\d+)000ms", " ".join(self.proxy.requests))]
+        self.assertEqual((self.proxy.count("/v1/"), len(timeouts)), (10, 10))
+        self.assertGreater(min(timeouts), TIMEOUT - slow * 2)
 
     def test_retry_of_a_small_request_has_no_attempt_limit(self) -> None:
         self.proxy.delays = {"/v1/": 1.5}
@@ -52,9 +58,18 @@ class TestSlowRequests(Case):
         self.assertLess(time.monotonic() - started, TIMEOUT / 4)
 
     def test_upload_that_is_stuck_leaves_a_hung_node(self) -> None:
-        """The node reads nothing, so the body fills the socket buffers."""
+        """The node does not read the body, which fills the socket buffers."""
+        def refuse_keys() -> None:
+            with suppress(OSError):
+                while True:
+                    connection, _ = hung.accept()
+                    self.addCleanup(connection.close)
+                    if connection.recv(1024).startswith(b"POST /v1/idempotency-keys"):
+                        connection.sendall(b"HTTP/1.1 404 Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+
         started = time.monotonic()
         with socket.create_server(("127.0.0.1", 0)) as hung, self.assert_fails("value_too_large"):
+            threading.Thread(target=refuse_keys, daemon=True).start()
             endpoints = [f"http://127.0.0.1:{hung.getsockname()[1]}", ENDPOINTS[-1]]
             self.call_concurrently(endpoints, ("put", self.name, bytes(16 << 20)))
         self.assertLess(time.monotonic() - started, TIMEOUT / 4)
@@ -83,10 +98,10 @@ class TestDroppedConnections(Case):
             self.proxy.drop_silently()
             with mock.patch.object(kvd, "REQUEST_TIMEOUT", 1):
                 self.assertEqual(await client.count(self.name), 0)
-                self.assertEqual(await client.increment(self.name), 1)
+                self.assertIsNone(await client.get(self.name))
             connections = len(self.proxy.connections)
             self.wait_for_slow_responses()
-            self.assertEqual(await client.with_options(timeout=30).increment(self.name), 2)
+            self.assertEqual(await client.with_options(timeout=30).increment(self.name), 1)
             self.assertEqual(len(self.proxy.connections), connections + 1)
 
         asyncio.run(main())

@@ -6,7 +6,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep, setImmediate as nextTurn } from "node:timers/promises";
 import * as http from "node:http";
 import * as https from "node:https";
-import { randomInt, randomUUID } from "node:crypto";
+import { randomUUID, randomInt } from "node:crypto";
 import { hostname } from "node:os";
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
@@ -450,12 +450,15 @@ class Endpoint {
     async send(attempt, scope) {
         const response = await this.open(attempt, scope);
         const text = await readText(response);
+        let result;
         try {
-            return response.statusCode === 204 ? undefined : parseResponse(text);
+            result = response.statusCode === 204 ? undefined : parseResponse(text);
         }
         catch {
             throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
         }
+        attempt.onResponse?.(response.statusCode ?? 0, nextKeyOf(response));
+        return result;
     }
     /** The scope also limits reading the response. Its end looks like a network error. */
     async open(attempt, scope) {
@@ -515,9 +518,12 @@ class Endpoint {
         });
         this.hasResponded = true;
         const status = response.statusCode ?? 0;
-        if (status >= 300)
-            throw responseError(status, await readText(response));
-        return response;
+        if (status < 300)
+            return response;
+        // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
+        const error = responseError(status, await readText(response));
+        attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
+        throw error;
     }
     /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
     #monitor(silenceMs, onFailure, onReady) {
@@ -554,6 +560,9 @@ class Endpoint {
         await readText(await this.open(probe, new Scope(timeoutMs, signal)));
     }
 }
+function nextKeyOf(response) {
+    return response.headers["next-idempotency-key"];
+}
 function requestTarget({ route, params = {} }) {
     const pairs = Object.entries(params).flatMap(([name, values]) => [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${percentEncode(String(value))}`));
     return pairs.length > 0 ? `${route}?${pairs.join("&")}` : route;
@@ -573,6 +582,120 @@ async function readText(response) {
         text += chunk;
     return text;
 }
+// Idempotency keys. A write with a key that a node has issued takes one commit, and one with a UUID takes two.
+const KEY_LIFETIME_MS = 10_000; // with its retries, a key is in use for less than the minute that kvd guarantees
+const MAX_KEYS = 1024; // a client needs one per concurrent write
+const KEY_REQUEST = { method: "POST", route: "/v1/idempotency-keys" };
+/** A point in time. It has two clocks, because the monotonic one stops while a host is suspended. */
+class Stamp {
+    #monotonic = performance.now();
+    #wall = Date.now();
+    get isRecent() {
+        const ages = [performance.now() - this.#monotonic, Date.now() - this.#wall];
+        return ages.every((age) => age >= 0 && age < KEY_LIFETIME_MS);
+    }
+}
+/** The unused keys of one client. */
+class KeyStack {
+    #keys = [];
+    #refusal;
+    /** Returns undefined if the caller has to request a key. */
+    take() {
+        for (let key = this.#keys.pop(); key; key = this.#keys.pop()) {
+            if (key.requested.isRecent)
+                return key;
+        }
+        return this.#refusal?.isRecent ? randomKey() : undefined;
+    }
+    add(key) {
+        if (this.#keys.push(key) > MAX_KEYS)
+            this.#keys.shift();
+    }
+    clear() {
+        this.#keys.length = 0;
+    }
+    /** Notes that the cluster issues no keys, and returns a substitute. */
+    fallBack() {
+        this.#refusal = new Stamp();
+        return randomKey();
+    }
+}
+function randomKey() {
+    return { text: randomUUID(), requested: new Stamp() };
+}
+/** The attempts of one write. They share a key, so that the write is applied at most once. */
+class KeyedWrite {
+    #keys;
+    #key;
+    #wasSent = false;
+    #hasReplacedKey = false;
+    #isFinished = false;
+    constructor(keys) {
+        this.#keys = keys;
+    }
+    /** Whether it may have been applied, and may be resent. Once its next key is in use, kvd forgets its result. */
+    get isPending() {
+        return this.#wasSent && !this.#isFinished;
+    }
+    /** Returns false if the write needs requestKey. A key that has aged before its first use is replaced. */
+    takeKey() {
+        if (this.#wasSent || this.#key?.requested.isRecent)
+            return true;
+        // After a rejection, concurrent writes may still add keys of the same origin.
+        this.#key = this.#hasReplacedKey ? undefined : this.#keys.take();
+        return this.#key !== undefined;
+    }
+    async requestKey(node, attempt, scope) {
+        const requested = new Stamp();
+        let status = 0;
+        const onResponse = (received) => (status = received);
+        const response = await node.send({ ...attempt, onResponse }, scope).catch((error) => {
+            // Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
+            if (status < 400 || status >= 500 || [401, 403, 429].includes(status))
+                throw error;
+        });
+        this.#key = response?.key ? { text: response.key, requested } : this.#keys.fallBack();
+    }
+    /** Makes one attempt, after takeKey has succeeded. */
+    async send(node, attempt, scope) {
+        const isResend = this.#wasSent;
+        const headers = {
+            ...attempt.headers,
+            "Idempotency-Key": this.#key.text,
+            ...(isResend && { "Idempotency-Retry": "1" }),
+        };
+        const requested = new Stamp();
+        const onResponse = (status, nextKey) => {
+            if (status >= 500 || !nextKey)
+                return;
+            this.#isFinished = true;
+            this.#keys.add({ text: nextKey, requested });
+        };
+        this.#wasSent = true;
+        try {
+            return await node.send({ ...attempt, headers, onResponse }, scope);
+        }
+        catch (error) {
+            const isKeyInvalid = hasReason(error, "idempotency_key_invalid");
+            if (isKeyInvalid || hasReason(error, "request_expired"))
+                this.#keys.clear();
+            if (isKeyInvalid && isResend) {
+                throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
+            }
+            if (isKeyInvalid || error instanceof NotSentError)
+                this.#wasSent = isResend;
+            throw error;
+        }
+    }
+    /** Reports whether an attempt has failed only because of its key, and then discards that. It does so once. */
+    discardsKeyAfter(error) {
+        if (this.#hasReplacedKey || !hasReason(error, "idempotency_key_invalid"))
+            return false;
+        this.#hasReplacedKey = true;
+        this.#key = undefined;
+        return true;
+    }
+}
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
@@ -581,6 +704,7 @@ const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 /** Chooses a node for each request, and retries on the others. */
 class Cluster {
     endpoints;
+    keys = new KeyStack();
     #current;
     #timeoutMs;
     #onOutage;
@@ -635,30 +759,41 @@ class Cluster {
     }
     /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
     async send(call, scope) {
-        const isWrite = call.method !== "GET" && !call.isRead;
-        const headers = { ...call.headers, ...(isWrite && { "Idempotency-Key": call.idempotencyKey ?? randomUUID() }) };
+        const isWrite = call.method !== "GET" && !call.isRepeatable;
+        const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
         // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
         const retryEnd = isWrite && !call.waits ? performance.now() + RETRY_WINDOW_MS : Infinity;
         let node = this.#current;
         let mayBeApplied = false;
         let unreachable = 0;
         let abandoned = 0;
+        let failures = 0;
         let cause = "the call has timed out";
-        for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
+        while (!scope.isOver && performance.now() < retryEnd) {
             // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
             const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
             const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
             const slowRounds = Math.floor(abandoned / this.endpoints.length);
             const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
+            const needsKey = write !== undefined && !write.takeKey();
             let wasSent = true;
             let wasReady = false;
             let failure;
             try {
-                const result = await node.send({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+                if (needsKey) {
+                    // A node issues keys even without a quorum, so a success does not end an outage.
+                    const keyRequest = limitedAttempt({ ...KEY_REQUEST, silenceMs: call.silenceMs }, leftMs, slowRounds);
+                    await write.requestKey(node, keyRequest, scope);
+                    continue;
+                }
+                attempt.onReady = () => (wasReady = true);
+                const result = await (write ? write.send(node, attempt, scope) : node.send(attempt, scope));
                 scope.outage?.reset();
                 return result;
             }
             catch (error) {
+                if (write?.discardsKeyAfter(error))
+                    continue;
                 if (mayBeApplied && error instanceof InconclusiveError) {
                     throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
                 }
@@ -677,7 +812,7 @@ class Cluster {
             // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
             node = this.failOver(node);
             cause = failure.message;
-            mayBeApplied ||= wasSent && isWrite;
+            mayBeApplied ||= wasSent && isWrite && !needsKey;
             unreachable = wasSent ? 0 : unreachable + 1;
             if (failure instanceof AbandonedError)
                 abandoned++;
@@ -688,7 +823,8 @@ class Cluster {
             if (!scope.isOver)
                 scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
             if (backsOff)
-                await scope.backOff(attempts);
+                await scope.backOff(failures);
+            failures++;
         }
         scope.signal?.throwIfAborted();
         if (scope.wasSent)
@@ -745,7 +881,7 @@ function unlockCall({ lock, token }) {
 function messageCall(queue, { id }, action, params) {
     if (action === "ack")
         return { method: "DELETE", route: toRoute("queues", queue, id) };
-    return { method: "POST", route: toRoute("queues", queue, id, action), params };
+    return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: action === "renew" };
 }
 async function acquireLock(cluster, name, options) {
     const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
@@ -782,7 +918,12 @@ async function popMessage(cluster, queue, options, outage) {
     }
     const release = (message) => messageCall(queue, message, "release");
     for (;;) {
-        const message = await waitOnce(cluster, call, scope, release);
+        const message = await waitOnce(cluster, call, scope, release).catch((error) => {
+            // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
+            if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0)
+                throw error;
+            return undefined;
+        });
         if (message || scope.waitLeftMs === 0)
             return message;
         await scope.backOff(0);
@@ -791,14 +932,17 @@ async function popMessage(cluster, queue, options, outage) {
 /** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
 async function waitOnce(cluster, call, scope, undo) {
     scope.signal?.throwIfAborted();
-    const keyed = { ...call, waits: true, idempotencyKey: randomUUID() };
+    const write = new KeyedWrite(cluster.keys);
+    const keyed = { ...call, waits: true, write };
     try {
         return await cluster.send(keyed, scope);
     }
     catch (error) {
-        if (!scope.signal?.aborted || !scope.wasSent)
+        if (!scope.signal?.aborted)
             throw error;
     }
+    if (!write.isPending)
+        throw scope.signal.reason;
     try {
         const cleanup = new Scope(CLEANUP_TIMEOUT_MS);
         const got = await cluster.send(keyed, cleanup);
@@ -1371,7 +1515,7 @@ async function runTransaction(cluster, fn, options) {
             return result;
         }
         const body = encodeTxn(ops, { compares: tx.compares, fences });
-        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRead: ops.length === 0 };
+        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
         const { succeeded } = await cluster.send(commit, scope).catch((error) => {
             if (hasReason(error, "conflict"))
                 return { succeeded: false };
@@ -1387,7 +1531,7 @@ async function runTransaction(cluster, fn, options) {
         const tookMs = (latch ? performance.now() : returned) - started;
         // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
         for (const { queue, message } of acks) {
-            await cluster.send({ ...messageCall(queue, message, "renew"), isRead: true }, scope);
+            await cluster.send(messageCall(queue, message, "renew"), scope);
         }
         latch = await acquireLatch(cluster, body, tookMs, scope);
         if (!latch)
@@ -1537,7 +1681,8 @@ export class Client {
         return this.#send({ method: "POST", route: "/v1/leases", params }, options);
     }
     async renewLease(lease, options = {}) {
-        return this.#call("POST", ["leases", lease], options);
+        toParams(options);
+        return this.#send({ method: "POST", route: toRoute("leases", lease), isRepeatable: true }, options);
     }
     /** Deletes the lease's keys, and releases its locks. */
     async revokeLease(lease, options = {}) {

@@ -213,7 +213,8 @@ export class Client {
   }
 
   async renewLease(lease: string, options: CallOptions = {}): Promise<Lease> {
-    return this.#call("POST", ["leases", lease], options);
+    toParams(options);
+    return this.#send({ method: "POST", route: toRoute("leases", lease), isRepeatable: true }, options);
   }
 
   /** Deletes the lease's keys, and releases its locks. */

@@ -1,8 +1,9 @@
-import { randomInt, randomUUID } from "node:crypto";
+import { randomInt } from "node:crypto";
 import * as https from "node:https";
 import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
 import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint } from "./endpoint.js";
 import { AbandonedError, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
+import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
 import { OutageReporter } from "./outage.js";
 import { onAbort, pause, Scope } from "./scope.js";
 import type { CallOptions, ClientOptions, Duration } from "./types.js";
@@ -14,11 +15,12 @@ const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt 
 export const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 
 export type Call = Attempt & {
-  idempotencyKey?: string;
+  /** Lets the caller resend a write. */
+  write?: KeyedWrite;
   /** Each attempt waits for what is left of the scope's wait. */
   waits?: boolean;
-  /** The request writes nothing, although it is not a GET. */
-  isRead?: boolean;
+  /** The request does no harm if it is applied twice, so it needs no idempotency key. */
+  isRepeatable?: boolean;
   /** The duration grows with the data, so one attempt may use the whole timeout. */
   isBulk?: boolean;
 };
@@ -26,6 +28,7 @@ export type Call = Attempt & {
 /** Chooses a node for each request, and retries on the others. */
 export class Cluster {
   readonly endpoints: Endpoint[];
+  readonly keys = new KeyStack();
   #current: Endpoint;
   readonly #timeoutMs?: number;
   readonly #onOutage: (error: KvdError) => void;
@@ -82,31 +85,41 @@ export class Cluster {
 
   /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
   async send<T>(call: Call, scope: Scope): Promise<T> {
-    const isWrite = call.method !== "GET" && !call.isRead;
-    const headers = { ...call.headers, ...(isWrite && { "Idempotency-Key": call.idempotencyKey ?? randomUUID() }) };
+    const isWrite = call.method !== "GET" && !call.isRepeatable;
+    const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
     // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
     const retryEnd = isWrite && !call.waits ? performance.now() + RETRY_WINDOW_MS : Infinity;
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
     let abandoned = 0;
+    let failures = 0;
     let cause = "the call has timed out";
 
-    for (let attempts = 0; !scope.isOver && performance.now() < retryEnd; attempts++) {
+    while (!scope.isOver && performance.now() < retryEnd) {
       // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
       const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
       const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
       const slowRounds = Math.floor(abandoned / this.endpoints.length);
       const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
+      const needsKey = write !== undefined && !write.takeKey();
 
       let wasSent = true;
       let wasReady = false;
       let failure: KvdError;
       try {
-        const result = await node.send<T>({ ...attempt, headers, onReady: () => (wasReady = true) }, scope);
+        if (needsKey) {
+          // A node issues keys even without a quorum, so a success does not end an outage.
+          const keyRequest = limitedAttempt({ ...KEY_REQUEST, silenceMs: call.silenceMs }, leftMs, slowRounds);
+          await write.requestKey(node, keyRequest, scope);
+          continue;
+        }
+        attempt.onReady = () => (wasReady = true);
+        const result = await (write ? write.send<T>(node, attempt, scope) : node.send<T>(attempt, scope));
         scope.outage?.reset();
         return result;
       } catch (error) {
+        if (write?.discardsKeyAfter(error)) continue;
         if (mayBeApplied && error instanceof InconclusiveError) {
           throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
         }
@@ -124,7 +137,7 @@ export class Cluster {
       // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
       node = this.failOver(node);
       cause = failure.message;
-      mayBeApplied ||= wasSent && isWrite;
+      mayBeApplied ||= wasSent && isWrite && !needsKey;
       unreachable = wasSent ? 0 : unreachable + 1;
       if (failure instanceof AbandonedError) abandoned++;
       const backsOff = unreachable % this.endpoints.length === 0;
@@ -132,7 +145,8 @@ export class Cluster {
       // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
       if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages) break;
       if (!scope.isOver) scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
-      if (backsOff) await scope.backOff(attempts);
+      if (backsOff) await scope.backOff(failures);
+      failures++;
     }
 
     scope.signal?.throwIfAborted();

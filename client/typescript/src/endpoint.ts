@@ -22,6 +22,8 @@ export type Attempt = {
   isUpload?: boolean;
   /** Is called after each probe that finds the node ready. */
   onReady?: () => void;
+  /** Is called with the status of a complete response, and with its Next-Idempotency-Key if it comes from kvd. */
+  onResponse?: (status: number, nextKey?: string) => void;
 };
 
 /**
@@ -54,11 +56,14 @@ export class Endpoint {
   async send<T>(attempt: Attempt, scope: Scope): Promise<T> {
     const response = await this.open(attempt, scope);
     const text = await readText(response);
+    let result: T;
     try {
-      return response.statusCode === 204 ? (undefined as T) : parseResponse<T>(text);
+      result = response.statusCode === 204 ? (undefined as T) : parseResponse<T>(text);
     } catch {
       throw new NetworkError(`${this.#url.host}: the response is incomplete or not JSON`);
     }
+    attempt.onResponse?.(response.statusCode ?? 0, nextKeyOf(response));
+    return result;
   }
 
   /** The scope also limits reading the response. Its end looks like a network error. */
@@ -116,8 +121,12 @@ export class Endpoint {
 
     this.hasResponded = true;
     const status = response.statusCode ?? 0;
-    if (status >= 300) throw responseError(status, await readText(response));
-    return response;
+    if (status < 300) return response;
+
+    // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
+    const error = responseError(status, await readText(response));
+    attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
+    throw error;
   }
 
   /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
@@ -155,6 +164,10 @@ export class Endpoint {
     const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
     await readText(await this.open(probe, new Scope(timeoutMs, signal)));
   }
+}
+
+function nextKeyOf(response: http.IncomingMessage): string | undefined {
+  return response.headers["next-idempotency-key"] as string | undefined;
 }
 
 function requestTarget({ route, params = {} }: Attempt): string {

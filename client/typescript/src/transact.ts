@@ -187,7 +187,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     }
 
     const body = encodeTxn(ops, { compares: tx.compares, fences });
-    const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRead: ops.length === 0 };
+    const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
     const { succeeded } = await cluster.send<TxnResult>(commit, scope).catch((error) => {
       if (hasReason(error, "conflict")) return { succeeded: false };
       const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
@@ -203,7 +203,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
 
     // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
     for (const { queue, message } of acks) {
-      await cluster.send({ ...messageCall(queue, message, "renew"), isRead: true }, scope);
+      await cluster.send(messageCall(queue, message, "renew"), scope);
     }
     latch = await acquireLatch(cluster, body, tookMs, scope);
     if (!latch) await scope.backOff(conflicts);

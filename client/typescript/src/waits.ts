@@ -1,11 +1,11 @@
 // Waiting for a lock or a message. Cluster.send moves a request between nodes. The loops here start a new request when
 // one has ended before the caller's wait.
 
-import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 import { toCount, toParams, toRoute } from "./arguments.js";
 import type { Call, Cluster } from "./cluster.js";
 import { hasReason } from "./errors.js";
+import { KeyedWrite } from "./idempotency.js";
 import type { OutageReporter } from "./outage.js";
 import { Scope } from "./scope.js";
 import type { Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
@@ -19,7 +19,7 @@ export function unlockCall({ lock, token }: Lock): Call {
 
 export function messageCall(queue: string, { id }: Message, action: string, params?: Params): Call {
   if (action === "ack") return { method: "DELETE", route: toRoute("queues", queue, id) };
-  return { method: "POST", route: toRoute("queues", queue, id, action), params };
+  return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: action === "renew" };
 }
 
 export async function acquireLock(cluster: Cluster, name: string, options: LockOptions): Promise<Lock> {
@@ -63,7 +63,11 @@ export async function popMessage(
 
   const release = (message: Message) => messageCall(queue, message, "release");
   for (;;) {
-    const message = await waitOnce<Message | undefined>(cluster, call, scope, release);
+    const message = await waitOnce<Message | undefined>(cluster, call, scope, release).catch((error) => {
+      // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
+      if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0) throw error;
+      return undefined;
+    });
     if (message || scope.waitLeftMs === 0) return message;
     await scope.backOff(0);
   }
@@ -77,12 +81,14 @@ async function waitOnce<T>(
   undo: (got: NonNullable<T>) => Call,
 ): Promise<T> {
   scope.signal?.throwIfAborted();
-  const keyed = { ...call, waits: true, idempotencyKey: randomUUID() };
+  const write = new KeyedWrite(cluster.keys);
+  const keyed = { ...call, waits: true, write };
   try {
     return await cluster.send<T>(keyed, scope);
   } catch (error) {
-    if (!scope.signal?.aborted || !scope.wasSent) throw error;
+    if (!scope.signal?.aborted) throw error;
   }
+  if (!write.isPending) throw scope.signal.reason;
 
   try {
     const cleanup = new Scope(CLEANUP_TIMEOUT_MS);

@@ -54,7 +54,10 @@ class FaultyProxy {
     node.on("error", () => socket.destroy());
     socket.on("error", () => node.destroy()).on("close", () => node.destroy());
     socket.on("data", (data) => {
-      if (data.includes(" HTTP/1.1\r\n")) {
+      // The faults spare a request for an idempotency key, so that they hit the write.
+      if (data.includes("POST /v1/idempotency-keys")) {
+        action = "forward";
+      } else if (data.includes(" HTTP/1.1\r\n")) {
         this.requests++;
         action = this.script.shift() ?? this.default;
       }

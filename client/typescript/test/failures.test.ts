@@ -8,7 +8,7 @@ import { type AddressInfo, connect, createServer } from "node:net";
 import { describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type KvdError } from "kvd";
-import { aborts, client, ENDPOINTS, fails, startMock, until } from "./helpers.js";
+import { aborts, client, ENDPOINTS, fails, KEYS_PATH, startMock, until } from "./helpers.js";
 
 /** Longer than an ordinary attempt. */
 const SLOW_MS = 6500;
@@ -185,7 +185,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
       const [serve] = node.server.listeners("request");
       let requests = 0;
       const dropFirst = (req: IncomingMessage, res: ServerResponse) => {
-        if (req.url === "/readyz" || requests++ > 0) serve?.(req, res);
+        if (req.url === "/readyz" || req.url === KEYS_PATH || requests++ > 0) serve?.(req, res);
       };
       node.server.removeAllListeners("request").on("request", dropFirst).on("checkContinue", dropFirst);
       await call(inOrder(node));

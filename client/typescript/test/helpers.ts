@@ -9,21 +9,27 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "kvd";
 
 export const ENDPOINTS = process.env.ENDPOINTS?.split(",") ?? assert.fail("ENDPOINTS is not set");
+export const KEYS_PATH = "/v1/idempotency-keys";
 export const client = new Client(ENDPOINTS);
 
-/** Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. */
+/**
+ * Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. Its faults spare requests
+ * for idempotency keys, so that they hit the write.
+ */
 export async function startProxy(t: TestContext) {
   const state = { hangs: false, readiness: 0, requests: [] as URL[], errors: [] as string[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", ENDPOINTS[0]);
     state.requests.push(url);
     if (url.pathname === "/readyz" && state.readiness) return void res.writeHead(state.readiness).end();
-    const reason = url.pathname !== "/readyz" && state.errors.shift();
+    const isSpared = url.pathname === KEYS_PATH;
+    const hangs = () => state.hangs && !isSpared;
+    const reason = url.pathname !== "/readyz" && !isSpared && state.errors.shift();
     if (reason) return void res.writeHead(409).end(JSON.stringify({ error: { reason } }));
 
     const upstream = request(url, { method: req.method, headers: req.headers, agent: false }, (response) => {
       res.writeHead(response.statusCode ?? 500);
-      response.on("data", (data) => state.hangs || res.write(data)).on("end", () => state.hangs || res.end());
+      response.on("data", (data) => hangs() || res.write(data)).on("end", () => hangs() || res.end());
     });
     req.pipe(upstream.on("error", () => res.destroy()));
     res.on("close", () => upstream.destroy());
@@ -47,14 +53,19 @@ export const fails = (result: Promise<unknown>, reason: string) => assert.reject
 export const aborts = (result: Promise<unknown>) => assert.rejects(result, { name: "AbortError" });
 export const text = async (key: string) => (await client.get(key))?.text;
 
-/** Starts a server that stands in for a node. It is ready until `hangs` is set, and passes other requests to serve. */
+/**
+ * Starts a server that stands in for a node. It is ready until `hangs` is set, and passes other requests to serve. With
+ * hidesKeys, it always issues idempotency keys itself, and does not record those requests.
+ */
 export async function startMock(
   t: TestContext,
   serve: (req: IncomingMessage, res: ServerResponse, url: URL) => unknown,
+  { hidesKeys = true } = {},
 ) {
   const state = { hangs: false, probes: 0, requests: [] as URL[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", "http://127.0.0.1");
+    if (url.pathname === KEYS_PATH && hidesKeys) return void res.end('{"key": "issued"}');
     if (url.pathname === "/readyz") state.probes++;
     else state.requests.push(url);
     if (state.hangs) return;

@@ -149,8 +149,8 @@ func TestRetryRules(t *testing.T) {
 import http.client, sys, time
 from python import kvd
 responses, receive = [], http.client.HTTPConnection.getresponse
-time.monotonic = lambda: 50 * len(responses)
-http.client.HTTPConnection.getresponse = lambda self: responses.append(None) or receive(self)
+time.monotonic = lambda: 50 * sum(response.status != 200 for response in responses)
+http.client.HTTPConnection.getresponse = lambda self: responses.append(receive(self)) or responses[-1]
 try:
     kvd.Client(sys.argv[1:]).pop("jobs", wait=60)
 except kvd.Error as error:
@@ -160,13 +160,17 @@ import { subscribe } from "node:diagnostics_channel";
 import { Client } from "./typescript/dist/kvd.js";
 let now = 0;
 performance.now = () => now;
-subscribe("http.client.response.finish", () => { now += 50_000; });
+subscribe("http.client.response.finish", ({ response }) => { if (response.statusCode !== 200) now += 50_000; });
 await new Client(process.argv.slice(1), { onOutage() {} }).pop("jobs", 60).catch((error) => console.log(error.reason));`
 
 	for _, command := range [][]string{{"python3", "-B", "-c", python}, {"node", "--input-type=module", "-e", javascript}} {
 		t.Run(command[0], func(t *testing.T) {
 			var isRetry atomic.Bool
-			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/v1/idempotency-keys" {
+					_, _ = io.WriteString(w, `{"key":"issued"}`)
+					return
+				}
 				if isRetry.Swap(true) {
 					http.Error(w, `{"error":{"reason":"answer_lost"}}`, http.StatusGatewayTimeout)
 					return

@@ -48,7 +48,7 @@ func TestInstalledPython(t *testing.T) {
 	// The modules mostly wait, so they run side by side, each with a proxy of its own.
 	modules := []string{
 		"test_calls", "test_locks", "test_options", "test_waits", "test_asyncio",
-		"test_event_loops", "test_failures", "test_slow", "test_transactions", "test_watches", "test_latches",
+		"test_event_loops", "test_failures", "test_slow", "test_transactions", "test_watches", "test_latches", "test_idempotency",
 	}
 	var running sync.WaitGroup
 	for i, proxy := range loopback.Free(t, len(modules)) {

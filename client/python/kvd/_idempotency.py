@@ -1,0 +1,83 @@
+"""Idempotency keys. A write with a key that a node has issued takes one commit, and one with a UUID takes two."""
+
+import os
+import time
+import uuid
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+_KEY_LIFETIME = 10  # seconds; with RETRY_TIMEOUT, a key is in use for less than the minute that kvd guarantees
+_MAX_KEYS = 1024  # a client needs one per concurrent write
+
+_fork_depth = 0
+
+
+def _count_fork() -> None:
+    global _fork_depth
+    _fork_depth += 1
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_count_fork)
+
+
+def _process() -> tuple[int, int]:
+    """A descendant can have the same process ID, and a fork in C code may skip Python's handlers."""
+    return os.getpid(), _fork_depth
+
+
+@dataclass(frozen=True)
+class _Stamp:
+    """A point in time in one process. It has two clocks, because the monotonic one stops while a host is suspended."""
+
+    monotonic: float = field(default_factory=lambda: time.monotonic())
+    wall: float = field(default_factory=lambda: time.time())
+    process: tuple[int, int] = field(default_factory=_process)
+
+    def is_recent(self) -> bool:
+        ages = time.monotonic() - self.monotonic, time.time() - self.wall
+        return self.process == _process() and all(0 <= age < _KEY_LIFETIME for age in ages)
+
+
+@dataclass(frozen=True)
+class _Key:
+    text: str
+    # The start of the attempt that has obtained it. Its end would hide a freeze before the response was read.
+    requested: _Stamp
+
+
+class _KeyStack:
+    """The unused keys of one client. It has no lock, which a fork could leave locked: a deque is thread-safe."""
+
+    def __init__(self) -> None:
+        self._keys: deque[_Key] = deque(maxlen=_MAX_KEYS)
+        self._refusal: _Stamp | None = None
+
+    def __reduce__(self) -> tuple[type["_KeyStack"], tuple[()]]:
+        """A copy starts empty."""
+        return _KeyStack, ()
+
+    def take(self) -> _Key | None:
+        """Returns None if the caller has to request a key."""
+        with suppress(IndexError):
+            while True:
+                key = self._keys.pop()
+                if key.requested.is_recent():
+                    return key
+        return _random_key() if self._refusal and self._refusal.is_recent() else None
+
+    def add(self, key: _Key) -> None:
+        self._keys.append(key)
+
+    def clear(self) -> None:
+        self._keys.clear()
+
+    def fall_back(self) -> _Key:
+        """Notes that the cluster issues no keys, and returns a substitute."""
+        self._refusal = _Stamp()
+        return _random_key()
+
+
+def _random_key() -> _Key:
+    return _Key(str(uuid.uuid4()), _Stamp())

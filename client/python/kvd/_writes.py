@@ -1,0 +1,58 @@
+"""The attempts of a write, which obtain, use and pass on idempotency keys."""
+
+from collections.abc import Awaitable, Callable
+
+from ._arguments import Json
+from ._errors import Error, _NotSent
+from ._idempotency import _Key, _KeyStack, _Stamp
+from ._request import _Request
+
+_Send = Callable[[_Request], Awaitable[Json]]  # makes one attempt
+
+
+def _new_key_request() -> _Request:
+    request = _Request("POST", "idempotency-keys").repeatable()
+    request.ends_outage = False  # a node issues keys even without a quorum
+    return request
+
+
+async def _request_key(keys: _KeyStack, request: _Request, send: _Send) -> _Key:
+    requested, text = _Stamp(), None
+    try:
+        text = (await send(request)).get("key")
+    except Error as error:
+        # Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
+        if error.retryable or not 400 <= request.status < 500 or request.status in (401, 403, 429):
+            raise
+    return _Key(text, requested) if text else keys.fall_back()
+
+
+async def _attempt_write(keys: _KeyStack, request: _Request, key: _Key, send: _Send) -> Json:
+    requested, is_resend = _Stamp(), request.was_sent
+
+    def finish(result: Json) -> None:
+        # If the call continues on both sides of a fork, both get the same next key.
+        if request.next_key and request.status < 500 and key.requested.process == requested.process:
+            request.result = result
+            keys.add(_Key(request.next_key, requested))
+
+    request.headers["Idempotency-Key"] = key.text
+    if is_resend:
+        request.headers["Idempotency-Retry"] = "1"
+    request.was_sent = True
+    try:
+        result = await send(request)
+    except Error as error:
+        is_key_invalid = error.reason == "idempotency_key_invalid"
+        if is_key_invalid or error.reason == "request_expired":
+            keys.clear()
+        elif not error.retryable and error.reason != "http":  # a truncated error has that reason too
+            finish({})
+
+        if is_key_invalid and is_resend:
+            raise Error("outcome_unknown", f"a retry failed: {error}") from error
+        if is_key_invalid or isinstance(error, _NotSent):
+            request.was_sent = is_resend
+        raise
+    finish(result)
+    return result
