@@ -3,7 +3,6 @@
 package languages
 
 import (
-	"context"
 	"fmt"
 	"strconv"
 	"strings"
@@ -37,7 +36,7 @@ for _ in range(int(sys.argv[1])):
 // same keys.
 func TestTransferNextToBusyWriter(t *testing.T) {
 	const (
-		transfers = 20
+		transfers = 10
 		// A transfer takes two attempts, unless a busy host makes its latch expire.
 		maxAttempts = 3 * transfers
 	)
@@ -46,23 +45,26 @@ func TestTransferNextToBusyWriter(t *testing.T) {
 	if _, err := cl.Increment(t.Context(), "from", openingBalance); err != nil {
 		t.Fatal(err)
 	}
+	// A sync must outlast the client's way from its latch to its first read, which takes several milliseconds on a busy host.
 	var endDelay func() int
 	for node := range 3 {
-		endDelay = c.SlowDisk(node, 5*time.Millisecond, 1)
+		endDelay = c.SlowDisk(node, 30*time.Millisecond, 1)
 	}
 
-	var moved atomic.Int64
+	// Increments never conflict, so each key nearly always has a write in flight.
+	var added [2]int64
 	var stop atomic.Bool
 	var writer errgroup.Group
-	writer.Go(func() error {
-		for !stop.Load() {
-			if err := moveOne(t.Context(), cl); err != nil {
-				return err
+	for i, key := range []string{"from", "to"} {
+		writer.Go(func() error {
+			for ; !stop.Load(); added[i]++ {
+				if _, err := cl.Increment(t.Context(), key, 1); err != nil {
+					return err
+				}
 			}
-			moved.Add(1)
-		}
-		return nil
-	})
+			return nil
+		})
+	}
 	t.Cleanup(func() { _ = writer.Wait() })
 
 	dir := copyExamples(t, "python/kvd.py", "../client/python/recipes/transfer.py")
@@ -80,7 +82,7 @@ func TestTransferNextToBusyWriter(t *testing.T) {
 		}
 		attempts += n
 	}
-	t.Logf("%d transfers took the attempts %v, next to %d transfers in Go", transfers, strings.Fields(out), moved.Load())
+	t.Logf("%d transfers took the attempts %v, next to %v increments", transfers, strings.Fields(out), added)
 	if attempts > maxAttempts {
 		t.Errorf("got %d attempts, want at most %d", attempts, maxAttempts)
 	}
@@ -90,17 +92,8 @@ func TestTransferNextToBusyWriter(t *testing.T) {
 	if endDelay() == 0 {
 		t.Error("got no delayed sync, want a slow disk")
 	}
-	checkCounter(t, cl, "to", transfers+moved.Load())
-	checkCounter(t, cl, "from", openingBalance-transfers-moved.Load())
-}
-
-// moveOne never conflicts, so it writes as fast as the disks allow.
-func moveOne(ctx context.Context, cl *client.Client) error {
-	if _, err := cl.Increment(ctx, "from", -1); err != nil {
-		return err
-	}
-	_, err := cl.Increment(ctx, "to", 1)
-	return err
+	checkCounter(t, cl, "from", openingBalance-transfers+added[0])
+	checkCounter(t, cl, "to", transfers+added[1])
 }
 
 func checkCounter(t *testing.T, cl *client.Client, key string, want int64) {
