@@ -21,6 +21,8 @@ import (
 //  2. Run A sends its first write as client 7, and the response is lost.
 //  3. Run B claims the same key, and proposes 9. The memo returns 7, so B knows that it is a retry.
 //  4. Run B sends its first write as client 7, too. The shard returns the recorded outcome instead of executing it again.
+//
+// An [IssuedKey] contains the ID, and so needs no such memo.
 
 // IdempotentRequest extends the deduplication of writes to retries that reach another process. It is intended for the HTTP
 // gateway, and is not safe for concurrent use.
@@ -32,6 +34,9 @@ type IdempotentRequest struct {
 	isRetry  bool
 	runID    uint64 // random
 	run      int    // 0 for the first run; see AnnounceRun
+
+	keyOwner *uint64 // of an issued key; nil for any other
+	memoKey  []byte  // if set, it determines the slot of the request's memos
 }
 
 // ClaimIdempotencyKey starts or resumes the request with this key. The user's first claim stores the fingerprint of the
@@ -51,12 +56,9 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 		}
 	}
 
-	var random [8]byte
-	_, _ = rand.Read(random[:]) // it never fails
-	clientID := max(binary.BigEndian.Uint64(random[:]), 1)
-
+	clientID := randomID()
 	name := fmt.Sprintf("key/%x", sha256.Sum256([]byte(key)))
-	claim, err := c.memo(ctx, name, fingerprint, clientID)
+	claim, err := c.memo(ctx, &kvdpb.MemoRequest{Name: []byte(name), Value: []uint64{fingerprint, clientID}})
 	if err != nil {
 		return nil, err
 	}
@@ -66,16 +68,32 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 
 	firstClientID := claim.Value[1]
 	isRetry := firstClientID != clientID
-	sequence := cluster.NewSharedSequence(firstClientID, claim.Revision, isRetry)
-	return &IdempotentRequest{client: c, sequence: sequence, isRetry: isRetry, runID: clientID}, nil
+	id := cluster.SharedIdentity{ClientID: firstClientID, RequestID: firstClientID, FirstSeq: 1, FirstRev: claim.Revision}
+	return &IdempotentRequest{client: c, sequence: cluster.NewSharedSequence(id, isRetry), isRetry: isRetry, runID: clientID}, nil
+}
+
+// randomID returns an unpredictable number other than 0.
+func randomID() uint64 {
+	var random [8]byte
+	_, _ = rand.Read(random[:]) // it never fails
+	return max(binary.BigEndian.Uint64(random[:]), 1)
 }
 
 // Bind returns a context in which the n-th write returns the outcome of an earlier run's n-th write, if there is one. The
 // writes must be sequential, go to one slot, and depend only on the request and on each other's outcomes. Do not settle them.
 func (r *IdempotentRequest) Bind(ctx context.Context) context.Context { return r.sequence.Bind(ctx) }
 
-// IsRetry reports whether another run has claimed the key before this one.
-func (r *IdempotentRequest) IsRetry() bool { return r.isRetry }
+// IsRetry reports whether another run may have come before this one, or a lock request has got an earlier run's outcome.
+func (r *IdempotentRequest) IsRetry() bool { return r.isRetry || r.sequence.Replayed }
+
+// RunTag returns a number that tells this run's decisions from those of others. It is 0 unless the key was issued, because the
+// nodes of earlier releases compare whole decisions.
+func (r *IdempotentRequest) RunTag() uint64 {
+	if r.keyOwner == nil {
+		return 0
+	}
+	return r.runID
+}
 
 // IsIdempotent reports whether ctx comes from IdempotentRequest.Bind.
 //
@@ -91,8 +109,8 @@ func IdempotentSeed(ctx context.Context) (seed uint64, ok bool) {
 	if sequence == nil {
 		return 0, false
 	}
-	// The seed may be shown to other users, who must not learn the client ID.
-	hash := sha256.Sum256(binary.BigEndian.AppendUint64(nil, sequence.ClientID()))
+	// The seed may be shown to other users, who must not learn the request ID.
+	hash := sha256.Sum256(binary.BigEndian.AppendUint64(nil, sequence.RequestID))
 	return binary.BigEndian.Uint64(hash[:]), true
 }
 
@@ -105,7 +123,7 @@ func (r *IdempotentRequest) TakeOver(ctx context.Context, key string) (revision 
 
 // Decide stores a result that no single write records, unless another run has stored one. It returns the first result.
 func (r *IdempotentRequest) Decide(ctx context.Context, result [2]uint64) ([2]uint64, error) {
-	resp, err := r.client.memo(ctx, r.resultName(), result[:]...)
+	resp, err := r.memo(ctx, r.resultName(), result[:]...)
 	if err != nil {
 		return result, err
 	}
@@ -117,7 +135,7 @@ func (r *IdempotentRequest) Decided(ctx context.Context) (result [2]uint64, foun
 	if !r.isRetry {
 		return result, false, nil
 	}
-	resp, err := r.client.memo(ctx, r.resultName())
+	resp, err := r.memo(ctx, r.resultName())
 	found = copy(result[:], resp.GetValue()) > 0
 	return result, found, err
 }
@@ -129,7 +147,7 @@ const maxAnnouncedRuns = 16
 func (r *IdempotentRequest) AnnounceRun(ctx context.Context) error {
 	for r.isRetry && r.run < maxAnnouncedRuns {
 		r.run++
-		resp, err := r.client.memo(ctx, r.runName(r.run), r.runID, 0)
+		resp, err := r.memo(ctx, r.runName(r.run), r.runID, 0)
 		if err != nil || resp.Value[0] == r.runID {
 			return err
 		}
@@ -143,28 +161,37 @@ func (r *IdempotentRequest) IsLastRun(ctx context.Context) bool {
 	if err != nil || !allAnnounce || r.run == maxAnnouncedRuns {
 		return false
 	}
-	resp, err := r.client.memo(ctx, r.runName(r.run+1))
+	resp, err := r.memo(ctx, r.runName(r.run+1))
 	return err == nil && len(resp.Value) == 0
 }
 
 func (r *IdempotentRequest) runName(run int) string {
-	return fmt.Sprintf("run/%x/%d", r.sequence.ClientID(), run)
+	return fmt.Sprintf("run/%x/%d", r.sequence.RequestID, run)
 }
 
 func (r *IdempotentRequest) resultName() string {
-	return fmt.Sprintf("result/%x", r.sequence.ClientID())
+	return fmt.Sprintf("result/%x", r.sequence.RequestID)
 }
 
-// memo returns the named write-once record, initializing it with value if it does not exist.
-func (c *Client) memo(ctx context.Context, name string, value ...uint64) (resp *kvdpb.MemoResponse, err error) {
+// memo returns the named write-once record of the request, initializing it with value if it does not exist.
+func (r *IdempotentRequest) memo(ctx context.Context, name string, value ...uint64) (*kvdpb.MemoResponse, error) {
+	return r.client.memo(ctx, &kvdpb.MemoRequest{Name: []byte(name), Value: value, KeyOwner: r.keyOwner, Key: r.memoKey})
+}
+
+func (c *Client) memo(ctx context.Context, req *kvdpb.MemoRequest) (resp *kvdpb.MemoResponse, err error) {
 	send := func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
-		resp, err = t.KV.Memo(ctx, &kvdpb.MemoRequest{Header: t.Header, Name: []byte(name), Value: value})
+		req.Header = t.Header
+		resp, err = t.KV.Memo(ctx, req)
 		return resp.GetHeader(), err
 	}
-	if err := c.cluster.RunOnLeader(ctx, c.cluster.Era(), slot.Of([]byte(name)), nil /* pinned */, send); err != nil {
+	key := req.Name
+	if len(req.Key) > 0 {
+		key = req.Key
+	}
+	if err := c.cluster.RunOnLeader(ctx, c.cluster.Era(), slot.Of(key), nil /* pinned */, send); err != nil {
 		return nil, &Error{Op: "record idempotency key", Err: err}
 	}
-	if len(resp.Value) < len(value) {
+	if len(resp.Value) < len(req.Value) {
 		return nil, &explainedError{Kind: ErrInternal, Message: "the response contains no result"}
 	}
 	return resp, nil

@@ -51,7 +51,7 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 	// The lower half of the slots is reserved for leases of the etcd API, which has to list them.
 	slotID := uint16(slot.Count/2 + rand.IntN(slot.Count/2))
 	if shared := cluster.SharedSequenceOf(ctx); shared != nil { // a retry must reach the slot with the deduplication record
-		slotID = uint16(slot.Count/2 + shared.ClientID()%(slot.Count/2))
+		slotID = uint16(slot.Count/2 + shared.RequestID%(slot.Count/2))
 	}
 	if o.slot != nil {
 		slotID = *o.slot

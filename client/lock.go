@@ -85,6 +85,9 @@ func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) 
 	if err != nil {
 		return LockGrant{}, &Error{Op: "acquire lock", Key: name, Err: err}
 	}
+	if shared := cluster.SharedSequenceOf(ctx); shared != nil && res.GetRepeated() {
+		shared.Replayed = true
+	}
 	return LockGrant{Token: res.GetToken(), Granted: res.GetGranted(), Lease: res.GetLease()}, nil
 }
 

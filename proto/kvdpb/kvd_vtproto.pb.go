@@ -270,6 +270,11 @@ func (m *Attempt) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.KeyOwner != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeyOwner))
+		i--
+		dAtA[i] = 0x28
+	}
 	if m.FirstRev != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.FirstRev))
 		i--
@@ -1841,6 +1846,16 @@ func (m *LockResult) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Repeated {
+		i--
+		if m.Repeated {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x28
 	}
 	if m.Lease != 0 {
 		i -= 8
@@ -3818,6 +3833,9 @@ func (m *Attempt) SizeVT() (n int) {
 	if m.FirstRev != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.FirstRev))
 	}
+	if m.KeyOwner != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeyOwner))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -4466,6 +4484,9 @@ func (m *LockResult) SizeVT() (n int) {
 	}
 	if m.Lease != 0 {
 		n += 9
+	}
+	if m.Repeated {
+		n += 2
 	}
 	n += len(m.unknownFields)
 	return n
@@ -5942,6 +5963,25 @@ func (m *Attempt) UnmarshalVTUnsafe(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.FirstRev |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field KeyOwner", wireType)
+			}
+			m.KeyOwner = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.KeyOwner |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
@@ -9761,6 +9801,26 @@ func (m *LockResult) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 			m.Lease = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Repeated", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Repeated = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

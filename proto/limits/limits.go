@@ -54,3 +54,6 @@ const (
 	// MaxMessageBytes is the maximum gRPC message size. It accommodates any request within the limits above.
 	MaxMessageBytes = 16 << 20
 )
+
+// FirstIssuedSeq is the first of the sequence numbers that are reserved for issued idempotency keys; see kvdpb.Attempt.
+const FirstIssuedSeq = 1 << 63

@@ -29,6 +29,7 @@ func (n *Node) openWeb(via gateway.Node, clients *gateway.ClientPool) (*web.Serv
 		Clients:              clients,
 		Client:               n.clientConfig(),
 		Node:                 via,
+		KeyIssuer:            n.Node,
 		Budget:               n.Memory(),
 		Metrics:              n.metrics,
 		ServeUnprotectedKeys: n.ServesKeys(),

@@ -45,13 +45,20 @@ func (q goQueue) close() error {
 
 // httpQueue uses a queue of kvd through the HTTP API of one node.
 type httpQueue struct {
-	client *http.Client
-	url    string
+	client  *http.Client
+	baseURL string
+	url     string
+	keys    chan string // holds the idempotency key that the last response has offered
 }
 
 func (k *kvd) connectHTTPQueue(_ context.Context, queue string, number int) (queueClient, error) {
 	addr := k.httpAddrs[number%len(k.httpAddrs)]
-	return httpQueue{&http.Client{Transport: new(http.Transport)}, "http://" + addr + "/v1/queues/" + queue}, nil
+	return httpQueue{
+		client:  &http.Client{Transport: new(http.Transport)},
+		baseURL: "http://" + addr + "/v1/",
+		url:     "http://" + addr + "/v1/queues/" + queue,
+		keys:    make(chan string, 1),
+	}, nil
 }
 
 func (q httpQueue) push(ctx context.Context, value []byte) error {
@@ -83,7 +90,7 @@ func (q httpQueue) send(ctx context.Context, method, path string, body []byte) (
 	if err != nil {
 		return nil, err
 	}
-	req.Header.Set("Idempotency-Key", rand.Text()) // as the Python and TypeScript clients do
+	req.Header.Set("Idempotency-Key", q.takeKey(ctx))
 	res, err := q.client.Do(req)
 	if err != nil {
 		return nil, err
@@ -94,7 +101,34 @@ func (q httpQueue) send(ctx context.Context, method, path string, body []byte) (
 	if err == nil && res.StatusCode >= http.StatusMultipleChoices {
 		err = fmt.Errorf("%s %s: %s: %s", method, path, res.Status, body)
 	}
+	next := res.Header.Get("Next-Idempotency-Key")
+	if next == "" {
+		next = rand.Text() // an earlier release issues no keys
+	}
+	select {
+	case q.keys <- next:
+	default:
+	}
 	return body, err
+}
+
+// takeKey returns an idempotency key as the Python and TypeScript clients do.
+func (q httpQueue) takeKey(ctx context.Context) string {
+	select {
+	case key := <-q.keys:
+		return key
+	default:
+	}
+
+	issued := struct {
+		Key string `json:"key"`
+	}{rand.Text()}
+	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, q.baseURL+"idempotency-keys", http.NoBody) // send has checked the URL
+	if res, err := q.client.Do(req); err == nil {
+		defer res.Body.Close()
+		_ = json.NewDecoder(res.Body).Decode(&issued) // an error response leaves the random key
+	}
+	return issued.Key
 }
 
 func (q httpQueue) close() error {

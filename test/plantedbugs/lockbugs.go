@@ -62,8 +62,8 @@ var lockBugs = []bug{
 			+ if !c.isRenewal(route) || BUG {`}}},
 	{"idempotency-keys-not-shared", "One user's idempotency keys make a shard reject those of all users.",
 		narrowSwarm("key-flood,no-faults", "a flood of another user"), []edit{{"server/internal/grpcapi", `
-			- if r.AdmitDedupeRecord(c.User().ID, clientID, seq) {
-			+ if BUG || r.AdmitDedupeRecord(c.User().ID, clientID, seq) {`}}},
+			- if admit(c.User().ID) {
+			+ if BUG || admit(c.User().ID) {`}}},
 	{"keyed-writes-not-shared", "Only memos count against a user's share, so its writes to one shard use up the keys of others.",
 		keyShareTest, []edit{{"server/internal/grpcapi", `
 			- if a.clientID == 0 || a.ackedSeq != 0 {

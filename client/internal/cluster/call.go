@@ -333,6 +333,7 @@ func (cl *call) identity() *kvdpb.Attempt {
 		Seq:      cl.seq,
 		Acked:    cl.seqSpace.ackedUpTo(),
 		FirstRev: cl.firstRev,
+		KeyOwner: cl.seqSpace.keyOwner,
 	}
 }
 

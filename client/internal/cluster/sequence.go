@@ -27,7 +27,8 @@ const maxStuckTime = time.Second
 // it is 2. Once 3 finishes, it jumps to 4.
 type seqSpace struct {
 	clientID uint64
-	isShared bool // other processes use the same numbers, so none is issued or acknowledged; see SharedSequence
+	keyOwner uint64 // see kvdpb.Attempt
+	isShared bool   // other processes use the same numbers, so none is issued or acknowledged; see SharedSequence
 
 	mu               sync.Mutex // guards the fields below
 	next             uint64     // the next number; the first is 1

@@ -5,11 +5,12 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // SharedSequence numbers the writes of a request that several processes may run, even concurrently. Every run uses the same
-// client ID and starts at 1, so the cluster deduplicates the writes like retries.
+// client ID and first number, so the cluster deduplicates the writes like retries.
 //
 // A run advances to the next number only if the outcome of its write is recorded, so all runs see the same outcomes in the
 // same order. The writes must go to one slot, one at a time.
@@ -21,6 +22,11 @@ import (
 //   - It calls TakeOver, which settles 1, 2 and 3. Settling the unused number 3 voids it: the cluster will reject A's next
 //     write. B continues at 4.
 type SharedSequence struct {
+	// RequestID is a secret random number on which all runs agree. Unlike the client ID, no other request has it.
+	RequestID uint64
+	// Replayed is set once a lock request has got the outcome of an earlier attempt.
+	Replayed bool
+
 	space    seqSpace
 	firstRev uint64
 	next     uint64
@@ -29,17 +35,27 @@ type SharedSequence struct {
 	failure  error // error of a write that may still execute, whose number therefore cannot be reused
 }
 
+// SharedIdentity is what all runs of a request agree on.
+type SharedIdentity struct {
+	ClientID, RequestID uint64
+	FirstSeq, FirstRev  uint64
+	Acked               uint64 // the writes acknowledge the numbers up to this one
+	KeyOwner            uint64 // see kvdpb.Attempt
+}
+
 // NewSharedSequence returns the sequence for one run of a request.
-func NewSharedSequence(clientID, firstRev uint64, isRetry bool) *SharedSequence {
+func NewSharedSequence(id SharedIdentity, isRetry bool) *SharedSequence {
 	return &SharedSequence{
+		RequestID: id.RequestID,
 		space: seqSpace{
-			clientID:         clientID,
+			clientID:         id.ClientID,
+			keyOwner:         id.KeyOwner,
 			isShared:         true,
-			next:             1,
-			lowestUnfinished: 1,
+			next:             id.Acked + 1,
+			lowestUnfinished: id.Acked + 1,
 		},
-		firstRev: firstRev,
-		next:     1,
+		firstRev: id.FirstRev,
+		next:     id.FirstSeq,
 		isRetry:  isRetry,
 	}
 }
@@ -56,9 +72,6 @@ func SharedSequenceOf(ctx context.Context) *SharedSequence {
 	s, _ := ctx.Value(sharedSequenceKey{}).(*SharedSequence)
 	return s
 }
-
-// ClientID returns the random ID that all runs share.
-func (s *SharedSequence) ClientID() uint64 { return s.space.clientID }
 
 // OwnsNext reports whether no other run can have sent a write with the next number.
 func (s *SharedSequence) OwnsNext() bool { return s.isOwner && !s.isRetry }
@@ -95,11 +108,16 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 		return err
 	case r.maybeExecuted:
 		s.failure = err
-	case s.isRetry && reason != kvdpb.Reason_REASON_LOCKED:
+	case s.isIssued() && reason == kvdpb.Reason_REASON_REQUEST_EXPIRED:
+		// The error already says that an earlier run may have executed the write, and no lookup could tell more.
+	case (s.isRetry || s.isIssued()) && reason != kvdpb.Reason_REASON_LOCKED:
+		// With an issued key, only the caller could say that there is no earlier run, and a proxy may have repeated its request.
 		return s.confirmRejection(r, err)
 	}
 	return err
 }
+
+func (s *SharedSequence) isIssued() bool { return s.next >= limits.FirstIssuedSeq }
 
 // confirmRejection returns the error of a write unless an earlier run has executed it. Nodes check permissions and limits
 // before they look for a recorded outcome.
@@ -145,7 +163,8 @@ func (s *SharedSequence) settle(
 	rpc := func(ctx context.Context, conn ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = conn.KV.Settle(ctx, &kvdpb.SettleRequest{
 			Header:   conn.Header,
-			ClientId: s.ClientID(),
+			ClientId: s.space.clientID,
+			KeyOwner: s.space.keyOwner,
 			Seq:      s.next,
 			FirstRev: s.firstRev,
 			Key:      key,

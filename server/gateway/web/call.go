@@ -23,6 +23,8 @@ type call struct {
 	*gateway.Exchange
 	memory       *gateway.Memory
 	consumers    *consumerLines
+	node         gateway.Node // nil outside a node
+	issuer       KeyIssuer    // nil outside a node
 	request      *http.Request
 	client       *client.Client // acts with the caller's identity
 	recheckLogin func() error   // fails once the caller's certificate is no longer valid
@@ -32,6 +34,9 @@ type call struct {
 	body         []byte
 	idempotent   *client.IdempotentRequest // nil without an Idempotency-Key
 	claimStart   time.Time                 // when this run began to claim that key
+	issuedKey    *client.IssuedKey         // that key, if it is a valid issued one
+	userID       uint64                    // of the caller; set along with issuedKey
+	hasWaited    bool                      // beginWait was called
 	statusSent   bool                      // too late to send an error status
 
 	waitCtx   context.Context //nolint:containedctx // canceled when the client disconnects or the server stops
@@ -168,6 +173,7 @@ const (
 // beginWait exchanges the request's concurrency slot for a share of the memory budget, so that it blocks no other request.
 // The context ends with the wait.
 func (c *call) beginWait(ctx context.Context, wait time.Duration, size int) (_ context.Context, end func(), err error) {
+	c.hasWaited = true
 	c.body = nil
 	c.Release()
 
@@ -192,6 +198,7 @@ func (c *call) respondWithStatus(status int, v any) error {
 	}
 	c.statusSent = true
 	c.body = nil
+	c.offerNextKey()
 	sendJSON(c, status, body)
 	return nil
 }

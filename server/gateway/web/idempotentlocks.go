@@ -22,10 +22,10 @@ import (
 // waiting, gives a retry reconnectGrace to report the grant, and then proposes to withdraw the ticket. If no retry has
 // announced itself, that grace period counts from the disconnect. The periods of many exited waiters thus overlap.
 
-// The decisions that can be recorded for a lock request.
-var (
-	lockGranted   = [2]uint64{1}
-	lockWithdrawn = [2]uint64{2}
+// The first number of the decision on a lock request. The second is the tag of the run that has made it.
+const (
+	lockGranted   = 1
+	lockWithdrawn = 2
 )
 
 // abandonTimeout bounds the withdrawal of a ticket whose client has disconnected. No retry may follow, so it outlasts a failover.
@@ -79,7 +79,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
 	disconnect := c.request.Context().Err()
 
-	proposal := lockWithdrawn
+	proposal := [2]uint64{lockWithdrawn, c.idempotent.RunTag()}
 	timeout := max(c.timeout, cleanupTimeout)
 	switch {
 	case disconnect != nil:
@@ -88,7 +88,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 		}
 		timeout = abandonTimeout
 	case result == nil:
-		proposal = lockGranted
+		proposal[0] = lockGranted
 	case !timedOut && !isRevoked && !isLockGone(result):
 		return keepsItsPlace(result)
 	}
@@ -100,10 +100,17 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 		return keepsItsPlace(err)
 	}
 
-	if decision == lockWithdrawn {
+	isWithdrawn := decision[0] == lockWithdrawn
+	if isWithdrawn {
 		// Attempts with other keys are withdrawn only on behalf of a caller who is still waiting for this result.
 		allAttempts := isRetry && timedOut && disconnect == nil
-		if err := c.releaseTicket(ctx, ticket.Token, allAttempts); err != nil {
+		err := c.releaseTicket(c.once(ctx), ticket.Token, allAttempts)
+		if errors.Is(err, client.ErrRequestExpired) && decision[1] == proposal[1] {
+			// The key has expired during the wait, so release without it. If another run has decided, the caller may instead have
+			// acknowledged that run's release, and a second one would take the place of another attempt.
+			err = c.releaseTicket(ctx, ticket.Token, allAttempts)
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -111,7 +118,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	switch {
 	case isRevoked:
 		return result
-	case decision != lockWithdrawn || disconnect != nil:
+	case !isWithdrawn || disconnect != nil:
 		return disconnect
 	case timedOut:
 		return result

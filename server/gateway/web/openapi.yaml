@@ -196,6 +196,16 @@ paths:
       responses:
         "200": {description: "Which branch was executed, and the result of each operation", content: {application/json: {schema: {$ref: "#/components/schemas/TxnResult"}}}}
         default: {$ref: "#/components/responses/error"}
+  /idempotency-keys:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: issueIdempotencyKey
+      summary: Get an idempotency key
+      description: |
+        Returns a key for one write by the same user, which then needs no extra commit. The final response to that write has the
+        key for the next one in the header Next-Idempotency-Key. It requires feature level 8.
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The key, content: {application/json: {schema: {$ref: "#/components/schemas/IssuedKey"}}}}, default: {$ref: "#/components/responses/error"}}
   /latches:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     post:
@@ -496,7 +506,7 @@ components:
       name: Idempotency-Key
       in: header
       schema: {type: string, minLength: 1, maxLength: 255}
-      description: A unique ID for the request. A retry by the same user returns the first response, and the response echoes the header
+      description: An issued key, or any unique ID for the request. A retry by the same user returns the first response, and the response echoes the header
     if-match: {name: If-Match, in: header, schema: {type: string}, description: "The revision that the key must have, or * if it only has to exist"}
     if-none-match: {name: If-None-Match, in: header, schema: {type: string}, description: "For a get, a cached revision. For a put, * if the key must not exist"}
     last-event-id: {name: Last-Event-ID, in: header, schema: {type: string}, description: Resumes after the event with this ID}
@@ -726,6 +736,7 @@ components:
               delete: {type: object, properties: {deleted: {type: integer, format: int64}, prev: {$ref: "#/components/schemas/KeyValue"}}}
               range: {type: object, properties: {kvs: {type: array, items: {$ref: "#/components/schemas/KeyValue"}}, count: {type: integer, format: int64}, more: {type: boolean}}}
               error: {type: string}
+    IssuedKey: {type: object, required: [key], properties: {key: {type: string}}}
     Latch: {type: object, required: [latch], properties: {latch: {type: string}}}
     Lease: {type: object, required: [lease, ttl_s], properties: {lease: {type: string}, ttl_s: {type: number}}}
     LeaseDetails:

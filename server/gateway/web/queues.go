@@ -167,6 +167,7 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) { return c.popOrWait(ctx, q, wait) })
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
+		c.offerNextKey()
 		c.WriteHeader(http.StatusNoContent)
 		return nil
 	}

@@ -97,6 +97,12 @@ var routes = []route{
 	},
 	{
 		method:       http.MethodPost,
+		path:         issueKeyPath,
+		accessesData: true,
+		serve:        issueKey,
+	},
+	{
+		method:       http.MethodPost,
 		path:         "latches",
 		accessesData: true,
 		params:       []string{"expected", "since"},

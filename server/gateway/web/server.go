@@ -42,6 +42,8 @@ type Config struct {
 	Client client.Config
 	// Node is the node that hosts the server. If it is nil, all callers use the credentials of Client.
 	Node gateway.Node
+	// KeyIssuer is the same node. If it is nil, the server neither issues idempotency keys nor accepts issued ones.
+	KeyIssuer KeyIssuer
 	// Clients is the pool shared by the node's gateways. If nil, the server creates its own.
 	Clients *gateway.ClientPool
 	// Budget is the node's memory budget. If nil, the server creates its own.
@@ -140,6 +142,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		Exchange:     s.memory.NewExchange(w, r, slots),
 		memory:       s.memory,
 		consumers:    &s.consumers,
+		node:         s.cfg.Node,
+		issuer:       s.cfg.KeyIssuer,
 		request:      r,
 		resourceName: name,
 	}
@@ -205,6 +209,9 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	release(rejected)
 	if c.statusSent { // the response has started, so it cannot become an error
 		return nil
+	}
+	if err != nil && toAPIError(err).HTTPStatus < http.StatusInternalServerError {
+		c.offerNextKey()
 	}
 	return err
 }

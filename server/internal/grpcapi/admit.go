@@ -24,7 +24,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *sharedDeadline) (t *tx
 	if op.HasUnknown() {
 		return nil, 0, m.errUnknownFields(m.ctx)
 	}
-	if err := checkAttempt(m.attempt.clientID, op.Seq, m.attempt.revisionAtFirstTry); err != nil {
+	if err := m.attempt.check(m.caller, op.Seq); err != nil {
 		return nil, 0, err
 	}
 

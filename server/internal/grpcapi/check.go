@@ -1,7 +1,6 @@
 package grpcapi
 
 import (
-	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -68,21 +67,6 @@ func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
 	default:
 		return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support this write type")
 	}
-}
-
-// checkAttempt rejects an attempt without the fields that make its retries safe.
-func checkAttempt(clientID, seq, firstRev uint64) error {
-	if clientID == 0 {
-		return nil
-	}
-	if seq == fsm.MemoSeq {
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "sequence number %d is reserved", seq)
-	}
-	if seq == 0 || firstRev == 0 {
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
-			"a request with a client ID requires a nonzero sequence number and a nonzero first_rev (the revision known at the first attempt)")
-	}
-	return nil
 }
 
 // checkRangeBounds rejects a range with a bound that is too long, or that ends before it starts.

@@ -92,6 +92,9 @@ func (s *kvService) executeSingleWrite(
 		waitForTxns:   true,
 		responseLimit: limit,
 	}
+	if err := m.attempt.check(c, op.Seq); err != nil {
+		return r, nil, err
+	}
 	if err := s.admitWriteRecord(ctx, r, m.attempt, op.Seq); err != nil {
 		return r, nil, err
 	}
@@ -102,10 +105,6 @@ func (s *kvService) executeSingleWrite(
 		return r, nil, &apierr.Error{Proto: e}
 	}
 	return r, results[0], nil
-}
-
-func attemptOf(a *kvdpb.Attempt) attempt {
-	return attempt{clientID: a.GetClientId(), ackedSeq: a.GetAcked(), revisionAtFirstTry: a.GetFirstRev()}
 }
 
 // Get implements kvdpb.KVServer.
@@ -174,7 +173,7 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 		return nil, nil, e
 	}
 	a := attemptOf(req.Attempt)
-	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
+	if err := a.check(s.caller(ctx), req.Attempt.GetSeq()); err != nil {
 		return nil, nil, err
 	}
 

@@ -116,10 +116,14 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 		return r, nil, err
 	}
 
+	a := attemptOf(req.Attempt)
+	if err := a.check(caller, req.Attempt.GetSeq()); err != nil {
+		return r, nil, err
+	}
 	var admission leaseAdmission
 	defer s.leaseLimits.release(&admission)
 	write := leaseWrite{
-		attempt:    attemptOf(req.Attempt),
+		attempt:    a,
 		seq:        req.Attempt.GetSeq(),
 		recordSlot: uint16(req.Slot),
 		needs:      []leaseNeed{needOfGrant(uint16(req.Slot))},
@@ -129,7 +133,7 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 		return r, nil, err
 	}
 
-	out, err := s.proposeLease(ctx, r, req.Attempt, &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: grant}})
+	out, err := s.proposeLease(ctx, r, a, req.Attempt.GetSeq(), &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: grant}})
 	return r, out, err
 }
 
@@ -150,20 +154,16 @@ func (s *leaseService) admitAndSetOwner(ctx context.Context, caller *authz.Calle
 
 // proposeLease proposes one command on a lease.
 func (s *leaseService) proposeLease(
-	ctx context.Context, r *shard.Replica, attemptPB *kvdpb.Attempt, op *logpb.LeaseOp,
+	ctx context.Context, r *shard.Replica, a attempt, seq uint64, op *logpb.LeaseOp,
 ) (*fsm.Outcome, error) {
-	a := attemptOf(attemptPB)
-	if err := checkAttempt(a.clientID, attemptPB.GetSeq(), a.revisionAtFirstTry); err != nil {
-		return nil, err
-	}
-	if err := s.admitWriteRecord(ctx, r, a, attemptPB.GetSeq()); err != nil {
+	if err := s.admitWriteRecord(ctx, r, a, seq); err != nil {
 		return nil, err
 	}
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	g := a.newGroup()
-	g.Commands = []*logpb.Command{{Seq: attemptPB.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
+	g.Commands = []*logpb.Command{{Seq: seq, Op: &logpb.Command_Lease{Lease: op}}}
 	out, err := r.ProposeInTurn(ctx, g, 0 /* ownLatch */)
 	if err == nil && out.Code != fsm.OK {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
@@ -182,7 +182,7 @@ func (s *leaseService) Revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 
 func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest) (*shard.Replica, error) {
 	a := attemptOf(req.Attempt)
-	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
+	if err := a.check(s.caller(ctx), req.Attempt.GetSeq()); err != nil {
 		return nil, err
 	}
 

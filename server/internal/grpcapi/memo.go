@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
 )
 
@@ -58,7 +59,11 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 	}
 
 	c := s.caller(ctx)
-	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, req.Name)
+	id, key, err := locateMemo(c, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, key)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -66,15 +71,11 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 		return r, nil, err
 	}
 
-	var userID uint64
-	if user := c.User(); user != nil {
-		userID = user.ID
-	}
 	memo := &logpb.Settle{
-		ClientId: memoID(userID, req.Name),
+		ClientId: id,
 		Seq:      fsm.MemoSeq,
 		FirstRev: r.MaxFloorForMemos(),
-		Slot:     uint32(slot.Of(req.Name)),
+		Slot:     uint32(slot.Of(key)),
 		Peek:     len(req.Value) == 0,
 		Memo:     req.Value,
 	}
@@ -89,6 +90,24 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 	cmd := &logpb.Command{Op: &logpb.Command_Settle{Settle: memo}}
 	out, err := s.proposeCommand(ctx, r, attempt{}, cmd)
 	return r, out, err
+}
+
+// locateMemo returns the client ID under which a memo is recorded, and the key that determines its slot.
+func locateMemo(c *authz.Caller, req *kvdpb.MemoRequest) (id uint64, key []byte, err error) {
+	if req.KeyOwner == nil {
+		var userID uint64
+		if user := c.User(); user != nil {
+			userID = user.ID
+		}
+		return memoID(userID, req.Name), req.Name, nil
+	}
+
+	key = req.Name
+	if len(req.Key) > 0 {
+		key = req.Key
+	}
+	owner := req.GetKeyOwner()
+	return issuedClientID(owner, memoID(owner, req.Name)), key, checkKeyOwner(c, owner)
 }
 
 // memoID returns the client ID under which a user's memo is recorded. All releases must compute the same ID.

@@ -73,7 +73,8 @@ func (s *kvService) proposeSettle(
 	if req.ClientId == 0 {
 		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "client_id must not be 0")
 	}
-	if err := checkAttempt(req.ClientId, req.Seq, req.FirstRev); err != nil {
+	a := attemptOf(&kvdpb.Attempt{ClientId: req.ClientId, Seq: req.Seq, FirstRev: req.FirstRev, KeyOwner: req.KeyOwner})
+	if err := a.check(c, req.Seq); err != nil {
 		return nil, nil, err
 	}
 	if req.Peek {
@@ -94,7 +95,7 @@ func (s *kvService) proposeSettle(
 		return nil, nil, err
 	}
 	if !req.Peek {
-		if err := s.admitRecord(ctx, r, req.ClientId, req.Seq); err != nil {
+		if err := s.admitRecord(ctx, r, a.clientID, req.Seq); err != nil {
 			return r, nil, err
 		}
 	}
@@ -104,7 +105,7 @@ func (s *kvService) proposeSettle(
 	// The command needs no attempt of its own, because settling is idempotent.
 	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{
 		Op: &logpb.Command_Settle{Settle: &logpb.Settle{
-			ClientId: req.ClientId,
+			ClientId: a.clientID,
 			Seq:      req.Seq,
 			FirstRev: req.FirstRev,
 			Slot:     uint32(slot.Of(req.Key)),

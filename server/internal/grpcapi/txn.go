@@ -46,7 +46,7 @@ func (s *kvService) Txn(ctx context.Context, req *kvdpb.TxnRequest) (*kvdpb.TxnR
 // executeTxnRequest executes a transaction, and returns the replica to which it was routed.
 func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest) (*shard.Replica, *kvdpb.TxnResponse, error) {
 	a := attemptOf(req.Attempt)
-	if err := checkAttempt(a.clientID, req.Attempt.GetSeq(), a.revisionAtFirstTry); err != nil {
+	if err := a.check(s.caller(ctx), req.Attempt.GetSeq()); err != nil {
 		return nil, nil, err
 	}
 

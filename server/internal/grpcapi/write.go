@@ -14,20 +14,6 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// attempt holds the deduplication fields of a message, which make a retried write execute only once.
-type attempt struct {
-	clientID uint64
-	// ackedSeq is the sequence number up to which the client will not retry writes.
-	ackedSeq uint64
-	// revisionAtFirstTry is the latest revision that the client knew when it first sent the message.
-	revisionAtFirstTry uint64
-}
-
-// newGroup returns a log group for the attempt, without commands.
-func (a attempt) newGroup() *logpb.Group {
-	return &logpb.Group{ClientId: a.clientID, Acked: min(a.ackedSeq, fsm.MemoSeq-1), FirstRev: a.revisionAtFirstTry}
-}
-
 // commandSlab allocates the log commands of one message together.
 type commandSlab struct {
 	commands []logpb.Command

@@ -1,12 +1,8 @@
 package sim
 
 import (
-	"context"
-	"crypto/tls"
 	"encoding/json"
 	"fmt"
-	"io"
-	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -18,86 +14,13 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// keyedHost sends the requests. The address exists only in the simulated network.
-const keyedHost = "192.0.2.200"
-
-// keyedRequest is an HTTP request with an idempotency key.
-type keyedRequest struct {
-	key, token, ifMatch string
-	line                string // METHOD PATH [BODY]
-	certificate         *tls.Certificate
-}
-
-type keyedResponse struct {
-	status     int
-	etag, body string
-}
-
-func (r keyedRequest) send(ctx context.Context, c *Cluster, node string) (keyedResponse, error) {
-	method, rest, _ := strings.Cut(r.line, " ")
-	path, body, _ := strings.Cut(rest, " ")
-	host := c.Net.Host(keyedHost)
-	transport := &http.Transport{
-		DialContext:       func(_ context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) },
-		TLSClientConfig:   c.ClientTLS(),
-		DisableKeepAlives: true,
-	}
-	defer transport.CloseIdleConnections()
-	if r.certificate != nil {
-		transport.TLSClientConfig.Certificates = []tls.Certificate{*r.certificate}
-	}
-	scheme := "http://"
-	if transport.TLSClientConfig != nil {
-		scheme = "https://"
-	}
-
-	req, err := http.NewRequestWithContext(ctx, method, scheme+net.JoinHostPort(node, HTTPPort)+"/v1/"+path, strings.NewReader(body))
-	if err != nil {
-		return keyedResponse{}, err
-	}
-	for name, value := range map[string]string{"Idempotency-Key": r.key, "Authorization": r.token, "If-Match": r.ifMatch} {
-		if value != "" {
-			req.Header.Set(name, value)
-		}
-	}
-
-	resp, err := transport.RoundTrip(req)
-	if err != nil {
-		return keyedResponse{}, err
-	}
-	defer resp.Body.Close()
-	data, err := io.ReadAll(resp.Body)
-	return keyedResponse{resp.StatusCode, resp.Header.Get("ETag"), string(data)}, err
-}
-
-func (r keyedRequest) want(t *testing.T, c *Cluster, node string, status int) keyedResponse {
-	t.Helper()
-	resp, err := r.send(timeoutContext(t, time.Minute), c, node)
-	noError(t, err)
-	if resp.status != status {
-		t.Fatalf("%s on %s: got %v, want status %d", r.line, node, resp, status)
-	}
-	return resp
-}
-
-func (r keyedRequest) wantNumber(t *testing.T, c *Cluster, number string) {
-	t.Helper()
-	if got := r.want(t, c, "n1", http.StatusOK).field("number"); got != number {
-		t.Errorf("%s with key %s: got %s, want %s", r.line, r.key, got, number)
-	}
-}
-
-// field returns a top-level field of the body, or "".
-func (r keyedResponse) field(name string) string {
-	var fields map[string]json.RawMessage
-	_ = json.Unmarshal([]byte(r.body), &fields)
-	return strings.Trim(string(fields[name]), `"`)
-}
-
 // TestIdempotentWrites: a retry of any write returns the first response and changes nothing, on any node, even after later
 // writes, a crash, and a move of all slots.
-func TestIdempotentWrites(t *testing.T) {
+func TestIdempotentWrites(t *testing.T) { withEachKindOfKey(t, testIdempotentWrites) }
+
+func testIdempotentWrites(t *testing.T, useKeys func(*Cluster)) {
 	withSettledCluster(t, Config{Nodes: 3, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		useKeys(c)
 		first := map[keyedRequest]keyedResponse{}
 		retry := func(req keyedRequest, node string) {
 			t.Helper()
@@ -160,6 +83,9 @@ func TestIdempotentWrites(t *testing.T) {
 		write(200, "POST queues/q/dead/"+kill()+"/retry")
 		write(200, "DELETE queues/q/dead/"+kill())
 		write(200, `POST txn {"then":[{"ack":{"queue":"q","id":"`+pop()+`"}},{"push":{"queue":"other","text":"next"}}]}`)
+		write(200, "POST queues/purged 1")
+		write(200, "POST queues/purged/purge")
+		write(200, "POST queues/purged 2")
 
 		state := func() string {
 			page, err := cl.RangePage(t.Context())

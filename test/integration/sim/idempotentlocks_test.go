@@ -33,8 +33,11 @@ func holdLock(t *testing.T, c *Cluster, cl *client.Client) heldLock {
 
 func withHeldLock(t *testing.T, name string, test func(t *testing.T, l heldLock)) {
 	t.Run(name, func(t *testing.T) {
-		withSettledCluster(t, Config{Nodes: 3, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
-			test(t, holdLock(t, c, cl))
+		withEachKindOfKey(t, func(t *testing.T, useKeys func(*Cluster)) {
+			withSettledCluster(t, Config{Nodes: 3, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+				useKeys(c)
+				test(t, holdLock(t, c, cl))
+			})
 		})
 	})
 }
@@ -238,26 +241,28 @@ func TestLockWaitWithRevokedCertificate(t *testing.T) {
 	})
 }
 
+// splitQuorums returns two nodes whose loss takes the quorum of one shard, but not of another, and a node that remains.
+func splitQuorums(t *testing.T, c *Cluster, m *client.Map) (victims []string, healthy uint32, survivor string) {
+	for _, lost := range m.Shards {
+		for _, kept := range m.Shards {
+			pair := lost.Replicas[:2]
+			hasBoth := slices.Contains(kept.Replicas, pair[0]) && slices.Contains(kept.Replicas, pair[1])
+			if lost.ID != 0 && kept.ID != 0 && !hasBoth {
+				victims = pair
+				healthy = kept.ID
+			}
+		}
+	}
+	if victims == nil {
+		t.Fatal("all shards are on the same nodes")
+	}
+	return victims, healthy, slices.DeleteFunc(c.Names(), func(name string) bool { return slices.Contains(victims, name) })[0]
+}
+
 // TestKeyedRenewalNeedsOneShard: leases and messages can be renewed with any key while another shard has no quorum.
 func TestKeyedRenewalNeedsOneShard(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 6, Shards: 4}, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
-		// Find two nodes whose loss takes the quorum of one shard, but not of another.
-		var victims []string
-		var healthy uint32
-		for _, lost := range m.Shards {
-			for _, kept := range m.Shards {
-				pair := lost.Replicas[:2]
-				hasBoth := slices.Contains(kept.Replicas, pair[0]) && slices.Contains(kept.Replicas, pair[1])
-				if lost.ID != 0 && kept.ID != 0 && !hasBoth {
-					victims = pair
-					healthy = kept.ID
-				}
-			}
-		}
-		if victims == nil {
-			t.Fatal("all shards are on the same nodes")
-		}
-		node := slices.DeleteFunc(c.Names(), func(name string) bool { return slices.Contains(victims, name) })[0]
+		victims, healthy, node := splitQuorums(t, c, m)
 		send := func(line string) keyedResponse { return keyedRequest{line: line}.want(t, c, node, http.StatusOK) }
 
 		name := check.KeyPerShard(m, "job")[healthy]

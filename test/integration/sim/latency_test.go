@@ -32,8 +32,10 @@ func TestLatencyTable(t *testing.T) {
 	cells := readLatencyTable(t)
 	operations := map[string]latencyOperations{
 		"Go":        goLatencyOperations(),
-		"HTTP":      httpLatencyOperations(false /* keyed */),
-		"keyed":     httpLatencyOperations(true /* keyed */),
+		"HTTP":      httpLatencyOperations(noKeys),
+		"keyed":     httpLatencyOperations(warmKeys),
+		"cold":      httpLatencyOperations(coldKeys),
+		"own key":   httpLatencyOperations(arbitraryKeys),
 		"etcd":      etcdLatencyOperations(),
 		"Consul":    consulLatencyOperations(),
 		"ZooKeeper": zooKeeperLatencyOperations(),

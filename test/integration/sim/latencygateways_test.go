@@ -22,25 +22,37 @@ import (
 type latencyResponse struct {
 	ID          string
 	Token       json.Number
+	Key         string
 	consulIndex string
 }
 
 // latencySender sends a request that must succeed, such as "PUT keys/a BODY".
 type latencySender func(line string) latencyResponse
 
-// connectHTTP returns a sender that keeps its connection open. If keyed is set, each request has a new idempotency key.
-func (l *latencyLab) connectHTTP(port string, keyed bool) latencySender {
+// latencyKeys is the kind of idempotency key that each request has.
+type latencyKeys int
+
+const (
+	noKeys        latencyKeys = iota
+	warmKeys                  // offered by the previous response
+	coldKeys                  // requested first
+	arbitraryKeys             // chosen by the caller
+)
+
+// connectHTTP returns a sender that keeps its connection open.
+func (l *latencyLab) connectHTTP(port string, keys latencyKeys) latencySender {
 	httpClient := l.cluster.HTTPClient("app")
 	httpClient.Transport.(*http.Transport).DisableKeepAlives = false
 	l.onCleanup(httpClient.CloseIdleConnections)
 
-	return func(line string) latencyResponse {
+	offered := ""
+	send := func(line, key string) latencyResponse {
 		method, rest, _ := strings.Cut(line, " ")
 		path, body, _ := strings.Cut(rest, " ")
 		req, err := http.NewRequestWithContext(l.t.Context(), method, "http://"+net.JoinHostPort(l.gateway, port)+"/v1/"+path, strings.NewReader(body))
 		l.check(err)
-		if keyed {
-			req.Header.Set("Idempotency-Key", l.newKey())
+		if key != "" {
+			req.Header.Set("Idempotency-Key", key)
 		}
 
 		resp, err := httpClient.Do(req)
@@ -52,17 +64,30 @@ func (l *latencyLab) connectHTTP(port string, keyed bool) latencySender {
 			l.t.Fatalf("%s: got %s %s, want success", line, resp.Status, data)
 		}
 
+		offered = resp.Header.Get("Next-Idempotency-Key")
 		out := latencyResponse{consulIndex: resp.Header.Get("X-Consul-Index")}
 		if bytes.HasPrefix(data, []byte("{")) {
 			l.check(json.Unmarshal(data, &out))
 		}
 		return out
 	}
+
+	return func(line string) latencyResponse {
+		switch {
+		case keys == noKeys:
+			return send(line, "")
+		case keys == arbitraryKeys:
+			return send(line, l.newKey())
+		case keys == warmKeys && offered != "":
+			return send(line, offered)
+		}
+		return send(line, send("POST idempotency-keys", "").Key)
+	}
 }
 
-func httpLatencyOperations(keyed bool) latencyOperations {
+func httpLatencyOperations(keys latencyKeys) latencyOperations {
 	locker := func(l *latencyLab, name string) latencyLocker {
-		send := l.connectHTTP(HTTPPort, keyed)
+		send := l.connectHTTP(HTTPPort, keys)
 		return func() func() {
 			token := send("POST locks/" + name + "?ttl=1h&wait=1m").Token
 			return func() { send("DELETE locks/" + name + "?token=" + token.String()) }
@@ -70,7 +95,7 @@ func httpLatencyOperations(keyed bool) latencyOperations {
 	}
 	onExistingKey := func(linePrefix string) func(*latencyLab, string) latencyProbe {
 		return func(l *latencyLab, key string) latencyProbe {
-			send := l.connectHTTP(HTTPPort, keyed)
+			send := l.connectHTTP(HTTPPort, keys)
 			send("PUT keys/" + key + " value")
 			return l.probe(func() { send(linePrefix + key) })
 		}
@@ -81,12 +106,12 @@ func httpLatencyOperations(keyed bool) latencyOperations {
 		"acquire a free lock":                 func(l *latencyLab, key string) latencyProbe { return l.probeLock(locker(l, key)) },
 		"unlock, until a waiter has the lock": func(l *latencyLab, key string) latencyProbe { return l.probeHandoff(locker(l, key), locker(l, key)) },
 	}
-	if !keyed {
+	if keys == noKeys {
 		ops["get"] = onExistingKey("GET keys/")
 		ops["list all shards"] = onExistingKey("GET keys?prefix=")
 	}
 	ops.addQueue(func(l *latencyLab, name string) latencyQueue {
-		send := l.connectHTTP(HTTPPort, keyed)
+		send := l.connectHTTP(HTTPPort, keys)
 		return latencyQueue{
 			push: func() { send("POST queues/" + name + " job") },
 			pop:  func() string { return send("POST queues/" + name + "/pop?wait=1m").ID },
@@ -98,7 +123,7 @@ func httpLatencyOperations(keyed bool) latencyOperations {
 
 func consulLatencyOperations() latencyOperations {
 	const createSession = `PUT session/create {"TTL":"2h"}`
-	connect := func(l *latencyLab) latencySender { return l.connectHTTP(ConsulPort, false /* keyed */) }
+	connect := func(l *latencyLab) latencySender { return l.connectHTTP(ConsulPort, noKeys) }
 	return latencyOperations{
 		"get": func(l *latencyLab, key string) latencyProbe {
 			send := connect(l)

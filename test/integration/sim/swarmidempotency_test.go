@@ -16,12 +16,18 @@ import (
 )
 
 const (
-	idempotencyKeys  = "idempotency-keys"
-	pathReplayedHTTP = "replayed HTTP response"
-	keyedTTL         = 30 * time.Second
+	idempotencyKeys    = "idempotency-keys"
+	pathReplayedHTTP   = "replayed HTTP response"
+	pathReplayedIssued = "replayed response to an issued key"
+	keyedTTL           = 30 * time.Second
 )
 
-var _ = registerFeatures(feature{name: idempotencyKeys, percent: 25, paths: []string{pathReplayedHTTP}, start: startIdempotencyKeys})
+var _ = registerFeatures(feature{
+	name:    idempotencyKeys,
+	percent: 25,
+	paths:   []string{pathReplayedHTTP, pathReplayedIssued},
+	start:   startIdempotencyKeys,
+})
 
 var compactingFeatures = []string{"short-history", "compaction", "lost-responses"}
 
@@ -31,12 +37,22 @@ type retryingClient struct {
 	rng              *rand.Rand
 	workload         string
 	number, requests int
+	book             *keyBook // nil if it chooses its own keys
+}
+
+// newRetryingClient returns a client that uses issued keys if its number is odd.
+func (s *swarm) newRetryingClient(workload string, number int) *retryingClient {
+	c := &retryingClient{swarm: s, rng: s.random(workload, number), workload: workload, number: number}
+	if number%2 == 1 {
+		c.book = newKeyBook(true /* isClient */)
+	}
+	return c
 }
 
 func startIdempotencyKeys(s *swarm) {
 	s.cluster.ClientHost(keyedHost)
 	for number := range clientsPerWorkload {
-		c := &retryingClient{swarm: s, rng: s.random(idempotencyKeys, number), workload: idempotencyKeys, number: number}
+		c := s.newRetryingClient(idempotencyKeys, number)
 		s.clients.run(func(ctx context.Context) {
 			// A request that outlives its key has an unknown effect, so the client starts over with other names.
 			for generation := 0; ctx.Err() == nil; generation++ {
@@ -85,7 +101,7 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 
 func (c *retryingClient) newRequest(line string) keyedRequest {
 	c.requests++
-	return keyedRequest{key: fmt.Sprint(c.workload, "/", c.number, "/", c.requests), token: c.swarm.cluster.Token, line: line}
+	return keyedRequest{key: fmt.Sprint(c.workload, "/", c.number, "/", c.requests), token: c.swarm.cluster.Token, line: line, book: c.book}
 }
 
 // send is write for a request whose attempts each append one of the suffixes, if there are any.
@@ -128,6 +144,9 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			if strings.Contains(resp.body, "answer_lost") && slices.ContainsFunc(compactingFeatures, s.has) {
 				return resp, false
 			}
+			if strings.Contains(resp.body, "request_expired") && req.isAcknowledged() {
+				return resp, false
+			}
 			if strings.Contains(resp.body, "request expired") && s.has("short-dedupe") { // some replays are that late
 				isProvoked = true
 			}
@@ -143,6 +162,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case resp.isWithdrawn() && first.isWithdrawn():
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
+			case req.book != nil:
+				s.reached(pathReplayedIssued)
 			default:
 				s.reached(pathReplayedHTTP)
 			}

@@ -40,7 +40,7 @@ var _ = registerFeatures(
 func startKeyedLocks(s *swarm) {
 	s.cluster.ClientHost(keyedHost)
 	for number := range clientsPerWorkload {
-		c := &retryingClient{swarm: s, rng: s.random(keyedLocks, number), workload: keyedLocks, number: number}
+		c := s.newRetryingClient(keyedLocks, number)
 		s.clients.run(func(ctx context.Context) {
 			// A fault can leave a ticket until its lease expires, so each round has a lock of its own.
 			for round := 0; ctx.Err() == nil; round++ {

@@ -29,7 +29,7 @@ var _ = registerFeatures(feature{
 func startHTTPRecipes(s *swarm) {
 	s.cluster.ClientHost(keyedHost)
 	for number := range clientsPerWorkload {
-		c := &retryingClient{swarm: s, rng: s.random(httpRecipes, number), workload: httpRecipes, number: number}
+		c := s.newRetryingClient(httpRecipes, number)
 		s.clients.run(func(ctx context.Context) {
 			for round := 0; ctx.Err() == nil; round++ {
 				oneOf(c.rng, c.commitWithLatch, c.ensureTTL, c.observeHolder)(ctx, fmt.Sprintf("%s/%d-%d", httpRecipes, number, round))

@@ -1,0 +1,36 @@
+package server
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/secure/grpctls"
+)
+
+// UserID returns the ID of the user who has these credentials, or 0 if there is none or authentication is disabled. ok is false if
+// the credentials are rejected.
+//
+// Experimental: intended for the gateways only.
+func (n *Node) UserID(ctx context.Context, token, addr string, certificate grpctls.Info) (id uint64, ok bool) {
+	if n.Rights() == kvdpb.AccessState_RIGHTS_OFF {
+		return 0, true
+	}
+	login := n.auth.GatewayLogin(token, addr, certificate)
+	if _, err := login.Verify(ctx); err != nil {
+		return 0, false
+	}
+	if user := login.Caller().User(); user != nil {
+		id = user.ID
+	}
+	return id, true
+}
+
+// Present returns the revision for the current time.
+//
+// Experimental: intended for the gateways only.
+func (n *Node) Present() uint64 { return n.shardNode.Clock().Now() }
+
+// ObserveRevision advances the node's clock to a revision from a client, or fails if that is too far in the future.
+//
+// Experimental: intended for the gateways only.
+func (n *Node) ObserveRevision(rev uint64) error { return n.shardNode.Clock().Observe(rev) }

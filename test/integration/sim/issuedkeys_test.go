@@ -1,0 +1,322 @@
+package sim
+
+import (
+	"fmt"
+	"math"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/test/harness/check"
+)
+
+const incrementLine = "POST keys/n?add=1"
+
+func issueKey(t *testing.T, c *Cluster, token string) string {
+	t.Helper()
+	return keyedRequest{token: token, line: "POST idempotency-keys"}.want(t, c, "n1", http.StatusOK).field("key")
+}
+
+// wantNextKey sends a request, and returns the key that its response offers.
+func (r keyedRequest) wantNextKey(t *testing.T, c *Cluster, node string, status int) string {
+	t.Helper()
+	resp, next, err := r.exchange(timeoutContext(t, time.Minute), c, node)
+	if err != nil || resp.status != status || next == "" {
+		t.Fatalf("%s: got %v, the next key %q and error %v, want status %d and a key", r.line, resp, next, err, status)
+	}
+	return next
+}
+
+func (r keyedRequest) wantReason(t *testing.T, c *Cluster, status int, reason string) {
+	t.Helper()
+	if resp := r.want(t, c, "n1", status); !strings.Contains(resp.body, `"`+reason+`"`) {
+		t.Errorf("%s: got %v, want the reason %s", r.line, resp, reason)
+	}
+}
+
+func wantCounter(t *testing.T, cl *client.Client, want string) {
+	t.Helper()
+	if kv, err := cl.Get(t.Context(), "n"); err != nil || string(kv.Value) != want {
+		t.Errorf("got the counter %q and error %v, want %s", kv.Value, err, want)
+	}
+}
+
+// TestIssuedKeysLeaveNoRecords: each final response offers a key, whose use takes one command and drops the previous record.
+func TestIssuedKeysLeaveNoRecords(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		holdLock(t, c, cl)
+		put(t, cl, "text", "no number")
+		commands := func() float64 { return c.Metric("n1", "kvd_fsm_commands_total", "1") }
+		before, key := commands(), issueKey(t, c, "")
+		first := keyedRequest{key: key, line: incrementLine}
+		writes := 0
+		for range 10 {
+			for line, status := range map[string]int{incrementLine: 200, "POST keys/text?add=1": 409, "POST locks/job?ttl=1m": 409} {
+				if writes == 0 {
+					first.line = line
+				}
+				key = keyedRequest{key: key, line: line}.wantNextKey(t, c, "n1", status)
+				writes++
+			}
+		}
+
+		if got := commands() - before; got > 1.2*float64(writes) {
+			t.Errorf("got %v log commands for %d writes, want about one each", got, writes)
+		}
+		if got := c.Metric("n1", "kvd_fsm_dedupe_records", "1"); got > 5 {
+			t.Errorf("got %v records, want at most 5", got)
+		}
+		first.wantReason(t, c, http.StatusConflict, "request_expired")
+		wantCounter(t, cl, "10")
+	})
+}
+
+// TestFaultyUseOfIssuedKeys: no key yields a false success or a second write.
+func TestFaultyUseOfIssuedKeys(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		// Each request that reuses a key has an outcome of its own.
+		key := issueKey(t, c, "")
+		for range 2 {
+			keyedRequest{key: key, line: incrementLine}.wantNumber(t, c, "1")
+			keyedRequest{key: key, line: "POST keys/n?add=10"}.wantNumber(t, c, "11")
+		}
+
+		// So has each of the keys that the responses to one request offer.
+		req := keyedRequest{key: issueKey(t, c, ""), line: incrementLine}
+		offers := []string{req.wantNextKey(t, c, "n1", http.StatusOK), req.wantNextKey(t, c, "n1", http.StatusOK)}
+		keyedRequest{key: offers[0], line: incrementLine}.wantNumber(t, c, "13")
+		keyedRequest{key: offers[1], line: incrementLine}.wantNumber(t, c, "14")
+
+		forged := []string{client.IssuedKeyPrefix, key + "A", key[:len(key)-1], client.NewIssuedKey(0, math.MaxInt64).Encode(m.ClusterID)}
+		for i := len(client.IssuedKeyPrefix); i < len(key); i++ {
+			forged = append(forged, key[:i]+map[bool]string{true: "B", false: "A"}[key[i] == 'A']+key[i+1:])
+		}
+		for _, text := range forged {
+			keyedRequest{key: text, line: incrementLine}.wantReason(t, c, http.StatusUnprocessableEntity, "idempotency_key_invalid")
+		}
+
+		// An expired key is rejected, whether or not it was used.
+		unused := issueKey(t, c, "")
+		for range 12 {
+			put(t, cl, "{n}other", "")
+			time.Sleep(time.Minute)
+		}
+		keyedRequest{line: "POST queues/n job"}.want(t, c, "n1", http.StatusOK)
+		for _, expired := range []string{key, unused} {
+			for _, line := range []string{incrementLine, "POST queues/n/pop?wait=1s", "POST locks/n?ttl=1m"} {
+				keyedRequest{key: expired, line: line}.wantReason(t, c, http.StatusConflict, "request_expired")
+			}
+		}
+		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.wantNumber(t, c, "15")
+	})
+}
+
+// TestUnmarkedDuplicates: a proxy repeats requests without the header for retries.
+func TestUnmarkedDuplicates(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		sendTwice := func(line string) (keyedRequest, keyedResponse) {
+			req := keyedRequest{key: issueKey(t, c, ""), line: line}
+			first := req.want(t, c, "n1", http.StatusOK)
+			if second := req.want(t, c, "n2", http.StatusOK); second != first {
+				t.Errorf("%s: got %v, want %v again", line, second, first)
+			}
+			return req, first
+		}
+		sendTwice("POST queues/q first")
+		sendTwice("POST queues/q second")
+		sendTwice("POST queues/q/pop?wait=1s") // while another message waits
+		sendTwice("POST queues/q/pop?wait=1s") // and while none does
+		keyedRequest{line: "POST queues/q/pop"}.want(t, c, "n3", http.StatusNoContent)
+
+		acquire, grant := sendTwice("POST locks/l?ttl=1h&wait=1s")
+		sendTwice("DELETE locks/l?token=" + grant.field("token"))
+		if resp, _ := acquire.send(t.Context(), c, "n3"); resp.status == http.StatusOK {
+			t.Errorf("got the released grant %v, want an error", resp)
+		}
+	})
+}
+
+// TestIssuedKeyNeedsOneShard: with a cold key, even waits need only the shard of their lock or queue.
+func TestIssuedKeyNeedsOneShard(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 6, Shards: 4}, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+		victims, healthy, node := splitQuorums(t, c, m)
+		name := check.KeyPerShard(m, "job")[healthy]
+		keyedRequest{line: "POST locks/" + name + "?ttl=1h"}.want(t, c, node, http.StatusOK)
+		c.Crash(victims[0])
+		c.Crash(victims[1])
+		time.Sleep(10 * time.Second)
+
+		book := newKeyBook(false /* isClient */)
+		for i := range 10 {
+			for line, status := range map[string]int{
+				"PUT keys/" + name:                         http.StatusOK,
+				"POST queues/" + name + "/pop?wait=10ms":   http.StatusNoContent,
+				"POST locks/" + name + "?ttl=1h&wait=10ms": http.StatusConflict,
+			} {
+				keyedRequest{key: fmt.Sprint(i, line), line: line, book: book}.want(t, c, node, status)
+			}
+		}
+	})
+}
+
+// TestIssuedKeyOfAnotherUser: presenting a key neither reveals nor acknowledges its owner's results.
+func TestIssuedKeyOfAnotherUser(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		ann, ben := addGatewayUser(t, admin, "ann", "admin").Token, addGatewayUser(t, admin, "ben", "admin").Token
+		for _, token := range []string{"", "kvd_wrong"} {
+			keyedRequest{token: token, line: "POST idempotency-keys"}.want(t, c, "n1", http.StatusUnauthorized)
+			keyedRequest{token: token, key: issueKey(t, c, ann), line: incrementLine}.want(t, c, "n1", http.StatusUnauthorized)
+		}
+
+		own := keyedRequest{token: ann, key: issueKey(t, c, ann), line: incrementLine}
+		next := own.wantNextKey(t, c, "n1", http.StatusOK)
+		for _, key := range []string{own.key, next} {
+			keyedRequest{token: ben, key: key, line: incrementLine}.wantReason(t, c, http.StatusUnprocessableEntity, "idempotency_key_invalid")
+		}
+
+		// With another owner, the key has other records.
+		stolen, _ := client.ParseIssuedKey(next, m.ClusterID)
+		edited := stolen
+		edited.Owner = 0
+		keyedRequest{token: ben, key: edited.Encode(m.ClusterID), line: incrementLine}.wantNumber(t, c, "2")
+
+		// The leader checks the owner too.
+		direct := c.Connect("ben", client.Config{Token: ben})
+		req, err := direct.ResumeIssuedKey(t.Context(), client.IssuedRun{Key: stolen})
+		noError(t, err)
+		if _, err := direct.Increment(req.Bind(t.Context()), "n", 1); !strings.Contains(fmt.Sprint(err), "not issued to") {
+			t.Errorf("a write over gRPC: got %v, want a denial", err)
+		}
+		if _, err := req.Decide(t.Context(), [2]uint64{1}); !strings.Contains(fmt.Sprint(err), "not issued to") {
+			t.Errorf("a memo over gRPC: got %v, want a denial", err)
+		}
+		own.wantNumber(t, c, "1")
+		wantCounter(t, admin, "2")
+	})
+}
+
+// TestIssuedKeyWhileAuthenticationChanges: a retry finds its record in any mode.
+func TestIssuedKeyWhileAuthenticationChanges(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		before := keyedRequest{key: issueKey(t, c, ""), line: incrementLine}
+		before.wantNumber(t, c, "1")
+		admin := c.EnableAccessControl(t.Context())
+		before.token = addGatewayUser(t, admin, "ann", "admin").Token
+		during := keyedRequest{token: before.token, key: before.wantNextKey(t, c, "n1", http.StatusOK), line: incrementLine}
+		during.wantNumber(t, c, "2")
+
+		for _, mode := range []client.AccessMode{client.AccessObserve, client.AccessOff} {
+			noError(t, errorOf(admin.Admin().SetAccessMode(t.Context(), mode)))
+			before.wantNumber(t, c, "1")
+			during.wantNumber(t, c, "2")
+		}
+	})
+}
+
+// TestIssuedKeyShares: a user cannot escape its share of records with issued keys, and a busy client needs next to none of it.
+func TestIssuedKeyShares(t *testing.T) {
+	const records = 192
+	for name, keyFor := range map[string]func(issue func() client.IssuedKey, previous client.IssuedKey) client.IssuedKey{
+		"new keys": func(issue func() client.IssuedKey, _ client.IssuedKey) client.IssuedKey { return issue() },
+		"made-up request numbers": func(issue func() client.IssuedKey, _ client.IssuedKey) client.IssuedKey {
+			key := issue()
+			key.Request = 7
+			return key
+		},
+		"one key for all": func(_ func() client.IssuedKey, previous client.IssuedKey) client.IssuedKey {
+			previous.Request = 7
+			return previous
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := Config{Nodes: 1, Shards: 1, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
+			cfg.Retention.DedupeRecords = records
+			withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+				admin := c.EnableAccessControl(t.Context())
+				flooder, app := addGatewayUser(t, admin, "flooder", "admin").Token, addGatewayUser(t, admin, "app", "admin").Token
+				first := keyedRequest{token: app, key: issueKey(t, c, app), line: incrementLine}
+				first.wantNumber(t, c, "1")
+
+				issue := func() client.IssuedKey {
+					key, _ := client.ParseIssuedKey(issueKey(t, c, flooder), m.ClusterID)
+					return key
+				}
+				throttled := false
+				for i, key := 0, issue(); i < records; i++ {
+					key = keyFor(issue, key)
+					req := keyedRequest{token: flooder, key: key.Encode(m.ClusterID), line: fmt.Sprint("PUT keys/a?timeout=50ms ", i)}
+					resp, _ := req.send(t.Context(), c, "n1")
+					throttled = throttled || strings.Contains(resp.body, "flooder has used its share")
+				}
+				if !throttled {
+					t.Error("the flooder was not throttled")
+				}
+
+				first.wantNumber(t, c, "1")
+				key := issueKey(t, c, app)
+				for range 2 * records {
+					key = keyedRequest{token: app, key: key, line: "PUT keys/b?timeout=1s"}.wantNextKey(t, c, "n1", http.StatusOK)
+				}
+			})
+		})
+	}
+}
+
+// TestIssuedKeyInSuccessor: a restored cluster and a promoted standby have the write but not its record, so they reject the retry.
+func TestIssuedKeyInSuccessor(t *testing.T) {
+	for name, succeed := range map[string]func(t *testing.T, from, to *client.Client){
+		"restore": func(t *testing.T, from, to *client.Client) {
+			store := archive.New(archive.FolderStore(t.TempDir()))
+			noError(t, errorOf(store.Restore(t.Context(), to, backUp(t, from, store), archive.RestoreOptions{})))
+		},
+		"promotion": func(t *testing.T, from, to *client.Client) {
+			m := startMirror(t, from, to, mirror.Options{})
+			defer m.stop()
+			m.awaitCopied(put(t, from, "other", ""))
+			noError(t, errorOf(mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from})))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				east, west := startTwoClusters(t, 2)
+				defer west.Close()
+				defer east.Close()
+				req := keyedRequest{key: issueKey(t, east, ""), line: incrementLine}
+				req.wantNumber(t, east, "1")
+
+				admin := west.EnableAccessControl(timeoutContext(t, recoverTimeout))
+				succeed(t, east.EnableAccessControl(timeoutContext(t, recoverTimeout)), admin)
+				noError(t, errorOf(admin.Admin().SetAccessMode(t.Context(), client.AccessOff)))
+				req.wantReason(t, west, http.StatusUnprocessableEntity, "idempotency_key_invalid")
+				req.key = issueKey(t, west, "")
+				req.wantNumber(t, west, "2")
+			})
+		})
+	}
+}
+
+// TestIssuedKeysNeedLevel8: until the upgrade is finished, a retry could reach a node that takes the key for an arbitrary one.
+func TestIssuedKeysNeedLevel8(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.IssuedKeys - 1))}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		keyedRequest{line: "POST idempotency-keys"}.wantReason(t, c, http.StatusConflict, "refused")
+		madeUp := client.NewIssuedKey(0, put(t, cl, "other", "")).Encode(m.ClusterID)
+		keyedRequest{key: madeUp, line: incrementLine}.wantReason(t, c, http.StatusConflict, "refused")
+		arbitrary := keyedRequest{key: "k", line: incrementLine}
+		arbitrary.wantNumber(t, c, "1")
+
+		noError(t, errorOf(cl.Admin().FinishUpgrade(t.Context())))
+		arbitrary.wantNumber(t, c, "1")
+		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.wantNumber(t, c, "2")
+	})
+}

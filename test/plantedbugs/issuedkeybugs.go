@@ -1,0 +1,45 @@
+package main
+
+func issuedKeyTest(name string) testRun {
+	return testRun{pkg: "test/integration/sim", pattern: "^" + name + "$"}
+}
+
+// issuedKeyBugs are bugs in the idempotency keys that gateways issue.
+var issuedKeyBugs = []bug{
+	{"issued-key-acknowledges-nothing", "Each write with an issued key leaves a record.",
+		issuedKeyTest("TestIssuedKeysLeaveNoRecords"), []edit{{"client", `
+			- if key.Request > 0 {
+			+ if key.Request > 0 && !BUG {`}}},
+	{"reused-key-replays-other-request", "A request gets the outcome of another one with the same issued key.",
+		issuedKeyTest("TestFaultyUseOfIssuedKeys"), []edit{{"client", `
+			  key := run.Key
+			+ if BUG { run.Fingerprint = 0 }`}}},
+	{"key-works-in-successor", "A retry is applied again in a restored cluster.",
+		issuedKeyTest("TestIssuedKeyInSuccessor"), []edit{{"client", `
+			  func keyChecksum(fields []byte, clusterID string) []byte {
+			+ if BUG { clusterID = "" }`}}},
+	{"key-from-the-future", "A made-up key leaves a record that never expires.",
+		issuedKeyTest("TestFaultyUseOfIssuedKeys"), []edit{{"server", `
+			- func (n *Node) ObserveRevision(rev uint64) error { return n.shardNode.Clock().Observe(rev) }
+			+ func (n *Node) ObserveRevision(rev uint64) error { if BUG { return nil }; return n.shardNode.Clock().Observe(rev) }`}}},
+	{"leader-ignores-key-owner", "A gRPC client uses the issued key of another user.",
+		issuedKeyTest("TestIssuedKeyOfAnotherUser"), []edit{{"server/internal/grpcapi", `
+			- if c.User().ID != owner {
+			+ if c.User().ID != owner && !BUG {`}}},
+	{"records-shared-between-owners", "A user acknowledges the results of another by changing the owner in its key.",
+		issuedKeyTest("TestIssuedKeyOfAnotherUser"), []edit{{"server/internal/grpcapi", `
+			  func issuedClientID(owner, clientID uint64) uint64 {
+			+ if BUG { owner = 0 }`}}},
+	{"issued-keys-escape-share", "A user escapes its share of records by claiming to acknowledge earlier ones.",
+		issuedKeyTest("TestIssuedKeyShares"), []edit{{"shard/replica", `
+			  replacesRecord := previous != 0 && acked > previous
+			+ if BUG { replacesRecord = acked != 0 }`}}},
+	{"unmarked-duplicate-replays-grant", "A duplicate of a lock request reports a grant that was released.",
+		issuedKeyTest("TestUnmarkedDuplicates"), []edit{{"client", `
+			- shared.Replayed = true
+			+ shared.Replayed = !BUG`}}},
+	{"wait-needs-second-shard", "An empty pop with an issued key stores its result on another shard.",
+		issuedKeyTest("TestIssuedKeyNeedsOneShard"), []edit{{"client", `
+			  key := run.Key
+			+ if BUG { run.Resource = "" }`}}},
+}
