@@ -1,0 +1,226 @@
+//go:build languages
+
+package languages
+
+import (
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
+)
+
+// release13 is the last release whose nodes issue no idempotency keys.
+const release13 = "21432770"
+
+// A writer repeats a round of writes until the key "stop" exists, counts the rounds in the key with its name, and prints their number.
+// A write that is applied twice makes the counts differ, or leaves a message or a lock behind.
+var writerCommands = map[string][]string{
+	"python": {debianPython, "-c", `
+import sys, kvd
+db, rounds = kvd.Client(sys.argv[1:]), 0
+while not db.get("stop"):
+    lock = db.lock("python", 600, 30)
+    db.push("orders", "")
+    db.ack("orders", db.pop("orders", 30, visibility=600))
+    db.increment("python")
+    db.unlock(lock)
+    rounds += 1
+print(rounds)`},
+
+	"asyncio": {debianPython, "-c", `
+import asyncio, sys, kvd
+db = kvd.AsyncClient(sys.argv[1:])
+async def write():
+    rounds = 0
+    while not await db.get("stop"):
+        lock = await db.lock("asyncio", 600, 60)
+        await db.increment("asyncio")
+        await db.unlock(lock)
+        await db.push("orders", "")
+        await db.ack("orders", await db.pop("orders", 30, visibility=600))
+        rounds += 1
+    return rounds
+async def main():
+    async with db:
+        print(sum(await asyncio.gather(write(), write(), write())))
+asyncio.run(main())`},
+
+	"typescript": {"node", "--input-type=module", "-e", `
+import { Client } from "./kvd.mjs";
+const db = new Client(process.argv.slice(1));
+let rounds = 0;
+for (; !(await db.get("stop")); rounds++) {
+  const lock = await db.lock("typescript", 600, 30);
+  await db.push("orders", "");
+  await db.ack("orders", await db.pop("orders", { wait: 30, visibility: 600 }));
+  await db.increment("typescript");
+  await db.unlock(lock);
+}
+console.log(rounds);`},
+}
+
+// writer is a running program of writerCommands, which loses the first successful response to each write.
+type writer struct {
+	name           string
+	program        *exec.Cmd
+	proxies        *lossyProxies
+	stdout, stderr strings.Builder
+}
+
+type writers struct {
+	t      *testing.T
+	client *client.Client
+	all    []*writer
+}
+
+// startWriters starts all writers with the clients that read returns, given their path in the checkout.
+func startWriters(t *testing.T, c *cluster.Cluster, read func(path string) string) *writers {
+	dir := t.TempDir()
+	writeFile(t, filepath.Join(dir, "kvd.py"), []byte(read("examples/python/kvd.py")))
+	writeFile(t, filepath.Join(dir, "kvd.mjs"), []byte(read("examples/typescript/lib/kvd.js")))
+
+	ws := &writers{t: t, client: c.Client()}
+	for name, command := range writerCommands {
+		w := &writer{
+			name:    name,
+			program: exec.CommandContext(t.Context(), command[0], command[1:]...),
+			proxies: &lossyProxies{cluster: c, dropped: map[string]bool{}},
+		}
+		for node := range 3 {
+			w.program.Args = append(w.program.Args, w.proxies.start(t, node))
+		}
+		w.program.Dir = dir
+		w.program.Stdout = &w.stdout
+		w.program.Stderr = &w.stderr
+		if err := w.program.Start(); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() {
+			_ = w.program.Wait()
+			if t.Failed() {
+				t.Logf("stderr of %s:\n%s", name, &w.stderr)
+			}
+		})
+		ws.all = append(ws.all, w)
+	}
+	return ws
+}
+
+func startCurrentWriters(t *testing.T, c *cluster.Cluster) *writers {
+	return startWriters(t, c, func(path string) string { return readCheckoutFile(t, path) })
+}
+
+// keys returns how many of its successful writes have had an issued key, and how many another one.
+func (w *writer) keys() (issued, other int) {
+	w.proxies.mu.Lock()
+	defer w.proxies.mu.Unlock()
+	for key := range w.proxies.dropped {
+		if strings.HasPrefix(key, client.IssuedKeyPrefix) {
+			issued++
+		} else if key != "" {
+			other++
+		}
+	}
+	return issued, other
+}
+
+// awaitWrites waits until each writer has made some more rounds with keys of one kind.
+func (ws *writers) awaitWrites(wantIssued bool) {
+	ws.t.Helper()
+	const writes = 15
+	var before [][2]int
+	for _, w := range ws.all {
+		issued, other := w.keys()
+		before = append(before, [2]int{issued, other})
+	}
+
+	poll.Eventually(ws.t, progressTimeout, 100*time.Millisecond, func() error {
+		for i, w := range ws.all {
+			issued, other := w.keys()
+			got := other - before[i][1]
+			if wantIssued {
+				got = issued - before[i][0]
+			}
+			if got < writes {
+				return fmt.Errorf("%s: got %d more writes (issued keys: %t), want %d", w.name, got, wantIssued, writes)
+			}
+		}
+		return nil
+	})
+}
+
+// finish stops the writers, and checks that each write was applied once.
+func (ws *writers) finish() {
+	t := ws.t
+	t.Helper()
+	if _, err := ws.client.Put(t.Context(), "stop", nil); err != nil {
+		t.Fatal(err)
+	}
+	for _, w := range ws.all {
+		if err := w.program.Wait(); err != nil {
+			t.Fatalf("%s: %v", w.name, err)
+		}
+		rounds, err := strconv.ParseInt(strings.TrimSpace(w.stdout.String()), 10, 64)
+		if err != nil {
+			t.Fatalf("%s: %v", w.name, err)
+		}
+		checkCounter(t, ws.client, w.name, rounds)
+	}
+	checkNothingLeft(t, ws.client)
+}
+
+// TestIssuedKeys: despite lost responses, the blocking, asyncio and TypeScript clients write exactly once, and use only issued keys.
+func TestIssuedKeys(t *testing.T) {
+	ws := startCurrentWriters(t, cluster.Start(t, cluster.Options{}))
+	for range 3 {
+		ws.awaitWrites(true)
+	}
+	ws.finish()
+	for _, w := range ws.all {
+		if _, other := w.keys(); other > 0 {
+			t.Errorf("%s: got %d keys that need a memo, want none", w.name, other)
+		}
+	}
+}
+
+// TestReleasedClients: the clients of 1.3 write exactly once to the current nodes.
+func TestReleasedClients(t *testing.T) {
+	c := cluster.Start(t, cluster.Options{})
+	ws := startWriters(t, c, func(path string) string { return run(t, ".", "git", "show", release13+":"+path) })
+	ws.awaitWrites(false)
+	ws.finish()
+}
+
+// TestClientsDuringUpgrade: the current clients write exactly once to nodes of 1.3 and during a rolling upgrade, and then switch to
+// issued keys.
+func TestClientsDuringUpgrade(t *testing.T) {
+	released := cluster.BuildAsReleased(t, release13)
+	c := cluster.New(t, cluster.Options{})
+	for node := range 3 {
+		c.Node(node).Program = released
+		c.StartNode(node)
+	}
+	c.WaitHealthy(cluster.WaitTimeout)
+	ws := startCurrentWriters(t, c)
+	ws.awaitWrites(false)
+
+	for node := range 3 {
+		c.Stop(node)
+		c.Node(node).Program = ""
+		c.StartNode(node)
+		c.WaitHealthy(cluster.WaitTimeout)
+		ws.awaitWrites(false)
+	}
+
+	kvctl := filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl")
+	run(t, t.TempDir(), kvctl, "--endpoints", strings.Join(c.Endpoints(), ","), "upgrade", "finish")
+	ws.awaitWrites(true)
+	ws.finish()
+}
