@@ -22,7 +22,7 @@ var waiterBugs = []bug{
 
 	// Lost waiters
 	{"lost-waiters-add-up", "The latches of lost clients expire one after the other.",
-		servedInTime("TestLostWaitersCostNothing/^host"), []edit{{"shard/latch", `
+		servedInTime("TestLostWaitersCostNothing/^host_with"), []edit{{"shard/latch", `
 			  dismissed := expired.suspects()
 			+ if BUG { dismissed = nil }`}}},
 	{"gateway-waits-for-lost-caller", "A gateway repeats the requests of callers that are lost.",
@@ -38,7 +38,7 @@ var waiterBugs = []bug{
 			  func (c *call) redirectWaiter(dismissed *client.DismissedError) error {
 			+ if BUG { dismissed.Since = 0 }`}}},
 	{"latch-grows-with-queue", "The latch of a lost client lasts the longer, the more clients have waited.",
-		servedInTime("TestLostWaitersCostNothing/^host_with_many_callers"), []edit{{"client", `
+		servedInTime("TestLostWaitersCostNothing/^hosts_with_many_callers"), []edit{{"client", `
 			- took = fnTook
 			+ if !BUG { took = fnTook }`}}},
 

@@ -50,6 +50,7 @@ func TestLostWaitersCostNothing(t *testing.T) {
 	for name, start := range map[string]callers{
 		"host":                        inGo(1, 32),
 		"host with many callers":      inGo(1, 320),
+		"hosts with many callers":     inGo(50, 6),
 		"many hosts":                  inGo(50, 1),
 		"gateway":                     overHTTP(32, true /* isReleased */, "n2"),
 		"gateway with many callers":   overHTTP(200, false /* isReleased */, "n2"),
