@@ -264,6 +264,13 @@ var externalNames = map[string]bool{
 
 	// The Python and TypeScript clients and their platforms.
 	"held.lost":      true,
+	"tx.list":        true,
+	"kvd.Revision":   true,
+	"onOutage":       true,
+	"asyncio.run":    true,
+	"os.fsdecode":    true,
+	"sys.exit":       true,
+	"console.error":  true,
 	"held.signal":    true,
 	"held.wait_lost": true,
 	"kvd.Error":      true,

@@ -250,7 +250,7 @@ func TestSlowBody(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	if resp.StatusCode != http.StatusBadRequest {
+	if resp.StatusCode != http.StatusServiceUnavailable {
 		t.Errorf("a request with half of its body got the response %s", resp.Status)
 	}
 }

@@ -248,6 +248,7 @@ GET /history/{key}
 GET /watch initial=true
 POST /txn
 POST /txn
+POST /idempotency-keys
 POST /latches expected
 POST /txn latch
 DELETE /latches/{id}
