@@ -58,8 +58,8 @@ var lockBugs = []bug{
 			  return c.recheckLogin()`}}},
 	{"http-renewal-claims-key", "A renewal with an idempotency key fails while an unrelated shard is unavailable.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedRenewalNeedsOneShard$"}, []edit{{"server/gateway/web", `
-			- if !c.isRenewal(route) {
-			+ if !c.isRenewal(route) || BUG {`}}},
+			- if !c.isRenewal(route) && route.path != issueKeyPath {
+			+ if (!c.isRenewal(route) || BUG) && route.path != issueKeyPath {`}}},
 	{"idempotency-keys-not-shared", "One user's idempotency keys make a shard reject those of all users.",
 		narrowSwarm("key-flood,no-faults", "a flood of another user"), []edit{{"server/internal/grpcapi", `
 			- if admit(c.User().ID) {
