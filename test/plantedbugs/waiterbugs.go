@@ -22,7 +22,7 @@ var waiterBugs = []bug{
 
 	// Lost waiters
 	{"lost-waiters-add-up", "The latches of lost clients expire one after the other.",
-		servedInTime("TestLostWaitersCostNothing/^host_with"), []edit{{"shard/latch", `
+		servedInTime("TestLostWaitersCostNothing/^host"), []edit{{"shard/latch", `
 			  dismissed := expired.suspects()
 			+ if BUG { dismissed = nil }`}}},
 	{"gateway-waits-for-lost-caller", "A gateway repeats the requests of callers that are lost.",
