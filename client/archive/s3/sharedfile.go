@@ -29,6 +29,10 @@ var (
 	defaultTypoRE = regexp.MustCompile(`^(defualt|defalut|deafult|defaut|defult|defalt|dafault|defaults)$`)
 	// identityRE matches the settings that select an identity.
 	identityRE = regexp.MustCompile(`(?i)access_key|role_arn|credential_process|sso_|login_session`)
+	// keyIDRE matches the setting that every set of keys has once.
+	keyIDRE = regexp.MustCompile(`(?i)^aws_access_key_id\s*[=:]`)
+	// halfHeaderRE matches a header without its opening bracket.
+	halfHeaderRE = regexp.MustCompile(`^[\w .-]+\]$`)
 )
 
 type sharedFiles struct{ config, credentials *sharedFile }
@@ -76,6 +80,7 @@ type section struct {
 	name        string
 	hasMark     bool // the header follows a byte order mark, so the SDK does not see it
 	hasIdentity bool
+	keyIDLines  []int // a second one probably belongs to another profile, and the SDK uses the last
 }
 
 // readSharedFile reads a file. Unless the variable names it, it may be absent, or in a home directory that is inaccessible, as
@@ -116,8 +121,10 @@ func (f *sharedFile) parse(text string) {
 		case header != nil:
 			f.sections = append(f.sections, section{name: strings.Join(strings.Fields(header[1]), " "), hasMark: hasMark})
 			current = &f.sections[len(f.sections)-1]
-		case line[0] == '[' && f.badHeader == 0:
+		case (line[0] == '[' || halfHeaderRE.MatchString(line)) && f.badHeader == 0:
 			f.badHeader = i + 1
+		case keyIDRE.MatchString(line):
+			current.keyIDLines = append(current.keyIDLines, i+1)
 		}
 
 		if current.line == 0 {
@@ -154,6 +161,9 @@ func (f *sharedFile) checkSyntax(profile string) error {
 		if s.hasMark && (isMerged || f.isSectionOf(s.name, profile)) {
 			return fmt.Errorf("line %d of %s begins with a byte order mark: save the file as UTF-8 without one", s.line, f.path)
 		}
+		if len(s.keyIDLines) > 1 && f.isSectionOf(s.name, profile) {
+			return f.secondKeyError(s)
+		}
 	}
 	return nil
 }
@@ -173,6 +183,9 @@ func (f *sharedFile) checkHeader(profile string) error {
 		if s.hasIdentity && isMisspelled {
 			return fmt.Errorf("line %d of %s has the wrong header: replace it with [%s]", s.line, f.path, want)
 		}
+		if len(s.keyIDLines) > 1 && profile == defaultProfile {
+			return f.secondKeyError(s)
+		}
 	}
 	isOnlyText := f.preamble.line != 0 && len(f.sections) == 0 && !f.isConfig
 	if profile == defaultProfile && (f.preamble.hasIdentity || isOnlyText) {
@@ -180,6 +193,11 @@ func (f *sharedFile) checkHeader(profile string) error {
 			f.preamble.line, f.path, want)
 	}
 	return nil
+}
+
+func (f *sharedFile) secondKeyError(s section) error {
+	return fmt.Errorf("line %d of %s has a second access key in one profile: add the missing header, or remove one of the keys",
+		s.keyIDLines[1], f.path)
 }
 
 // checkNotEmpty rejects an empty file, which a failed copy or a missing secret leaves behind.
