@@ -970,6 +970,7 @@ class _OutageLog:
         self._node_count = len(nodes.addresses)
         self._failures: dict[int, Error] = {}  # the latest of each node
         self._reported: set[str] = set()
+        self._was_unready = False
 
     def attempt_failed(self, node: int, error: Error) -> None:
         # One broken connection is no outage, even with a single node. Every node must have failed before this attempt.
@@ -977,6 +978,12 @@ class _OutageLog:
         self._failures[node] = error
         if is_outage:
             self.report("no node is available", *self._failures.values())
+
+    def none_ready(self, error: Error) -> None:
+        """A node without a quorum keeps a wait open, so no attempt fails. A single probe may have met an election."""
+        if self._was_unready:
+            self.report("no node is ready", error)
+        self._was_unready = True
 
     def report(self, problem: str, *errors: Error) -> None:
         # Ports, IDs and durations vary between the errors of one cause.
@@ -990,6 +997,7 @@ class _OutageLog:
             _log.info("%s: a node is available again", self._subject)
         self._failures.clear()
         self._reported.clear()
+        self._was_unready = False
 
 
 _LARGE_BODY = 1 << 16  # bytes; a smaller body takes less than REQUEST_TIMEOUT on a link of 128 kbit/s
@@ -1363,6 +1371,14 @@ class _Transport:
         left = min(self.deadline - time.monotonic(), _MAX_WAIT)
         return min(max(math.ceil(left), 1), self.call_timeout)
 
+    async def note_progress(self, node: int, is_stalled: bool) -> None:
+        """Tells the outage log how a watch is doing. Without a quorum, a node keeps reporting the same revision."""
+        if is_stalled:
+            with suppress(Error):
+                await self._probe(node, own_connection=False)
+        elif self.outage_log:
+            self.outage_log.node_reached()
+
     async def _probe(self, node: int, own_connection: bool) -> None:
         """Raises an error if a request should leave the node."""
         error = await self._readiness_error(node, own_connection)
@@ -1374,6 +1390,8 @@ class _Transport:
         is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
         if is_unreachable or await self._is_another_ready(node):
             raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+        if self.outage_log and not self.done:
+            self.outage_log.none_ready(error)
 
     async def _is_another_ready(self, node: int) -> bool:
         count = len(self.nodes.addresses)
@@ -2018,9 +2036,11 @@ class _WatchCalls(_Calls):
             try:
                 async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
-                    async for after, changes in revisions:
+                    async for revision, changes in revisions:
+                        await transport.note_progress(node, is_stalled=revision == after)
+                        after = revision
                         if changes or initial:
-                            yield Revision(after, changes, initial)
+                            yield Revision(revision, changes, initial)
                         initial = False
                         if transport.done:
                             return

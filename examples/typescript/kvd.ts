@@ -491,6 +491,8 @@ class OutageReporter {
   /** The failures since the last complete round over the nodes. */
   readonly #round: KvdError[] = [];
   readonly #reported = new Set<string>();
+  /** The consecutive probes that have found no node ready. */
+  #unreadyProbes = 0;
 
   constructor(nodeCount: number, onOutage: (error: KvdError) => void) {
     this.#nodeCount = nodeCount;
@@ -501,6 +503,18 @@ class OutageReporter {
   reset(): void {
     this.#round.length = 0;
     this.#reported.clear();
+    this.#unreadyProbes = 0;
+  }
+
+  recordReady(): void {
+    this.#unreadyProbes = 0;
+  }
+
+  /** A node without a quorum keeps a wait open, so no attempt fails. A single probe may have met an election. */
+  recordNoneReady(error: KvdError): void {
+    this.#unreadyProbes++;
+    if (this.#unreadyProbes !== 2) return;
+    this.#onOutage(new KvdError("unavailable", `no node is ready, still waiting: ${error.message}`));
   }
 
   /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */
@@ -619,6 +633,8 @@ type Attempt = {
   isUpload?: boolean;
   /** Is called after each probe that finds the node ready. */
   onReady?: () => void;
+  /** Is called after each probe that finds no node ready. If it throws, the attempt fails with that exception. */
+  onNoneReady?: (error: KvdError) => void;
   /** Is called with the status of a complete response, and with its Next-Idempotency-Key if it comes from kvd. */
   onResponse?: (status: number, nextKey?: string) => void;
 };
@@ -691,7 +707,12 @@ class Endpoint {
       const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
       const bePatient = () => {
         request.setTimeout(Math.ceil(silenceMs + patienceMs));
-        request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+        const closed = new AbortController();
+        request.once("close", () => closed.abort());
+        this.#monitor(attempt, silenceMs, abandon, closed.signal).catch((error) => {
+          reject(error);
+          request.destroy();
+        });
       };
       const onConnect = () => {
         isConnected = true;
@@ -726,27 +747,31 @@ class Endpoint {
     throw error;
   }
 
-  /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
-  #monitor(silenceMs: number, onFailure: (why: string) => void, onReady?: () => void): () => void {
-    const controller = new AbortController();
-    const { signal } = controller;
-    const probe = async () => {
-      await pause(PROBE_INTERVAL_MS, signal);
-      while (!signal.aborted) {
-        const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
-        if (why && !signal.aborted) return onFailure(why);
-        await pause(PROBE_INTERVAL_MS, signal);
-      }
-    };
-    void probe();
-    return () => controller.abort();
+  /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
+  async probe(attempt: Attempt, signal = new AbortController().signal): Promise<void> {
+    await this.#reasonToLeave(attempt, ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS, signal);
   }
 
-  async #reasonToLeave(timeoutMs: number, signal: AbortSignal, onReady?: () => void): Promise<string | undefined> {
+  /** Probes the node until the signal aborts, because a request cannot tell a hung node from a busy one. */
+  async #monitor(
+    attempt: Attempt,
+    silenceMs: number,
+    leave: (why: string) => void,
+    signal: AbortSignal,
+  ): Promise<void> {
+    await pause(PROBE_INTERVAL_MS, signal);
+    while (!signal.aborted) {
+      const why = await this.#reasonToLeave(attempt, silenceMs - PROBE_INTERVAL_MS, signal);
+      if (why && !signal.aborted) return leave(why);
+      await pause(PROBE_INTERVAL_MS, signal);
+    }
+  }
+
+  async #reasonToLeave(attempt: Attempt, timeoutMs: number, signal: AbortSignal): Promise<string | undefined> {
     const error = await this.#requireReady(timeoutMs, signal).catch((error: unknown) => error);
     // A proxy may deny the path, which says nothing against the node.
     if (!isRetryable(error)) {
-      onReady?.();
+      attempt.onReady?.();
       return undefined;
     }
     const why = `the node is not ready (${error.message})`;
@@ -754,7 +779,9 @@ class Endpoint {
 
     // One shard without a leader makes all nodes unready, although they still serve the other shards.
     const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
-    return anotherIsReady.then(() => why).catch(() => undefined);
+    if (await anotherIsReady.then(() => true).catch(() => false)) return why;
+    if (!signal.aborted) attempt.onNoneReady?.(error);
+    return undefined;
   }
 
   async #requireReady(timeoutMs: number, signal: AbortSignal): Promise<void> {
@@ -1025,7 +1052,11 @@ class Cluster {
           await write.requestKey(node, keyRequest, scope);
           continue;
         }
-        attempt.onReady = () => (wasReady = true);
+        attempt.onReady = () => {
+          wasReady = true;
+          scope.outage?.recordReady();
+        };
+        attempt.onNoneReady = (error) => scope.outage?.recordNoneReady(error);
         const result = await (write ? write.send<T>(node, attempt, scope) : node.send<T>(attempt, scope));
         scope.outage?.reset();
         return result;
@@ -1509,8 +1540,9 @@ function stoppable<T>(options: CallOptions, generate: (scope: Scope) => AsyncGen
 }
 
 async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
-  const attempt = { method: "GET", route: "/v1/watch", params };
   const outage = cluster.newOutageReporter();
+  const onNoneReady = (error: KvdError) => outage.recordNoneReady(error);
+  const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
   let node = cluster.current;
   for (let attempts = 1; !scope.isOver; attempts++) {
     let wasServed = false;
@@ -1528,6 +1560,10 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
         if (!id) continue;
 
         const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+        // Without a quorum, a node keeps reporting the same revision.
+        if (attempt.params.revision === group.revision + 1) await node.probe(attempt, scope.signal);
+        else outage.recordReady();
+
         attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
         wasServed = true;
         if (group.initial || group.changes.length > 0) yield group;

@@ -54,6 +54,7 @@ class _OutageLog:
         self._node_count = len(nodes.addresses)
         self._failures: dict[int, Error] = {}  # the latest of each node
         self._reported: set[str] = set()
+        self._was_unready = False
 
     def attempt_failed(self, node: int, error: Error) -> None:
         # One broken connection is no outage, even with a single node. Every node must have failed before this attempt.
@@ -61,6 +62,12 @@ class _OutageLog:
         self._failures[node] = error
         if is_outage:
             self.report("no node is available", *self._failures.values())
+
+    def none_ready(self, error: Error) -> None:
+        """A node without a quorum keeps a wait open, so no attempt fails. A single probe may have met an election."""
+        if self._was_unready:
+            self.report("no node is ready", error)
+        self._was_unready = True
 
     def report(self, problem: str, *errors: Error) -> None:
         # Ports, IDs and durations vary between the errors of one cause.
@@ -74,3 +81,4 @@ class _OutageLog:
             _log.info("%s: a node is available again", self._subject)
         self._failures.clear()
         self._reported.clear()
+        self._was_unready = False

@@ -273,6 +273,14 @@ class _Transport:
         left = min(self.deadline - time.monotonic(), _MAX_WAIT)
         return min(max(math.ceil(left), 1), self.call_timeout)
 
+    async def note_progress(self, node: int, is_stalled: bool) -> None:
+        """Tells the outage log how a watch is doing. Without a quorum, a node keeps reporting the same revision."""
+        if is_stalled:
+            with suppress(Error):
+                await self._probe(node, own_connection=False)
+        elif self.outage_log:
+            self.outage_log.node_reached()
+
     async def _probe(self, node: int, own_connection: bool) -> None:
         """Raises an error if a request should leave the node."""
         error = await self._readiness_error(node, own_connection)
@@ -284,6 +292,8 @@ class _Transport:
         is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
         if is_unreachable or await self._is_another_ready(node):
             raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
+        if self.outage_log and not self.done:
+            self.outage_log.none_ready(error)
 
     async def _is_another_ready(self, node: int) -> bool:
         count = len(self.nodes.addresses)

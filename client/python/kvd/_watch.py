@@ -51,9 +51,11 @@ class _WatchCalls(_Calls):
             try:
                 async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
                     was_sent = True
-                    async for after, changes in revisions:
+                    async for revision, changes in revisions:
+                        await transport.note_progress(node, is_stalled=revision == after)
+                        after = revision
                         if changes or initial:
-                            yield Revision(after, changes, initial)
+                            yield Revision(revision, changes, initial)
                         initial = False
                         if transport.done:
                             return

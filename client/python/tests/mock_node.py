@@ -27,7 +27,7 @@ class Request:
 
 @dataclass
 class Response:
-    body: kvd.Json
+    body: kvd.Json | bytes
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     is_truncated: bool = False
@@ -38,7 +38,7 @@ def failure(status: int, reason: str, **fields: object) -> Response:
 
 
 class MockNode:
-    """It is always ready, and passes other requests to serve. If that returns None, it closes the connection.
+    """It passes all requests except probes to serve. If that returns None, it closes the connection.
 
     With hides_keys, it issues idempotency keys itself, and does not record those requests.
     """
@@ -47,14 +47,15 @@ class MockNode:
         self, test: unittest.TestCase, serve: Callable[[Request], Response | None], hides_keys: bool = True
     ) -> None:
         self.requests: list[Request] = []
-        requests = self.requests
+        self.readiness = Response({})
+        node, requests = self, self.requests
 
         class Handler(BaseHTTPRequestHandler):
             def respond(self) -> None:
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 url = urlsplit(self.path)
                 request = Request(url.path.removeprefix("/v1/"), dict(parse_qsl(url.query)), dict(self.headers))
-                response: Response | None = Response({})
+                response: Response | None = node.readiness
                 if request.path == KEYS and hides_keys:
                     response = Response({"key": "issued"})
                 elif url.path != "/readyz":
@@ -63,7 +64,8 @@ class MockNode:
                 if response is None:
                     return
 
-                body = b"" if response.status == 204 else json.dumps(response.body).encode()
+                body = response.body if isinstance(response.body, bytes) else json.dumps(response.body).encode()
+                body = b"" if response.status == 204 else body
                 with suppress(OSError):
                     self.send_response_only(response.status)
                     for name, value in (response.headers | {"Content-Length": str(len(body))}).items():

@@ -324,6 +324,8 @@ class OutageReporter {
     /** The failures since the last complete round over the nodes. */
     #round = [];
     #reported = new Set();
+    /** The consecutive probes that have found no node ready. */
+    #unreadyProbes = 0;
     constructor(nodeCount, onOutage) {
         this.#nodeCount = nodeCount;
         this.#onOutage = onOutage;
@@ -332,6 +334,17 @@ class OutageReporter {
     reset() {
         this.#round.length = 0;
         this.#reported.clear();
+        this.#unreadyProbes = 0;
+    }
+    recordReady() {
+        this.#unreadyProbes = 0;
+    }
+    /** A node without a quorum keeps a wait open, so no attempt fails. A single probe may have met an election. */
+    recordNoneReady(error) {
+        this.#unreadyProbes++;
+        if (this.#unreadyProbes !== 2)
+            return;
+        this.#onOutage(new KvdError("unavailable", `no node is ready, still waiting: ${error.message}`));
     }
     /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */
     recordFailure(error, wasServed, hint = "") {
@@ -495,7 +508,12 @@ class Endpoint {
             const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
             const bePatient = () => {
                 request.setTimeout(Math.ceil(silenceMs + patienceMs));
-                request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+                const closed = new AbortController();
+                request.once("close", () => closed.abort());
+                this.#monitor(attempt, silenceMs, abandon, closed.signal).catch((error) => {
+                    reject(error);
+                    request.destroy();
+                });
             };
             const onConnect = () => {
                 isConnected = true;
@@ -531,27 +549,25 @@ class Endpoint {
         attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
         throw error;
     }
-    /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
-    #monitor(silenceMs, onFailure, onReady) {
-        const controller = new AbortController();
-        const { signal } = controller;
-        const probe = async () => {
-            await pause(PROBE_INTERVAL_MS, signal);
-            while (!signal.aborted) {
-                const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
-                if (why && !signal.aborted)
-                    return onFailure(why);
-                await pause(PROBE_INTERVAL_MS, signal);
-            }
-        };
-        void probe();
-        return () => controller.abort();
+    /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
+    async probe(attempt, signal = new AbortController().signal) {
+        await this.#reasonToLeave(attempt, ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS, signal);
     }
-    async #reasonToLeave(timeoutMs, signal, onReady) {
+    /** Probes the node until the signal aborts, because a request cannot tell a hung node from a busy one. */
+    async #monitor(attempt, silenceMs, leave, signal) {
+        await pause(PROBE_INTERVAL_MS, signal);
+        while (!signal.aborted) {
+            const why = await this.#reasonToLeave(attempt, silenceMs - PROBE_INTERVAL_MS, signal);
+            if (why && !signal.aborted)
+                return leave(why);
+            await pause(PROBE_INTERVAL_MS, signal);
+        }
+    }
+    async #reasonToLeave(attempt, timeoutMs, signal) {
         const error = await this.#requireReady(timeoutMs, signal).catch((error) => error);
         // A proxy may deny the path, which says nothing against the node.
         if (!isRetryable(error)) {
-            onReady?.();
+            attempt.onReady?.();
             return undefined;
         }
         const why = `the node is not ready (${error.message})`;
@@ -559,7 +575,11 @@ class Endpoint {
             return why;
         // One shard without a leader makes all nodes unready, although they still serve the other shards.
         const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
-        return anotherIsReady.then(() => why).catch(() => undefined);
+        if (await anotherIsReady.then(() => true).catch(() => false))
+            return why;
+        if (!signal.aborted)
+            attempt.onNoneReady?.(error);
+        return undefined;
     }
     async #requireReady(timeoutMs, signal) {
         const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
@@ -792,7 +812,11 @@ class Cluster {
                     await write.requestKey(node, keyRequest, scope);
                     continue;
                 }
-                attempt.onReady = () => (wasReady = true);
+                attempt.onReady = () => {
+                    wasReady = true;
+                    scope.outage?.recordReady();
+                };
+                attempt.onNoneReady = (error) => scope.outage?.recordNoneReady(error);
                 const result = await (write ? write.send(node, attempt, scope) : node.send(attempt, scope));
                 scope.outage?.reset();
                 return result;
@@ -1255,8 +1279,9 @@ function stoppable(options, generate) {
     return generator;
 }
 async function* streamRevisions(cluster, params, scope) {
-    const attempt = { method: "GET", route: "/v1/watch", params };
     const outage = cluster.newOutageReporter();
+    const onNoneReady = (error) => outage.recordNoneReady(error);
+    const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
     let node = cluster.current;
     for (let attempts = 1; !scope.isOver; attempts++) {
         let wasServed = false;
@@ -1275,6 +1300,11 @@ async function* streamRevisions(cluster, params, scope) {
                 if (!id)
                     continue;
                 const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+                // Without a quorum, a node keeps reporting the same revision.
+                if (attempt.params.revision === group.revision + 1)
+                    await node.probe(attempt, scope.signal);
+                else
+                    outage.recordReady();
                 attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
                 wasServed = true;
                 if (group.initial || group.changes.length > 0)

@@ -114,7 +114,11 @@ export class Cluster {
           await write.requestKey(node, keyRequest, scope);
           continue;
         }
-        attempt.onReady = () => (wasReady = true);
+        attempt.onReady = () => {
+          wasReady = true;
+          scope.outage?.recordReady();
+        };
+        attempt.onNoneReady = (error) => scope.outage?.recordNoneReady(error);
         const result = await (write ? write.send<T>(node, attempt, scope) : node.send<T>(attempt, scope));
         scope.outage?.reset();
         return result;

@@ -1,6 +1,6 @@
 import * as http from "node:http";
 import * as https from "node:https";
-import { AbandonedError, isRetryable, NetworkError, NotSentError, responseError } from "./errors.js";
+import { AbandonedError, isRetryable, type KvdError, NetworkError, NotSentError, responseError } from "./errors.js";
 import { parseResponse, percentEncode } from "./keys.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { Params } from "./types.js";
@@ -22,6 +22,8 @@ export type Attempt = {
   isUpload?: boolean;
   /** Is called after each probe that finds the node ready. */
   onReady?: () => void;
+  /** Is called after each probe that finds no node ready. If it throws, the attempt fails with that exception. */
+  onNoneReady?: (error: KvdError) => void;
   /** Is called with the status of a complete response, and with its Next-Idempotency-Key if it comes from kvd. */
   onResponse?: (status: number, nextKey?: string) => void;
 };
@@ -94,7 +96,12 @@ export class Endpoint {
       const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
       const bePatient = () => {
         request.setTimeout(Math.ceil(silenceMs + patienceMs));
-        request.once("close", this.#monitor(silenceMs, abandon, attempt.onReady));
+        const closed = new AbortController();
+        request.once("close", () => closed.abort());
+        this.#monitor(attempt, silenceMs, abandon, closed.signal).catch((error) => {
+          reject(error);
+          request.destroy();
+        });
       };
       const onConnect = () => {
         isConnected = true;
@@ -129,27 +136,31 @@ export class Endpoint {
     throw error;
   }
 
-  /** Probes the node until the result is called, because a request cannot tell a hung node from a busy one. */
-  #monitor(silenceMs: number, onFailure: (why: string) => void, onReady?: () => void): () => void {
-    const controller = new AbortController();
-    const { signal } = controller;
-    const probe = async () => {
-      await pause(PROBE_INTERVAL_MS, signal);
-      while (!signal.aborted) {
-        const why = await this.#reasonToLeave(silenceMs - PROBE_INTERVAL_MS, signal, onReady);
-        if (why && !signal.aborted) return onFailure(why);
-        await pause(PROBE_INTERVAL_MS, signal);
-      }
-    };
-    void probe();
-    return () => controller.abort();
+  /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
+  async probe(attempt: Attempt, signal = new AbortController().signal): Promise<void> {
+    await this.#reasonToLeave(attempt, ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS, signal);
   }
 
-  async #reasonToLeave(timeoutMs: number, signal: AbortSignal, onReady?: () => void): Promise<string | undefined> {
+  /** Probes the node until the signal aborts, because a request cannot tell a hung node from a busy one. */
+  async #monitor(
+    attempt: Attempt,
+    silenceMs: number,
+    leave: (why: string) => void,
+    signal: AbortSignal,
+  ): Promise<void> {
+    await pause(PROBE_INTERVAL_MS, signal);
+    while (!signal.aborted) {
+      const why = await this.#reasonToLeave(attempt, silenceMs - PROBE_INTERVAL_MS, signal);
+      if (why && !signal.aborted) return leave(why);
+      await pause(PROBE_INTERVAL_MS, signal);
+    }
+  }
+
+  async #reasonToLeave(attempt: Attempt, timeoutMs: number, signal: AbortSignal): Promise<string | undefined> {
     const error = await this.#requireReady(timeoutMs, signal).catch((error: unknown) => error);
     // A proxy may deny the path, which says nothing against the node.
     if (!isRetryable(error)) {
-      onReady?.();
+      attempt.onReady?.();
       return undefined;
     }
     const why = `the node is not ready (${error.message})`;
@@ -157,7 +168,9 @@ export class Endpoint {
 
     // One shard without a leader makes all nodes unready, although they still serve the other shards.
     const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
-    return anotherIsReady.then(() => why).catch(() => undefined);
+    if (await anotherIsReady.then(() => true).catch(() => false)) return why;
+    if (!signal.aborted) attempt.onNoneReady?.(error);
+    return undefined;
   }
 
   async #requireReady(timeoutMs: number, signal: AbortSignal): Promise<void> {

@@ -7,6 +7,8 @@ export class OutageReporter {
   /** The failures since the last complete round over the nodes. */
   readonly #round: KvdError[] = [];
   readonly #reported = new Set<string>();
+  /** The consecutive probes that have found no node ready. */
+  #unreadyProbes = 0;
 
   constructor(nodeCount: number, onOutage: (error: KvdError) => void) {
     this.#nodeCount = nodeCount;
@@ -17,6 +19,18 @@ export class OutageReporter {
   reset(): void {
     this.#round.length = 0;
     this.#reported.clear();
+    this.#unreadyProbes = 0;
+  }
+
+  recordReady(): void {
+    this.#unreadyProbes = 0;
+  }
+
+  /** A node without a quorum keeps a wait open, so no attempt fails. A single probe may have met an election. */
+  recordNoneReady(error: KvdError): void {
+    this.#unreadyProbes++;
+    if (this.#unreadyProbes !== 2) return;
+    this.#onOutage(new KvdError("unavailable", `no node is ready, still waiting: ${error.message}`));
   }
 
   /** Records a failed attempt that will be retried. wasServed means that the node was healthy for a part of it. */

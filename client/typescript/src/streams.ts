@@ -37,8 +37,9 @@ export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => A
 }
 
 export async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
-  const attempt = { method: "GET", route: "/v1/watch", params };
   const outage = cluster.newOutageReporter();
+  const onNoneReady = (error: KvdError) => outage.recordNoneReady(error);
+  const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
   let node = cluster.current;
   for (let attempts = 1; !scope.isOver; attempts++) {
     let wasServed = false;
@@ -56,6 +57,10 @@ export async function* streamRevisions(cluster: Cluster, params: Params, scope: 
         if (!id) continue;
 
         const group = { revision: Number(id), changes: pending.splice(0), initial: attempt.params.initial === true };
+        // Without a quorum, a node keeps reporting the same revision.
+        if (attempt.params.revision === group.revision + 1) await node.probe(attempt, scope.signal);
+        else outage.recordReady();
+
         attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
         wasServed = true;
         if (group.initial || group.changes.length > 0) yield group;

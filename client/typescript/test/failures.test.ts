@@ -124,6 +124,38 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     );
   });
 
+  test("a wait reports a node without a quorum once, and keeps its request", async (t) => {
+    const node = await startMock(t, () => {});
+    node.readiness = 503;
+    const reports: string[] = [];
+    const stop = new AbortController();
+    t.after(() => stop.abort());
+    const c = new Client([node.url], { onOutage: ({ message }) => reports.push(message) });
+    const result = aborts(c.lock("l", { wait: Infinity, signal: stop.signal }));
+    await until(() => node.probes > 3);
+    assert.deepEqual([reports.length, node.requests.length], [1, 1]);
+    assert.match(String(reports), /no node is ready/);
+    stop.abort();
+    await result;
+
+    const onOutage = (error: unknown) => {
+      throw error;
+    };
+    await fails(new Client([node.url], { onOutage }).lock("l", { wait: Infinity }), "unavailable");
+  });
+
+  test("a watch reports a node without a quorum once", async (t) => {
+    const progress = "id: 1\nevent: progress\ndata: {}\n\n";
+    const node = await startMock(t, (_, res) => res.write(`${progress.repeat(5)}id: 2\nevent: put\ndata: {}\n\n`));
+    node.readiness = 503;
+    const reports: string[] = [];
+    const changes = new Client([node.url], { onOutage: ({ message }) => reports.push(message) }).watch("k");
+    await changes.next();
+    await changes.return(undefined);
+    assert.equal(reports.length, 1);
+    assert.match(String(reports), /no node is ready/);
+  });
+
   test("an outage handler that throws ends its wait", async (t) => {
     const node = await startMock(t, (_, res) => reply(res, { error: { reason: "unavailable" } }, 503));
     const rethrow = (error: unknown) => {

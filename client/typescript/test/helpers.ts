@@ -62,14 +62,14 @@ export async function startMock(
   serve: (req: IncomingMessage, res: ServerResponse, url: URL) => unknown,
   { hidesKeys = true } = {},
 ) {
-  const state = { hangs: false, probes: 0, requests: [] as URL[] };
+  const state = { hangs: false, readiness: 200, probes: 0, requests: [] as URL[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", "http://127.0.0.1");
     if (url.pathname === KEYS_PATH && hidesKeys) return void res.end('{"key": "issued"}');
     if (url.pathname === "/readyz") state.probes++;
     else state.requests.push(url);
     if (state.hangs) return;
-    if (url.pathname === "/readyz") res.end();
+    if (url.pathname === "/readyz") res.writeHead(state.readiness).end();
     else serve(req, res, url);
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
