@@ -1,8 +1,9 @@
-// Package outagelog logs that a client reaches no node. Watches, lock waits and queue consumers retry without a deadline, so
-// their callers see no error, even if the cause is permanent.
+// Package outagelog logs that a client reaches no node, or no leader. Watches, lock waits and queue consumers retry without a
+// deadline, so their callers see no error, even if the cause is permanent.
 package outagelog
 
 import (
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -15,6 +16,7 @@ import (
 // Messages for a client that has reached its cluster before. kvctl prints them.
 const (
 	LostMessage        = "no node is reachable; retrying"
+	NoLeaderMessage    = "a shard is unavailable; retrying"
 	ReconnectedMessage = "reconnected to the cluster"
 )
 
@@ -29,6 +31,8 @@ type Log struct {
 	mu           sync.Mutex // guards the fields below
 	wasConnected bool
 	current      *outage // nil while a node is reachable
+	noLeader     *outage // the latest time in which a shard was unavailable, or nil
+	lastNoLeader time.Time
 }
 
 type outage struct {
@@ -67,6 +71,27 @@ func (l *Log) RecordError(err error) {
 		l.logger.Warn(LostMessage, "error", err)
 	} else {
 		l.logger.Warn("no endpoint is reachable yet; retrying", "error", err)
+	}
+}
+
+// RecordNoLeader logs that a shard has no reachable leader although some node responds, if that has lasted. Retries fail about
+// once per second, so a longer gap means that the shard has recovered.
+func (l *Log) RecordNoLeader(shard uint32) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.current != nil {
+		return
+	}
+	now := time.Now()
+	if l.noLeader == nil || now.Sub(l.lastNoLeader) > l.delay {
+		l.noLeader = &outage{began: now}
+	}
+	l.lastNoLeader = now
+	if now.Sub(l.noLeader.began) < l.delay {
+		return
+	}
+	if _, ok := l.noLeader.causes.Allow(NoLeaderMessage, now, reminderInterval); ok {
+		l.logger.Warn(NoLeaderMessage, "error", fmt.Errorf("shard %d has no reachable leader: see `kvctl status`", shard))
 	}
 }
 

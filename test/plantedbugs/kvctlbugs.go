@@ -36,4 +36,8 @@ var kvctlBugs = []bug{
 		testRun{pkg: "client", pattern: "^TestReadableParts$", wantMessage: "got the keys"}, []edit{{"client", `
 			- case s.covers(spans[last]):
 			+ case s.covers(spans[last]) && !BUG:`}}},
+	{"lost-quorum-unreported", "A wait that reaches a node but no leader stays silent.",
+		testRun{pkg: "cmd/kvctl/internal/coordination", pattern: "^TestWaitsReportLostQuorum$"}, []edit{{"client/internal/cluster", `
+			- r.cluster.outageLog.RecordNoLeader(sh.ID)
+			+ if !BUG { r.cluster.outageLog.RecordNoLeader(sh.ID) }`}}},
 }

@@ -72,6 +72,7 @@ func (r *Retry) QueueForOutage(sh *Shard, o Outcome, wake func()) bool {
 		return false
 	}
 	sh.outage.recordFailure()
+	r.cluster.outageLog.RecordNoLeader(sh.ID)
 	if r.backoff < maxPause {
 		return false
 	}

@@ -26,7 +26,7 @@ func (h clientLogHandler) Handle(_ context.Context, record slog.Record) error {
 	switch record.Message {
 	case secure.WarningMessage:
 		h.printAttrs("kvctl: warning: ", record)
-	case outagelog.LostMessage:
+	case outagelog.LostMessage, outagelog.NoLeaderMessage:
 		h.printAttrs("kvctl: warning: "+record.Message+": ", record)
 	case outagelog.ReconnectedMessage:
 		fmt.Fprintln(h.out, "kvctl: "+record.Message)

@@ -35,27 +35,29 @@ func (l *lines) take() string {
 	return l.text.String()
 }
 
+var unlimitedWaits = map[string]func(*scene, *cli.App, *concurrency.Session) error{
+	"pop": func(s *scene, _ *cli.App, session *concurrency.Session) error {
+		_, err := popMessage(s.ctx, session.PriorityQueue("jobs"), time.Hour)
+		return err
+	},
+	"lock": func(s *scene, a *cli.App, session *concurrency.Session) error {
+		return lock(s.ctx, a, session, &lockFlags{name: "m", ttl: concurrency.DefaultTTL})
+	},
+	"elect": func(s *scene, a *cli.App, session *concurrency.Session) error {
+		return elect(s.ctx, a, session, &electFlags{name: "m", ttl: concurrency.DefaultTTL})
+	},
+	"watch": func(s *scene, _ *cli.App, session *concurrency.Session) (err error) {
+		for _, err = range session.Client().Watch(s.ctx, client.Key("config")) {
+			continue
+		}
+		return err
+	},
+}
+
 // TestWaitsReportOutages: each kind of unlimited wait reports that it reaches no node, then each new cause, and then the end of
 // the outage, and nothing else.
 func TestWaitsReportOutages(t *testing.T) {
-	for name, wait := range map[string]func(*scene, *cli.App, *concurrency.Session) error{
-		"pop": func(s *scene, _ *cli.App, session *concurrency.Session) error {
-			_, err := popMessage(s.ctx, session.PriorityQueue("jobs"), time.Hour)
-			return err
-		},
-		"lock": func(s *scene, a *cli.App, session *concurrency.Session) error {
-			return lock(s.ctx, a, session, &lockFlags{name: "m", ttl: concurrency.DefaultTTL})
-		},
-		"elect": func(s *scene, a *cli.App, session *concurrency.Session) error {
-			return elect(s.ctx, a, session, &electFlags{name: "m", ttl: concurrency.DefaultTTL})
-		},
-		"watch": func(s *scene, _ *cli.App, session *concurrency.Session) (err error) {
-			for _, err = range session.Client().Watch(s.ctx, client.Key("config")) {
-				continue
-			}
-			return err
-		},
-	} {
+	for name, wait := range unlimitedWaits {
 		for _, hangs := range []bool{false, true} {
 			withHeldLock(t, 1, func(s *scene) {
 				var log lines
@@ -102,5 +104,28 @@ func TestWaitsReportOutages(t *testing.T) {
 				wantLog(2, "kvctl: reconnected to the cluster\n")
 			})
 		}
+	}
+}
+
+// TestWaitsReportLostQuorum: a wait that reaches a node, but no leader, says so once.
+func TestWaitsReportLostQuorum(t *testing.T) {
+	for name, wait := range unlimitedWaits {
+		withHeldLock(t, 3, func(s *scene) {
+			var log lines
+			c := s.cluster.Connect("waiter", client.Config{Timeout: cli.DefaultTimeout, Logger: cli.ClientLogger(&log)})
+			session, err := concurrency.NewSession(c)
+			s.want(err, nil)
+			defer session.Close(s.ctx)
+			s.start(func(a *cli.App) error { return wait(s, a, session) })
+
+			for _, node := range s.cluster.Names()[1:] {
+				s.cluster.Crash(node)
+				defer s.cluster.StartNode(node)
+			}
+			time.Sleep(2 * time.Minute)
+			if got := log.take(); strings.Count(got, "has no reachable leader") != 1 {
+				s.Errorf("%s: got %q, want one report of the lost quorum", name, got)
+			}
+		})
 	}
 }
