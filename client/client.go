@@ -19,6 +19,7 @@ type Client struct {
 	streams      watchStreams
 	waits        *cluster.Waits
 	catchUps     catchUpBatch
+	dismissed    dismissedAges
 }
 
 // New returns a client that connects lazily, within the deadline of its first operation. New fails if the configuration

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/binary"
+	"errors"
 	"slices"
 	"sync"
 	"time"
@@ -64,11 +65,14 @@ func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration, si
 	}
 	spans := t.spans()
 	held, err := c.awaitUsableLatch(ctx, spans, latchOptions{
-		since:           since,
+		since:           c.dismissed.claim(spans, since),
 		duration:        timing.TransactLatch(min(expected, timing.LockedKeyWait)),
 		exclusive:       t.mayWrite(),
 		forOtherProcess: true,
 	})
+	if dismissed, ok := errors.AsType[*DismissedError](err); ok {
+		c.dismissed.remember(spans, dismissed.Since)
+	}
 	if err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}

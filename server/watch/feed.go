@@ -118,7 +118,7 @@ func (f *feed) prepare(ctx context.Context) {
 // splitBlocked separates the watches that have to wait for a prepared transaction from the others.
 func (f *feed) splitBlocked(watches []*watch) (blocked, others []*watch) {
 	for _, w := range watches {
-		if w.startsNow() && f.shard.HasConflict(0 /* upTo */, conflict.Range(w.start, w.end, false /* write */)) {
+		if w.startsNow() && f.shard.HasConflict(max(w.startBounds[0], w.startBounds[1]), conflict.Range(w.start, w.end, false /* write */)) {
 			blocked = append(blocked, w)
 		} else {
 			others = append(others, w)

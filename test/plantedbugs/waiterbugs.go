@@ -34,9 +34,13 @@ var waiterBugs = []bug{
 			  func isDismissal(err error) bool {
 			+ if BUG { return false }`}}},
 	{"redirect-loses-age", "An HTTP caller that is dismissed joins the end of the queue.",
-		servedInTime("TestDismissedCallerKeepsItsPlace"), []edit{{"server/gateway/web", `
-			  func (c *call) redirectWaiter(dismissed *client.DismissedError) error {
-			+ if BUG { dismissed.Since = 0 }`}}},
+		servedInTime("TestDismissedCallerKeepsItsPlace"), []edit{{"client", `
+			  func (d *dismissedAges) claim(spans []span, since uint64) uint64 {
+			+ if BUG { return 0 }`}}},
+	{"released-caller-loses-age", "An HTTP caller that follows no redirect starves among latches that expire.",
+		servedInTime("TestDismissalsStarveNoCaller"), []edit{{"client", `
+			  func (d *dismissedAges) remember(spans []span, since uint64) {
+			+ if BUG { return }`}}},
 	{"latch-grows-with-queue", "The latch of a lost client lasts the longer, the more clients have waited.",
 		servedInTime("TestLostWaitersCostNothing/^hosts_with_many_callers"), []edit{{"client", `
 			- took = fnTook

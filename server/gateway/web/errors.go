@@ -104,8 +104,9 @@ func writeError(w http.ResponseWriter, r *http.Request, err error) {
 		w.Header().Set("Allow", methodErr.allowed)
 	}
 
-	body := struct {
-		Error *apiError `json:"error"`
-	}{apiErr}
-	sendJSON(w, apiErr.HTTPStatus, encodeJSON(body))
+	sendJSON(w, apiErr.HTTPStatus, encodeJSON(errorResponse{apiErr}))
+}
+
+type errorResponse struct {
+	Error *apiError `json:"error"`
 }

@@ -103,12 +103,9 @@ func acquireLatch(ctx context.Context, c *call) error {
 func (c *call) redirectWaiter(dismissed *client.DismissedError) error {
 	c.params.Set("since", strconv.FormatUint(dismissed.Since, 10))
 	c.Header().Set("Location", "latches?"+c.params.Encode())
-	return &apiError{
-		HTTPStatus: http.StatusTemporaryRedirect,
-		Reason:     "dismissed",
-		Message:    dismissed.Error(),
-		Revision:   dismissed.Since,
-	}
+	// A returned error would count as a rejection of the caller, and discard its client with the remembered ages.
+	body := errorResponse{&apiError{Reason: "dismissed", Message: dismissed.Error(), Revision: dismissed.Since}}
+	return c.respondWithStatus(http.StatusTemporaryRedirect, body)
 }
 
 // latchBodyCopies estimates the memory of a parsed transaction, in multiples of its JSON.

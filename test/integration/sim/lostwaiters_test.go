@@ -110,3 +110,23 @@ func TestDismissedClientLosesNoAttempt(t *testing.T) {
 		})
 	})
 }
+
+// TestDismissalsStarveNoCaller: an HTTP caller commits although others keep letting their latches expire.
+func TestDismissalsStarveNoCaller(t *testing.T) {
+	for _, isReleased := range []bool{false, true} {
+		withZonedFleet(t, 1, func(t *testing.T, f *txnFleet) {
+			f.repeat(f.ctx, 2, func(int) { _ = addOne(f.ctx, f.clients[0], 0, "stock") })
+			quitter := f.httpCaller("quitters", "n3")
+			f.repeat(f.ctx, 2, func(int) { quitter.awaitLatch(f.ctx, `{"then":[{"delete":{"key":"stock"}}]}`, 0, new(httpUpdate)) })
+			time.Sleep(2 * time.Second)
+
+			h := f.httpCaller("callers", "n2")
+			h.isReleased = isReleased
+			for range 3 {
+				if u, err := h.increment(timeoutContext(t, 10*time.Second), "stock"); err != nil {
+					t.Fatalf("the request was not served in time: got %+v and error %v (released client: %t)", u, err, isReleased)
+				}
+			}
+		})
+	}
+}
