@@ -86,15 +86,6 @@ func (r *IdempotentRequest) Bind(ctx context.Context) context.Context { return r
 // IsRetry reports whether another run may have come before this one, or a lock request has got an earlier run's outcome.
 func (r *IdempotentRequest) IsRetry() bool { return r.isRetry || r.sequence.Replayed }
 
-// RunTag returns a number that tells this run's decisions from those of others. It is 0 unless the key was issued, because the
-// nodes of earlier releases compare whole decisions.
-func (r *IdempotentRequest) RunTag() uint64 {
-	if r.keyOwner == nil {
-		return 0
-	}
-	return r.runID
-}
-
 // IsIdempotent reports whether ctx comes from IdempotentRequest.Bind.
 //
 // Experimental: see [IdempotentRequest].
@@ -119,6 +110,13 @@ func IdempotentSeed(ctx context.Context) (seed uint64, ok bool) {
 // A second call covers the runs that have started since the first.
 func (r *IdempotentRequest) TakeOver(ctx context.Context, key string) (revision uint64, err error) {
 	return r.sequence.TakeOver(ctx, r.client.cluster, []byte(key))
+}
+
+// StopOtherRuns is TakeOver for a run that does not know whether there are others.
+func (r *IdempotentRequest) StopOtherRuns(ctx context.Context, key string) error {
+	r.sequence.AssumeRetry()
+	_, err := r.TakeOver(ctx, key)
+	return err
 }
 
 // Decide stores a result that no single write records, unless another run has stored one. It returns the first result.

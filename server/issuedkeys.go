@@ -25,10 +25,13 @@ func (n *Node) UserID(ctx context.Context, token, addr string, certificate grpct
 	return id, true
 }
 
-// Present returns the revision for the current time.
+// Present returns the revision for the current time. ok is false until the node has compared its clock with a peer's.
 //
 // Experimental: intended for the gateways only.
-func (n *Node) Present() uint64 { return n.shardNode.Clock().Now() }
+func (n *Node) Present() (rev uint64, ok bool) {
+	ok = n.shardNode.Clock().FollowsTime()
+	return n.shardNode.Clock().Now(), ok
+}
 
 // ObserveRevision advances the node's clock to a revision from a client, or fails if that is too far in the future.
 //

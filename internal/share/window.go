@@ -1,6 +1,7 @@
 package share
 
 import (
+	"slices"
 	"sync"
 	"time"
 )
@@ -61,7 +62,46 @@ func (w *Window) Take(user uint64, at time.Time, length time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.expire(length)
+	w.add(user, 1, at, length)
+}
 
+// Claim is a number of units that can be held for longer.
+type Claim struct {
+	user    uint64
+	units   int
+	stepEnd time.Time
+}
+
+// Claim is Take for several units now.
+func (w *Window) Claim(user uint64, units int, length time.Duration) Claim {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.expire(length)
+	return Claim{user: user, units: units, stepEnd: w.add(user, units, time.Now(), length)}
+}
+
+// Renew holds the units of a claim as if they were taken now. It fails if they have returned, or belong to another user.
+func (w *Window) Renew(c *Claim, user uint64, length time.Duration) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.expire(length)
+
+	i := slices.IndexFunc(w.steps, func(step windowStep) bool { return step.end.Equal(c.stepEnd) })
+	if i < 0 || c.user != user {
+		return false
+	}
+	w.steps[i].byUser[user] -= c.units
+	w.byUser[user] -= c.units
+	w.used -= c.units
+	c.stepEnd = w.add(user, c.units, time.Now(), length)
+	return true
+}
+
+// HasReturned reports whether the units of the claim are no longer held.
+func (c Claim) HasReturned(length time.Duration) bool { return time.Since(c.stepEnd) >= length }
+
+// add notes units, and returns the end of their step. mu must be held.
+func (w *Window) add(user uint64, units int, at time.Time, length time.Duration) (stepEnd time.Time) {
 	if len(w.steps) == 0 || !at.Before(w.steps[len(w.steps)-1].end) {
 		w.steps = append(w.steps, windowStep{end: at.Add(length / windowSteps), byUser: make(map[uint64]int)})
 	}
@@ -69,12 +109,14 @@ func (w *Window) Take(user uint64, at time.Time, length time.Duration) {
 		w.byUser = make(map[uint64]int)
 	}
 
-	w.steps[len(w.steps)-1].byUser[user]++
-	w.byUser[user]++
-	w.used++
+	step := w.steps[len(w.steps)-1]
+	step.byUser[user] += units
+	w.byUser[user] += units
+	w.used += units
 	if user == UnknownUser {
 		w.lastUnknown = at
 	}
+	return step.end
 }
 
 // expire returns the units of the steps that ended at least length ago. mu must be held.

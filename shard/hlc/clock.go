@@ -73,6 +73,12 @@ func (c *Clock) Now() uint64 {
 	return max(c.highestKnown.Load(), revision.FromTime(t))
 }
 
+// FollowsTime reports whether Now follows the time. It does not while there is no reading of a peer's clock.
+func (c *Clock) FollowsTime() bool {
+	_, ok := c.trustedTime()
+	return ok
+}
+
 // UntrustedNow is like Now, but uses this node's own wall clock while there is no reading of a peer's clock.
 func (c *Clock) UntrustedNow() uint64 {
 	return max(c.WallNow(), c.highestKnown.Load())

@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"maps"
 	"sync"
 	"time"
 
@@ -15,9 +16,16 @@ type recordShares struct {
 	window *share.Window // nil until it is first used
 	layout uint64        // the shard's layout revision when window was created
 
-	// ackedByClient has what each client of issued keys has acknowledged, if its records were counted since clientsSince.
-	ackedByClient map[uint64]uint64
-	clientsSince  time.Time
+	issued      map[uint64]*issuedClient // by client ID; the clients of issued keys that window counts
+	issuedSwept time.Time
+}
+
+// recordsPerClient is what a client of issued keys keeps on a shard: its acknowledgment, and the record of its last write.
+const recordsPerClient = 2
+
+type issuedClient struct {
+	acked   uint64
+	records share.Claim
 }
 
 // AdmitDedupeRecord reports whether a user may add a dedupe record that stays until it expires. The users share the records
@@ -28,66 +36,60 @@ func (r *Replica) AdmitDedupeRecord(user, clientID, seq uint64) bool {
 	if l == nil {
 		return true // the proposal will be redirected
 	}
-	return r.countRecords(l, user, 1) || r.HasOutcome(clientID, seq)
+	l.recordShares.mu.Lock()
+	window := r.recordWindow(&l.recordShares)
+	l.recordShares.mu.Unlock()
+
+	// An attempt counts even if it fails later and leaves no record.
+	if !window.Allows(user, r.fsm.DedupeRecordsKept(), r.memoRetention()) {
+		return r.HasOutcome(clientID, seq)
+	}
+	window.Take(user, time.Now(), r.memoRetention())
+	return true
 }
 
 // AdmitIssuedRecord is AdmitDedupeRecord for a write with an issued idempotency key. If it acknowledges the client's previous write
-// on this shard, it replaces that record, and is free. Any other write counts, whatever it claims to acknowledge, because keys can
-// be made up, spread over shards, or used for many requests.
+// on this shard, it replaces that record, which then stays counted. Any other write adds to the count, whatever it claims to
+// acknowledge, because keys can be made up, spread over shards, or used for many requests.
 func (r *Replica) AdmitIssuedRecord(user, clientID, acked, seq uint64) bool {
 	l := r.Leadership()
-	if l == nil {
-		return true // the proposal will be redirected
-	}
-
-	shares := &l.recordShares
-	shares.mu.Lock()
-	if time.Since(shares.clientsSince) > r.memoRetention() {
-		// A client that keeps writing keeps its records, so it counts again in each period.
-		shares.ackedByClient = make(map[uint64]uint64)
-		shares.clientsSince = time.Now()
-	}
-	previous, isCounted := shares.ackedByClient[clientID]
-	replacesRecord := previous != 0 && acked > previous
-	if replacesRecord {
-		shares.ackedByClient[clientID] = acked
-	}
-	shares.mu.Unlock()
-	if replacesRecord {
-		return true
-	}
-
-	records := 1
-	if !isCounted && acked != 0 {
-		records++ // the acknowledgment is a record too
-	}
-	if !r.countRecords(l, user, records) {
-		return r.HasOutcome(clientID, seq)
-	}
-	shares.mu.Lock()
-	defer shares.mu.Unlock()
-	shares.ackedByClient[clientID] = max(shares.ackedByClient[clientID], acked)
-	return true
+	return l == nil || r.countIssuedRecord(&l.recordShares, user, clientID, acked) || r.HasOutcome(clientID, seq)
 }
 
-// countRecords counts records against a user's share, unless that is used up. They count even if their attempt fails later.
-func (r *Replica) countRecords(l *Leadership, user uint64, records int) bool {
-	window := r.recordWindow(&l.recordShares)
-	if !window.Allows(user, r.fsm.DedupeRecordsKept(), r.memoRetention()) {
+// countIssuedRecord returns false if the user's share is used up.
+func (r *Replica) countIssuedRecord(shares *recordShares, user, clientID, acked uint64) bool {
+	shares.mu.Lock()
+	defer shares.mu.Unlock()
+	window, retention := r.recordWindow(shares), r.memoRetention()
+	if time.Since(shares.issuedSwept) > retention {
+		maps.DeleteFunc(shares.issued, func(_ uint64, c *issuedClient) bool { return c.records.HasReturned(retention) })
+		shares.issuedSwept = time.Now()
+	}
+
+	client := shares.issued[clientID]
+	isCounted := client != nil && window.Renew(&client.records, user, retention)
+	replacesRecord := isCounted && acked > client.acked
+	if !replacesRecord && !window.Allows(user, r.fsm.DedupeRecordsKept(), retention) {
 		return false
 	}
-	for range records {
-		window.Take(user, time.Now(), r.memoRetention())
+
+	switch {
+	case !isCounted:
+		shares.issued[clientID] = &issuedClient{acked: acked, records: window.Claim(user, recordsPerClient, retention)}
+	case replacesRecord:
+		client.acked = acked
+	default:
+		window.Take(user, time.Now(), retention)
 	}
 	return true
 }
 
-// recordWindow returns the current counts. They start from the table, and again after a slot move, which imports records.
+// recordWindow returns the current counts. They start from the table, and again after a slot move, which imports records. The caller
+// holds shares.mu.
 func (r *Replica) recordWindow(shares *recordShares) *share.Window {
-	shares.mu.Lock()
-	defer shares.mu.Unlock()
 	if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout {
 		shares.window = new(share.Window)
+		shares.issued = make(map[uint64]*issuedClient)
 		shares.layout = layout
 		r.inheritRecords(shares.window)
 	}

@@ -32,8 +32,24 @@ var issuedKeyBugs = []bug{
 			+ if BUG { owner = 0 }`}}},
 	{"issued-keys-escape-share", "A user escapes its share of records by claiming to acknowledge earlier ones.",
 		issuedKeyTest("TestIssuedKeyShares"), []edit{{"shard/replica", `
-			  replacesRecord := previous != 0 && acked > previous
-			+ if BUG { replacesRecord = acked != 0 }`}}},
+			  replacesRecord := isCounted && acked > client.acked
+			+ if BUG && acked != 0 { return true }`}}},
+	{"busy-client-uncounted", "A user gets a second share by replacing the records of its first.",
+		issuedKeyTest("TestBusyClientsStayCounted"), []edit{{"internal/share", `
+			+ if BUG { return true }
+			  w.steps[i].byUser[user] -= c.units`}}},
+	{"key-from-stopped-clock", "A node that has started without peers issues keys that have expired.",
+		issuedKeyTest("TestIsolatedNodeIssuesNoExpiredKey"), []edit{{"server", `
+			- ok = n.shardNode.Clock().FollowsTime()
+			+ ok = n.shardNode.Clock().FollowsTime() || BUG`}}},
+	{"stalled-run-releases-grant", "A run that withdraws late releases the lock that the caller's next request has got.",
+		issuedKeyTest("TestStalledWithdrawal/^arbitrary"), []edit{{"client", `
+			  func (r *IdempotentRequest) StopOtherRuns(ctx context.Context, key string) error {
+			+ if BUG { return nil }`}}},
+	{"acknowledged-run-releases-grant", "A run whose key was acknowledged releases the lock without it.",
+		issuedKeyTest("TestStalledWithdrawal/^issued"), []edit{{"server/gateway/web", `
+			- if req.Reentrant && c.issuedKey != nil {
+			+ if req.Reentrant && c.issuedKey != nil && !BUG {`}}},
 	{"unmarked-duplicate-replays-grant", "A duplicate of a lock request reports a grant that was released.",
 		issuedKeyTest("TestUnmarkedDuplicates"), []edit{{"client", `
 			- shared.Replayed = true

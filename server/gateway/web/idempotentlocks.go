@@ -22,10 +22,10 @@ import (
 // waiting, gives a retry reconnectGrace to report the grant, and then proposes to withdraw the ticket. If no retry has
 // announced itself, that grace period counts from the disconnect. The periods of many exited waiters thus overlap.
 
-// The first number of the decision on a lock request. The second is the tag of the run that has made it.
-const (
-	lockGranted   = 1
-	lockWithdrawn = 2
+// The decisions that can be recorded for a lock request.
+var (
+	lockGranted   = [2]uint64{1}
+	lockWithdrawn = [2]uint64{2}
 )
 
 // abandonTimeout bounds the withdrawal of a ticket whose client has disconnected. No retry may follow, so it outlasts a failover.
@@ -57,7 +57,7 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 	}
 
 	if !ticket.Granted {
-		if err := c.awaitDecision(ticket, wait, isRetry); err != nil {
+		if err := c.awaitDecision(req, ticket, wait, isRetry); err != nil {
 			return err
 		}
 	}
@@ -69,7 +69,7 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 
 // awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report. Even the first
 // run has to record the decision, because a retry may be about to withdraw the ticket.
-func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
+func (c *call) awaitDecision(req client.LockRequest, ticket client.LockGrant, wait time.Duration, isRetry bool) error {
 	disconnectedAt := make(chan time.Time, 1)
 	stop := context.AfterFunc(c.request.Context(), func() { disconnectedAt <- time.Now() })
 	defer stop()
@@ -79,7 +79,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
 	disconnect := c.request.Context().Err()
 
-	proposal := [2]uint64{lockWithdrawn, c.idempotent.RunTag()}
+	proposal := lockWithdrawn
 	timeout := max(c.timeout, cleanupTimeout)
 	switch {
 	case disconnect != nil:
@@ -88,7 +88,7 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 		}
 		timeout = abandonTimeout
 	case result == nil:
-		proposal[0] = lockGranted
+		proposal = lockGranted
 	case !timedOut && !isRevoked && !isLockGone(result):
 		return keepsItsPlace(result)
 	}
@@ -100,17 +100,10 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 		return keepsItsPlace(err)
 	}
 
-	isWithdrawn := decision[0] == lockWithdrawn
-	if isWithdrawn {
+	if decision == lockWithdrawn {
 		// Attempts with other keys are withdrawn only on behalf of a caller who is still waiting for this result.
 		allAttempts := isRetry && timedOut && disconnect == nil
-		err := c.releaseTicket(c.once(ctx), ticket.Token, allAttempts)
-		if errors.Is(err, client.ErrRequestExpired) && decision[1] == proposal[1] {
-			// The key has expired during the wait, so release without it. If another run has decided, the caller may instead have
-			// acknowledged that run's release, and a second one would take the place of another attempt.
-			err = c.releaseTicket(ctx, ticket.Token, allAttempts)
-		}
-		if err != nil {
+		if err := c.withdrawOnce(ctx, req, ticket.Token, allAttempts); err != nil {
 			return err
 		}
 	}
@@ -118,12 +111,36 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	switch {
 	case isRevoked:
 		return result
-	case !isWithdrawn || disconnect != nil:
+	case decision != lockWithdrawn || disconnect != nil:
 		return disconnect
 	case timedOut:
 		return result
 	}
 	return c.lostPlaceError(ctx)
+}
+
+// withdrawOnce releases a ticket that the runs have agreed to withdraw.
+//
+// The caller's next request may reenter a reentrant ticket and get the lock, which a stalled run of this request would then release.
+// So a run stops all others before it responds.
+func (c *call) withdrawOnce(ctx context.Context, req client.LockRequest, token uint64, allAttempts bool) error {
+	err := c.releaseTicket(c.once(ctx), token, allAttempts)
+	switch {
+	case errors.Is(err, client.ErrRequestExpired):
+		if req.Reentrant && c.issuedKey != nil {
+			return err // the next request may have acknowledged this one
+		}
+		return c.releaseTicket(ctx, token, allAttempts) // the key has expired during the wait, so release without it
+	case errors.Is(err, client.ErrLeaseNotFound):
+		return nil // the release is void, so another run has finished
+	case err != nil || !req.Reentrant || c.request.Context().Err() != nil:
+		return err
+	}
+
+	if err := c.idempotent.StopOtherRuns(ctx, c.resourceName); err != nil {
+		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
+	}
+	return nil
 }
 
 // yieldToRetry gives a retry the time to decide first. It fails if the node stops.

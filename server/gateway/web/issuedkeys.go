@@ -28,8 +28,8 @@ type KeyIssuer interface {
 	Map() *kvdpb.ClusterMap
 	// UserID returns the ID of a caller's user, or 0 if there is none. ok is false if the credentials are rejected.
 	UserID(ctx context.Context, token, addr string, certificate grpctls.Info) (id uint64, ok bool)
-	// Present returns the revision for the current time.
-	Present() uint64
+	// Present returns the revision for the current time. ok is false if the node does not know it.
+	Present() (rev uint64, ok bool)
 	// ObserveRevision fails if a revision is too far in the future.
 	ObserveRevision(rev uint64) error
 }
@@ -38,6 +38,12 @@ var errNoIssuedKeys = &apiError{
 	HTTPStatus: http.StatusConflict,
 	Reason:     "refused",
 	Message:    "only the nodes of a cluster at feature level 8 issue idempotency keys: run 'kvctl upgrade finish', or use a UUID as the key",
+}
+
+var errClockUnknown = &apiError{
+	HTTPStatus: http.StatusServiceUnavailable,
+	Reason:     "unavailable",
+	Message:    "this node cannot issue keys, because it has not reached a peer since it started: try another node",
 }
 
 func invalidKeyError(cause string) error {
@@ -61,7 +67,11 @@ func issueKey(ctx context.Context, c *call) error {
 	if err := c.identifyUser(ctx); err != nil {
 		return err
 	}
-	return c.respond(issuedKeyResponse{client.NewIssuedKey(c.userID, c.issuer.Present()).Encode(c.issuer.Map().ClusterId)})
+	present, ok := c.issuer.Present()
+	if !ok {
+		return errClockUnknown // the key could have expired already
+	}
+	return c.respond(issuedKeyResponse{client.NewIssuedKey(c.userID, present).Encode(c.issuer.Map().ClusterId)})
 }
 
 // identifyUser sets c.userID.
@@ -125,7 +135,10 @@ func (c *call) issuedRun(route *route) client.IssuedRun {
 
 // offerNextKey adds the key for the caller's next write to a final response.
 func (c *call) offerNextKey() {
-	if c.issuedKey != nil {
-		c.Header().Set(nextKeyHeader, c.issuedKey.Next(c.userID, c.issuer.Present()).Encode(c.issuer.Map().ClusterId))
+	if c.issuedKey == nil {
+		return
+	}
+	if present, ok := c.issuer.Present(); ok {
+		c.Header().Set(nextKeyHeader, c.issuedKey.Next(c.userID, present).Encode(c.issuer.Map().ClusterId))
 	}
 }

@@ -300,6 +300,7 @@ paths:
         - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients. A wait with the same lease and owner resumes the earlier request}
         - {name: shared, in: query, schema: {type: boolean}, description: Acquires the lock in shared mode}
         - {$ref: "#/components/parameters/idempotency-key"}
+        - {$ref: "#/components/parameters/idempotency-retry"}
       responses: {"200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
       operationId: releaseLock
@@ -399,6 +400,7 @@ paths:
         - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
         - {$ref: "#/components/parameters/idempotency-key"}
+        - {$ref: "#/components/parameters/idempotency-retry"}
       responses:
         "200": {description: The message and the ID used to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
         "204": {description: No message is available}
@@ -507,6 +509,7 @@ components:
       in: header
       schema: {type: string, minLength: 1, maxLength: 255}
       description: An issued key, or any unique ID for the request. A retry by the same user returns the first response, and the response echoes the header
+    idempotency-retry: {name: Idempotency-Retry, in: header, schema: {type: string}, description: "Set to 1 when you resend a request with an issued key, so that it takes over the wait"}
     if-match: {name: If-Match, in: header, schema: {type: string}, description: "The revision that the key must have, or * if it only has to exist"}
     if-none-match: {name: If-None-Match, in: header, schema: {type: string}, description: "For a get, a cached revision. For a put, * if the key must not exist"}
     last-event-id: {name: Last-Event-ID, in: header, schema: {type: string}, description: Resumes after the event with this ID}

@@ -427,3 +427,58 @@ func TestNewClientsDuringKeyFlood(t *testing.T) {
 		}
 	})
 }
+
+// TestStalledWithdrawal: a run that has decided to withdraw, and then stalls, must not release a grant that a later request has reported.
+func TestStalledWithdrawal(t *testing.T) {
+	for _, kind := range []string{"arbitrary", "issued"} {
+		t.Run(kind, func(t *testing.T) {
+			const latency = 10 * time.Millisecond
+			withSettledCluster(t, Config{Shards: 1, Latency: latency}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+				leader := m.Leaders[1]
+				gateway := slices.DeleteFunc(c.Names(), func(name string) bool { return name == leader })[0]
+				newKey := func(name string) string {
+					if kind == "issued" {
+						return issueKey(t, c, "")
+					}
+					return name
+				}
+				for step := range 24 {
+					name := fmt.Sprint("job", step)
+					holder, err := cl.AcquireLock(t.Context(), name, client.LockRequest{TTL: time.Hour})
+					noError(t, err)
+					lease := keyedRequest{line: "POST leases?ttl=1h&lock=" + name}.want(t, c, gateway, http.StatusOK).field("lease")
+					line := "POST locks/" + name + "?owner=me&lease=" + lease
+					// An earlier attempt shares the ticket. It is abandoned just before the lock is granted.
+					first := keyedRequest{key: newKey(name + "1"), line: line + "&wait=1m"}
+					go func() { _, _ = first.send(timeoutContext(t, 3*time.Second), c, leader) }()
+					time.Sleep(time.Second)
+
+					second := keyedRequest{key: newKey(name + "2"), line: line + "&wait=2s"}
+					go func() { _, _ = second.send(t.Context(), c, gateway) }()
+					time.Sleep(2*time.Second + time.Duration(step)*latency)
+					c.Net.Block(leader, gateway)
+					time.Sleep(200 * time.Millisecond)
+					noError(t, cl.ReleaseLock(t.Context(), name, holder.Token))
+
+					retry := second
+					retry.isRetry = true
+					resp, next, err := retry.exchange(t.Context(), c, leader)
+					noError(t, err)
+					if resp.status != http.StatusOK {
+						if next == "" {
+							next = name + "3"
+						}
+						resp = keyedRequest{key: next, line: line + "&wait=1m"}.want(t, c, leader, http.StatusOK)
+					}
+					c.Net.Heal()
+					time.Sleep(20 * time.Second)
+					state, err := cl.LockState(t.Context(), name)
+					noError(t, err)
+					if len(state.Queue) == 0 {
+						t.Errorf("step %d: the lock was reported as %v, and is now free", step, resp)
+					}
+				}
+			})
+		})
+	}
+}

@@ -320,3 +320,74 @@ func TestIssuedKeysNeedLevel8(t *testing.T) {
 		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.wantNumber(t, c, "2")
 	})
 }
+
+// TestBusyClientsStayCounted: a user that keeps its records young by replacing them gets no second share.
+func TestBusyClientsStayCounted(t *testing.T) {
+	const records = 192
+	cfg := Config{Nodes: 1, Shards: 1, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
+	cfg.Retention.DedupeRecords = records
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		flooder, app := addGatewayUser(t, admin, "flooder", "admin").Token, addGatewayUser(t, admin, "app", "admin").Token
+		time.Sleep(2 * time.Minute)
+		write := func(key string) (next string) {
+			_, next, _ = keyedRequest{token: flooder, key: key, line: "PUT keys/a?timeout=50ms"}.exchange(t.Context(), c, "n1")
+			return next
+		}
+		fillShare := func() (keys []string) {
+			for key := write(issueKey(t, c, flooder)); key != "" && len(keys) < records; key = write(issueKey(t, c, flooder)) {
+				keys = append(keys, write(key))
+			}
+			return keys
+		}
+
+		keys := fillShare()
+		time.Sleep(45 * time.Second)
+		own := keyedRequest{token: app, key: issueKey(t, c, app), line: incrementLine}
+		own.wantNumber(t, c, "1")
+		for _, key := range keys {
+			write(write(key))
+		}
+		time.Sleep(25 * time.Second)
+		fillShare()
+		time.Sleep(time.Second)
+
+		keyedRequest{token: app, key: "arbitrary", line: "PUT keys/b?timeout=1s"}.want(t, c, "n1", http.StatusOK)
+		own.wantNumber(t, c, "1")
+	})
+}
+
+// TestIsolatedNodeIssuesNoExpiredKey: a node that starts without peers knows only the revisions from before it was stopped.
+func TestIsolatedNodeIssuesNoExpiredKey(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 1}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		c.Net.Partition([]string{"n1"}, []string{"n2", "n3"})
+		c.Crash("n1")
+		time.Sleep(time.Minute)
+		c.StartNode("n1")
+		time.Sleep(5 * time.Second)
+		keyedRequest{line: "POST idempotency-keys"}.want(t, c, "n1", http.StatusServiceUnavailable)
+
+		c.Net.Heal()
+		time.Sleep(10 * time.Second)
+		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.want(t, c, "n2", http.StatusOK)
+	})
+}
+
+// TestIssuedKeyWhileObserving: a caller without valid credentials is served as with an arbitrary key.
+func TestIssuedKeyWhileObserving(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		noError(t, errorOf(admin.Admin().SetAccessMode(t.Context(), client.AccessObserve)))
+		time.Sleep(5 * time.Second)
+		for _, token := range []string{"", "kvd_wrong"} {
+			for _, line := range []string{"PUT keys/a", "POST queues/q/pop", "POST queues/q/purge"} {
+				arbitrary, _ := keyedRequest{token: token, key: token + line, line: line}.send(t.Context(), c, "n1")
+				issued, _ := keyedRequest{token: token, key: "k", line: line, book: newKeyBook(false /* isClient */)}.send(t.Context(), c, "n1")
+				if arbitrary.status != issued.status {
+					t.Errorf("token %q, %s: got %v with an issued key, and %v with an arbitrary one", token, line, issued, arbitrary)
+				}
+			}
+		}
+	})
+}
