@@ -112,13 +112,6 @@ func (r *IdempotentRequest) TakeOver(ctx context.Context, key string) (revision 
 	return r.sequence.TakeOver(ctx, r.client.cluster, []byte(key))
 }
 
-// StopOtherRuns is TakeOver for a run that does not know whether there are others.
-func (r *IdempotentRequest) StopOtherRuns(ctx context.Context, key string) error {
-	r.sequence.AssumeRetry()
-	_, err := r.TakeOver(ctx, key)
-	return err
-}
-
 // Decide stores a result that no single write records, unless another run has stored one. It returns the first result.
 func (r *IdempotentRequest) Decide(ctx context.Context, result [2]uint64) ([2]uint64, error) {
 	resp, err := r.memo(ctx, r.resultName(), result[:]...)

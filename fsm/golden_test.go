@@ -160,6 +160,11 @@ func goldenEntries() map[string]*logpb.Entry {
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 5000, LeaseOwner: 3}}}),
 	)}}
 
+	withdrawal := &logpb.LockRelease{Token: 1 << 39, AllIfWaiting: true, KeepIfGranted: true}
+	entries["lock-withdrawal"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
+		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: withdrawal}}),
+	)}}
+
 	fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, Then: part.Then, Slot: &home}
 	entries["txn-fenced"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 3, Op: &logpb.Command_Txn{Txn: fenced}})}}
 

@@ -74,7 +74,12 @@ func (g *generator) lock() *logpb.Command {
 	op := new(logpb.LockOp)
 	switch g.rng.IntN(8) {
 	case 0, 1:
-		op.Op = &logpb.LockOp_Release{Release: &logpb.LockRelease{Token: g.recentToken(), Force: g.rng.IntN(4) == 0}}
+		op.Op = &logpb.LockOp_Release{Release: &logpb.LockRelease{
+			Token:         g.recentToken(),
+			Force:         g.rng.IntN(4) == 0,
+			AllIfWaiting:  g.rng.IntN(4) == 0,
+			KeepIfGranted: g.rng.IntN(8) == 0,
+		}}
 	case 2:
 		op.Op = &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: g.recentToken(), Value: []byte("new")}}
 	case 3:

@@ -415,8 +415,8 @@ func (q *lockQueue) findReentrant(op *logpb.LockAcquire) *ticket {
 }
 
 // Release releases the ticket with a token. A ticket that was acquired several times is
-// released as many times, unless op.Force is set. Force without a token releases all
-// holders. released is the number of tickets that held the lock and are gone.
+// released as many times, unless op.Force or op.AllIfWaiting applies. Force without a token
+// releases all holders. released is the number of tickets that held the lock and are gone.
 func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, released int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -442,7 +442,11 @@ func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, release
 		return false, 0
 	}
 	t := q.tickets[i]
-	if t.pb.Count > 0 && !op.Force {
+	if t.pb.Granted && op.KeepIfGranted {
+		return true, 0
+	}
+	releasesAll := op.Force || (op.AllIfWaiting && !t.pb.Granted)
+	if t.pb.Count > 0 && !releasesAll {
 		t.pb.Count--
 		l.save(q, t)
 		l.wakeObservers(name)

@@ -49,8 +49,8 @@ func (r *Replica) AdmitDedupeRecord(user, clientID, seq uint64) bool {
 }
 
 // AdmitIssuedRecord is AdmitDedupeRecord for a write with an issued idempotency key. If it acknowledges the client's previous write
-// on this shard, it replaces that record, which then stays counted. Any other write adds to the count, whatever it claims to
-// acknowledge, because keys can be made up, spread over shards, or used for many requests.
+// on this shard, it replaces that record, which then stays counted. Any other write adds to the count, because keys can
+// be made up, spread over shards, or used for many requests.
 func (r *Replica) AdmitIssuedRecord(user, clientID, acked, seq uint64) bool {
 	l := r.Leadership()
 	return l == nil || r.countIssuedRecord(&l.recordShares, user, clientID, acked) || r.HasOutcome(clientID, seq)

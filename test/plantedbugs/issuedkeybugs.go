@@ -43,13 +43,13 @@ var issuedKeyBugs = []bug{
 			- ok = n.shardNode.Clock().FollowsTime()
 			+ ok = n.shardNode.Clock().FollowsTime() || BUG`}}},
 	{"stalled-run-releases-grant", "A run that withdraws late releases the lock that the caller's next request has got.",
-		issuedKeyTest("TestStalledWithdrawal/^arbitrary"), []edit{{"client", `
-			  func (r *IdempotentRequest) StopOtherRuns(ctx context.Context, key string) error {
-			+ if BUG { return nil }`}}},
-	{"acknowledged-run-releases-grant", "A run whose key was acknowledged releases the lock without it.",
-		issuedKeyTest("TestStalledWithdrawal/^issued"), []edit{{"server/gateway/web", `
-			- if req.Reentrant && c.issuedKey != nil {
-			+ if req.Reentrant && c.issuedKey != nil && !BUG {`}}},
+		issuedKeyTest("TestLateWithdrawal"), []edit{{"lock", `
+			- releasesAll := op.Force || (op.AllIfWaiting && !t.pb.Granted)
+			+ releasesAll := op.Force || (op.AllIfWaiting && (!t.pb.Granted || BUG))`}}},
+	{"expired-run-releases-grant", "A run whose key has expired releases the lock that its retry has reported.",
+		issuedKeyTest("TestWithdrawalAfterExpiredDecision"), []edit{{"lock", `
+			- if t.pb.Granted && op.KeepIfGranted {
+			+ if t.pb.Granted && op.KeepIfGranted && !BUG {`}}},
 	{"unmarked-duplicate-replays-grant", "A duplicate of a lock request reports a grant that was released.",
 		issuedKeyTest("TestUnmarkedDuplicates"), []edit{{"client", `
 			- shared.Replayed = true

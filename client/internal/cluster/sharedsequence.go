@@ -73,9 +73,6 @@ func SharedSequenceOf(ctx context.Context) *SharedSequence {
 	return s
 }
 
-// AssumeRetry makes TakeOver look for other runs, even if this one is the first.
-func (s *SharedSequence) AssumeRetry() { s.isRetry = true }
-
 // OwnsNext reports whether no other run can have sent a write with the next number.
 func (s *SharedSequence) OwnsNext() bool { return s.isOwner && !s.isRetry }
 

@@ -57,7 +57,7 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 	}
 
 	if !ticket.Granted {
-		if err := c.awaitDecision(req, ticket, wait, isRetry); err != nil {
+		if err := c.awaitDecision(ticket, wait, isRetry); err != nil {
 			return err
 		}
 	}
@@ -69,7 +69,7 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 
 // awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report. Even the first
 // run has to record the decision, because a retry may be about to withdraw the ticket.
-func (c *call) awaitDecision(req client.LockRequest, ticket client.LockGrant, wait time.Duration, isRetry bool) error {
+func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
 	disconnectedAt := make(chan time.Time, 1)
 	stop := context.AfterFunc(c.request.Context(), func() { disconnectedAt <- time.Now() })
 	defer stop()
@@ -103,7 +103,7 @@ func (c *call) awaitDecision(req client.LockRequest, ticket client.LockGrant, wa
 	if decision == lockWithdrawn {
 		// Attempts with other keys are withdrawn only on behalf of a caller who is still waiting for this result.
 		allAttempts := isRetry && timedOut && disconnect == nil
-		if err := c.withdrawOnce(ctx, req, ticket.Token, allAttempts); err != nil {
+		if err := c.releaseTicket(ctx, ticket.Token, allAttempts); err != nil {
 			return err
 		}
 	}
@@ -117,30 +117,6 @@ func (c *call) awaitDecision(req client.LockRequest, ticket client.LockGrant, wa
 		return result
 	}
 	return c.lostPlaceError(ctx)
-}
-
-// withdrawOnce releases a ticket that the runs have agreed to withdraw.
-//
-// The caller's next request may reenter a reentrant ticket and get the lock, which a stalled run of this request would then release.
-// So a run stops all others before it responds.
-func (c *call) withdrawOnce(ctx context.Context, req client.LockRequest, token uint64, allAttempts bool) error {
-	err := c.releaseTicket(c.once(ctx), token, allAttempts)
-	switch {
-	case errors.Is(err, client.ErrRequestExpired):
-		if req.Reentrant && c.issuedKey != nil {
-			return err // the next request may have acknowledged this one
-		}
-		return c.releaseTicket(ctx, token, allAttempts) // the key has expired during the wait, so release without it
-	case errors.Is(err, client.ErrLeaseNotFound):
-		return nil // the release is void, so another run has finished
-	case err != nil || !req.Reentrant || c.request.Context().Err() != nil:
-		return err
-	}
-
-	if err := c.idempotent.StopOtherRuns(ctx, c.resourceName); err != nil {
-		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
-	}
-	return nil
 }
 
 // yieldToRetry gives a retry the time to decide first. It fails if the node stops.

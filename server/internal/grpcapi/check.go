@@ -63,6 +63,10 @@ func checkWrite(op *kvdpb.WriteOp, featureLevel uint32) (int, error) {
 		}
 		return len(w.Delete.Key), nil
 	case *kvdpb.WriteOp_Lock:
+		release := w.Lock.GetRelease()
+		if (release.GetAllIfWaiting() || release.GetKeepIfGranted()) && featureLevel < level.LockWithdrawal {
+			return 0, errUpgradeUnfinished
+		}
 		return checkLock(w.Lock)
 	default:
 		return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support this write type")

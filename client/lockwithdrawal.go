@@ -1,0 +1,43 @@
+package client
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// LockWithdrawal says how to withdraw one of several attempts that share a request for a lock. A withdrawal can be delayed until
+// another attempt has reported the grant, so it removes the other attempts only while the request still waits.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
+type LockWithdrawal struct {
+	// AllAttempts also withdraws the other attempts.
+	AllAttempts bool
+	// MayRepeat is set if this attempt may have been withdrawn before. A granted request then stays as it is, and a waiting one is
+	// removed with all attempts, because their number is no longer known.
+	MayRepeat bool
+}
+
+// WithdrawLock is ReleaseLock for an attempt that has given up. Below feature level 8, it cannot tell whether the request still waits.
+//
+// Experimental: see [LockWithdrawal].
+func (c *Client) WithdrawLock(ctx context.Context, name string, token uint64, w LockWithdrawal) error {
+	supported, err := c.cluster.HasLevel(ctx, level.LockWithdrawal)
+	if err != nil {
+		return &Error{Op: "release lock", Key: name, Err: err}
+	}
+	if !supported && w.AllAttempts {
+		return c.ReleaseLockAll(ctx, name, token)
+	}
+
+	release := &kvdpb.LockRelease{Token: token}
+	if supported {
+		release.AllIfWaiting = w.AllAttempts || w.MayRepeat
+		release.KeepIfGranted = w.MayRepeat
+	}
+	if _, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: release}}); err != nil {
+		return &Error{Op: "release lock", Key: name, Err: err}
+	}
+	return nil
+}
