@@ -30,7 +30,7 @@ type testReplica struct {
 
 func (r *testReplica) ProposeInTurn(ctx context.Context, g *logpb.Group, _ uint64) (*fsm.Outcome, error) {
 	r.beforeProposal(g.Commands[0])
-	return r.Shard.ProposeFirst(ctx, 0 /* term */, g, nil /* accesses */)
+	return r.ProposeFirst(ctx, 0 /* term */, g, nil /* accesses */)
 }
 
 func (r *testReplica) HasConflict(uint64, ...conflict.Access) bool { return r.locked.Load() }

@@ -26,7 +26,7 @@ var (
 	// bareReturnRE matches a carriage return that separates two lines, which the SDK takes for one.
 	bareReturnRE = regexp.MustCompile(`\r[ \t]*\S`)
 	// defaultTypoRE matches common misspellings of "default". Any other name may be another profile.
-	defaultTypoRE = regexp.MustCompile(`^(defualt|defalut|deafult|defaut|defult|defalt|dafault|defaults)$`)
+	defaultTypoRE = regexp.MustCompile(`^(defualt|defalut|deafult|defaut|defult|defalt|dafault|defaults)$`) //nolint:misspell // it finds these typos
 	// identityRE matches the settings that select an identity.
 	identityRE = regexp.MustCompile(`(?i)access_key|role_arn|credential_process|sso_|login_session`)
 	// keyIDRE matches the setting that every set of keys has once.

@@ -94,7 +94,8 @@ func TestLateWithdrawal(t *testing.T) {
 				var resp keyedResponse
 				next := g.newRequest(line + "&wait=1m")
 				if retries {
-					retry, offered := stalled, ""
+					var offered string
+					retry := stalled
 					retry.isRetry = true
 					resp, offered, _ = retry.exchange(g.t.Context(), g.Cluster, g.leader)
 					next.key = cmp.Or(offered, next.key)
