@@ -27,6 +27,8 @@ var (
 	bareReturnRE = regexp.MustCompile(`\r[ \t]*\S`)
 	// defaultTypoRE matches common misspellings of "default". Any other name may be another profile.
 	defaultTypoRE = regexp.MustCompile(`^(defualt|defalut|deafult|defaut|defult|defalt|dafault|defaults)$`) //nolint:misspell // it finds these typos
+	// invisibleRE matches characters such as a zero-width space, which come along when text is copied from a web page.
+	invisibleRE = regexp.MustCompile(`\p{Cf}`)
 	// identityRE matches the settings that select an identity.
 	identityRE = regexp.MustCompile(`(?i)access_key|role_arn|credential_process|sso_|login_session`)
 	// keyIDRE matches the setting that every set of keys has once.
@@ -178,7 +180,7 @@ func (f *sharedFile) checkHeader(profile string) error {
 
 	want := f.header(profile)
 	for _, s := range f.sections {
-		name := strings.Trim(strings.TrimPrefix(strings.ToLower(s.name), "profile "), `"'`)
+		name := strings.Trim(strings.TrimPrefix(strings.ToLower(invisibleRE.ReplaceAllString(s.name, "")), "profile "), `"'`)
 		isMisspelled := name == strings.ToLower(profile) || (profile == defaultProfile && defaultTypoRE.MatchString(name))
 		if s.hasIdentity && isMisspelled {
 			return fmt.Errorf("line %d of %s has the wrong header: replace it with [%s]", s.line, f.path, want)

@@ -51,6 +51,7 @@ func TestSkippedCredentials(t *testing.T) {
 		{"header of a config file", "", "", "[profile default]" + profileKeys, "replace it with [default]"},
 		{"header in capitals", "", "", "[Default]" + profileKeys, "replace it with [default]"},
 		{"misspelled header", "", "", "[defualt]" + profileKeys, "replace it with [default]"}, //nolint:misspell // on purpose
+		{"invisible character in the header", "", "", "[default\u200b]" + profileKeys, "replace it with [default]"},
 		{"wrong header of a named profile", "AWS_PROFILE=p", "[profile p]\nregion = r", "[profile p]" + profileKeys, "replace it with [p]"},
 		{"unclosed header", "", "", "[default" + profileKeys, "not a valid header"},
 		{"one line", "", "", strings.ReplaceAll(defaultKeys, "\n", " "), "not a valid header"},
