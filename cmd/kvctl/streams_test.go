@@ -83,6 +83,9 @@ func TestBlockedInput(t *testing.T) {
 			if status == 0 || !strings.Contains(stderr.String(), want) {
 				t.Errorf("%s%s: status %d and %q, want a failure with %q", args, flag, status, &stderr, want)
 			}
+			if strings.Contains(stderr.String(), "is kvd running") {
+				t.Errorf("%s%s: got %q, which blames the cluster", args, flag, &stderr)
+			}
 		}
 	}
 

@@ -149,6 +149,7 @@ var errorOutcomes = []Outcome{
 		Advice:  "this is a bug in kvd: please report it with the output of 'kvctl debug zip'",
 	},
 	{Matches: MatchesAny(context.Canceled), Advice: "the command did not complete"},
+	{Matches: MatchesAny(errStreamTimeout), Advice: "check the other end of the pipe, or increase --timeout"},
 
 	// Authentication failed, or the node is not trusted.
 	{
