@@ -43,8 +43,8 @@ func (h LatchHandle) parse() (id uint64, shards map[uint32]bool, err error) {
 	return binary.BigEndian.Uint64(data), shards, nil
 }
 
-// DismissedError means that a latch ahead has expired. The process on whose behalf LatchTxn waits may be lost too, so it has to
-// repeat its request itself. It keeps its place with Since.
+// DismissedError means that a latch ahead has expired. The process on whose behalf LatchTxnSince waits may be lost too, so it has
+// to repeat its request itself. It keeps its place with Since.
 //
 // Experimental: see [LatchHandle].
 type DismissedError struct {
@@ -56,10 +56,25 @@ func (e *DismissedError) Error() string {
 }
 
 // LatchTxn is Latch for all keys and ranges of a transaction that has lost to other writers. It does not execute t. When it
-// returns, a plain get sees every write of these keys that precedes the latch. since is 0, or from a [DismissedError].
+// returns, a plain get sees every write of these keys that precedes the latch.
 //
 // Experimental: see [LatchHandle].
-func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration, since uint64) (LatchHandle, error) {
+func (c *Client) LatchTxn(ctx context.Context, t Txn, expected time.Duration) (LatchHandle, error) {
+	var since uint64
+	for {
+		handle, err := c.LatchTxnSince(ctx, t, expected, since)
+		dismissed, ok := errors.AsType[*DismissedError](err)
+		if !ok {
+			return handle, err
+		}
+		since = dismissed.Since
+	}
+}
+
+// LatchTxnSince is LatchTxn on behalf of another process, and may fail with a [DismissedError]. since is 0, or from that error.
+//
+// Experimental: see [LatchHandle].
+func (c *Client) LatchTxnSince(ctx context.Context, t Txn, expected time.Duration, since uint64) (LatchHandle, error) {
 	if _, err := t.fillRequest(new(kvdpb.TxnRequest)); err != nil {
 		return "", &Error{Op: "latch", Err: err}
 	}

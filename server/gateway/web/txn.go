@@ -89,7 +89,7 @@ func acquireLatch(ctx context.Context, c *call) error {
 		return err
 	}
 	defer endWait()
-	handle, err := c.client.LatchTxn(ctx, txn, expected, since)
+	handle, err := c.client.LatchTxnSince(ctx, txn, expected, since)
 	if dismissed, ok := errors.AsType[*client.DismissedError](err); ok {
 		return c.redirectWaiter(dismissed)
 	}

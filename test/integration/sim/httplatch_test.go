@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -75,6 +76,25 @@ func TestHTTPLatchOnTwoQueues(t *testing.T) {
 		h.omitsExpected = true
 		h.isReleased = true
 		f.wantFirstLatchCommits(t, h, low, high)
+	})
+}
+
+// TestLatchTxnOutlastsDismissals: programs that call LatchTxn do not have to handle a dismissal.
+func TestLatchTxnOutlastsDismissals(t *testing.T) {
+	withZonedFleet(t, 1, func(t *testing.T, f *txnFleet) {
+		txn := client.Txn{Then: []client.Op{client.OpDelete("stock")}}
+		for i := range 3 { // no latch is used, so each expires and dismisses the next caller
+			put(t, f.clients[0], "other", "")
+			if _, err := f.clients[0].LatchTxn(f.ctx, txn, 0 /* expected */); err != nil {
+				t.Fatalf("latch %d: %v", i, err)
+			}
+		}
+
+		put(t, f.clients[0], "other", "")
+		_, err := f.clients[0].LatchTxnSince(f.ctx, txn, 0 /* expected */, 0 /* since */)
+		if _, ok := errors.AsType[*client.DismissedError](err); !ok {
+			t.Errorf("LatchTxnSince: got %v, want a dismissal", err)
+		}
 	})
 }
 
