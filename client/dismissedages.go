@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-// maxDismissedAges bounds the ages that a client remembers. Those of lost callers are never claimed.
+// maxDismissedAges bounds the ages that a client remembers. A lost caller never claims its age.
 const maxDismissedAges = 1024
 
 // dismissedAges keeps the places of dismissed callers that come back without their age, as the Python and TypeScript clients of

@@ -62,7 +62,7 @@ type blockedDrop struct {
 	key string
 }
 
-// deleteBlocked deletes in the background those of the next keys in these slots that prepared transactions access. Each key waits
+// deleteBlocked deletes the next keys of these slots in the background, if prepared transactions access them. Each key waits
 // by itself, so that one in doubt delays no other. The channels are closed when these deletions have returned.
 func (l *Lessor) deleteBlocked(term uint64, slots []*logpb.LeaseSlot, limit uint32) (deletions []<-chan struct{}) {
 	keysLeft := fsm.MaxLeaseDropKeys
