@@ -38,7 +38,7 @@ spec:
       containers:
         - name: follow
           args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
-          image: "registry.example.com/kvd:1.3.0"
+          image: "registry.example.com/kvd:1.4.0"
           command: [kvctl]
           envFrom:
             - secretRef: {name: "kvd-backup"}
@@ -105,7 +105,7 @@ spec:
           initContainers:
             - name: verify
               args: [backup, verify, $(BACKUP)]
-              image: "registry.example.com/kvd:1.3.0"
+              image: "registry.example.com/kvd:1.4.0"
               command: [kvctl]
               envFrom:
                 - secretRef: {name: "kvd-backup"}
@@ -130,7 +130,7 @@ spec:
           containers:
             - name: drill
               args: [backup, drill, $(BACKUP)]
-              image: "registry.example.com/kvd:1.3.0"
+              image: "registry.example.com/kvd:1.4.0"
               command: [kvctl]
               envFrom:
                 - secretRef: {name: "kvd-backup"}

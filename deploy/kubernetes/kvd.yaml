@@ -104,7 +104,7 @@ spec:
           labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
-          image: "registry.example.com/kvd:1.3.0"
+          image: "registry.example.com/kvd:1.4.0"
           args:
             - start
             - --name=$(POD)
