@@ -57,6 +57,7 @@ const (
 // devFlags holds the flags of kvd dev.
 type devFlags struct {
 	dataDir                 string
+	ephemeral               bool
 	nodes                   int
 	shards                  int
 	port                    int
@@ -80,15 +81,27 @@ func newDev(logs *logWriter) *cobra.Command {
 		Use:   "dev",
 		Short: "Run a local development cluster in a single process",
 		Long: "Run a cluster of one or three nodes in a single process, for development. The nodes listen on 127.0.0.1 and persist " +
-			"their data in the data directory.\n\nFor tests, --port 0 chooses free ports, and --output json prints one line when the " +
-			"cluster has started. It has the lists endpoints (for kvctl and Go), http_urls (for Python and TypeScript), etcd, consul " +
-			"and zookeeper, with an address for each node that serves that API.",
-		Example: "  kvd dev\n  kvd dev --port 0 --output json --data-dir \"$(mktemp -d)\"",
+			"their data in the data directory.\n\nFor tests, --ephemeral starts an empty cluster, --port 0 chooses free ports, and " +
+			"--output json prints one line when the cluster has started. It has the lists endpoints (for kvctl and Go), http_urls " +
+			"(for Python and TypeScript), etcd, consul and zookeeper, with an address for each node that serves that API.",
+		Example: "  kvd dev\n  kvd dev --ephemeral --port 0 --output json",
 		Args:    usageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for _, p := range d.gatewayPorts() {
 				p.setByUser = cmd.Flags().Changed(p.flagName())
 			}
+			if d.ephemeral {
+				if cmd.Flags().Changed("data-dir") {
+					return &usageError{errors.New("--ephemeral uses a temporary directory: omit either it or --data-dir")}
+				}
+				dir, err := os.MkdirTemp("", "kvd-")
+				if err != nil {
+					return fmt.Errorf("--ephemeral: %w; set TMPDIR to a writable directory", err)
+				}
+				defer os.RemoveAll(dir) //nolint:errcheck // a temporary directory
+				d.dataDir = dir
+			}
+
 			defer d.free.close()
 			configs, err := d.newConfigs(logs)
 			if err != nil {
@@ -119,6 +132,7 @@ func newDev(logs *logWriter) *cobra.Command {
 	flags := cmd.Flags()
 	flags.SortFlags = false
 	flags.StringVar(&d.dataDir, "data-dir", "./kvd-data", "data directory")
+	flags.BoolVar(&d.ephemeral, "ephemeral", false, "keep the data in a temporary directory, and delete it on SIGTERM or Ctrl-C")
 	flags.IntVar(&d.nodes, "nodes", 1, "number of nodes, 1 or 3")
 	flags.IntVar(&d.shards, "shards", 0, fmt.Sprintf("number of shards in a new cluster (default %d)", server.DefaultShards))
 	flags.IntVar(&d.port, "port", 7400,

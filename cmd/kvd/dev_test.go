@@ -1,6 +1,8 @@
 package main
 
 import (
+	"bufio"
+	"context"
 	"errors"
 	"io"
 	"net"
@@ -20,6 +22,7 @@ func TestDevRejectsFlags(t *testing.T) {
 	for args, want := range map[string]string{
 		// Otherwise, the data would be in the current directory.
 		"--data-dir=":                "--data-dir is empty",
+		"--ephemeral --data-dir=x":   "omit either it or --data-dir",
 		"--port=-1":                  "--port: must be 1 to 65533, or 0 to choose free ports, not -1",
 		"--port=65514 --nodes=3":     "--port: must be 1 to 65513",
 		"--port=9223372036854775807": "--port: must be 1 to 65533",
@@ -38,6 +41,41 @@ func TestDevRejectsFlags(t *testing.T) {
 		if !errors.As(err, new(*usageError)) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: got %v, want a usage error with %q", args, err, want)
 		}
+	}
+}
+
+// TestDevEphemeral: with --ephemeral, the data is in a temporary directory, which is deleted when the cluster stops.
+func TestDevEphemeral(t *testing.T) {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	t.Setenv("TMPDIR", dir)
+	logs := newLogWriter(io.Discard)
+	defer logs.Close()
+	addrs, stdout := io.Pipe()
+	cmd := newDev(logs)
+	cmd.SetArgs([]string{"--ephemeral", "--port=0", "--output=json"})
+	cmd.SetOut(stdout)
+
+	ctx, stop := context.WithCancel(t.Context())
+	done := make(chan error)
+	go func() {
+		err := cmd.ExecuteContext(ctx)
+		stdout.Close()
+		done <- err
+	}()
+	if _, err := bufio.NewReader(addrs).ReadString('\n'); err != nil {
+		t.Errorf("got %v, want the addresses", err)
+	}
+	if data, err := filepath.Glob("kvd-*/dev-1/n1"); err != nil || len(data) != 1 {
+		t.Errorf("got the data directories %q (%v), want one", data, err)
+	}
+
+	stop()
+	if err := <-done; err != nil {
+		t.Error(err)
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
+		t.Errorf("got the files %v (%v), want none left", left, err)
 	}
 }
 

@@ -79,4 +79,8 @@ var opsBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestFinishUpgradeWaitsForNodes$"}, []edit{{"client", `
 			- req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: true, OnlyLeaders: true}
 			+ req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: !BUG, OnlyLeaders: true}`}}},
+	{"ephemeral-data-kept", "Each test of an application leaves the data of its kvd dev behind.",
+		testRun{pkg: "cmd/kvd", pattern: "^TestDevEphemeral$", wantMessage: "none left"}, []edit{{"cmd/kvd", `
+			- defer os.RemoveAll(dir) //nolint:errcheck
+			+ if !BUG { defer os.RemoveAll(dir) }`}}},
 }

@@ -26,13 +26,25 @@ func prepareFixture(t *testing.T, page, file string) {
 	t.Setenv("PATH", filepath.Dir(cluster.Build(t))+string(os.PathListSeparator)+os.Getenv("PATH"))
 }
 
-// TestPythonFixture: the fixture on the Python page works with the installed client.
+// tempDirLeftEmpty returns a directory that must be empty when the test ends.
+func tempDirLeftEmpty(t *testing.T) string {
+	t.Helper()
+	dir := t.TempDir()
+	t.Cleanup(func() {
+		if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
+			t.Errorf("got temporary files %v (%v), want none", left, err)
+		}
+	})
+	return dir
+}
+
+// TestPythonFixture: the fixture on the Python page works with the installed client, and removes its data.
 func TestPythonFixture(t *testing.T) {
 	dir := t.TempDir()
 	prepareFixture(t, "docs/using/python.md", filepath.Join(dir, "test_app.py"))
 
 	python := installPython(t, example(t, "../client/python"))
-	if got := run(t, dir, python, "-m", "pytest", "--basetemp", t.TempDir()); !strings.Contains(got, " 2 passed") {
+	if got := run(t, dir, "env", "TMPDIR="+tempDirLeftEmpty(t), python, "-m", "pytest"); !strings.Contains(got, " 2 passed") {
 		t.Errorf("got:\n%swant 2 passed tests", got)
 	}
 }
@@ -44,11 +56,7 @@ func TestTypeScriptFixture(t *testing.T) {
 	run(t, dir, "npm", "install", "--install-links", example(t, "../client/typescript"))
 	compileTypeScript(t, dir, "app.test.ts")
 
-	temp := t.TempDir()
-	if got := run(t, dir, "env", "TMPDIR="+temp, "node", "--test-reporter=tap", "app.test.js"); !strings.Contains(got, "# pass 2\n") {
+	if got := run(t, dir, "env", "TMPDIR="+tempDirLeftEmpty(t), "node", "--test-reporter=tap", "app.test.js"); !strings.Contains(got, "# pass 2\n") {
 		t.Errorf("got:\n%swant 2 passed tests", got)
-	}
-	if left, err := os.ReadDir(temp); err != nil || len(left) > 0 {
-		t.Errorf("got temporary files %v (%v), want none", left, err)
 	}
 }
