@@ -95,14 +95,8 @@ type worker struct {
 
 func (c worker) String() string { return fmt.Sprintf("client %d of %s", c.number, c.work) }
 
-// RecordCall records how a call ended. work is what the client does, and number identifies the client among those
-// that do the same.
-func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	now := r.Elapsed()
-	c := &r.calls
+// add makes a client's kind of call known, if it is not yet.
+func (c *calls) add(caller worker, call Call) {
 	if c.lastServed == nil {
 		c.served = map[Call]int{}
 		c.failed = map[Call]int{}
@@ -111,13 +105,31 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 		c.lastErr = map[worker]error{}
 	}
 
-	caller := worker{work, number}
 	if c.lastServed[caller] == nil {
 		c.lastServed[caller] = map[Call]time.Duration{}
 	}
 	if _, known := c.lastServed[caller][call]; !known {
 		c.lastServed[caller][call] = -1
 	}
+}
+
+// ExpectCall makes CheckServed fail until a client is served. Otherwise it ignores a client whose first call has not ended.
+func (r *Recorder) ExpectCall(work string, number int, call Call) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.calls.add(worker{work, number}, call)
+}
+
+// RecordCall records how a call ended. work is what the client does, and number identifies the client among those
+// that do the same.
+func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	now := r.Elapsed()
+	c := &r.calls
+	caller := worker{work, number}
+	c.add(caller, call)
 
 	switch {
 	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, definiteErrors):

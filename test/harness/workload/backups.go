@@ -62,6 +62,7 @@ const (
 
 // Run takes backups until ctx ends.
 func (w *Backups) Run(ctx context.Context, cl *client.Client, rng *rand.Rand) {
+	w.Recorder.ExpectCall(BackupsWorkName, 0, history.CallBackup) // the first backup can outlast all faults
 	for pauseRandomly(ctx, rng, w.Pause) {
 		callCtx, cancel := context.WithTimeout(ctx, w.CallTimeout)
 		err := w.takeBackup(callCtx, cl)
