@@ -35,8 +35,9 @@ class _WatchCalls(_Calls):
     ) -> AsyncGenerator[Revision, None]:
         """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
 
-        Without a revision, it starts at the first iteration. With initial, the first item has all existing keys, even
-        if there are none. The iteration ends after wait, or when the call is canceled.
+        With initial, the first item has all existing keys, even if there are none. With neither initial nor after, it
+        starts at the first iteration, and its first items can lack part of a cross-shard transaction. The iteration
+        ends after wait, or when the call is canceled.
         """
         if initial and after is not None:
             raise ValueError("after and initial are mutually exclusive")

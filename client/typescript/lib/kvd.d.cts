@@ -493,7 +493,8 @@ export declare class Client {
     }, afterOrOptions?: number | WatchOptions, ...extra: never[]): AsyncGenerator<Change>;
     /**
      * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
-     * option `initial`, the first result has all existing keys, even if there are none.
+     * option `initial`, the first result has all existing keys, even if there are none. With neither `initial` nor
+     * `after`, the first results can lack part of a cross-shard transaction.
      */
     watchRevisions(range: KeyRange | {
         key: string;

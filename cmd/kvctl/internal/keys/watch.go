@@ -42,8 +42,9 @@ func newWatch(a *cli.App) *cobra.Command {
 			"keys are watched. Events arrive in revision order across all shards. Each line contains the revision, event type\n" +
 			"(put or delete), key and value, separated by tabs and quoted as in 'kvctl range'. With -o json, each line is an\n" +
 			"object, in which \"expired\" marks the deletion of a key whose TTL or lease has expired. \"last\" marks the last\n" +
-			"event of a revision and the last initial key: to see only whole transactions, buffer events until then. If there\n" +
-			"are no initial keys, only --progress shows that, with an immediate notification.\n\n" +
+			"event of a revision and the last initial key: to see only whole transactions, start with --initial or\n" +
+			"--from-revision, and buffer events until then. If there are no initial keys, only --progress shows that, with an\n" +
+			"immediate notification.\n\n" +
 			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
