@@ -162,10 +162,11 @@ func (in *integrity) localState(shard uint32) (*Replica, *peerpb.IntegrityReply)
 	}
 
 	reply := &peerpb.IntegrityReply{
-		State:     peerpb.IntegrityReply_STATE_UNVERIFIED,
-		Number:    r.Member().Number,
-		LastIndex: r.Group().Status().LastIndex,
-		Stopping:  n.declineLead.has(declineStopping),
+		State:        peerpb.IntegrityReply_STATE_UNVERIFIED,
+		Number:       r.Member().Number,
+		LastIndex:    r.Group().Status().LastIndex,
+		AppliedIndex: r.Store().AppliedIndex(),
+		Stopping:     n.declineLead.has(declineStopping),
 	}
 	if r.Store().Verified() {
 		reply.State = peerpb.IntegrityReply_STATE_VERIFIED

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -186,7 +187,7 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 		reason = "no other node can send its data file"
 		nextStep = "upgrade another node, or rebuild this one"
 	case rp.intactMinorityIsBehind(shard, peers):
-		reason = "most replicas of the shard are corrupt, and the others lack acknowledged writes"
+		reason = "most replicas of the shard are corrupt, and the data files of the others lack acknowledged writes"
 		nextStep = "keep this data directory, and try 'kvd accept-data-file', or stop the corrupt replicas' nodes and run 'kvctl recover'"
 	default:
 		return nil
@@ -218,7 +219,8 @@ func (rp *repairer) intactMinorityIsBehind(shard uint32, peers []peerIntegrity) 
 		case !peer.isOpen():
 			return false // it may have the entries
 		default:
-			newestIntact = max(newestIntact, peer.LastIndex)
+			// Its log may have more entries, but only a leader could confirm that they are committed.
+			newestIntact = max(newestIntact, cmp.Or(peer.AppliedIndex, peer.LastIndex))
 			if slices.Contains(voters, peer.node) {
 				intactVoters++
 			}

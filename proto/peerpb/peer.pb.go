@@ -5605,12 +5605,13 @@ func (x *Outvoted) GetReason() string {
 }
 
 type IntegrityReply struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	State       IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
-	Number      uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                               // number of the replica
-	LastIndex   uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`        // the end of its log
-	Stopping    bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                           // the node is about to be closed
-	NeededIndex uint64                 `protobuf:"varint,11,opt,name=needed_index,json=neededIndex,proto3" json:"needed_index,omitempty"` // for STATE_CORRUPT: see OpenCopy.min_index; the maximum if it needs a leader, 0 if not known yet
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	State        IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
+	Number       uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                                  // number of the replica
+	LastIndex    uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`           // the end of its log
+	AppliedIndex uint64                 `protobuf:"varint,12,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // the last entry that a copy of its data file would include; 0 from nodes before 1.4
+	Stopping     bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                              // the node is about to be closed
+	NeededIndex  uint64                 `protobuf:"varint,11,opt,name=needed_index,json=neededIndex,proto3" json:"needed_index,omitempty"`    // for STATE_CORRUPT: see OpenCopy.min_index; the maximum if it needs a leader, 0 if not known yet
 	// For OpenCopy.
 	Copy                uint64 `protobuf:"fixed64,5,opt,name=copy,proto3" json:"copy,omitempty"`
 	Size                int64  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`
@@ -5671,6 +5672,13 @@ func (x *IntegrityReply) GetNumber() uint64 {
 func (x *IntegrityReply) GetLastIndex() uint64 {
 	if x != nil {
 		return x.LastIndex
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetAppliedIndex() uint64 {
+	if x != nil {
+		return x.AppliedIndex
 	}
 	return 0
 }
@@ -6319,12 +6327,13 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x03end\x18\x03 \x01(\fR\x03end\":\n" +
 	"\bOutvoted\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xb5\x03\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xda\x03\n" +
 	"\x0eIntegrityReply\x127\n" +
 	"\x05state\x18\x01 \x01(\x0e2!.kvd.peer.v1.IntegrityReply.StateR\x05state\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x1d\n" +
 	"\n" +
-	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x1a\n" +
+	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12#\n" +
+	"\rapplied_index\x18\f \x01(\x04R\fappliedIndex\x12\x1a\n" +
 	"\bstopping\x18\x04 \x01(\bR\bstopping\x12!\n" +
 	"\fneeded_index\x18\v \x01(\x04R\vneededIndex\x12\x12\n" +
 	"\x04copy\x18\x05 \x01(\x06R\x04copy\x12\x12\n" +

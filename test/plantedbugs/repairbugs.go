@@ -95,6 +95,10 @@ var repairBugs = []bug{
 		repairTest("TestIntactReplicaTooFarBehind", "lack acknowledged writes"), []edit{{"shard", `
 			- case rp.intactMinorityIsBehind(shard, peers):
 			+ case rp.intactMinorityIsBehind(shard, peers) && !BUG:`}}},
+	{"repair-counts-on-log", "Corrupt replicas wait for entries that an intact one has logged, but cannot apply without them.",
+		repairTest("TestIntactReplicaTooFarBehind", "lack acknowledged writes"), []edit{{"shard", `
+			- newestIntact = max(newestIntact, cmp.Or(peer.AppliedIndex, peer.LastIndex))
+			+ newestIntact = max(newestIntact, cmp.Or(peer.AppliedIndex, peer.LastIndex)); if BUG { newestIntact = peer.LastIndex }`}}},
 	{"minority-outvotes", "A comparison declares replicas corrupt without a majority.",
 		repairTest("TestComparisonWithoutMajority", "has given up"), []edit{{"shard", `
 			- if 2*len(agreeing) > len(voters) {

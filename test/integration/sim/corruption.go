@@ -39,8 +39,8 @@ func (c *Cluster) countCorruptions(node string) int {
 // hasMap reports whether a node runs and has received the cluster map.
 func (c *Cluster) hasMap(node string) bool { return c.nodes[node] != nil && c.nodes[node].Map() != nil }
 
-// canRepair reports whether a running node could repair its replica of a shard: there are at least three, and no earlier
-// corruption of one of them is still undetected.
+// canRepair reports whether a running node could repair its replica of a shard: no earlier corruption of the shard is still
+// undetected, and a majority would remain intact. A minority may be too far behind; see TestIntactReplicaTooFarBehind.
 func (c *Cluster) canRepair(node string, id uint32) bool {
 	if !c.hasMap(node) {
 		return false
@@ -50,8 +50,15 @@ func (c *Cluster) canRepair(node string, id uint32) bool {
 		return r.shard == id && len(c.corruptFiles(r.node, id)) <= r.earlierFiles
 	}
 	voters := meta.NewMap(c.nodes[node].Map()).Replicas(id)
-	isRedundant := len(voters) >= 3 && slices.Contains(voters, node)
+	intact := slices.DeleteFunc(slices.Clone(voters), func(voter string) bool { return voter == node || c.awaitsRepair(voter, id) })
+	isRedundant := 2*len(intact) > len(voters) && slices.Contains(voters, node)
 	return isRedundant && !slices.ContainsFunc(c.corrupted, undetected)
+}
+
+// awaitsRepair reports whether a node has moved its data file of a shard aside, and has no new one yet.
+func (c *Cluster) awaitsRepair(node string, id uint32) bool {
+	_, err := os.Stat(c.dataFile(node, id))
+	return err != nil && len(c.corruptFiles(node, id)) > 0
 }
 
 // chooseReplica returns a random replica that its node could repair.

@@ -24,6 +24,8 @@ const (
 	repairKeys = 300
 	// repairTimeout is far below the time after which the planner would replace a replica.
 	repairTimeout = 30 * time.Second
+	// checkpointTime is how long idle replicas take to checkpoint and to trim their logs.
+	checkpointTime = 3 * time.Second
 )
 
 // repairTest is a cluster whose shard 1 has keys on several pages, and a log that no longer begins at the first entry.
@@ -50,11 +52,16 @@ func (rt *repairTest) key(i int) string { return fmt.Sprintf("%s%03d", rt.tags[1
 // writeAll overwrites all keys, and waits for the checkpoints.
 func (rt *repairTest) writeAll(value string) {
 	rt.t.Helper()
+	rt.putAll(value)
+	time.Sleep(checkpointTime)
+}
+
+func (rt *repairTest) putAll(value string) {
+	rt.t.Helper()
 	for i := range repairKeys {
 		put(rt.t, rt.client, rt.key(i), value)
 	}
 	rt.value = value
-	time.Sleep(3 * time.Second)
 }
 
 func (rt *repairTest) checkAllKeys() {
@@ -462,25 +469,39 @@ func TestNoIntactReplica(t *testing.T) {
 	})
 }
 
-// If the only intact replica lacks entries that the corrupt ones have dropped from their logs, waiting cannot help.
+// If the only intact replica has not applied entries that the corrupt ones have dropped from their logs, waiting cannot help.
 func TestIntactReplicaTooFarBehind(t *testing.T) {
-	withRepairTest(t, Config{}, func(rt *repairTest) {
-		rt.Crash("n3")
-		rt.writeAll("second")
-		for _, node := range []string{"n1", "n2"} {
-			rt.Crash(node)
-			rt.emptyPage(node)
-		}
-		for _, node := range rt.Names() {
-			rt.StartNode(node)
-		}
+	for name, leaveBehind := range map[string]func(rt *repairTest){
+		"entries missing": func(rt *repairTest) {
+			rt.Crash("n3")
+			rt.writeAll("second")
+		},
+		"entries only in its log": func(rt *repairTest) {
+			rt.putAll("second")
+			time.Sleep(10 * time.Millisecond)
+			rt.Crash("n3")
+			time.Sleep(checkpointTime)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRepairTest(t, Config{}, func(rt *repairTest) {
+				leaveBehind(rt)
+				for _, node := range []string{"n1", "n2"} {
+					rt.Crash(node)
+					rt.emptyPage(node)
+				}
+				for _, node := range rt.Names() {
+					rt.StartNode(node)
+				}
 
-		for _, node := range []string{"n1", "n2"} {
-			rt.awaitWarning(node, "lack acknowledged writes", "on n3 is intact", "kvctl recover")
-		}
-		noError(rt.t, rt.Node("n3").Err())
-		put(rt.t, rt.client, rt.tags[2], "v")
-	})
+				for _, node := range []string{"n1", "n2"} {
+					rt.awaitWarning(node, "lack acknowledged writes", "on n3 is intact", "kvctl recover")
+				}
+				noError(rt.t, rt.Node("n3").Err())
+				put(rt.t, rt.client, rt.tags[2], "v")
+			})
+		})
+	}
 }
 
 // diverge changes the last record of a bucket in a stopped node's file of shard 1, which then still passes all checks.
