@@ -152,6 +152,7 @@ type Cluster struct {
 	clients     map[string]*client.Client // by host
 	brokenDisks []string                  // nodes whose disks do not work now
 	logs        map[string]*os.File
+	crashed     map[string]*atomic.Bool // whether the latest process of a node has crashed
 
 	mu           sync.Mutex // guards conns, clientHosts and writes to disks
 	clientHosts  []string
@@ -191,6 +192,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 		clockOffsets:   map[string]*atomic.Int64{},
 		clients:        map[string]*client.Client{},
 		logs:           map[string]*os.File{},
+		crashed:        map[string]*atomic.Bool{},
 	}
 	c.Net.SetDefaultLatency(cfg.Latency)
 
@@ -254,12 +256,6 @@ func (c *Cluster) StartNode(name string) {
 		c.disks[name].OccupyBytes(c.occupiedBytes[name])
 	}
 
-	dial := func(ctx context.Context, addr string) (net.Conn, error) {
-		if target, ok := strings.CutSuffix(addr, ":"+ClientPort); ok && target != name && c.cfg.ExternalClientPorts {
-			return nil, errors.New("no route to the client port")
-		}
-		return host.Dial(ctx, addr)
-	}
 	gatewayAddr := func(enabled bool, port string) string {
 		if !enabled {
 			return ""
@@ -295,7 +291,7 @@ func (c *Cluster) StartNode(name string) {
 		BootstrapLevel:     c.cfg.BootstrapLevel,
 		LogStore:           c.cfg.LogStore,
 		Listen:             host.Listen,
-		Dial:               dial,
+		Dial:               c.newDialer(name),
 		FS:                 c.disks[name],
 		MaxMemory:          cmp.Or(c.cfg.MaxMemory, 4<<30),
 		WallClock:          func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
@@ -319,6 +315,28 @@ func (c *Cluster) StartNode(name string) {
 	c.embedded[name] = n
 	if c.cfg.OnStart != nil {
 		c.cfg.OnStart(n.Server())
+	}
+}
+
+// newDialer returns the dial function for a new process of a node. It fails after a crash, because the goroutines of that
+// process may run for some time, and would otherwise reconnect and hand over their shards.
+func (c *Cluster) newDialer(name string) func(context.Context, string) (net.Conn, error) {
+	crashed := new(atomic.Bool)
+	c.crashed[name] = crashed
+
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		if crashed.Load() {
+			return nil, errCrash
+		}
+		if target, ok := strings.CutSuffix(addr, ":"+ClientPort); ok && target != name && c.cfg.ExternalClientPorts {
+			return nil, errors.New("no route to the client port")
+		}
+
+		conn, err := c.Net.Host(name).Dial(ctx, addr)
+		if err == nil && crashed.Load() {
+			return nil, errors.Join(errCrash, conn.Close())
+		}
+		return conn, err
 	}
 }
 
@@ -377,7 +395,7 @@ func (c *Cluster) StopNode(name string) {
 	delete(c.embedded, name)
 }
 
-// errCrash is the error of all file operations of a crashed node.
+// errCrash is the error of all file operations and dials of a crashed node.
 var errCrash = errors.New("crashed")
 
 // Crash stops a node like kill -9 does. Its files stay as they are, and its connections are reset.
@@ -387,6 +405,7 @@ func (c *Cluster) Crash(name string) {
 	}
 	defer disk.PauseForks()()
 	c.disks[name].Break(errCrash)
+	c.crashed[name].Store(true)
 	c.Net.Crash(name)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
