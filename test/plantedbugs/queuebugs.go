@@ -107,4 +107,8 @@ var queueBugs = []bug{
 		testRun{pkg: "shard/queues", pattern: "^TestQueueInUseIsNotEvicted$", wantMessage: "did not wake"}, []edit{{"shard/queues", `
 			- qs.unused.Init()
 			+ if !BUG { qs.unused.Init() }`}}},
+	{"wait-executed-twice", "A consumer's wakeup is discarded if any permission has changed while it waited.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueWakeupAfterNewPermissions$", wantMessage: "idle consumers"}, []edit{{"server/internal/authz", `
+			- if method == kvdpb.Queue_Await_FullMethodName {
+			+ if method == kvdpb.Queue_Await_FullMethodName && !BUG {`}}},
 }

@@ -168,8 +168,12 @@ func worksWithoutMajority(method string) bool {
 	return strings.HasPrefix(method, recoveryServicePrefix)
 }
 
-// ReadsOnly reports whether a method only reads data, so that it can be executed twice.
-func ReadsOnly(method string) bool {
+// IsRepeatable reports whether a method only reads data, so that it can be executed twice.
+func IsRepeatable(method string) bool {
+	// A second execution would discard the consumer's wakeup. The wait ends by itself when its permission is revoked.
+	if method == kvdpb.Queue_Await_FullMethodName {
+		return false
+	}
 	return !IsMutating(method) && !worksWithoutMajority(method) && !strings.HasPrefix(method, healthServicePrefix)
 }
 
@@ -188,7 +192,7 @@ func (a *Authenticator) InterceptUnary(
 			return nil, err
 		}
 		resp, err := handler(callCtx, req)
-		if err != nil || !ReadsOnly(info.FullMethod) {
+		if err != nil || !IsRepeatable(info.FullMethod) {
 			return resp, err
 		}
 		// A Login caches its Caller, so the same pointer means that the authorization still holds.

@@ -17,7 +17,7 @@ type rpc struct {
 
 // The values of rpc.readOnly.
 const (
-	// onlyReads is for calls that change nothing. The node may execute them twice, and ignores fields of a later release.
+	// onlyReads is for calls that change nothing. The node ignores fields of a later release. See also IsRepeatable.
 	onlyReads = true
 	// mayChange is for all other RPCs. The node rejects them if they have fields from a later release.
 	mayChange = false

@@ -81,7 +81,7 @@ func withoutPort(key string) string {
 func (s *service) awaitResponseMemory(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	if info.FullMethod == kvdpb.KV_Get_FullMethodName || !authz.ReadsOnly(info.FullMethod) {
+	if info.FullMethod == kvdpb.KV_Get_FullMethodName || !authz.IsRepeatable(info.FullMethod) {
 		return handler(ctx, req)
 	}
 

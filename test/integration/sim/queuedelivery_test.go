@@ -327,3 +327,34 @@ func TestQueuePushID(t *testing.T) {
 		}
 	})
 }
+
+// TestQueueWakeupAfterNewPermissions: an unrelated user is added while consumers wait. A push must still wake one immediately.
+func TestQueueWakeupAfterNewPermissions(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		s := openSession(t, admin)
+		defer s.Close(t.Context())
+		ctx, stop := context.WithCancel(t.Context())
+		var consumers sync.WaitGroup
+		defer consumers.Wait()
+		defer stop()
+
+		popped := make(chan error, 8)
+		for range cap(popped) {
+			consumers.Go(func() {
+				_, err := s.Queue("jobs").Pop(ctx)
+				popped <- err
+			})
+		}
+		time.Sleep(time.Second)
+		tokenWithGrants(t, admin, "other", client.Permission{Kind: "read", Prefix: "other/"})
+
+		noError(t, s.Queue("jobs").Push(ctx, nil))
+		pushedAt := time.Now()
+		noError(t, <-popped)
+		if took := time.Since(pushedAt); took > 100*time.Millisecond {
+			t.Errorf("the message waited %v for one of the idle consumers", took)
+		}
+	})
+}
