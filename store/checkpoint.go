@@ -79,7 +79,7 @@ func (s *Store) requestCheckpoint() {
 // countSkippedTombstones records the tombstones that a scan has skipped, and requests a checkpoint once skipping has cost
 // as much as a checkpoint would.
 func (s *Store) countSkippedTombstones(m *mergeIterator) {
-	if m.memTombstones < minSlowScanTombstones || s.AppliedIndex() < s.replayEnd.Load() {
+	if m.memTombstones < minSlowScanTombstones || s.isReplaying() {
 		return
 	}
 	skipped := s.checkpoint.skippedTombstones.Add(int64(m.memTombstones))
@@ -135,6 +135,8 @@ func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error 
 // memory, because they did before the restart. Checkpoints would compete with the replay for disk and CPU, so the store
 // defers them until the replay is done, unless the node runs out of memory.
 func (s *Store) SetReplayEnd(index uint64) { s.replayEnd.Store(index) }
+
+func (s *Store) isReplaying() bool { return s.AppliedIndex() < s.replayEnd.Load() }
 
 // UpgradeFormat waits until the data file has at least the given format. From the call on, files that replace the data
 // file also get this format. Older versions of kvd reject such a file, so all nodes of the cluster must support the

@@ -16,7 +16,7 @@ func (s *Store) checkpointDue(v *view) bool {
 	if s.estimateCheckpointMemory() >= budget.pressureThreshold() {
 		return true
 	}
-	if s.AppliedIndex() < s.replayEnd.Load() {
+	if s.isReplaying() {
 		return false
 	}
 

@@ -136,7 +136,7 @@ func (i *Install) removeFromList() {
 // verify opens the file, verifies it, reads its metadata, and closes it.
 func (i *Install) verify(ctx context.Context) (err error) {
 	i.meta, err = i.store.inspectClosedFile(i.path, func(f *file) error {
-		err := f.verifyAll(ctx)
+		err := f.verifyAll(ctx, noPause)
 		i.sums = f.writer.initialSums.Load()
 		return err
 	})

@@ -191,6 +191,39 @@ func TestRewritesPause(t *testing.T) {
 	}
 }
 
+// TestVerificationPauses: the verification of a file pauses until the log is replayed, and finishes even if it never is.
+func TestVerificationPauses(t *testing.T) {
+	_, image := lastCheckpointImages(t)
+	for name, c := range map[string]struct {
+		replayTime time.Duration
+		want       time.Duration
+	}{
+		"no replay":       {0, workTime},
+		"the replay ends": {2*workTime + time.Millisecond, 2*workTime + urgencyCheckInterval},
+		"it goes on":      {time.Hour, workTime * (1 + pauseFactor)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := configWith(t, image)
+			synctest.Test(t, func(t *testing.T) {
+				cfg.onStep = (&slowStep{stepName: "verify:read", armed: true}).onStep
+				s := mustOpenUnverified(t, cfg)
+				defer s.Close()
+				s.SetReplayEnd(s.AppliedIndex() + 1)
+				replay := time.AfterFunc(c.replayTime, func() { s.Begin(s.AppliedIndex()+1, s.State().AppliedTerm).Commit(0) })
+				defer replay.Stop()
+
+				before := time.Now()
+				if err := s.Verify(t.Context()); err != nil || !s.Verified() {
+					t.Fatalf("the file is not verified: %v", err)
+				}
+				if took := time.Since(before); took != c.want {
+					t.Errorf("took %v, want %v", took, c.want)
+				}
+			})
+		})
+	}
+}
+
 // TestCheckpointGoesFirst: no rewrite begins while a checkpoint is requested.
 func TestCheckpointGoesFirst(t *testing.T) {
 	for range 10 { // several times, because a failure would depend on chance

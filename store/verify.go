@@ -134,9 +134,9 @@ func (f *file) checkRecords(ctx context.Context, tx *bbolt.Tx, m boltMeta, pause
 	return nil
 }
 
-// verifyAll verifies the whole file without pauses.
-func (f *file) verifyAll(ctx context.Context) error {
-	if err := f.verify(ctx, f.handle, allParts, noPause); err != nil {
+// verifyAll verifies the whole file, and calls pause after each step.
+func (f *file) verifyAll(ctx context.Context, pause func()) error {
+	if err := f.verify(ctx, f.handle, allParts, pause); err != nil {
 		return err
 	}
 	f.verified.Store(true)
@@ -159,7 +159,7 @@ func (s *Store) verifyAtOpen(f *file) error {
 	if crashes >= maxUnverifiedCrashes || s.config.Budget.takeOpenVerifyBytes(f.writer.fileSize) {
 		defer s.removeUnverifiedMarker()
 		defer s.logInconsistency(f)
-		return f.verifyAll(context.Background())
+		return f.verifyAll(context.Background(), noPause)
 	}
 
 	// On a full disk, the store has to open without the marker.
@@ -180,11 +180,18 @@ func (s *Store) removeUnverifiedMarker() {
 // Verified reports whether the data file was found intact since it was opened. Until then, reads may return wrong data.
 func (s *Store) Verified() bool { return s.view.Load().file.verified.Load() }
 
-// Verify verifies the whole data file without pauses, unless it is verified already. If it is corrupt, the store fails.
+// Verify verifies the whole data file, unless it is verified already. If it is corrupt, the store fails. It pauses only while
+// the log is replayed, which needs the same disk and CPU. It does not wait for the replay, which may never get a quorum.
 func (s *Store) Verify(ctx context.Context) error {
+	pacer := s.newPacer(func() bool { return !s.isReplaying() })
+	pause := func() {
+		s.config.onStep("verify:read")
+		pacer.maybePause()
+	}
+
 	return s.inspectFile(ctx, func(ctx context.Context, f *file) error {
 		if !f.verified.Load() {
-			if err := f.verifyAll(ctx); err != nil {
+			if err := f.verifyAll(ctx, pause); err != nil {
 				return err
 			}
 			s.logInconsistency(f)

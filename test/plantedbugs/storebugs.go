@@ -111,4 +111,8 @@ var storeBugs = []bug{
 		unknownFieldTest.withMessage("timer with an unknown field"), []edit{{"fsm", `
 			  op = o.Take
 			+ if BUG && !hasUnknownFields(op) { return nil }`}}},
+	{"verification-slows-replay", "The verification of large files competes with the replay of the log, and delays a restart.",
+		testRun{pkg: "store", pattern: "^TestVerificationPauses$", wantMessage: "took"}, []edit{{"store", `
+			- pacer := s.newPacer(func() bool { return !s.isReplaying() })
+			+ pacer := s.newPacer(func() bool { return !s.isReplaying() || BUG })`}}},
 }
