@@ -80,8 +80,8 @@ var storeBugs = []bug{
 			+ if last < snapshot && last > a.LeaderCommitIndex && !BUG {`}}},
 	{"checkpoint-in-replay", "A replay competes with checkpoints.",
 		testRun{pkg: "store", pattern: "^TestNoCheckpointDuringReplay$", wantMessage: "want one at"}, []edit{{"store", `
-			- if s.AppliedIndex() < s.replayEnd.Load() {
-			+ if s.AppliedIndex() < s.replayEnd.Load() && !BUG {`}}},
+			- if s.isReplaying() {
+			+ if s.isReplaying() && !BUG {`}}},
 	{"damage-ignored", "A record with a wrong checksum is accepted.",
 		testRun{pkg: "store", pattern: "^TestFlipped"}, []edit{{"store", `
 			- if recordSum(key, data[:crcOffset], value) != binary.BigEndian.Uint32(data[crcOffset:]) {
