@@ -50,10 +50,13 @@ func (l *Log) Scrub(pause func() error) (found error) {
 // remain to be moved.
 func (l *Log) markCorrupt(s *segment) error {
 	s.corrupt.Store(true)
-	defer l.wakeCleaner()
 
 	// The write seals the segment. Open could otherwise take corruption of its last write for a torn write, and forget entries.
-	return l.submit(&request{kind: kindSync})
+	if err := l.submit(&request{kind: kindSync}); err != nil {
+		return err // the cleaner could not write either, and its call of Config.Salvage would only cause another scrub
+	}
+	l.wakeCleaner()
+	return nil
 }
 
 // DropCorrupt returns when the segments that Scrub has found corrupt are removed. It returns ErrCorrupt if one has to stay,

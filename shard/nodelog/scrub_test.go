@@ -65,3 +65,20 @@ func TestScrubOfLastWrite(t *testing.T) {
 		t.Errorf("got %v after a crash, want ErrCorrupt", err)
 	}
 }
+
+// TestScrubOfFailedLog: the cleaner's report of an unreadable entry starts a scrub. If the disk is dead, they must not wake each other forever.
+func TestScrubOfFailedLog(t *testing.T) {
+	dir, files := newFilledLog(t)
+	l := openLog(t, Config{Dir: dir, SegmentBytes: 1 << 10, withoutCleaner: true})
+	defer l.Close()
+	<-l.wake // from Open
+
+	flipByte(t, files[0], 7)
+	_ = l.fail(errors.New("the disk is dead"))
+	if err := l.Scrub(noPause); !errors.Is(err, ErrFailed) {
+		t.Errorf("got %v, want ErrFailed", err)
+	}
+	if len(l.wake) > 0 {
+		t.Error("the scrub has woken the cleaner")
+	}
+}
