@@ -224,6 +224,26 @@ func TestVerificationPauses(t *testing.T) {
 	}
 }
 
+// TestCanceledVerification: a pause does not delay a node's stop.
+func TestCanceledVerification(t *testing.T) {
+	_, image := lastCheckpointImages(t)
+	cfg := configWith(t, image)
+	synctest.Test(t, func(t *testing.T) {
+		cfg.onStep = (&slowStep{stepName: "verify:read", armed: true}).onStep
+		s := mustOpenUnverified(t, cfg)
+		defer s.Close()
+		s.SetReplayEnd(s.AppliedIndex() + 1)
+		ctx, cancel := context.WithTimeout(t.Context(), workTime+time.Millisecond)
+		defer cancel()
+
+		before := time.Now()
+		_ = s.Verify(ctx) // the pause may have followed its last read
+		if took, want := time.Since(before), workTime+urgencyCheckInterval; took != want {
+			t.Errorf("took %v, want %v", took, want)
+		}
+	})
+}
+
 // TestCheckpointGoesFirst: no rewrite begins while a checkpoint is requested.
 func TestCheckpointGoesFirst(t *testing.T) {
 	for range 10 { // several times, because a failure would depend on chance

@@ -183,7 +183,7 @@ func (s *Store) Verified() bool { return s.view.Load().file.verified.Load() }
 // Verify verifies the whole data file, unless it is verified already. If it is corrupt, the store fails. It pauses only while
 // the log is replayed, which needs the same disk and CPU. It does not wait for the replay, which may never get a quorum.
 func (s *Store) Verify(ctx context.Context) error {
-	pacer := s.newPacer(func() bool { return !s.isReplaying() })
+	pacer := s.newPacer(func() bool { return !s.isReplaying() || ctx.Err() != nil })
 	pause := func() {
 		s.config.onStep("verify:read")
 		pacer.maybePause()

@@ -113,6 +113,6 @@ var storeBugs = []bug{
 			+ if BUG && !hasUnknownFields(op) { return nil }`}}},
 	{"verification-slows-replay", "The verification of large files competes with the replay of the log, and delays a restart.",
 		testRun{pkg: "store", pattern: "^TestVerificationPauses$", wantMessage: "took"}, []edit{{"store", `
-			- pacer := s.newPacer(func() bool { return !s.isReplaying() })
-			+ pacer := s.newPacer(func() bool { return !s.isReplaying() || BUG })`}}},
+			- pacer := s.newPacer(func() bool { return !s.isReplaying() || ctx.Err() != nil })
+			+ pacer := s.newPacer(func() bool { return !s.isReplaying() || ctx.Err() != nil || BUG })`}}},
 }
