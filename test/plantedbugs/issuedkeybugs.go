@@ -22,6 +22,10 @@ var issuedKeyBugs = []bug{
 		issuedKeyTest("TestFaultyUseOfIssuedKeys"), []edit{{"server", `
 			- func (n *Node) ObserveRevision(rev uint64) error { return n.shardNode.Clock().Observe(rev) }
 			+ func (n *Node) ObserveRevision(rev uint64) error { if BUG { return nil }; return n.shardNode.Clock().Observe(rev) }`}}},
+	{"early-key-rejected-for-good", "A client replaces a key that another node accepts, and writes twice.",
+		issuedKeyTest("TestIssuedKeyAheadOfClock"), []edit{{"server/gateway/web", `
+			- return errKeyAhead
+			+ if BUG { return invalidKeyError("is ahead") }; return errKeyAhead`}}},
 	{"leader-ignores-key-owner", "A gRPC client uses the issued key of another user.",
 		issuedKeyTest("TestIssuedKeyOfAnotherUser"), []edit{{"server/internal/grpcapi", `
 			- if c.User().ID != owner {

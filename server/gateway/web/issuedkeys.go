@@ -49,6 +49,13 @@ var errClockUnknown = &apiError{
 	Message:    "this node cannot issue keys, because it has not reached a peer since it started: try another node",
 }
 
+// errKeyAhead is not final: another node may accept a proxy's duplicate of the attempt, so the caller has to keep its key.
+var errKeyAhead = &apiError{
+	HTTPStatus: http.StatusServiceUnavailable,
+	Reason:     "unavailable",
+	Message:    "the idempotency key is ahead of this node's clock: retry with the same key on another node, and check the nodes' clocks",
+}
+
 func invalidKeyError(cause string) error {
 	return &apiError{
 		HTTPStatus: http.StatusUnprocessableEntity,
@@ -109,7 +116,7 @@ func (c *call) acceptIssuedKey(ctx context.Context, text string) error {
 	case key.Owner != 0 && key.Owner != c.userID && c.node.Rights() == kvdpb.AccessState_RIGHTS_ON:
 		return invalidKeyError("was issued to another user")
 	case c.issuer.ObserveRevision(key.Revision) != nil: // its records would not expire
-		return invalidKeyError("is ahead of this node's clock")
+		return errKeyAhead
 	}
 	c.issuedKey = &key
 	return nil

@@ -13,7 +13,9 @@ import (
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -94,13 +96,16 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 		keyedRequest{key: offers[0], line: incrementLine}.wantNumber(t, c, "13")
 		keyedRequest{key: offers[1], line: incrementLine}.wantNumber(t, c, "14")
 
-		forged := []string{client.IssuedKeyPrefix, key + "A", key[:len(key)-1], client.NewIssuedKey(0, math.MaxInt64).Encode(m.ClusterID)}
+		forged := []string{client.IssuedKeyPrefix, key + "A", key[:len(key)-1]}
 		for i := len(client.IssuedKeyPrefix); i < len(key); i++ {
 			forged = append(forged, key[:i]+map[bool]string{true: "B", false: "A"}[key[i] == 'A']+key[i+1:])
 		}
 		for _, text := range forged {
 			keyedRequest{key: text, line: incrementLine}.wantReason(t, c, http.StatusUnprocessableEntity, "idempotency_key_invalid")
 		}
+
+		farAhead := client.NewIssuedKey(0, math.MaxInt64).Encode(m.ClusterID)
+		keyedRequest{key: farAhead, line: incrementLine}.wantReason(t, c, http.StatusServiceUnavailable, "unavailable")
 
 		// An expired key is rejected, whether or not it was used.
 		unused := issueKey(t, c, "")
@@ -115,6 +120,23 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 			}
 		}
 		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.wantNumber(t, c, "15")
+	})
+}
+
+// TestIssuedKeyAheadOfClock: the rejection is not final, because a proxy's duplicate of that attempt can still be accepted.
+// A client that went on with a new key would write twice.
+func TestIssuedKeyAheadOfClock(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 3, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		const skew = hlc.MaxAhead + 10*time.Second
+		key, _ := client.ParseIssuedKey(issueKey(t, c, ""), m.ClusterID)
+		key.Revision += revision.FromDuration(skew)
+		req := keyedRequest{key: key.Encode(m.ClusterID), line: incrementLine}
+		req.wantReason(t, c, http.StatusServiceUnavailable, "unavailable")
+
+		time.Sleep(skew)
+		req.want(t, c, "n2", http.StatusOK)
+		req.wantNumber(t, c, "1")
+		wantCounter(t, cl, "1")
 	})
 }
 

@@ -150,11 +150,6 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			if strings.Contains(resp.body, "request expired") && s.has("short-dedupe") { // some replays are that late
 				isProvoked = true
 			}
-			// With wrong clocks, a node's time can be behind that of the key's issuer. The attempt then has no effect.
-			if strings.Contains(resp.body, "is ahead of this node's clock") && s.has("clock-faults") {
-				isProvoked = true
-				continue
-			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
 				continue
 			}
