@@ -33,7 +33,7 @@ const minMoveBytes = 256 << 10
 
 func (l *Log) wakeCleaner() { notify.Wake(l.wake) }
 
-// keepClean runs the cleaner until the log is closed, or the cleaner has failed it.
+// keepClean runs the cleaner until the log is closed, or has failed.
 func (l *Log) keepClean() {
 	defer l.cancel()
 	for {
@@ -45,7 +45,11 @@ func (l *Log) keepClean() {
 			return
 		}
 
-		err := l.clean()
+		// A failed log cannot be cleaned, and a call of Config.Salvage would start a scrub, which wakes the cleaner again.
+		err := l.failure()
+		if err == nil {
+			err = l.clean()
+		}
 		if waiter != nil {
 			waiter <- err
 		}

@@ -52,11 +52,8 @@ func (l *Log) markCorrupt(s *segment) error {
 	s.corrupt.Store(true)
 
 	// The write seals the segment. Open could otherwise take corruption of its last write for a torn write, and forget entries.
-	if err := l.submit(&request{kind: kindSync}); err != nil {
-		return err // the cleaner could not write either, and its call of Config.Salvage would only cause another scrub
-	}
-	l.wakeCleaner()
-	return nil
+	defer l.wakeCleaner() // it also reports a failure of that write
+	return l.submit(&request{kind: kindSync})
 }
 
 // DropCorrupt returns when the segments that Scrub has found corrupt are removed. It returns ErrCorrupt if one has to stay,

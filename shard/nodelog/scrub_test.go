@@ -5,6 +5,9 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
+
+	"github.com/hashicorp/raft"
 )
 
 func noPause() error { return nil }
@@ -66,19 +69,30 @@ func TestScrubOfLastWrite(t *testing.T) {
 	}
 }
 
-// TestScrubOfFailedLog: the cleaner's report of an unreadable entry starts a scrub. If the disk is dead, they must not wake each other forever.
+// TestScrubOfFailedLog: if the scrub's own write fails, the cleaner reports that and stops. Otherwise its report of an unreadable
+// entry would start another scrub, and on a dead disk they would wake each other forever.
 func TestScrubOfFailedLog(t *testing.T) {
 	dir, files := newFilledLog(t)
-	l := openLog(t, Config{Dir: dir, SegmentBytes: 1 << 10, withoutCleaner: true})
-	defer l.Close()
-	<-l.wake // from Open
+	synctest.Test(t, func(t *testing.T) {
+		var failure error
+		l := openLog(t, Config{Dir: dir, SegmentBytes: 1 << 10, OnFailure: func(err error) { failure = err }})
+		defer l.Close()
+		synctest.Wait()
 
-	flipByte(t, files[0], 7)
-	_ = l.fail(errors.New("the disk is dead"))
-	if err := l.Scrub(noPause); !errors.Is(err, ErrFailed) {
-		t.Errorf("got %v, want ErrFailed", err)
-	}
-	if len(l.wake) > 0 {
-		t.Error("the scrub has woken the cleaner")
-	}
+		for _, file := range files {
+			flipByte(t, file, fileHeaderSize+20)
+		}
+		_ = l.currentSegment.file.Close() // writes fail from now on
+		l.cfg.Salvage = func(uint32, uint64, uint64) []raft.Log {
+			t.Error("the cleaner has reported an unreadable entry")
+			return nil
+		}
+		if err := l.Scrub(noPause); !errors.Is(err, ErrFailed) {
+			t.Errorf("got %v, want ErrFailed", err)
+		}
+		synctest.Wait()
+		if !errors.Is(failure, ErrFailed) {
+			t.Errorf("OnFailure got %v, want ErrFailed", failure)
+		}
+	})
 }

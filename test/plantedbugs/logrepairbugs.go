@@ -43,7 +43,7 @@ var logRepairBugs = []bug{
 			+ if BUG { return first > 1 }
 			  return first > 1 || (first == 0 && l.stable.term > 0)`}}},
 	{"scrub-spins-on-dead-disk", "The scrub and the cleaner of a failed log wake each other without a pause.",
-		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfFailedLog$", wantMessage: "has woken"}, []edit{{"shard/nodelog", `
-			  s.corrupt.Store(true)
-			+ if BUG { defer l.wakeCleaner() }`}}},
+		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfFailedLog$", wantMessage: "unreadable entry"}, []edit{{"shard/nodelog", `
+			- err = l.clean()
+			+ err = l.clean() } else if BUG { err = l.clean()`}}},
 }

@@ -82,7 +82,7 @@ var repairBugs = []bug{
 	{"corrupt-write-looks-torn", "After a crash, a log forgets the last write that its scrub has found corrupt.",
 		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfLastWrite$"}, []edit{{"shard/nodelog", `
 			+ if BUG { return nil }
-			  if err := l.submit(&request{kind: kindSync}); err != nil {`}}},
+			  return l.submit(&request{kind: kindSync})`}}},
 	{"rebuild-founds-cluster", "Nodes with corrupt logs forget their cluster.",
 		repairTest("TestRebuildNeedsMajority", "want|cannot rebuild"), []edit{{"shard", `
 			+ if BUG { old.ClusterID = "" }
