@@ -87,8 +87,10 @@ export class Cluster {
   async send<T>(call: Call, scope: Scope): Promise<T> {
     const isWrite = call.method !== "GET" && !call.isRepeatable;
     const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
-    // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
-    const retryEnd = isWrite && !call.waits ? performance.now() + RETRY_WINDOW_MS : Infinity;
+    // A wait may outlive its key, because a duplicate grant or delivery expires by itself. But it gives up a key
+    // after the longest request, because one from a node with a wrong clock might never be accepted.
+    const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
+    const retryEnd = isWrite ? performance.now() + waitMs + RETRY_WINDOW_MS : Infinity;
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
@@ -96,7 +98,7 @@ export class Cluster {
     let failures = 0;
     let cause = "the call has timed out";
 
-    while (!scope.isOver && performance.now() < retryEnd) {
+    while (!scope.isOver && (performance.now() < retryEnd || (call.waits && !mayBeApplied))) {
       // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
       const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
       const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());

@@ -191,6 +191,22 @@ test("an expired request drops all keys, and does not end a wait", async (t) => 
   assert.equal(sent(), "top ? c c+ c+! ? d");
 });
 
+test("a wait gives up a key that no node accepts", async (t) => {
+  const { c, script, sent } = await start(t);
+  const now = performance.now.bind(performance);
+  let offset = 0;
+  t.mock.method(performance, "now", () => now() + offset);
+  const aheadAfter = (ms: number) => (res: ServerResponse) => {
+    offset += ms;
+    failure(503, "unavailable")(res);
+  };
+  for (const wait of [() => c.pop("q", Infinity), () => c.lock("l", { wait: Infinity })]) {
+    script.push(reply({ key: "x" }), aheadAfter(300_000), aheadAfter(50_000), reply({ key: "y" }), reply(RESULT));
+    assert.ok(await wait());
+    assert.equal(sent(), "? x x! ? y");
+  }
+});
+
 test("a canceled wait is resent only if it is pending", async (t) => {
   const { c, put, script, sent, warmUp } = await start(t);
   const cancelLock = (step: (res: ServerResponse, cancel: () => void) => unknown) => {
