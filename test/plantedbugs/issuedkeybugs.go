@@ -25,8 +25,12 @@ var issuedKeyBugs = []bug{
 	{"early-key-rejected-for-good", "A client replaces a key that another node accepts, and writes twice.",
 		issuedKeyTest("TestIssuedKeyAheadOfClock"), []edit{{"server/gateway/web", `
 			- return errKeyAhead
-			+ if BUG { return invalidKeyError("is ahead") }; return errKeyAhead`}}},
-	{"leader-ignores-key-owner", "A gRPC client uses the issued key of another user.",
+			+ if BUG { return errKeyInvalid }; return errKeyAhead`}}},
+	{"outdated-node-checks-key-owner", "A node with outdated users makes a client replace its key, and write twice.",
+		issuedKeyTest("TestIssuedKeyOnOutdatedNode"), []edit{{"server/gateway/web", `
+			- c.issuedKey = &key
+			+ if BUG && key.Owner != c.userID { return errKeyInvalid }; c.issuedKey = &key`}}},
+	{"leader-ignores-key-owner", "A client uses the issued key of another user.",
 		issuedKeyTest("TestIssuedKeyOfAnotherUser"), []edit{{"server/internal/grpcapi", `
 			- if c.User().ID != owner {
 			+ if c.User().ID != owner && !BUG {`}}},

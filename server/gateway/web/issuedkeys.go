@@ -56,13 +56,12 @@ var errKeyAhead = &apiError{
 	Message:    "the idempotency key is ahead of this node's clock: retry with the same key on another node, and check the nodes' clocks",
 }
 
-func invalidKeyError(cause string) error {
-	return &apiError{
-		HTTPStatus: http.StatusUnprocessableEntity,
-		Reason:     "idempotency_key_invalid",
-		Message: "the idempotency key " + cause + ": unless an earlier attempt may have been applied, " +
-			"retry with a new key from POST /v1/" + issueKeyPath,
-	}
+// errKeyInvalid makes a caller replace its key, so it is only for keys that no node can accept.
+var errKeyInvalid = &apiError{
+	HTTPStatus: http.StatusUnprocessableEntity,
+	Reason:     "idempotency_key_invalid",
+	Message: "the idempotency key is corrupt, or was issued by another cluster: unless an earlier attempt may have been applied, " +
+		"retry with a new key from POST /v1/" + issueKeyPath,
 }
 
 type issuedKeyResponse struct {
@@ -100,7 +99,8 @@ func (c *call) identifyUser(ctx context.Context) error {
 	return cmp.Or(err, gateway.ErrPermissionsUnavailable)
 }
 
-// acceptIssuedKey sets c.issuedKey, if this cluster has issued the key and the caller may use it. Leaders check its owner too.
+// acceptIssuedKey sets c.issuedKey, if this cluster has issued the key. Only leaders check its owner, because this node's
+// users may be outdated.
 func (c *call) acceptIssuedKey(ctx context.Context, text string) error {
 	if c.issuer == nil {
 		return errNoIssuedKeys
@@ -110,12 +110,10 @@ func (c *call) acceptIssuedKey(ctx context.Context, text string) error {
 	}
 
 	key, ok := client.ParseIssuedKey(text, c.issuer.Map().ClusterId)
-	switch {
-	case !ok:
-		return invalidKeyError("is corrupt, or was issued by another cluster")
-	case key.Owner != 0 && key.Owner != c.userID && c.node.Rights() == kvdpb.AccessState_RIGHTS_ON:
-		return invalidKeyError("was issued to another user")
-	case c.issuer.ObserveRevision(key.Revision) != nil: // its records would not expire
+	if !ok {
+		return errKeyInvalid
+	}
+	if c.issuer.ObserveRevision(key.Revision) != nil { // its records would not expire
 		return errKeyAhead
 	}
 	c.issuedKey = &key

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"crypto/tls"
 	"fmt"
 	"math"
 	"net/http"
@@ -14,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/revision"
+	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -202,7 +204,18 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 		own := keyedRequest{token: ann, key: issueKey(t, c, ann), line: incrementLine}
 		next := own.wantNextKey(t, c, "n1", http.StatusOK)
 		for _, key := range []string{own.key, next} {
-			keyedRequest{token: ben, key: key, line: incrementLine}.wantReason(t, c, http.StatusUnprocessableEntity, "idempotency_key_invalid")
+			for _, line := range []string{
+				incrementLine, "PUT keys/n 5", "DELETE keys/n", "DELETE keys?prefix=n", "POST queues/q job", "POST queues/q/pop",
+				"POST queues/q/pop?wait=1s", "POST locks/l?ttl=1m", "POST locks/l?ttl=1m&wait=1s", "POST leases?ttl=1m",
+				`POST txn {"then":[{"put":{"key":"n","text":"5"}}]}`,
+			} {
+				for _, isRetry := range []bool{false, true} {
+					resp, err := keyedRequest{token: ben, key: key, line: line, isRetry: isRetry}.send(t.Context(), c, "n1")
+					if resp.status < http.StatusBadRequest || !strings.Contains(resp.body, "not issued to") {
+						t.Errorf("%s: got %v and error %v, want a denial of the key", line, resp, err)
+					}
+				}
+			}
 		}
 
 		// With another owner, the key has other records.
@@ -211,7 +224,7 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 		edited.Owner = 0
 		keyedRequest{token: ben, key: edited.Encode(m.ClusterID), line: incrementLine}.wantNumber(t, c, "2")
 
-		// The leader checks the owner too.
+		// It is the leader that checks the owner.
 		direct := c.Connect("ben", client.Config{Token: ben})
 		req, err := direct.ResumeIssuedKey(t.Context(), client.IssuedRun{Key: stolen})
 		noError(t, err)
@@ -223,6 +236,39 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 		}
 		own.wantNumber(t, c, "1")
 		wantCounter(t, admin, "2")
+	})
+}
+
+// TestIssuedKeyOnOutdatedNode: a node that has missed a new user does not reject that user's key, which the others accept.
+func TestIssuedKeyOnOutdatedNode(t *testing.T) {
+	cfg := Config{Nodes: 3, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		addGatewayUser(t, admin, "app", "admin")
+		time.Sleep(time.Second)
+		c.Net.Partition([]string{"n1"}, []string{"n2", "n3"})
+		time.Sleep(10 * time.Second)
+		_, err := admin.Admin().DeleteUser(timeoutContext(t, time.Minute), "app")
+		noError(t, err)
+		addGatewayUser(t, admin, "app", "admin")
+		time.Sleep(5 * time.Second)
+
+		// Unlike a token, a certificate is valid for both users of that name.
+		authority, err := ca.LoadClusterKey(cfg.ClusterKeyFile)
+		noError(t, err)
+		files, err := authority.IssueUser("app", time.Now().Add(bubbleClockOffset))
+		noError(t, err)
+		cert, err := tls.X509KeyPair(files.Certificate, files.Key)
+		noError(t, err)
+
+		key := keyedRequest{certificate: &cert, line: "POST idempotency-keys"}.want(t, c, "n2", http.StatusOK).field("key")
+		req := keyedRequest{certificate: &cert, key: key, line: incrementLine}
+		req.want(t, c, "n2", http.StatusOK)
+		req.want(t, c, "n1", http.StatusGatewayTimeout) // a proxy's duplicate
+		c.Net.Heal()
+		time.Sleep(10 * time.Second)
+		req.wantNumber(t, c, "1")
+		wantCounter(t, admin, "1")
 	})
 }
 
