@@ -79,8 +79,8 @@ func TestScrubOfFailedLog(t *testing.T) {
 		defer l.Close()
 		synctest.Wait()
 
-		for _, file := range files {
-			flipByte(t, file, fileHeaderSize+20)
+		if err := os.Truncate(files[0], fileHeaderSize); err != nil {
+			t.Fatal(err)
 		}
 		_ = l.currentSegment.file.Close() // writes fail from now on
 		l.cfg.Salvage = func(uint32, uint64, uint64) []raft.Log {
