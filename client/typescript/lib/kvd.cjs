@@ -830,17 +830,16 @@ class Cluster {
     async send(call, scope) {
         const isWrite = call.method !== "GET" && !call.isRepeatable;
         const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
-        // A wait may outlive its key, because a duplicate grant or delivery expires by itself. But it gives up a key
-        // after the longest request, because one from a node with a wrong clock might never be accepted.
-        const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
-        const retryEnd = isWrite ? performance.now() + waitMs + RETRY_WINDOW_MS : Infinity;
+        const keyEnd = performance.now() + RETRY_WINDOW_MS;
+        // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
+        const retryEnd = isWrite && !call.waits ? keyEnd : Infinity;
         let node = this.#current;
         let mayBeApplied = false;
         let unreachable = 0;
         let abandoned = 0;
         let failures = 0;
         let cause = "the call has timed out";
-        while (!scope.isOver && (performance.now() < retryEnd || (call.waits && !mayBeApplied))) {
+        while (!scope.isOver && performance.now() < retryEnd) {
             // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
             const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
             const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
@@ -869,6 +868,10 @@ class Cluster {
             catch (error) {
                 if (write?.discardsKeyAfter(error))
                     continue;
+                // A key from a node with a wrong clock could take hours to expire.
+                if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
+                    throw new KvdError("request_expired", error.message);
+                }
                 if (mayBeApplied && error instanceof InconclusiveError) {
                     throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
                 }
@@ -974,7 +977,7 @@ async function acquireLock(cluster, name, options) {
             return await waitOnce(cluster, call, scope, unlockCall);
         }
         catch (error) {
-            const keepsWaiting = hasReason(error, "locked", "outcome_unknown") && scope.waitLeftMs > 0;
+            const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
             const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
             if (!keepsWaiting && !mayBeFree)
                 throw error;
@@ -995,7 +998,7 @@ async function popMessage(cluster, queue, options, outage) {
     for (;;) {
         const message = await waitOnce(cluster, call, scope, release).catch((error) => {
             // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
-            if (!hasReason(error, "request_expired", "outcome_unknown") || scope.waitLeftMs === 0)
+            if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0)
                 throw error;
             return undefined;
         });

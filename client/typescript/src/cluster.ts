@@ -2,7 +2,7 @@ import { randomInt } from "node:crypto";
 import * as https from "node:https";
 import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
 import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint } from "./endpoint.js";
-import { AbandonedError, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
+import { AbandonedError, hasReason, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
 import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
 import { OutageReporter } from "./outage.js";
 import { onAbort, pause, Scope } from "./scope.js";
@@ -87,10 +87,9 @@ export class Cluster {
   async send<T>(call: Call, scope: Scope): Promise<T> {
     const isWrite = call.method !== "GET" && !call.isRepeatable;
     const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
-    // A wait may outlive its key, because a duplicate grant or delivery expires by itself. But it gives up a key
-    // after the longest request, because one from a node with a wrong clock might never be accepted.
-    const waitMs = call.waits ? Math.min(scope.waitLeftMs, MAX_REQUEST_MS) : 0;
-    const retryEnd = isWrite ? performance.now() + waitMs + RETRY_WINDOW_MS : Infinity;
+    const keyEnd = performance.now() + RETRY_WINDOW_MS;
+    // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
+    const retryEnd = isWrite && !call.waits ? keyEnd : Infinity;
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
@@ -98,7 +97,7 @@ export class Cluster {
     let failures = 0;
     let cause = "the call has timed out";
 
-    while (!scope.isOver && (performance.now() < retryEnd || (call.waits && !mayBeApplied))) {
+    while (!scope.isOver && performance.now() < retryEnd) {
       // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
       const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
       const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
@@ -126,6 +125,10 @@ export class Cluster {
         return result;
       } catch (error) {
         if (write?.discardsKeyAfter(error)) continue;
+        // A key from a node with a wrong clock could take hours to expire.
+        if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
+          throw new KvdError("request_expired", (error as KvdError).message);
+        }
         if (mayBeApplied && error instanceof InconclusiveError) {
           throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
         }

@@ -38,7 +38,7 @@ export async function acquireLock(cluster: Cluster, name: string, options: LockO
     try {
       return await waitOnce<Lock>(cluster, call, scope, unlockCall);
     } catch (error) {
-      const keepsWaiting = hasReason(error, "locked", "outcome_unknown") && scope.waitLeftMs > 0;
+      const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
       const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
       if (!keepsWaiting && !mayBeFree) throw error;
     }
@@ -65,7 +65,7 @@ export async function popMessage(
   for (;;) {
     const message = await waitOnce<Message | undefined>(cluster, call, scope, release).catch((error) => {
       // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
-      if (!hasReason(error, "request_expired", "outcome_unknown") || scope.waitLeftMs === 0) throw error;
+      if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0) throw error;
       return undefined;
     });
     if (message || scope.waitLeftMs === 0) return message;

@@ -196,14 +196,15 @@ test("a wait gives up a key that no node accepts", async (t) => {
   const now = performance.now.bind(performance);
   let offset = 0;
   t.mock.method(performance, "now", () => now() + offset);
-  const aheadAfter = (ms: number) => (res: ServerResponse) => {
+  const failsAfter = (ms: number, reason: string) => (res: ServerResponse) => {
     offset += ms;
-    failure(503, "unavailable")(res);
+    failure(503, reason)(res);
   };
+  const [ahead, outage] = [failsAfter(0, "idempotency_key_ahead"), failsAfter(600_000, "unavailable")];
   for (const wait of [() => c.pop("q", Infinity), () => c.lock("l", { wait: Infinity })]) {
-    script.push(reply({ key: "x" }), aheadAfter(300_000), aheadAfter(50_000), reply({ key: "y" }), reply(RESULT));
+    script.push(reply({ key: "x" }), ahead, outage, ahead, reply({ key: "y" }), reply(RESULT));
     assert.ok(await wait());
-    assert.equal(sent(), "? x x! ? y");
+    assert.equal(sent(), "? x x! x! ? y");
   }
 });
 

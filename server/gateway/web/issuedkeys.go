@@ -52,7 +52,7 @@ var errClockUnknown = &apiError{
 // errKeyAhead is not final: another node may accept a proxy's duplicate of the attempt, so the caller has to keep its key.
 var errKeyAhead = &apiError{
 	HTTPStatus: http.StatusServiceUnavailable,
-	Reason:     "unavailable",
+	Reason:     "idempotency_key_ahead",
 	Message:    "the idempotency key is ahead of this node's clock: retry with the same key on another node, and check the nodes' clocks",
 }
 

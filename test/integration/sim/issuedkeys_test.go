@@ -107,7 +107,7 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 		}
 
 		farAhead := client.NewIssuedKey(0, math.MaxInt64).Encode(m.ClusterID)
-		keyedRequest{key: farAhead, line: incrementLine}.wantReason(t, c, http.StatusServiceUnavailable, "unavailable")
+		keyedRequest{key: farAhead, line: incrementLine}.wantReason(t, c, http.StatusServiceUnavailable, "idempotency_key_ahead")
 
 		// An expired key is rejected, whether or not it was used.
 		unused := issueKey(t, c, "")
@@ -133,7 +133,7 @@ func TestIssuedKeyAheadOfClock(t *testing.T) {
 		key, _ := client.ParseIssuedKey(issueKey(t, c, ""), m.ClusterID)
 		key.Revision += revision.FromDuration(skew)
 		req := keyedRequest{key: key.Encode(m.ClusterID), line: incrementLine}
-		req.wantReason(t, c, http.StatusServiceUnavailable, "unavailable")
+		req.wantReason(t, c, http.StatusServiceUnavailable, "idempotency_key_ahead")
 
 		time.Sleep(skew)
 		req.want(t, c, "n2", http.StatusOK)
@@ -211,7 +211,8 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 			} {
 				for _, isRetry := range []bool{false, true} {
 					resp, err := keyedRequest{token: ben, key: key, line: line, isRetry: isRetry}.send(t.Context(), c, "n1")
-					if resp.status < http.StatusBadRequest || !strings.Contains(resp.body, "not issued to") {
+					isDenial := resp.status == http.StatusForbidden || resp.status == http.StatusGatewayTimeout
+					if !isDenial || !strings.Contains(resp.body, "not issued to") {
 						t.Errorf("%s: got %v and error %v, want a denial of the key", line, resp, err)
 					}
 				}
