@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -135,17 +136,21 @@ func (c *Client) requireLevel(ctx context.Context, featureLevel uint32, feature 
 }
 
 // confirmLevel is HasLevel for features without a fallback. The cached map may predate the end of an upgrade, so it fetches
-// the newest one before it returns false. If that fails, for example without a quorum, the cached map decides.
+// the newest one before it returns false. If that fails, so does the call: a refusal would tell the caller of a retry that nothing
+// was applied, although a node with a newer map may have accepted an earlier attempt.
 func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, error) {
 	supported, err := c.cluster.HasLevel(ctx, featureLevel)
 	if err != nil || supported {
 		return supported, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
+	fetchCtx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
 	defer cancel()
-	_, _ = c.cluster.GetNewestMap(ctx)
-	return c.cluster.HasLevel(ctx, featureLevel)
+	_, fetchErr := c.cluster.GetNewestMap(fetchCtx)
+	if supported, err = c.cluster.HasLevel(ctx, featureLevel); err != nil || supported || fetchErr == nil {
+		return supported, err
+	}
+	return false, cmp.Or(ctx.Err(), error(&explainedError{Kind: ErrUnavailable, Message: "cannot confirm the feature level: " + fetchErr.Error()}))
 }
 
 // checkPut returns an error if a put with these options is invalid.

@@ -49,6 +49,27 @@ func TestNewLevelReachesIdleClients(t *testing.T) {
 	})
 }
 
+// TestRetryOnNodeWithOldLevel: a node that has missed the end of an upgrade does not refuse a write that the others have applied.
+func TestRetryOnNodeWithOldLevel(t *testing.T) {
+	cfg := Config{Nodes: 3, Shards: 1, BootstrapLevel: new(uint32(level.IssuedKeys - 1))}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, operator *client.Client, _ *client.Map) {
+		keyedRequest{line: "PUT keys/a"}.want(t, c, "n3", http.StatusOK)
+		c.Net.Partition([]string{"n3"}, c.NamesExcept("n3"))
+		_, err := operator.Admin().FinishUpgrade(timeoutContext(t, time.Minute))
+		noError(t, err)
+
+		req := keyedRequest{key: issueKey(t, c, ""), line: incrementLine}
+		req.wantNumber(t, c, "1")
+		req.isRetry = true
+		req.want(t, c, "n3", http.StatusServiceUnavailable)
+
+		c.Net.Heal()
+		time.Sleep(10 * time.Second)
+		req.want(t, c, "n3", http.StatusOK)
+		wantCounter(t, operator, "1")
+	})
+}
+
 // TestFinishUpgradeWaitsForNodes: FinishUpgrade returns only when a lagging node uses the new level too.
 // A dead node does not make it fail.
 func TestFinishUpgradeWaitsForNodes(t *testing.T) {

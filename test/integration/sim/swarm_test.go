@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -48,7 +49,8 @@ type swarm struct {
 	copying chan string   // offers the name of a node while it copies slots
 	copied  sync.Map      // names of the nodes that have copied slots since their last decision
 
-	ttlElapses sync.Map // by value: when the TTL of a put elapses at the earliest
+	ttlElapses sync.Map    // by value: when the TTL of a put elapses at the earliest
+	isUpgraded atomic.Bool // upgrade-finish has raised the feature level
 
 	// slowWork names the workloads whose requests may be more than quietTime apart.
 	slowWork []string

@@ -115,6 +115,7 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		var responses [2]keyedResponse
 		var sending sync.WaitGroup
 		shortAttempts := 0
+		mayUpgrade := s.has("upgrade-finish") && !s.isUpgraded.Load()
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
@@ -160,6 +161,7 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case !ok:
 				first, ok = resp, true
 			case resp.isWithdrawn() && first.isWithdrawn():
+			case mayUpgrade && resp.needsUpgrade() != first.needsUpgrade(): // a rejected request runs again
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			case req.book != nil:
@@ -180,6 +182,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 func (r keyedResponse) isWithdrawn() bool {
 	return strings.Contains(r.body, `"locked"`) || strings.Contains(r.body, "has left its queue")
 }
+
+func (r keyedResponse) needsUpgrade() bool { return strings.Contains(r.body, "kvctl upgrade finish") }
 
 // mayHaveExpired reports whether the response may be due to a lease that expired between two attempts.
 func (r keyedResponse) mayHaveExpired() bool {

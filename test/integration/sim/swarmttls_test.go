@@ -40,6 +40,7 @@ func startUpgradeFinish(s *swarm) {
 	s.disturb("upgrader", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
 		for pause := durationBelow(rng, s.faultTime/2); sleepFor(ctx, pause); pause = time.Second {
 			if _, err := admin.FinishUpgrade(ctx); err == nil {
+				s.isUpgraded.Store(true)
 				s.reached(pathUpgradeFinish)
 				return
 			}
