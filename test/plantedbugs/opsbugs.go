@@ -73,8 +73,8 @@ var opsBugs = []bug{
 			+ if !nameUsers && !BUG {`}}},
 	{"level-from-cached-map", "A client rejects a new feature because its map predates the end of the upgrade.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestNewLevelReachesIdleClients$"}, []edit{{"client", `
-			- _, _ = c.cluster.GetNewestMap(ctx)
-			+ if !BUG { _, _ = c.cluster.GetNewestMap(ctx) }`}}},
+			- _, fetchErr := c.cluster.GetNewestMap(fetchCtx)
+			+ if BUG { return false, nil }; _, fetchErr := c.cluster.GetNewestMap(fetchCtx)`}}},
 	{"finish-before-nodes", "An upgrade is reported as finalized while a node still uses the old feature level.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestFinishUpgradeWaitsForNodes$"}, []edit{{"client", `
 			- req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: true, OnlyLeaders: true}
