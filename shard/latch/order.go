@@ -41,13 +41,7 @@ func (t *Table) addOrShare(req Request) (*latch, error) {
 	}
 
 	added := newLatch(req)
-	for _, other := range t.marked {
-		if other.relation == waitsForNew {
-			t.link(added, other)
-		} else {
-			t.link(other, added)
-		}
-	}
+	t.enqueue(added)
 	if added.waits() {
 		added.granted = make(chan struct{})
 		added.released = make(chan struct{})
@@ -60,7 +54,28 @@ func (t *Table) addOrShare(req Request) (*latch, error) {
 	case own != nil && added.waits():
 		t.release(own) // the requests ahead may be waiting for it
 	}
+	t.evictReadsBehind(added)
 	return added, nil
+}
+
+// enqueue links a latch to the marked ones, or parks it, and clears the marks. The caller holds mu.
+func (t *Table) enqueue(l *latch) {
+	defer t.clearMarks()
+	ahead := t.parkingPlace(l)
+	l.parked = ahead != nil
+	if l.parked {
+		t.link(ahead, l)
+		return
+	}
+
+	for _, other := range t.marked {
+		if other.relation == waitsForNew {
+			t.link(l, other)
+		} else {
+			t.link(other, l)
+		}
+	}
+	t.conflicts.Add(l, l.Accesses)
 }
 
 // markWithoutWait marks the conflicting latches, and reports whether the request can be granted at once. Only such a request may
@@ -99,11 +114,7 @@ func (t *Table) markForWait(req *Request, own *latch) error {
 		if givesWay && (isOlder || other.isGrantedRead()) {
 			return false
 		}
-		if req.goesBefore(other) {
-			t.mark(other, waitsForNew)
-		} else {
-			t.mark(other, blocksNew)
-		}
+		t.markByOrder(req, other)
 		return true
 	})
 
@@ -115,6 +126,15 @@ func (t *Table) markForWait(req *Request, own *latch) error {
 		return ErrFull
 	}
 	return nil
+}
+
+// markByOrder marks a latch that conflicts with a waiting request. The caller holds mu.
+func (t *Table) markByOrder(req *Request, other *latch) {
+	if req.goesBefore(other) {
+		t.mark(other, waitsForNew)
+	} else {
+		t.mark(other, blocksNew)
+	}
 }
 
 // forConflicts calls yield for the latches that conflict with a request, except own, possibly more than once for each. It returns

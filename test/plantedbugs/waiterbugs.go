@@ -21,6 +21,14 @@ var waiterBugs = []bug{
 			+ if p.isLatched() && !BUG {`}}},
 
 	// Lost waiters
+	{"waiting-read-blocks-shard", "A read of all keys waits for a hot key, and the writers of other keys wait behind it.",
+		latchStoriesTest, []edit{{"shard/latch", `
+			  ahead := t.parkingPlace(l)
+			+ if BUG { ahead = nil }`}}},
+	{"overtaken-read-blocks-shard", "A read of all keys stays in the queue of a hot key when older writers join that.",
+		latchStoriesTest, []edit{{"shard/latch", `
+			- t.evictReadsBehind(added)
+			+ if !BUG { t.evictReadsBehind(added) }`}}},
 	{"lost-waiters-add-up", "The latches of lost clients expire one after the other.",
 		servedInTime("TestLostWaitersCostNothing/^host"), []edit{{"shard/latch", `
 			  dismissed := expired.suspects()
