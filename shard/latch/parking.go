@@ -49,6 +49,11 @@ func (t *Table) unparkBehind(ahead *latch) {
 	})
 
 	for _, read := range reads {
+		if t.links > maxLinks { // addOrShare enforces that limit
+			read.evicted = true
+			t.remove(read)
+			continue
+		}
 		read.blockerCount--
 		t.links--
 		t.forConflicts(&read.Request, nil, func(other *latch) bool {
