@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -150,7 +149,10 @@ func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, e
 	if supported, err = c.cluster.HasLevel(ctx, featureLevel); err != nil || supported || fetchErr == nil {
 		return supported, err
 	}
-	return false, cmp.Or(ctx.Err(), error(&explainedError{Kind: ErrUnavailable, Message: "cannot confirm the feature level: " + fetchErr.Error()}))
+	if ctx.Err() == nil && errors.Is(fetchErr, context.DeadlineExceeded) { // not the caller's deadline
+		fetchErr = &explainedError{Kind: ErrUnavailable, Message: fetchErr.Error()}
+	}
+	return false, fmt.Errorf("confirm the feature level: %w", fetchErr)
 }
 
 // checkPut returns an error if a put with these options is invalid.
