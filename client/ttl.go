@@ -146,7 +146,8 @@ func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, e
 	fetchCtx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
 	defer cancel()
 	_, fetchErr := c.cluster.GetNewestMap(fetchCtx)
-	if supported, err = c.cluster.HasLevel(ctx, featureLevel); err != nil || supported || fetchErr == nil {
+	supported, err = c.cluster.HasLevel(ctx, featureLevel)
+	if err != nil || supported || fetchErr == nil {
 		return supported, err
 	}
 	if ctx.Err() == nil && errors.Is(fetchErr, context.DeadlineExceeded) { // not the caller's deadline

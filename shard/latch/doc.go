@@ -13,7 +13,7 @@
 //   - The leader's own requests go ahead of all waiters (Request.GoesFirst), and the end of a lease does not even wait for the
 //     holder of a client latch (Request.EndsLease).
 //   - A client latch that expires dismisses the younger clients behind it, which may be lost too (ErrDismissed).
-//   - A client latch that only reads blocks nobody while older requests wait for its keys (see parking.go).
+//   - A client latch that only reads blocks no writer while older requests wait for its keys (see parking.go).
 //   - Latches of the same Request.Order do not conflict, and neither does a retry with its own aborted attempt.
 //   - A slot move (Request.MovesSlots) conflicts with everything, so the whole shard would queue behind it. It therefore gives way
 //     to older requests, and retries with its age. Once it is the oldest, it evicts all client latches, and waits only for running

@@ -3,8 +3,8 @@ package latch
 import "slices"
 
 // A read may cover a whole shard. If it took its place in the long queue of a hot key, the writers of all other keys would wait for
-// that queue too. So a read is parked while older requests wait for its keys: it blocks nobody, and is linked only to the last of
-// them. When that one stops waiting, the read takes the place that its age gives it.
+// that queue too. So a read is parked while older requests wait for its keys: it blocks no writer, and is linked only to the last
+// of them. When that one stops waiting, the read takes the place that its age gives it.
 
 func (l *latch) canBeParked() bool { return l.protectsReads() && !l.writes() && !l.GoesFirst }
 
@@ -29,10 +29,10 @@ func (t *Table) evictReadsBehind(added *latch) {
 		return
 	}
 	var reads []*latch
-	for _, l := range added.waiters {
-		if !l.removed && !l.parked && l.canBeParked() {
-			l.evicted = true
-			reads = append(reads, l)
+	for _, waiter := range added.waiters {
+		if !waiter.removed && !waiter.parked && waiter.canBeParked() {
+			waiter.evicted = true
+			reads = append(reads, waiter)
 		}
 	}
 	t.releaseAll(reads)

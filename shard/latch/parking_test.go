@@ -113,7 +113,7 @@ func checkLatch(l *latch, blockers []*latch, isListed bool, all *conflict.Table[
 	isYoungerWaiter := func(b *latch) bool { return l.canBeOvertaken() && l.goesBefore(b) }
 	isOrdered := func(other *latch) bool {
 		isOwn := other.ID == ID{ClientLatch: l.OwnClientLatch} || l.ID == ID{ClientLatch: other.OwnClientLatch}
-		endsLease := l.EndsLease && other.ID.ClientLatch != 0 || other.EndsLease && l.ID.ClientLatch != 0
+		endsLease := (l.EndsLease && other.ID.ClientLatch != 0) || (other.EndsLease && l.ID.ClientLatch != 0)
 		isLinked := slices.Contains(blockers, other) || slices.Contains(l.waiters, other)
 		return other == l || l.parked || other.parked || isOwn || endsLease || isLinked
 	}

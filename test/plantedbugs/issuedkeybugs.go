@@ -29,7 +29,7 @@ var issuedKeyBugs = []bug{
 	{"outdated-level-refuses-retry", "A node that has missed the end of an upgrade refuses a write that was applied.",
 		issuedKeyTest("TestRetryOnNodeWithOldLevel"), []edit{{"client", `
 			+ if BUG { fetchErr = nil }
-			  if supported, err = c.cluster.HasLevel(ctx, featureLevel); err != nil || supported || fetchErr == nil {`}}},
+			  if err != nil || supported || fetchErr == nil {`}}},
 	{"outdated-node-checks-key-owner", "A node with outdated users makes a client replace its key, and write twice.",
 		issuedKeyTest("TestIssuedKeyOnOutdatedNode"), []edit{{"server/gateway/web", `
 			- c.issuedKey = &key
