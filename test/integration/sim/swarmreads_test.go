@@ -180,11 +180,15 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 		return versions, err
 	}
 
+	hasBegun := false
 	for kv, err := range cl.Range(ctx, opts...) {
+		if errors.Is(err, client.ErrCompacted) && hasBegun && c.swarm.has("compaction") {
+			return nil, nil // the operator has compacted the revision of a running range
+		}
 		if err != nil {
 			return nil, err
 		}
-		versions[kv.Key] = kv.Version
+		versions[kv.Key], hasBegun = kv.Version, true
 	}
 	return versions, nil
 }
