@@ -36,9 +36,10 @@ var _ = registerFeatures(
 // workerPool checks that available messages reach blocked consumers. In each round, consumers that will vanish line up ahead of live
 // ones. Their visibility timeout is the shortest, however slow the cluster is. With faults, it only checks that no message is lost.
 type workerPool struct {
-	swarm  *swarm
-	rng    *rand.Rand
-	pushed int
+	swarm    *swarm
+	rng      *rand.Rand
+	pushed   int
+	backlogs uint64
 
 	mu      sync.Mutex        // guards the fields below
 	pending map[string]string // by value: the push IDs of the messages that were pushed and not delivered
@@ -155,7 +156,9 @@ func (p *workerPool) playBlockedConsumers(runCtx context.Context, session *concu
 func (p *workerPool) playDelayedBacklog(ctx context.Context, session *concurrency.Session) {
 	q := workerQueue(session)
 	var values []string
-	for range oneOf(p.rng, 4, 16) {
+	// The sizes alternate, because awaitRates would take a series of small ones for a slow cluster.
+	p.backlogs++
+	for range []int{4, 16}[(p.swarm.seed+p.backlogs)%2] {
 		value, ok := p.push(ctx, q, time.Second)
 		if !ok || !sleepFor(ctx, 2*time.Millisecond) {
 			return
