@@ -46,7 +46,8 @@ var (
 //
 //  1. The leader, once it has led for minLeadershipDuration, queries the end of the successor's log.
 //  2. That node responds with an error if it declines to lead: see declineReason.
-//  3. If the node is in the same term and has caught up, the leader checkpoints its timers and starts the transfer.
+//  3. If the node is in the same term and has caught up, the leader checkpoints its timers and drains its queue.
+//  4. The leader repeats the query, because the drain is long just when disks turn slow, and then starts the transfer.
 //
 // After a failure in any step, the leader backs off for that shard.
 type balancer struct {
@@ -308,8 +309,17 @@ func (b *balancer) notifyRelieved(ctx context.Context, node string) {
 
 // transferTo transfers leadership to a node. It returns an error if that node cannot lead yet.
 func (b *balancer) transferTo(ctx context.Context, r *Replica, node string) error {
+	if err := b.checkSuccessor(ctx, r, node); err != nil {
+		return err
+	}
+	r.CheckpointTimers(ctx)
+	return r.Group().TransferIfConfirmed(ctx, node, func() error { return b.checkSuccessor(ctx, r, node) })
+}
+
+// checkSuccessor returns an error if a node declines to lead a shard, or has not caught up.
+func (b *balancer) checkSuccessor(ctx context.Context, r *Replica, node string) error {
 	// This node may be the slow one, so logEndTimeout would be too short.
-	term, last, err := queryLogEnd(ctx, b.transport, node, r.ID(), timing.PeerTimeout) // fails if that node declines leadership
+	term, last, err := queryLogEnd(ctx, b.transport, node, r.ID(), timing.PeerTimeout)
 	if err != nil {
 		return err
 	}
@@ -317,8 +327,7 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, node string) erro
 		return fmt.Errorf("the replica is at term %d, index %d; the leader is at term %d, index %d",
 			term, last, ours.Term, ours.LastIndex)
 	}
-	r.CheckpointTimers(ctx)
-	return r.Group().TransferToNode(ctx, node)
+	return nil
 }
 
 // queryLogEnd returns the end of a replica's log on another node.

@@ -158,6 +158,30 @@ func TestDrainWhileFasterNodeDeclines(t *testing.T) {
 	})
 }
 
+// TestSuccessorDeclinesDuringDrain: the leader keeps a shard whose successor has declined it by the time its queue is drained.
+func TestSuccessorDeclinesDuringDrain(t *testing.T) {
+	withSettledShard(t, "drain", 3, func(t *testing.T, s settledShard) {
+		leader, successor := s.byRole[0], s.byRole[1]
+		s.disks[leader].SetSyncDelay(gateSync)
+		defer s.keepWriting(1, 10)()
+		time.Sleep(10 * time.Millisecond)
+
+		term := s.lead.Group().Status().Term
+		time.AfterFunc(gateSync-50*time.Millisecond, func() { s.nodes[successor].declineLead.set(declineStopping, true) })
+		began := time.Now()
+		err := s.nodes[leader].balancer.transferTo(t.Context(), s.lead, successor)
+		if err == nil || !strings.Contains(err.Error(), "leadership declined") || time.Since(began) < gateSync/2 {
+			t.Errorf("the transfer returned %v after %v, want it declined after the drain", err, time.Since(began))
+		}
+
+		s.disks[leader].SetSyncDelay(time.Millisecond)
+		s.timePut()
+		if got := s.leader(1).Group().Status().Term - term; got != 0 {
+			t.Errorf("got %d elections, want none", got)
+		}
+	})
+}
+
 func (c *cluster) checkLeader(shard uint32, want string) error {
 	if got := c.leader(shard).Member().Node; got != want {
 		return fmt.Errorf("%s leads, want %s", got, want)

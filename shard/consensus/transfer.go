@@ -45,7 +45,7 @@ func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node strin
 	if successor == "" {
 		successor = g.successor(anyNode)
 	}
-	return g.transferToReplica(ctx, successor)
+	return g.transferToReplica(ctx, successor, unconditionally)
 }
 
 // successor returns the id of the voter with the longest log among those that follow this leader and accept the
@@ -77,13 +77,21 @@ func (g *Group) successor(accepts func(node string) bool) (successor string) {
 // rejects writes in the meantime. The node must have received something from this leader since it was last down.
 // TransferToNode returns nil if this replica no longer leads.
 func (g *Group) TransferToNode(ctx context.Context, node string) error {
+	return g.TransferIfConfirmed(ctx, node, unconditionally)
+}
+
+func unconditionally() error { return nil }
+
+// TransferIfConfirmed is like TransferToNode, but calls confirm after the drain, which takes seconds on slow disks. If confirm
+// returns an error, this replica stays the leader.
+func (g *Group) TransferIfConfirmed(ctx context.Context, node string, confirm func() error) error {
 	if node == "" {
-		return g.transferToReplica(ctx, "" /* id */)
+		return g.transferToReplica(ctx, "" /* id */, confirm)
 	}
 	e := g.engine.Load()
 	for _, id := range e.voters() {
 		if _, ok := e.peers.Acknowledged(id, e.raft.CurrentTerm()); ok && matchesNode(node)(id) {
-			return g.transferToReplica(ctx, id)
+			return g.transferToReplica(ctx, id, confirm)
 		}
 	}
 
@@ -94,7 +102,7 @@ func (g *Group) TransferToNode(ctx context.Context, node string) error {
 }
 
 // transferToReplica transfers leadership to the given replica. If id is empty, Raft chooses one.
-func (g *Group) transferToReplica(ctx context.Context, id string) error {
+func (g *Group) transferToReplica(ctx context.Context, id string, confirm func() error) error {
 	e := g.engine.Load()
 	failed := g.transferFailed.Load()
 	if failed != nil && failed.term == e.raft.CurrentTerm() && time.Since(failed.at) < transferPause {
@@ -103,7 +111,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 
 	// Raft cannot cancel a transfer, so the goroutine may outlive ctx. It exits at the latest when Raft stops.
 	done := make(chan error, 1)
-	go func() { done <- g.drainAndTransfer(ctx, e, id) }()
+	go func() { done <- g.drainAndTransfer(ctx, e, id, confirm) }()
 	var err error
 	select {
 	case err = <-done:
@@ -125,7 +133,7 @@ func (e *engine) hasTransferFailed(err error) bool {
 
 // drainAndTransfer holds back new entries, and has Raft transfer leadership once those in flight are synced here and on the
 // successor. Raft's timeout makes no allowance for slow disks, and Raft gives up if a pipeline ends while it waits.
-func (g *Group) drainAndTransfer(ctx context.Context, e *engine, id string) error {
+func (g *Group) drainAndTransfer(ctx context.Context, e *engine, id string, confirm func() error) error {
 	defer g.cfg.OnLeadershipChange()
 	defer e.peers.BeginTransfer()()
 	if err := e.peers.AwaitSync(ctx, e.raft.LastIndex()); err != nil {
@@ -141,6 +149,9 @@ func (g *Group) drainAndTransfer(ctx context.Context, e *engine, id string) erro
 		transfer = func() raft.Future {
 			return e.raft.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(id))
 		}
+	}
+	if err := confirm(); err != nil {
+		return err
 	}
 
 	g.rejections.reset()

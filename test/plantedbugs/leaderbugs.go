@@ -56,4 +56,8 @@ var slowLeaderBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestDrainWhileFasterNodeDeclines$", wantMessage: "leads, want"}, []edit{{"shard", `
 			- report.PostponedShards = d.postponed()
 			+ if !BUG { report.PostponedShards = d.postponed() }`}}},
+	{"stale-consent-to-lead", "A leader transfers a shard to a node that has declined it during the drain.",
+		testRun{pkg: "shard", pattern: "^TestSuccessorDeclinesDuringDrain$", wantMessage: "want it declined"}, []edit{{"shard/consensus", `
+			- if err := confirm(); err != nil {
+			+ if err := confirm(); err != nil && !BUG {`}}},
 }
