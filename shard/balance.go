@@ -318,8 +318,11 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, node string) erro
 
 // checkSuccessor returns an error if a node declines to lead a shard, or has not caught up.
 func (b *balancer) checkSuccessor(ctx context.Context, r *Replica, node string) error {
-	// This node may be the slow one, so logEndTimeout would be too short.
-	term, last, err := queryLogEnd(ctx, b.transport, node, r.ID(), timing.PeerTimeout)
+	timeout := logEndTimeout
+	if _, slow := b.slowNode.verdict(r.ID()); slow {
+		timeout = timing.PeerTimeout // the delay is probably this node's own
+	}
+	term, last, err := queryLogEnd(ctx, b.transport, node, r.ID(), timeout)
 	if err != nil {
 		return err
 	}

@@ -182,6 +182,31 @@ func TestSuccessorDeclinesDuringDrain(t *testing.T) {
 	})
 }
 
+// TestNoRebalanceOverSlowLink: a fast leader keeps a shard while its link to the preferred leader is too slow for a transfer.
+func TestNoRebalanceOverSlowLink(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		time.Sleep(15 * time.Second)
+		replicas := c.nodes["n1"].Map().Replicas(1)
+		preferred, other := replicas[0], replicas[1]
+		if err := c.leader(1).Group().TransferToNode(t.Context(), other); err != nil {
+			t.Fatal(err)
+		}
+		c.waitUntil(time.Second, func() error { return c.checkLeader(1, other) })
+
+		before := c.leader(1).Group().Status().Term
+		net.SetLatency(other, preferred, 800*time.Millisecond)
+		time.Sleep(20 * time.Second)
+		if got := c.leader(1).Group().Status().Term - before; got != 0 {
+			t.Errorf("got %d elections, want none", got)
+		}
+
+		net.SetLatency(other, preferred, 100*time.Microsecond)
+		c.waitUntil(time.Minute, func() error { return c.checkLeader(1, preferred) })
+	})
+}
+
 func (c *cluster) checkLeader(shard uint32, want string) error {
 	if got := c.leader(shard).Member().Node; got != want {
 		return fmt.Errorf("%s leads, want %s", got, want)

@@ -60,4 +60,8 @@ var slowLeaderBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestSuccessorDeclinesDuringDrain$", wantMessage: "want it declined"}, []edit{{"shard/consensus", `
 			- if err := confirm(); err != nil {
 			+ if err := confirm(); err != nil && !BUG {`}}},
+	{"transfer-over-slow-link", "A fast leader transfers a shard over a link that is too slow for the transfer.",
+		testRun{pkg: "shard", pattern: "^TestNoRebalanceOverSlowLink$", wantMessage: "elections"}, []edit{{"shard", `
+			  timeout := logEndTimeout
+			+ if BUG { timeout = timing.PeerTimeout }`}}},
 }
