@@ -216,6 +216,10 @@ var bugs = append([]bug{
 			  BoltOptions: &bbolt.Options{`}}},
 	{"write-error-ignored", "The log continues after the disk has failed.",
 		testRun{pkg: "shard/raftlog", pattern: "^TestFailedDiskEndsRaftsGoroutine$", wantMessage: "entry stored on a broken disk"}, []edit{{"shard/raftlog", `
+			  took := l.writeWatch.recordWrite()
+			+ if BUG { err = nil }`}}},
+	{"term-error-ignored", "The log continues after the write of a term has failed.",
+		testRun{pkg: "shard/raftlog", pattern: "^TestFirstTermLost$", wantMessage: "SetUint64 returned"}, []edit{{"shard/raftlog", `
 			+ if BUG { return nil }
 			  err = fmt.Errorf("write %s: %w", l.path, err)`}}},
 	{"committed-replaced", "A replica allows a leader to replace committed entries.",

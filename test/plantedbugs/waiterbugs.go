@@ -50,7 +50,7 @@ var waiterBugs = []bug{
 			  func (d *dismissedAges) remember(spans []span, since uint64) {
 			+ if BUG { return }`}}},
 	{"latch-grows-with-queue", "The latch of a lost client lasts the longer, the more clients have waited.",
-		servedInTime("TestLostWaitersCostNothing/^hosts_with_many_callers"), []edit{{"client", `
+		servedInTime("TestQueueDoesNotLengthenLatch"), []edit{{"client", `
 			- took = fnTook
 			+ if !BUG { took = fnTook }`}}},
 

@@ -94,6 +94,38 @@ func TestLostWaitersCostNothing(t *testing.T) {
 	}
 }
 
+// TestQueueDoesNotLengthenLatch: the time that a failed commit has waited for its key does not count toward the next latch.
+func TestQueueDoesNotLengthenLatch(t *testing.T) {
+	const queued = 400 * time.Millisecond
+	withZonedFleet(t, 2, func(t *testing.T, f *txnFleet) {
+		other := f.clients[0]
+		put(t, other, "stock", "")
+		attempts, began := 0, time.Now()
+		_, err := f.clients[1].Transact(f.ctx, func(tx *client.Tx) error {
+			if _, err := tx.Get("stock"); err != nil {
+				return err
+			}
+
+			switch attempts++; attempts {
+			case 1: // the commit will wait, and then conflict
+				put(t, other, "stock", "changed")
+				held, err := other.Latch(f.ctx, queued, "stock")
+				noError(t, err)
+				time.AfterFunc(queued, func() { held.Release(f.ctx) })
+			case 2: // this attempt hangs until its latch has expired: after the minimum of 0.5 s, and not four times the wait
+				if waited := time.Since(began); waited < queued {
+					t.Errorf("the first attempt took %v, want at least %v", waited, queued)
+				}
+				f.wantServed(2*queued, putBlindly("stock"))
+			}
+			return tx.Put("stock", nil)
+		})
+		if err != nil || attempts != 3 {
+			t.Errorf("got %v after %d attempts, want success after 3", err, attempts)
+		}
+	})
+}
+
 // TestDismissedClientLosesNoAttempt: a Go client that is dismissed repeats its request for the latch, and not its function.
 func TestDismissedClientLosesNoAttempt(t *testing.T) {
 	withZonedFleet(t, 2, func(t *testing.T, f *txnFleet) {
