@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -306,6 +307,7 @@ func TestClosedRevisionsOfAnIdleShard(t *testing.T) {
 func TestClosedRevisionOfADeposedLeader(t *testing.T) {
 	for _, syncDelay := range []time.Duration{0, 8 * time.Second} {
 		inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
+			const queueBytes = 16 << 20
 			disks := c.useTestDisks()
 			c.start()
 			c.awaitReady()
@@ -317,6 +319,12 @@ func TestClosedRevisionOfADeposedLeader(t *testing.T) {
 			net.Partition([]string{node}, c.otherNodes(node))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
+
+			// Raft waits for the disk only when the log's queue is full. These entries are never committed.
+			for range 2 {
+				raftOf(old.Group()).Apply(make([]byte, queueBytes/2), 0)
+				synctest.Wait()
+			}
 
 			began := time.Now()
 			var wg sync.WaitGroup
@@ -333,6 +341,9 @@ func TestClosedRevisionOfADeposedLeader(t *testing.T) {
 				})
 			}
 			wg.Wait()
+
+			disks[node].SetSyncDelay(0)
+			time.Sleep(syncDelay)
 		})
 	}
 }

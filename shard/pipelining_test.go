@@ -233,6 +233,30 @@ func TestAbandonedDrain(t *testing.T) {
 	})
 }
 
+// TestNoEntriesDuringDrain: a leader that prepares a transfer starts no entries, or its successor would never catch up.
+func TestNoEntriesDuringDrain(t *testing.T) {
+	withSettledShard(t, "drain", 3, func(t *testing.T, s settledShard) {
+		s.disks[s.byRole[0]].SetSyncDelay(gateSync)
+		defer s.keepWriting(1, 10)()
+		time.Sleep(10 * time.Millisecond)
+
+		ra := raftOf(s.lead.Group())
+		before := ra.LastIndex()
+		errCanceled := errors.New("canceled")
+		err := s.lead.Group().TransferIfConfirmed(t.Context(), s.byRole[1], func() error {
+			time.Sleep(10 * time.Millisecond) // the writer has its response, and has proposed again
+			if started := ra.LastIndex() - before; started != 0 {
+				t.Errorf("%d entries were started during the drain, want none", started)
+			}
+			return errCanceled
+		})
+		if !errors.Is(err, errCanceled) {
+			t.Errorf("got %v, want the error of the confirmation", err)
+		}
+		s.disks[s.byRole[0]].SetSyncDelay(0)
+	})
+}
+
 // TestTransferToBusyDisk: a transfer succeeds although the successor needs two slow syncs for the last entry.
 func TestTransferToBusyDisk(t *testing.T) {
 	for _, from := range []int{0, 1} {

@@ -167,8 +167,14 @@ func TestVerdictOnSlowDisks(t *testing.T) {
 		}
 
 		c.prepareOnShard1(2, term)
+		other := c.keyInShard(1, 7)
 		for _, disk := range disks {
 			disk.SetSyncDelay(3 * time.Second)
+		}
+		// An entry that has been started no longer depends on its caller, so the verdict has to wait in the queue.
+		for range 100 {
+			go r.Propose(t.Context(), newPutGroup(other, nil))
+			time.Sleep(time.Millisecond)
 		}
 		verdicts, err := r.Txns().ResolveNow(t.Context(), nil)
 		if err != nil || len(verdicts) != 1 || verdicts[0].Running || verdicts[0].Committed || verdicts[0].Unreachable {

@@ -216,6 +216,28 @@ func TestSlotsStayMeanwhile(t *testing.T) {
 	})
 }
 
+// TestSecondLatchEvictsReads: a read latches the destination while a slow source prepares. The slots then have no owner, so the
+// move does not yield to it.
+func TestSecondLatchEvictsReads(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		term, err := s.Shard(1).AwaitLeadership(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.onStep = func(_ uint32, step string) {
+			if step == StepPrepare {
+				time.Sleep(slotsSourceWait + 100*time.Millisecond)
+				read := latch.Request{ID: latch.ID{ClientLatch: 1}, Accesses: []conflict.Access{{Start: []byte("key")}}}
+				s.Shard(1).Latches(term).Grant(read)
+			}
+		}
+
+		if _, err := s.coordinators[1].Execute(t.Context(), s.handOver(func() error { return nil })); err != nil {
+			t.Errorf("the move has yielded to the read: %v", err)
+		}
+	})
+}
+
 // TestSecondLatchOfMove: the destination is busy when a slow source has given up its slots. The caller learns of the release before
 // the wait for the destination, even if that wait fails.
 func TestSecondLatchOfMove(t *testing.T) {

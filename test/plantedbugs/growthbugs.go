@@ -20,7 +20,7 @@ var growthBugs = []bug{
 			  timer := time.AfterFunc(slotsSourceWait, func() { latches.Release(id) })
 			+ if BUG { timer.Reset(time.Hour) }`}}},
 	{"slow-source-yields-to-reads", "A hand-over from a slow source loses every attempt to the readers of its destination.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestHandOverFromSlowSource$"}, []edit{{"shard/twophase", `
+		testRun{pkg: "shard/twophase", pattern: "^TestSecondLatchEvictsReads$", wantMessage: "has yielded"}, []edit{{"shard/twophase", `
 			- local.Waits = true
 			+ local.Waits = !BUG`}}},
 	{"second-latch-not-counted", "The wait for the destination's latch adds to the time for which slots have no owner.",

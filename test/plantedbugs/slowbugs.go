@@ -6,10 +6,10 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestReadDuringLongWrite$", wantMessage: "a get took"}, []edit{{"shard/consensus", `
 			- return majority
 			+ return majority || BUG`}}},
-	{"transfer-waits-for-heartbeat", "A leadership transfer waits for a delayed heartbeat, and writes wait with it.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStopHardlyInterruptsWrites$", wantMessage: "could not be written for"}, []edit{{"shard/consensus", `
-			- defer e.peers.BeginTransfer()()
-			+ if !BUG { defer e.peers.BeginTransfer()() }`}}},
+	{"entries-during-drain", "A leader starts entries while it drains its queue, so a transfer on slow disks times out.",
+		testRun{pkg: "shard", pattern: "^TestNoEntriesDuringDrain$", wantMessage: "entries were started"}, []edit{{"shard/replica", `
+			- if !l.Leads() || l.IsTransferring() {
+			+ if !l.Leads() || (l.IsTransferring() && !BUG) {`}}},
 	{"long-write-keeps-leader", "During a long write, the others elect a new leader only when they have missed the heartbeats.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader$/3s", wantMessage: "no put succeeded for"}, []edit{{"shard", `
 			- if !r.Group().Leading() || !r.Group().MustStepDown() {
@@ -47,7 +47,7 @@ var slowDiskBugs = []bug{
 			- if !ok || r.Group().IsAheadOf(e.candidacy) {
 			+ if !ok || r.Group().IsAheadOf(e.candidacy) && !BUG {`}}},
 	{"slots-move-on-slow-disks", "Slots are handed over although that takes seconds, in which no shard owns them.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestMoveOnSlowDisks$/^1.1s$", wantMessage: "the slots have moved"}, []edit{{"shard/replica", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestMoveOnSlowDisks$/^1.1s$", wantMessage: "while a shard was added"}, []edit{{"shard/replica", `
 			- if v.waitsForLog() {
 			+ if v.waitsForLog() && !BUG {`}}},
 	{"repeated-outages-ignored", "A node that loses its shard again and again always gets it back quickly.",
@@ -67,7 +67,7 @@ var slowDiskBugs = []bug{
 			+ if BUG { return context.DeadlineExceeded }
 			  if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {`}}},
 	{"slow-verdict-cut-off", "The entry with an anchor's verdict has to be committed in the time that the anchor has to respond.",
-		testRun{pkg: "shard", pattern: "^TestVerdictOnSlowDisks$", wantMessage: "parts are left after"}, []edit{{"shard/twophase", `
+		testRun{pkg: "shard", pattern: "^TestVerdictOnSlowDisks$", wantMessage: "ResolveNow returns"}, []edit{{"shard/twophase", `
 			- reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
 			+ if BUG { ctx = callCtx }
 			+ reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})`}}},
@@ -115,7 +115,7 @@ var slowNodeBugs = []bug{
 			- if leader := s.reportedLeader.Load(); leader == nil || leader == n {
 			+ if leader := s.reportedLeader.Load(); leader == nil || leader == n || BUG {`}}},
 	{"slow-message-blocks", "Further requests wait until a slow message gets a response.",
-		testRun{pkg: "test/integration/client", pattern: "^TestSlowMessage$", wantMessage: "a put alongside a slow one took"}, []edit{{"client/internal/cluster", `
+		testRun{pkg: "test/integration/client", pattern: "^TestWindowOfSlowMessages$", wantMessage: "alongside slow ones"}, []edit{{"client/internal/cluster", `
 			- case slow && m.inWindow && capacity > 0:
 			+ case slow && m.inWindow && capacity > 0 && !BUG:`}}},
 	{"lost-message-awaited", "A client waits for the response to a message that the node has never received.",

@@ -86,6 +86,37 @@ func TestSlowMessage(t *testing.T) {
 	})
 }
 
+// TestWindowOfSlowMessages: a put does not wait even for slow messages that are enough to fill the client's window.
+func TestWindowOfSlowMessages(t *testing.T) {
+	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
+		const slowPuts = 8 // twice the window
+		puts := 0
+		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 1, "n1"), onBatch: func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
+			if req.Check {
+				return nil
+			}
+			if puts++; puts <= slowPuts {
+				return nil
+			}
+			return &kvdpb.BatchResponse{Writes: []*kvdpb.WriteResult{{Revision: 1}}}
+		}})()
+		cl, end := f.connect(client.Config{}, "n1")
+		defer end()
+
+		var slow sync.WaitGroup
+		defer slow.Wait()
+		for range slowPuts {
+			slow.Go(func() { _, _ = cl.Put(timeoutContext(t, 5*time.Second), "slow", make([]byte, 256<<10)) })
+		}
+		time.Sleep(2 * time.Second)
+
+		start := time.Now()
+		if _, err := cl.Put(timeoutContext(t, 20*time.Second), "quick", nil); err != nil || time.Since(start) > 100*time.Millisecond {
+			t.Errorf("a put alongside slow ones took %v: %v", time.Since(start), err)
+		}
+	})
+}
+
 // TestErrorNamesSlowNode: a put makes two attempts at a slow node before its deadline. The error has the total time of
 // both.
 func TestErrorNamesSlowNode(t *testing.T) {
