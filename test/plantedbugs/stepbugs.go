@@ -19,14 +19,16 @@ var stepBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatencyTable$", wantMessage: "acquire a free lock: got"}, []edit{{"server/gateway/web", `
 			- if isNewGrant && !needsRenewal {
 			+ if isNewGrant && !needsRenewal && !BUG {`}}},
-	{"http-late-grant-trusted", "A request with an idempotency key reports a lock that expired before the gateway learned of the grant.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
+	{"http-late-grant-trusted", "A request with an idempotency key reports a lock whose grant was delayed, without renewing it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLateKeyedGrantIsRenewed$", wantMessage: "expired early"}, []edit{{"server/gateway/web", `
 			  ticket, err := c.requestTicket(c.once(writeCtx), req)
 			+ if BUG { c.claimStart = time.Now() }`}}},
 	{"http-late-claim-trusted", "A request whose claim was delayed reports the expired grant of a concurrent run.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedGrantExpiresInTransit$"}, []edit{{"server/gateway/web", `
 			- ticket, err := c.requestTicket(c.once(writeCtx), req)
-			+ if BUG { c.claimStart = time.Now() }; ticket, err := c.requestTicket(c.once(writeCtx), req)`}}},
+			+ if BUG { c.claimStart = time.Now() }; ticket, err := c.requestTicket(c.once(writeCtx), req)`}, {"client", `
+			- func (r *IdempotentRequest) IsRetry() bool { return r.isRetry || r.sequence.Replayed }
+			+ func (r *IdempotentRequest) IsRetry() bool { return r.isRetry || (r.sequence.Replayed && !BUG) }`}}},
 	{"relay-left-mid-call", "A client that returns to the direct path interrupts the calls on its relay.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeavingRelayInterruptsNoCall$", wantMessage: "was interrupted"},
 		[]edit{{"client/internal/cluster", `

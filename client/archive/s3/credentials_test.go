@@ -192,6 +192,7 @@ func TestBadSettings(t *testing.T) {
 	const noEndpoint = "AWS_ENDPOINT_URL= "
 	for _, c := range []struct{ env, config, credentials, want string }{
 		{"AWS_PROFILE=bsae", "", "[base]" + profileKeys, `AWS_PROFILE names the profile "bsae", which does not exist`},
+		{"AWS_DEFAULT_PROFILE=bsae", "", "[base]" + profileKeys, `AWS_DEFAULT_PROFILE names the profile "bsae"`},
 		{"AWS_PROFILE=bsae" + envKeys, "", "", "does not exist"},
 		{"AWS_DEFAULT_PROFILE=p", "[p]" + profileKeys, "", "or [profile p] to"},
 		{"AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = bsae", "[base]" + profileKeys, "of profile bsae"},

@@ -141,6 +141,31 @@ func TestKeyedGrantExpiresInTransit(t *testing.T) {
 	})
 }
 
+// TestLateKeyedGrantIsRenewed: a grant is delayed, but not for so long that the gateway repeats its request. The holder still has
+// most of the TTL for its first renewal.
+func TestLateKeyedGrantIsRenewed(t *testing.T) {
+	const latency = 10 * time.Millisecond
+	withSettledCluster(t, Config{Shards: 1, Latency: latency}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		leader := m.Leaders[1]
+		gateway := c.NamesExcept(leader)[0]
+		for step := range 16 {
+			name := fmt.Sprint("job", step)
+			keyedRequest{line: "PUT keys/connected"}.want(t, c, gateway, http.StatusOK)
+			time.AfterFunc(time.Duration(step)*latency, func() {
+				c.Net.Block(leader, gateway)
+				time.AfterFunc(420*time.Millisecond, c.Net.Heal)
+			})
+			keyedRequest{key: name, line: "POST locks/" + name + "?ttl=1s"}.want(t, c, gateway, http.StatusOK)
+
+			time.Sleep(700 * time.Millisecond)
+			if state, err := cl.LockState(t.Context(), name); err != nil || len(state.Queue) == 0 {
+				t.Errorf("step %d: the lock has expired early, or its state is unknown: %v", step, err)
+			}
+			time.Sleep(10 * time.Second)
+		}
+	})
+}
+
 // TestKeyedWaitAbandoned: the ticket of a client that has left is withdrawn, but not under a retry that has reported the grant.
 func TestKeyedWaitAbandoned(t *testing.T) {
 	const settle = 3 * time.Second // the grace period for a retry, and the withdrawal
