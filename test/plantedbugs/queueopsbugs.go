@@ -8,7 +8,7 @@ var (
 // queueOpsBugs are bugs in canceling, purging and counting messages.
 var queueOpsBugs = []bug{
 	{"cancel-ignores-move", "A cancel reports success although a consumer has just moved the message.",
-		queueOpsSwarm, []edit{{"client/concurrency", `
+		queueRacesTest, []edit{{"client/concurrency", `
 			- return res.Succeeded, err
 			+ return res.Succeeded || BUG, err`}}},
 	{"cancel-ignores-renewal", "A cancel deletes a message that its consumer has just renewed.",
