@@ -318,9 +318,10 @@ func (b *balancer) transferTo(ctx context.Context, r *Replica, node string) erro
 
 // checkSuccessor returns an error if a node declines to lead a shard, or has not caught up.
 func (b *balancer) checkSuccessor(ctx context.Context, r *Replica, node string) error {
+	// A transfer over a slow link can cost an election, which is worthwhile only if this node has to give up the shard.
 	timeout := logEndTimeout
-	if _, slow := b.slowNode.verdict(r.ID()); slow {
-		timeout = timing.PeerTimeout // the delay is probably this node's own
+	if _, slow := b.slowNode.verdict(r.ID()); slow || b.declineLead.has(declineDraining) {
+		timeout = timing.PeerTimeout
 	}
 	term, last, err := queryLogEnd(ctx, b.transport, node, r.ID(), timeout)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/test/harness/memnet"
@@ -204,6 +205,32 @@ func TestNoRebalanceOverSlowLink(t *testing.T) {
 
 		net.SetLatency(other, preferred, 100*time.Microsecond)
 		c.waitUntil(time.Minute, func() error { return c.checkLeader(1, preferred) })
+	})
+}
+
+// TestDrainOverSlowLinks: a drained node gives up its shard, even over links that are too slow for rebalancing.
+func TestDrainOverSlowLinks(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
+		c.configure = func(cfg *Config) {
+			cfg.WallClock = virtualWallClock
+			cfg.Timing = Timing(timing.ForElectionTimeout(1500 * time.Millisecond))
+		}
+		c.start()
+		c.awaitReady()
+		time.Sleep(15 * time.Second)
+		for _, name := range c.names {
+			c.setLatency(net, name, 160*time.Millisecond)
+		}
+		time.Sleep(20 * time.Second)
+
+		drained := c.leader(1).Member().Node
+		if _, err := c.nodes[drained].SetDesiredState(t.Context(), []string{drained}, kvdpb.Wish_STATE_DRAINED, false); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Second)
+		if c.leader(1).Member().Node == drained {
+			t.Errorf("%s still leads, want another node", drained)
+		}
 	})
 }
 

@@ -64,4 +64,8 @@ var slowLeaderBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestNoRebalanceOverSlowLink$", wantMessage: "elections"}, []edit{{"shard", `
 			  timeout := logEndTimeout
 			+ if BUG { timeout = timing.PeerTimeout }`}}},
+	{"drain-needs-fast-link", "A drained node keeps its shards if all other voters are far away.",
+		testRun{pkg: "shard", pattern: "^TestDrainOverSlowLinks$", wantMessage: "still leads"}, []edit{{"shard", `
+			- if _, slow := b.slowNode.verdict(r.ID()); slow || b.declineLead.has(declineDraining) {
+			+ if _, slow := b.slowNode.verdict(r.ID()); slow || (b.declineLead.has(declineDraining) && !BUG) {`}}},
 }

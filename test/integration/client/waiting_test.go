@@ -95,7 +95,8 @@ func TestWindowOfSlowMessages(t *testing.T) {
 			if req.Check {
 				return nil
 			}
-			if puts++; puts <= slowPuts {
+			puts++
+			if puts <= slowPuts {
 				return nil
 			}
 			return &kvdpb.BatchResponse{Writes: []*kvdpb.WriteResult{{Revision: 1}}}

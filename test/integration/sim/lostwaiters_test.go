@@ -106,7 +106,8 @@ func TestQueueDoesNotLengthenLatch(t *testing.T) {
 				return err
 			}
 
-			switch attempts++; attempts {
+			attempts++
+			switch attempts {
 			case 1: // the commit will wait, and then conflict
 				put(t, other, "stock", "changed")
 				held, err := other.Latch(f.ctx, queued, "stock")
