@@ -54,6 +54,10 @@ var issuedKeyBugs = []bug{
 		issuedKeyTest("TestIsolatedNodeIssuesNoExpiredKey"), []edit{{"server", `
 			- ok = n.shardNode.Clock().FollowsTime()
 			+ ok = n.shardNode.Clock().FollowsTime() || BUG`}}},
+	{"first-clock-reading-late", "A node that leads no shard is ready a second before it issues keys.",
+		issuedKeyTest("TestReadyNodeIssuesKeys"), []edit{{"shard/transport", `
+			- p.lastSent = time.Time{}
+			+ if !BUG { p.lastSent = time.Time{} }`}}},
 	{"stalled-run-releases-grant", "A run that withdraws late releases the lock that the caller's next request has got.",
 		issuedKeyTest("TestLateWithdrawal"), []edit{{"lock", `
 			- releasesAll := op.Force || (op.AllIfWaiting && !t.pb.Granted)

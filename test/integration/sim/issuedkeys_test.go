@@ -442,6 +442,24 @@ func TestIsolatedNodeIssuesNoExpiredKey(t *testing.T) {
 	})
 }
 
+// TestReadyNodeIssuesKeys: a node that leads no shard sends no Raft heartbeats, and still knows the time when it is ready.
+func TestReadyNodeIssuesKeys(t *testing.T) {
+	withReadyCluster(t, Config{Nodes: 3, Shards: 1, Latency: time.Millisecond}, func(t *testing.T, c *Cluster) {
+		request := keyedRequest{line: "POST idempotency-keys"}
+		for _, node := range c.Names() {
+			request.want(t, c, node, http.StatusOK)
+		}
+
+		for _, node := range c.Names() {
+			c.Crash(node)
+			time.Sleep(10 * time.Second)
+			c.StartNode(node)
+			c.WaitReady(recoverTimeout, node)
+			request.want(t, c, node, http.StatusOK)
+		}
+	})
+}
+
 // TestIssuedKeyWhileObserving: a caller without valid credentials is served as with an arbitrary key.
 func TestIssuedKeyWhileObserving(t *testing.T) {
 	cfg := Config{Nodes: 1, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
