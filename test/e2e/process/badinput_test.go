@@ -131,7 +131,7 @@ func TestBadSettings(t *testing.T) {
 		})
 	}
 
-	for _, args := range [][]string{{}, {"frobnicate"}, {"dev", "--nodes", "2"}, {"dev", "--port", "0"}, {"dev", "x"}, {"version", "x"}, {"help", "frobnicate"}} {
+	for _, args := range [][]string{{}, {"frobnicate"}, {"dev", "--nodes", "2"}, {"dev", "--port", "-1"}, {"dev", "x"}, {"version", "x"}, {"help", "frobnicate"}} {
 		cmd := exec.CommandContext(t.Context(), cluster.Build(t), args...)
 		cmd.Dir = t.TempDir()
 		wantExit(t, cmd, kvdStatusUsage, "--help'")
@@ -174,8 +174,7 @@ func TestDirectoryInUse(t *testing.T) {
 }
 
 // TestDirWithOtherFiles: a node rejects a data directory with other files, and does not change them. It also rejects a
-// file
-// instead of a directory.
+// file instead of a directory.
 func TestDirWithOtherFiles(t *testing.T) {
 	t.Parallel()
 	c := newOneNode(t)
@@ -196,8 +195,7 @@ func TestDirWithOtherFiles(t *testing.T) {
 }
 
 // TestDirectoryOfOtherCluster: a node with the data directory of another cluster is rejected by the other nodes, and
-// exits.
-// The cluster continues to work.
+// exits. The cluster continues to work.
 func TestDirectoryOfOtherCluster(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Shards: 1})
