@@ -20,7 +20,7 @@ import (
 )
 
 // Releases are the released commits, oldest first. Upgrades from each must work, see docs/internals/formats.md.
-var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770"}
+var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770", "c9a36acc"}
 
 // build describes programs that are built from one commit.
 type build struct {
