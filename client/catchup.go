@@ -74,7 +74,7 @@ func (w *watcher) catchUp() {
 
 	w.inCatchUps = false
 	if w.completeRevision() < w.awaitedRevision() {
-		rev := max(w.newestPendingRevision(), w.startRevision, w.presentRevision)
+		rev := max(w.newestPendingRevision(), w.presentRevision)
 		if w.wantsFutureRevision() {
 			w.pollPresent()
 		} else {

@@ -150,7 +150,7 @@ func WithFence(lock string, token uint64) WriteOption { return fenceOption{lock,
 // The fence is checked at the commit, and not if fn fails. If the token is still queued for its lock, a transaction
 // that writes fails with ErrNotHeld, and one that only reads waits for the lock.
 //
-// An invalid fence returns ErrInvalid and also fails the commit.
+// Errors: ErrInvalid.
 func (tx *Tx) Fence(lock string, token uint64) error {
 	if err := tx.calls.begin(); err != nil {
 		return &Error{Op: "transact", Key: lock, Err: err}
@@ -158,12 +158,11 @@ func (tx *Tx) Fence(lock string, token uint64) error {
 	defer tx.calls.end()
 
 	f := Fence{Lock: lock, Token: token}
-	if !slices.Contains(tx.fences, f) {
-		// Record even an invalid fence, so that a caller that ignores the error cannot commit unfenced.
-		tx.fences = append(tx.fences, f)
-	}
 	if err := f.check(); err != nil {
-		return &Error{Op: "transact", Key: lock, Err: err}
+		return tx.Reject(&Error{Op: "transact", Key: lock, Err: err})
+	}
+	if !slices.Contains(tx.fences, f) {
+		tx.fences = append(tx.fences, f)
 	}
 	return nil
 }
@@ -177,10 +176,6 @@ func (tx *Tx) checkFences() error {
 	// For locks A, B and C, check A, B, C, A, B. A token never regains its lock, so if A and B were held before and after the
 	// check of C, all three were held at the same time.
 	for _, f := range slices.Concat(tx.fences, tx.fences[:len(tx.fences)-1]) {
-		if err := f.check(); err != nil {
-			return err
-		}
-
 		name := []byte(f.Lock)
 		held := false
 		query := func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {

@@ -33,6 +33,8 @@ import (
 // writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time. Once its
 // function has returned, every call fails with ErrInvalid. If a call is still running at that point, Transact commits nothing,
 // and fails with ErrInvalid too.
+//
+// If a call fails with any error other than ErrNotFound, the attempt commits nothing, even if the function ignores the error.
 type Tx struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // the context passed to Transact
@@ -55,7 +57,7 @@ type Tx struct {
 	readRanges  []txRange
 	fences      []Fence
 	assumptions []Compare   // see AssumeMissing
-	rejection   error       // of an increment that the client has computed; it fails the attempt even if fn ignores it
+	rejection   error       // see Reject
 	snapshot    *txSnapshot // covers reads that need no validation; may be nil
 	currentSlot *uint16     // slot of the first read, if reads in it need no validation
 	marks       txMarks     // from before the first read; empty if that read proves nothing
@@ -80,7 +82,7 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 		return 0, &Error{Op: "transact", Err: ErrClusterReplaced}
 	}
 	if err == nil && tx.rejection != nil {
-		err = &Error{Op: "transact", Err: tx.rejection}
+		err = tx.rejection
 	}
 	if err != nil && !tx.hasConflict {
 		err = tx.checkError(err)
@@ -137,12 +139,29 @@ func (tx *Tx) timeoutError(attempts int) error {
 // Context returns the context of the transaction, which has a deadline.
 func (tx *Tx) Context() context.Context { return tx.ctx }
 
+// Reject fails the attempt with err, unless that is nil, and returns err. If the function then returns nil, Transact returns the
+// first such error. A helper that adds several operations to a transaction calls it, so that it never leaves some of them out.
+//
+// Experimental: see [QueueConsumer].
+func (tx *Tx) Reject(err error) error {
+	if err == nil || tx.calls.begin() != nil {
+		return err
+	}
+	defer tx.calls.end()
+
+	tx.rejection = cmp.Or(tx.rejection, err)
+	return err
+}
+
 // Get reads a key. If the transaction itself has written the key, the result has only Key, Value and Lease. It returns the
-// same errors as Client.Get, and those of an earlier Increment. fn should return them, except ErrNotFound.
+// same errors as Client.Get, and those of an earlier Increment.
 func (tx *Tx) Get(key string) (KeyValue, error) {
 	kv, err := tx.get(key)
-	if err != nil {
+	switch {
+	case errors.Is(err, ErrNotFound):
 		return KeyValue{}, &Error{Op: "get", Key: key, Err: err}
+	case err != nil:
+		return KeyValue{}, tx.Reject(&Error{Op: "get", Key: key, Err: err})
 	}
 	return kv, nil
 }
@@ -289,13 +308,13 @@ func (tx *Tx) bufferWrite(key string, op Op) error {
 	defer tx.calls.end()
 
 	if op.err != nil {
-		return &Error{Op: "transact", Key: key, Err: op.err}
+		return tx.Reject(&Error{Op: "transact", Key: key, Err: op.err})
 	}
 	if earlier, ok := tx.writes[key]; ok {
 		var err error
 		op, err = tx.combineWrites(key, earlier, op)
 		if err != nil {
-			return &Error{Op: "transact", Key: key, Err: err}
+			return tx.Reject(&Error{Op: "transact", Key: key, Err: err})
 		}
 	} else {
 		tx.writeOrder = append(tx.writeOrder, key)

@@ -48,22 +48,16 @@ func (tx *Tx) Increment(key string, delta int64, opts ...PutOption) error {
 }
 
 // combineWrites returns the operation that has the effect of two consecutive writes of a key.
-func (tx *Tx) combineWrites(key string, first, second Op) (op Op, err error) {
+func (tx *Tx) combineWrites(key string, first, second Op) (Op, error) {
 	switch {
 	case first.isIncrement() && second.isIncrement():
-		op, err = mergeIncrements(first, second)
+		return mergeIncrements(first, second)
 	case second.isIncrement():
-		op, err = tx.incrementOwnWrite(key, first, second)
+		return tx.incrementOwnWrite(key, first, second)
 	case first.isIncrement():
-		op, err = tx.overwriteIncrement(key, first, second)
-	default:
-		op = second
+		return tx.overwriteIncrement(key, first, second)
 	}
-
-	if errors.Is(err, ErrOutOfBounds) || errors.Is(err, ErrNotNumber) {
-		tx.rejection = err
-	}
-	return op, err
+	return second, nil
 }
 
 // mergeIncrements returns one increment that succeeds if both would succeed in this order.

@@ -17,7 +17,7 @@ func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
 	return func(yield func(KeyValue, error) bool) {
 		if err := tx.scan(&o, func(kv KeyValue) bool { return yield(kv, nil) }); err != nil {
-			yield(KeyValue{}, &Error{Op: "range", Key: o.errorKey(), Err: err})
+			yield(KeyValue{}, tx.Reject(&Error{Op: "range", Key: o.errorKey(), Err: err}))
 		}
 	}
 }
@@ -60,7 +60,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 	for complete && (s.returnedKeys < base.limit || base.limit == 0) {
 		kv, err := s.next()
 		if err != nil {
-			if m.lastKey != "" { // fn may ignore the error, and the keys that it has seen must not change
+			if m.lastKey != "" { // fn may derive its own error from the keys that it has seen
 				tx.addReadRange(m.readPart(false /* complete */), base.AtRevision)
 			}
 			return tx.checkReadError(err)

@@ -58,6 +58,7 @@ type watchOptions struct {
 	key              string
 	oneKey           bool
 	fromRevision     uint64
+	startsAtCall     bool // pinWatchStart has chosen fromRevision
 	includeInitial   bool
 	includePuts      bool
 	includeDeletes   bool
@@ -154,10 +155,9 @@ const defaultProgressInterval = 30 * time.Second
 // Watch returns each change of the selected keys once, in the order of revisions. Without options it watches all keys.
 // It runs until ctx is done or the loop exits, and resumes automatically when nodes fail or leaders change.
 //
-// Without FromRevision and Initial, a watch begins at some point between the start of the iteration and the first
-// Update. It does not return changes that were acknowledged before the iteration. Changes up to the Revision of the
-// first Update may be missing, but later ones are complete. So to follow the state of the keys, read them with
-// AtRevision(Revision), and then apply all later updates.
+// Without FromRevision and Initial, the watch starts at the call, at one revision on all shards. It returns no change that
+// was acknowledged before the call, and every change that is sent after Watch has returned. Watch blocks until the shards
+// have confirmed that revision. Nothing runs until the iteration begins, so an unused iterator needs no cleanup.
 //
 // Revisions order the changes of all shards: if a client writes something after it has learned of another write through
 // kvd, the new write comes later.
@@ -170,14 +170,19 @@ const defaultProgressInterval = 30 * time.Second
 //     Changes that the watch has returned may no longer exist, so read the keys again.
 //   - ErrRevisionAhead: FromRevision is in the future
 //   - ErrUnavailable: at the start, no node has returned the cluster map, or the Initial keys could not be read, within
-//     Config.Timeout. Later the watch waits while the cluster is unavailable.
+//     Config.Timeout. Otherwise the watch waits while the cluster is unavailable.
 //   - ErrOverloaded: at the start, a node has rejected the watch for Config.Timeout. It does so if the client has too
 //     many watches. Later the watch waits, and logs a warning.
 //   - ErrInvalid, ErrClosed and ctx.Err()
 func (c *Client) Watch(ctx context.Context, opts ...WatchOption) iter.Seq2[Update, error] {
 	o := applyWatchOptions(opts)
+	startErr := c.pinWatchStart(ctx, o)
 	return func(yield func(Update, error) bool) {
-		if err := c.watch(ctx, o, func(u Update) bool { return yield(u, nil) }); err != nil {
+		err := startErr
+		if err == nil {
+			err = c.watch(ctx, o, func(u Update) bool { return yield(u, nil) })
+		}
+		if err != nil {
 			yield(Update{}, c.watchError(ctx, o, err))
 		}
 	}
@@ -203,13 +208,9 @@ func (c *Client) checkWatch(o *watchOptions) error {
 	return nil
 }
 
-// afterRevision returns the revision after which the watch starts, or 0 for the present.
-func (o *watchOptions) afterRevision() uint64 {
-	if o.fromRevision == 0 {
-		return 0
-	}
-	return max(o.fromRevision, 2) - 1 // at least 1, because 0 means the present
-}
+// afterRevision returns the revision after which a watch without Initial starts. It is at least 1, because nodes take 0 for
+// the present.
+func (o *watchOptions) afterRevision() uint64 { return max(o.fromRevision, 2) - 1 }
 
 func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) bool) error {
 	if err := c.checkWatch(o); err != nil {
@@ -276,9 +277,6 @@ func (o *watchOptions) check() error {
 	}
 	return checkSpan(sp)
 }
-
-// fromNow reports whether the watch starts at the present, which is a different revision on each shard.
-func (o *watchOptions) fromNow() bool { return o.fromRevision == 0 && !o.includeInitial }
 
 // span returns the interval that the options select.
 func (o *watchOptions) span() span {

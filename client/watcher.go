@@ -59,7 +59,6 @@ type watcher struct {
 	parts            []*watchPart
 	pendingBytes     int    // size of all pending events
 	consumerTooSlow  bool   // the consumer has fallen too far behind
-	startRevision    uint64 // when watching from now, the highest revision at which a part began; no update ends below it
 	returnedUpTo     uint64 // all events up to this revision have been returned
 	reportedRevision uint64 // returnedUpTo at the latest update
 	wantedRevision   uint64 // return an update at this revision, even without events
@@ -88,6 +87,9 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 		reportedRevision: after,
 		began:            time.Now(),
 		retry:            retry,
+	}
+	if o.startsAtCall {
+		w.reportedRevision = 0 // the consumer does not know where the watch starts, and may request an update to learn it
 	}
 	if o.onReady == nil {
 		w.wake = make(chan struct{}, 1)
@@ -238,9 +240,7 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 		return u, false, &SlowWatchError{Revision: w.returnedUpTo}
 	}
 
-	if complete := w.completeRevision(); complete >= w.startRevision {
-		u, send = w.takeUpdate(complete)
-	}
+	u, send = w.takeUpdate(w.completeRevision())
 	if w.usesQuota {
 		w.resizeQuota(w.pendingBytes)
 	}
@@ -251,7 +251,7 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 
 // takeUpdate removes and returns pending events up to revision complete, subject to maxUpdateEvents. The caller holds mu.
 func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
-	upTo := max(w.updateEndRevision(complete), w.startRevision)
+	upTo := w.updateEndRevision(complete)
 	var buf [8]eventSegment
 	taken := buf[:0]
 	for _, p := range w.parts {
@@ -270,7 +270,7 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 
 	u = Update{Events: mergeSegments(taken), Revision: w.returnedUpTo, AsOf: w.asOfTime}
 	reachedWanted := w.wantedRevision > w.reportedRevision && upTo >= w.wantedRevision
-	reportsProgress := progressDue && w.opts.progressInterval > 0 && u.Revision > 0
+	reportsProgress := progressDue && w.opts.progressInterval > 0
 	send = len(u.Events) > 0 || reachedWanted || reportsProgress
 	if send {
 		w.reportedRevision = u.Revision
@@ -351,7 +351,7 @@ func (w *watcher) newestPendingRevision() uint64 {
 // resumeParts resumes paused parts if the buffer has space again. Parts for which others wait are always resumed. The
 // caller holds mu.
 func (w *watcher) resumeParts() {
-	first := max(w.oldestPendingRevision(), w.startRevision)
+	first := w.oldestPendingRevision()
 	hasSpace := w.pendingBytes <= w.maxPendingBytes/2
 	for _, p := range w.parts {
 		shouldResume := hasSpace || p.receivedUpTo < first
@@ -491,16 +491,11 @@ func (w *watcher) resetParts() error {
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	unreported := w.opts.fromNow() && w.returnedUpTo < max(w.startRevision, 1)
-	if unreported { // nothing was returned yet, so the watch can start now
-		w.startRevision = 0
-		w.returnedUpTo = 0
-	}
 	if !w.progressRequestedAt.IsZero() {
 		w.progressRequestedAt = time.Now() // earlier reports may lack writes to slots that have moved since
 	}
 
-	begun := !unreported && slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
+	begun := slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
 	w.parts = nil
 	w.pendingBytes = 0
 	for _, g := range groups {
@@ -558,11 +553,7 @@ func (w *watcher) awaitedRevision() uint64 {
 	if w.presentRevisionKnown() {
 		rev = min(rev, w.presentRevision)
 	}
-	onlyProgressPending := rev == noRevision && !w.progressRequestedAt.IsZero()
-	if onlyProgressPending && w.completeRevision() < w.startRevision {
-		return w.startRevision
-	}
-	return max(rev, w.startRevision)
+	return rev
 }
 
 // consumerIsLate reports whether there are pending events that the consumer could have taken. While the watch still
@@ -574,5 +565,5 @@ func (w *watcher) consumerIsLate() bool {
 		}
 	}
 	first := w.oldestPendingRevision()
-	return first != noRevision && max(first, w.startRevision) <= w.completeRevision()
+	return first != noRevision && first <= w.completeRevision()
 }

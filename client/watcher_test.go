@@ -80,27 +80,6 @@ func TestSlowWatchFromNowCanContinue(t *testing.T) {
 	}
 }
 
-// TestWatchFromNowWaitsForAllShards: a watch from now on begins at another revision in each shard, and a shard never
-// sends the changes before that. So there is no update until all shards are past these revisions.
-func TestWatchFromNowWaitsForAllShards(t *testing.T) {
-	w := newTestWatcher(t, 2, 1000, 500)
-	early, late := w.parts[0], w.parts[1]
-	w.opts.fromRevision = 0
-	w.startRevision = 500
-	early.begun = true
-	late.state = partCatchingUp
-
-	late.sub.push(newEventSegments(700, 1), 710)
-	early.sub.push(newEventSegments(600, 1), 600)
-	if u, send, err := w.nextUpdate(); send || err != nil {
-		t.Fatalf("%+v, %v; want nothing yet", u, err)
-	}
-	early.sub.push(newEventSegments(720, 1), 720)
-	if u, send, err := w.nextUpdate(); err != nil || !send || u.Revision < 710 {
-		t.Errorf("%+v, %v, %v; want an update at 710 or above", u, send, err)
-	}
-}
-
 // TestEventBurstIsNotTooSlow: a consumer that has taken all events is not too slow, however many arrive together.
 func TestEventBurstIsNotTooSlow(t *testing.T) {
 	w := newTestWatcher(t, 1, 1000, 500)

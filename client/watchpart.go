@@ -303,7 +303,7 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		p.pending = append(p.pending, seg)
 	}
 	p.receivedUpTo = max(p.receivedUpTo, complete)
-	p.markBegun()
+	p.begun = true
 
 	p.applyBackpressure(late, receivedBefore)
 	w.unlockAndWake()
@@ -335,16 +335,6 @@ func (p *watchPart) applyBackpressure(late bool, receivedBefore uint64) {
 	}
 }
 
-// markBegun records that the part has started. A watch from now on never gets the changes from before it began at the
-// node. Some of them may be at or below the revision up to which the part is complete now, so updates start after that
-// revision. The caller holds the watcher's mu.
-func (p *watchPart) markBegun() {
-	if w := p.watcher; w.opts.fromNow() && !p.begun {
-		w.startRevision = max(w.startRevision, p.completeUpTo())
-	}
-	p.begun = true
-}
-
 // markJoined records that the part has caught up. From now on, sub.progress tracks its position.
 func (sub *subscription) markJoined() {
 	p, w := sub.part, sub.part.watcher
@@ -354,7 +344,7 @@ func (sub *subscription) markJoined() {
 		p.state = partJoined
 		p.retry = nil
 		p.unownedSince = time.Time{}
-		p.markBegun()
+		p.begun = true
 		if !w.progressRequestedAt.IsZero() && !p.reportedPresent { // the part has missed the request
 			sub.stream.awaitProgress(sub, 0)
 		}

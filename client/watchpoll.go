@@ -22,7 +22,7 @@ func (c *Client) PollWatch(ctx context.Context, ready func(), opts ...WatchOptio
 	if o.includeInitial {
 		return nil, c.watchError(ctx, o, &explainedError{Kind: ErrInvalid, Message: "PollWatch does not support Initial"})
 	}
-	if err := c.checkWatch(o); err != nil {
+	if err := c.pinWatchStart(ctx, o); err != nil {
 		return nil, c.watchError(ctx, o, err)
 	}
 

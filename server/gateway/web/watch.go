@@ -37,6 +37,8 @@ func streamChanges(ctx context.Context, c *call) error {
 		return err
 	}
 
+	stream.startsNow = stream.from == 0 && !stream.initial
+
 	reservation := c.memory.Watches.For(c.Host)
 	if err := reservation.Resize(ctx, watchBytes); err != nil {
 		return err
@@ -86,6 +88,9 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			c.Header().Set("Content-Type", eventStreamType)
 			c.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering events
 			c.WriteHeader(http.StatusOK)
+			if err := s.sendStart(update); err != nil {
+				return err
+			}
 		}
 		if err := s.sendUpdate(update); err != nil {
 			return err
@@ -155,6 +160,17 @@ type eventStream struct {
 	// Where forward starts: see watchStart.
 	from    uint64
 	initial bool
+
+	startsNow bool // the request names no start
+}
+
+// sendStart precedes the first changes of a watch that starts now with an ID. If the connection broke within them, a caller
+// without an ID would reconnect at a later present, and miss them.
+func (s *eventStream) sendStart(first client.Update) error {
+	if !s.startsNow || len(first.Events) == 0 {
+		return nil
+	}
+	return s.sendUpdate(client.Update{Revision: first.Events[0].KV.ModRevision - 1})
 }
 
 // sendUpdate sends an update. Only the last change of each revision has an ID, because a browser that reconnects after

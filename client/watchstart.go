@@ -1,0 +1,91 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/notify"
+)
+
+// A watch without FromRevision and Initial starts at the call. Each shard assigns its own revisions, so the client has to find
+// one that separates past from future on all of them:
+//
+//  1. Each leader reports its present revision. The highest is at least that of every acknowledged write to the keys.
+//  2. A read at that revision closes it on each shard, so every later write gets a higher one.
+//
+// A linearizable range would yield such a revision too. But on busy keys it delays the writers with latches, and on idle keys
+// its revision may be about to be compacted.
+
+// pinWatchStart checks the options, and gives a watch that starts at the call its revision. It leaves nothing running.
+func (c *Client) pinWatchStart(ctx context.Context, o *watchOptions) error {
+	if err := c.checkWatch(o); err != nil {
+		return err
+	}
+	if o.fromRevision != 0 || o.includeInitial {
+		return nil
+	}
+
+	// A client that has never reached the cluster fails after Config.Timeout. Otherwise a watch waits through an outage.
+	retry := c.cluster.NewRetryUntil(ctx, time.Now().Add(endlessTimeout))
+	if _, err := c.tableFor(ctx, retry); err != nil {
+		return err
+	}
+	for {
+		present, err := c.closePresent(ctx, o.span())
+		switch {
+		case err == nil:
+			o.fromRevision = present + 1
+			o.startsAtCall = true
+			return nil
+		case c.cluster.Closing():
+			return ErrClosed
+		case !mayResolveItself(err):
+			return err
+		}
+		if err := notify.Pause(ctx, retry.NextPause()); err != nil {
+			return err
+		}
+	}
+}
+
+// mayResolveItself reports whether another attempt of closePresent is useful. A node's clock may lag behind the revision, and a
+// manual compaction may overtake it.
+func mayResolveItself(err error) bool {
+	overtaken := errors.Is(err, ErrCompacted) && !errors.Is(err, ErrClusterReplaced)
+	timedOut := errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, ErrOverloaded)
+	return overtaken || timedOut || errors.Is(err, ErrUnavailable) || errors.Is(err, ErrRevisionAhead)
+}
+
+// closePresent returns a revision that covers all acknowledged writes to a span, and none that is sent after it returns.
+func (c *Client) closePresent(ctx context.Context, sp span) (present uint64, err error) {
+	err = c.retryIfSlotsMoved(ctx, func(r *cluster.Retry) error {
+		groups, err := c.groupsFor(ctx, r, sp)
+		if err != nil {
+			return err
+		}
+		// No change is above this revision, so the shards need not search for one.
+		_, present, err = c.queryIfChanged(ctx, &readSet{groups: groups, span: sp}, math.MaxUint64, 0 /* latchID */)
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	read := rangeOptions{limit: 1, keysOnly: true}
+	read.AtRevision = present
+	s, err := c.scanSpan(ctx, &read, sp, nil /* revisions */)
+	if err != nil {
+		return 0, err
+	}
+	defer s.close()
+
+	// The first key is known only when all shards have responded.
+	if _, err := s.next(); err != nil {
+		return 0, err
+	}
+	c.cluster.ObserveReadRevision(present)
+	return present, nil
+}
