@@ -15,6 +15,8 @@ import (
 type Readable struct {
 	client *Client
 	spans  []span // sorted and disjoint
+	// granted is spans, without the keys that are readable only because permissions are not enforced yet.
+	granted []span
 }
 
 // Readable looks up the keys that the user may currently read. Errors: ErrUnavailable, ErrClosed.
@@ -27,12 +29,17 @@ func (c *Client) Readable(ctx context.Context) (*Readable, error) {
 		return nil, err
 	}
 
-	spans := readableSpans(me.Rights)
+	granted := readableSpans(me.Rights)
+	if me.Mode == AccessOff {
+		granted = []span{{}}
+	}
+
+	spans := granted
 	needsLogin := me.User == "anonymous" && len(spans) == 0
 	if me.Mode != AccessOn || needsLogin {
 		spans = []span{{}} // the nodes decide
 	}
-	return &Readable{client: c, spans: spans}, nil
+	return &Readable{client: c, spans: spans, granted: granted}, nil
 }
 
 func readableSpans(permissions []Permission) []span {
@@ -70,6 +77,9 @@ func (r *Readable) Covers(prefix string) bool {
 	keys := prefixSpan(prefix)
 	return slices.ContainsFunc(r.spans, func(s span) bool { return s.covers(keys) })
 }
+
+// IsGranted is like Covers, but false if such a read would count as a denial in observe mode.
+func (r *Readable) IsGranted(prefix string) bool { return (&Readable{spans: r.granted}).Covers(prefix) }
 
 // Overlaps reports whether the user may read any key with a prefix.
 func (r *Readable) Overlaps(prefix string) bool {

@@ -128,6 +128,13 @@ func (r *jobReads) scan(q *Queue, use func(queue.Reader) error) error {
 	return q.withSnapshot(r.ctx, use)
 }
 
+func (r *jobReads) peek(q *Queue) queue.Reader {
+	if r.revision != 0 {
+		return q.reader(r.ctx, client.AtRevision(r.revision))
+	}
+	return q.reader(r.ctx)
+}
+
 func (r *jobReads) sequence(next uint64) uint64 {
 	seed, ok := client.IdempotentSeed(r.ctx)
 	if !ok {

@@ -19,6 +19,8 @@ type jobStore interface {
 	get(key string) (queue.Entry, error)
 	// scan calls use with a snapshot of the whole queue, whose reads are not validated.
 	scan(q *Queue, use func(queue.Reader) error) error
+	// peek returns a reader whose reads are not validated.
+	peek(q *Queue) queue.Reader
 	// sequence returns the sequence number for a new job, given the session's next one.
 	sequence(next uint64) uint64
 }
@@ -31,6 +33,8 @@ func (s txStore) get(key string) (queue.Entry, error) { return entryOf(s.Get(key
 func (s txStore) scan(q *Queue, use func(queue.Reader) error) error {
 	return q.withSnapshot(s.Context(), use)
 }
+
+func (s txStore) peek(q *Queue) queue.Reader { return q.reader(s.Context()) }
 
 func (txStore) sequence(next uint64) uint64 { return next }
 
@@ -63,10 +67,15 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	}
 
 	location, err := s.get(q.prefix.LocationKey(op.name))
-	isDuplicate := op.action == pushJob && location.Key != ""
-	if isDuplicate || err != nil {
+	if err != nil {
 		return res, err
 	}
+	if op.action == pushJob && location.Key != "" {
+		if isMissing, err := q.lacksMessage(ctx, s, location); !isMissing || err != nil {
+			return res, err
+		}
+	}
+
 	job, err := q.findJob(s, op.name, location)
 	if op.action == inspectJob {
 		return JobResult{Found: job.state, PushID: q.pushIDOf(job, location)}, err
@@ -74,7 +83,8 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	if op.action != pushJob {
 		res.Found = job.state
 	}
-	if job.state == JobTaken || err != nil {
+	isDuplicate := op.action == pushJob && job.state != JobNone
+	if isDuplicate || job.state == JobTaken || err != nil {
 		return res, err
 	}
 
@@ -89,6 +99,21 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	res.Pushed = true
 	res.PushID = queue.PushID(push.position(0 /* revision */))
 	return res, q.putJob(ctx, s, op.name, push)
+}
+
+// lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, adds nothing
+// to the transaction, and needs no more permissions than a push.
+func (q *Queue) lacksMessage(ctx context.Context, s jobStore, location queue.Entry) (bool, error) {
+	readable, err := q.session.client.Readable(ctx)
+	if err != nil || !readable.IsGranted(string(q.prefix)) {
+		return false, err
+	}
+	m, ok := q.prefix.ParseLocation(location.Value)
+	if !ok {
+		return true, nil
+	}
+	found, _, err := s.peek(q)(m.Key, m.Key+"\x00", 1 /* limit */, false /* withValues */)
+	return len(found) == 0, err
 }
 
 // putJob writes a job under a name that is free.

@@ -33,34 +33,81 @@ func (q *Queue) recordKey(id string, isDead bool) string {
 
 // addRecords sets the names or the reasons of listed messages.
 func (q *Queue) addRecords(ctx context.Context, messages []ListedMessage, areDead bool) error {
-	for batch := range slices.Chunk(messages, queue.MaxBatch) {
-		var keys []string
-		for _, m := range batch {
-			if key := q.recordKey(m.ID, areDead); key != "" {
-				keys = append(keys, key)
-			}
+	var keys []string
+	for _, m := range messages {
+		if key := q.recordKey(m.ID, areDead); key != "" {
+			keys = append(keys, key)
 		}
-		if len(keys) == 0 {
-			continue
-		}
+	}
+	records := make(map[string]queue.Entry)
+	if err := q.readRecords(ctx, keys, records); err != nil {
+		return err
+	}
 
-		records, err := q.session.client.GetMany(ctx, keys)
-		if err != nil {
-			return err
-		}
-		for i := range batch {
-			text := string(records.KVs[q.recordKey(batch[i].ID, areDead)].Value)
-			if areDead {
-				batch[i].Reason = text
-			} else {
-				batch[i].Name = text
-			}
+	for i := range messages {
+		text := string(records[q.recordKey(messages[i].ID, areDead)].Value)
+		if areDead {
+			messages[i].Reason = text
+		} else {
+			messages[i].Name = text
 		}
 	}
 	return nil
 }
 
-// purgeRecords deletes the records that have no message in a snapshot.
+// followNames sets the current names of messages. A named job that has moved since it was read also gets its new key.
+func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error {
+	records := make(map[string]queue.Entry)
+	var nameKeys, locationKeys []string
+	for _, m := range messages {
+		if queue.MayHaveName(m.ID) {
+			nameKeys = append(nameKeys, q.prefix.NameKey(m.ID))
+		}
+	}
+	if err := q.readRecords(ctx, nameKeys, records); err != nil {
+		return err
+	}
+	for _, name := range records {
+		locationKeys = append(locationKeys, q.prefix.LocationKey(string(name.Value)))
+	}
+	if err := q.readRecords(ctx, locationKeys, records); err != nil {
+		return err
+	}
+
+	get := func(key string) (queue.Entry, error) { return records[key], nil }
+	for i := range messages {
+		m := &messages[i]
+		m.Name, _ = q.prefix.NameOf(get, m.ID) // get never fails
+		if m.Name == "" {
+			continue
+		}
+
+		// An older record is outdated, because a released consumer has moved the message.
+		if location := records[q.prefix.LocationKey(m.Name)]; location.ModRevision > m.ModRevision {
+			moved, _ := q.prefix.ParseLocation(location.Value) // NameOf has checked it
+			m.Key = moved.Key
+			m.ID = moved.ID
+			m.ModRevision = location.ModRevision
+		}
+	}
+	return nil
+}
+
+// readRecords adds those of the keys that exist to records.
+func (q *Queue) readRecords(ctx context.Context, keys []string, records map[string]queue.Entry) error {
+	for batch := range slices.Chunk(keys, queue.MaxBatch) {
+		found, err := q.session.client.GetMany(ctx, batch)
+		if err != nil {
+			return err
+		}
+		for key, kv := range found.KVs {
+			records[key] = queue.Entry{Key: key, Value: kv.Value, ModRevision: kv.ModRevision}
+		}
+	}
+	return nil
+}
+
+// purgeRecords deletes the records that have no message in a snapshot. Released consumers and purges leave such records.
 func (q *Queue) purgeRecords(ctx context.Context, read queue.Reader) error {
 	inUse := make(map[string]bool)
 	err := q.scanKeys(read, func(m queue.Message) bool {

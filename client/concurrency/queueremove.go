@@ -1,11 +1,9 @@
 package concurrency
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
@@ -14,14 +12,8 @@ import (
 // A message moves to another key with each change of state, and only named jobs have an index that follows it.
 // Cancel and Purge therefore find their messages in a snapshot, delete those keys, and look again for any that has moved.
 
-const (
-	// scanPageSize is the number of keys per read.
-	scanPageSize = 4096
-	// maxPurgeBatch limits the messages that one transaction deletes.
-	maxPurgeBatch = 1000
-	// maxMovedMessages limits the IDs that a purge remembers for its next pass.
-	maxMovedMessages = 100_000
-)
+// scanPageSize is the number of keys per read.
+const scanPageSize = 4096
 
 var (
 	// ErrNoMessage means that a queue has no message with an ID. It may have been acknowledged, canceled or purged.
@@ -136,106 +128,4 @@ func (q *Queue) scanKeys(read queue.Reader, visit func(queue.Message) bool) erro
 func (q *Queue) timerOf(m *queue.Message) (key string, isOwn bool) {
 	key, isOwn = q.prefix.OwnTimer(m.ID)
 	return key, isOwn || queue.IsDelayed(m.Bucket())
-}
-
-// Purge deletes all messages that were pushed before the call, in every state, and returns their number. Those that are pushed
-// while it runs may be deleted too. A consumer that has one of the messages gets ErrNotTaken.
-//
-// Purge is not atomic. After an error, n counts the messages that are known to be deleted, and another call deletes the rest. It
-// returns the same errors as client.Txn.
-func (q *Queue) Purge(ctx context.Context) (n int, err error) {
-	if err := q.check(); err != nil {
-		return 0, err
-	}
-
-	p := purge{queue: q}
-	for {
-		if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.runPass(ctx, read) }); err != nil {
-			return p.deleted, fmt.Errorf("purge queue %q: %w", q.name, err)
-		}
-		if len(p.moved) == 0 {
-			break
-		}
-
-		// Later passes leave new messages alone, so that producers cannot prolong the purge.
-		p.wanted = p.moved
-		if len(p.moved) == maxMovedMessages {
-			p.wanted = nil
-		}
-	}
-
-	if err := q.withSnapshot(ctx, func(read queue.Reader) error { return q.purgeRecords(ctx, read) }); err != nil {
-		return p.deleted, fmt.Errorf("purge the names and reasons of queue %q: %w", q.name, err)
-	}
-	return p.deleted, nil
-}
-
-// purge is the state of a call of Purge.
-type purge struct {
-	queue   *Queue
-	wanted  map[string]bool // the lastingID of each message that this pass deletes; nil means all
-	moved   map[string]bool // those whose keys were already gone
-	deleted int
-}
-
-// lastingID returns the part of a message's position that no move changes. Unlike a push ID, it need not be unique.
-func lastingID(m *queue.Message) string { return queue.WithRevision(queue.PositionOf(m.ID), 0) }
-
-func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
-	p.moved = make(map[string]bool)
-	batchSize := min(maxPurgeBatch, queue.MaxBatchBytes/len(p.queue.prefix))
-	var batch []queue.Message
-	var deleteErr error
-	scanErr := p.queue.scanKeys(read, func(m queue.Message) bool {
-		if p.wanted == nil || p.wanted[lastingID(&m)] {
-			batch = append(batch, m)
-		}
-		if len(batch) == batchSize {
-			deleteErr = p.deleteBatch(ctx, batch)
-			batch = batch[:0]
-		}
-		return deleteErr == nil
-	})
-
-	if err := cmp.Or(deleteErr, scanErr); err != nil || len(batch) == 0 {
-		return err
-	}
-	return p.deleteBatch(ctx, batch)
-}
-
-// deleteBatch deletes messages by their keys. A range could include the keys of another queue.
-func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
-	q := p.queue
-	var keys []string
-	for _, m := range batch {
-		// A consumer that keeps taking and returning a message would outrun each pass, but it always returns it to the same key.
-		keys = append(keys, m.Key, q.prefix.Key(queue.Waiting, queue.PositionOf(m.ID)))
-		if timer, isOwn := q.timerOf(&m); isOwn {
-			keys = append(keys, timer)
-		}
-	}
-	slices.Sort(keys)
-	keys = slices.Compact(keys)
-
-	var txn client.Txn
-	for _, key := range keys {
-		txn.Then = append(txn.Then, client.OpDelete(key))
-	}
-	res, err := q.session.client.Txn(ctx, txn)
-	if err != nil {
-		return err
-	}
-
-	for i, key := range keys {
-		if _, _, isMessage := queue.StateOf(key); isMessage {
-			p.deleted += int(res.Results[i].Count)
-		}
-	}
-	for _, m := range batch {
-		i, _ := slices.BinarySearch(keys, m.Key)
-		if res.Results[i].Count == 0 && len(p.moved) < maxMovedMessages {
-			p.moved[lastingID(&m)] = true
-		}
-	}
-	return nil
 }

@@ -1,0 +1,207 @@
+package concurrency
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// A purge can stop after any of its transactions, so each one deletes the records of exactly the messages that it deletes. A reason
+// shares the position of its dead letter, so it needs no condition. But a name outlives the key of its job, and may then pass to
+// another job. It is freed only on the condition that this key exists.
+
+const (
+	// maxPurgeBatch limits the messages that one transaction deletes.
+	maxPurgeBatch = 1000
+	// maxMovedMessages limits the IDs that a purge remembers for its next pass.
+	maxMovedMessages = 100_000
+)
+
+// Purge deletes all messages that were pushed before the call, in every state, and returns their number. Those that are pushed
+// while it runs may be deleted too. A consumer that has one of the messages gets ErrNotTaken.
+//
+// Purge is not atomic, but it frees each name together with its job. After an error, n counts the messages that are known to be
+// deleted, and another call deletes the rest. It returns the same errors as client.Txn.
+func (q *Queue) Purge(ctx context.Context) (n int, err error) {
+	if err := q.check(); err != nil {
+		return 0, err
+	}
+
+	p := purge{queue: q}
+	for {
+		if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.runPass(ctx, read) }); err != nil {
+			return p.deleted, fmt.Errorf("purge queue %q: %w", q.name, err)
+		}
+		if len(p.moved) == 0 {
+			break
+		}
+
+		// Later passes leave new messages alone, so that producers cannot prolong the purge.
+		p.wanted = p.moved
+		if len(p.moved) == maxMovedMessages {
+			p.wanted = nil
+		}
+	}
+
+	if err := q.withSnapshot(ctx, func(read queue.Reader) error { return q.purgeRecords(ctx, read) }); err != nil {
+		return p.deleted, fmt.Errorf("purge the names and reasons of queue %q: %w", q.name, err)
+	}
+	return p.deleted, nil
+}
+
+// purge is the state of a call of Purge.
+type purge struct {
+	queue   *Queue
+	wanted  map[string]bool // the lastingID of each message that this pass deletes; nil means all
+	moved   map[string]bool // those whose keys were already gone
+	deleted int
+}
+
+// lastingID returns the part of a message's position that no move changes. Unlike a push ID, it need not be unique.
+func lastingID(m *queue.Message) string { return queue.WithRevision(queue.PositionOf(m.ID), 0) }
+
+func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
+	p.moved = make(map[string]bool)
+	batchSize := min(maxPurgeBatch, queue.MaxBatchBytes/len(p.queue.prefix))
+	var batch []queue.Message
+	var deleteErr error
+	scanErr := p.queue.scanKeys(read, func(m queue.Message) bool {
+		if p.wanted == nil || p.wanted[lastingID(&m)] {
+			batch = append(batch, m)
+		}
+		if len(batch) == batchSize {
+			deleteErr = p.deleteBatch(ctx, batch)
+			batch = batch[:0]
+		}
+		return deleteErr == nil
+	})
+
+	if err := cmp.Or(deleteErr, scanErr); err != nil || len(batch) == 0 {
+		return err
+	}
+	return p.deleteBatch(ctx, batch)
+}
+
+// deleteBatch deletes messages with their records. If a named job moves meanwhile, it tries again with each half.
+func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
+	if err := p.queue.followNames(ctx, batch); err != nil {
+		return err
+	}
+	deleted, err := p.tryDelete(ctx, batch)
+	switch {
+	case deleted || err != nil:
+		return err
+	case len(batch) == 1:
+		return p.deleteMovingJob(ctx, &batch[0])
+	}
+
+	// Consumers take from the front, so the second half is more likely to succeed.
+	half := len(batch) / 2
+	if err := p.deleteBatch(ctx, batch[half:]); err != nil {
+		return err
+	}
+	return p.deleteBatch(ctx, batch[:half])
+}
+
+// tryDelete deletes messages by their keys, because a range could include the keys of another queue. It does nothing, and returns
+// false, if the key of a named job is gone.
+func (p *purge) tryDelete(ctx context.Context, batch []queue.Message) (deleted bool, err error) {
+	q := p.queue
+	var txn client.Txn
+	var keys []string
+	for _, m := range batch {
+		// A consumer that keeps taking and returning a message would outrun each pass, but it always returns it to the same key.
+		keys = append(keys, q.prefix.Key(queue.Waiting, queue.PositionOf(m.ID)))
+		keys = append(keys, q.keysOf(&m)...)
+		if m.Name != "" {
+			txn.If = append(txn.If, client.IfExists(m.Key))
+		}
+	}
+	slices.Sort(keys)
+	keys = slices.Compact(keys)
+
+	for _, key := range keys {
+		txn.Then = append(txn.Then, client.OpDelete(key))
+	}
+	res, err := q.session.client.Txn(ctx, txn)
+	if err != nil || !res.Succeeded {
+		return false, err
+	}
+
+	for i, key := range keys {
+		if _, _, isMessage := queue.StateOf(key); isMessage {
+			p.deleted += int(res.Results[i].Count)
+		}
+	}
+	for _, m := range batch {
+		if i, _ := slices.BinarySearch(keys, m.Key); res.Results[i].Count == 0 {
+			p.noteMoved(&m)
+		}
+	}
+	return true, nil
+}
+
+// deleteMovingJob deletes a named job wherever it is. Transact latches its records after a conflict, so no consumer can outrun it.
+func (p *purge) deleteMovingJob(ctx context.Context, job *queue.Message) error {
+	q := p.queue
+	_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
+		s := txStore{tx}
+		name, err := q.prefix.NameOf(s.get, job.ID)
+		if name == "" || err != nil {
+			return cmp.Or(err, ErrNoMessage)
+		}
+		location, err := s.get(q.prefix.LocationKey(name))
+		recorded, ok := q.prefix.ParseLocation(location.Value)
+		if !ok || err != nil {
+			return cmp.Or(err, ErrNoMessage)
+		}
+		m, exists, err := q.locate(s, recorded)
+		if !exists || err != nil {
+			return cmp.Or(err, ErrNoMessage)
+		}
+
+		m.Name = name
+		for _, key := range q.keysOf(&m) {
+			if err := tx.Delete(key); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+
+	if errors.Is(err, ErrNoMessage) { // it may have become a dead letter
+		p.noteMoved(job)
+		return nil
+	}
+	if err == nil {
+		p.deleted++
+	}
+	return err
+}
+
+// noteMoved makes the next pass look for a message.
+func (p *purge) noteMoved(m *queue.Message) {
+	if len(p.moved) < maxMovedMessages {
+		p.moved[lastingID(m)] = true
+	}
+}
+
+// keysOf returns the keys that are deleted with a message: its own, its timer, and its records.
+func (q *Queue) keysOf(m *queue.Message) []string {
+	keys := []string{m.Key}
+	if timer, isOwn := q.timerOf(m); isOwn {
+		keys = append(keys, timer)
+	}
+	if _, state, _ := queue.StateOf(m.Key); state == queue.StateDead {
+		keys = append(keys, q.prefix.Key(queue.Reasons, m.ID))
+	}
+	for _, record := range q.prefix.NameUpdates(m, "" /* movedTo */) {
+		keys = append(keys, record.Key)
+	}
+	return keys
+}
