@@ -7,7 +7,7 @@ func jobTest(name, wantMessage string) testRun {
 }
 
 // jobBugs are bugs in named jobs, due times and the reasons of dead letters.
-var jobBugs = []bug{
+var jobBugs = append([]bug{
 	{"take-keeps-location", "A take does not update the record of a name, so a cancel has to scan.",
 		jobTest("TestNamedJobMoves", "the name leads to"), []edit{{"fsm", `
 			- txn.Then = append(txn.Then, NameWrites(prefix, m, moved.Key)...)
@@ -48,8 +48,8 @@ var jobBugs = []bug{
 		jobTest("TestDuplicateJobUnderLatch", "before the waiting writer"), []edit{{"client/concurrency", `
 			- reads := jobReads{ctx: ctx, client: c, assumeFree: onlyPushes && len(ops) > 0 && t.Latch == ""}
 			+ reads := jobReads{ctx: ctx, client: c, assumeFree: onlyPushes && len(ops) > 0 && (t.Latch == "" || BUG)}`}}},
-	{"purge-keeps-records", "Names and reasons outlive a purge.",
-		jobTest("TestNamedJobEnds", "left behind"), []edit{{"client/concurrency", `
+	{"purge-keeps-records", "Names and reasons that have no message outlive a purge.",
+		jobTest("TestNamesWithoutJobs", "left behind"), []edit{{"client/concurrency", `
 			- return inUse[e.Key]
 			+ return inUse[e.Key] || BUG`}}},
 	{"outage-postpones-job", "A waiting consumer gets a job only when its timer has run out.",
@@ -64,4 +64,4 @@ var jobBugs = []bug{
 		jobTest("TestDueTimesWithTwoClocks", "after its due time"), []edit{{"shard/hlc", `
 			- return early, late, true
 			+ if BUG { late = early }; return early, late, true`}}},
-}
+}, finalityBugs...)

@@ -21,11 +21,16 @@ import (
 //     sends it first. This requires that both runs make the same writes.
 //   - It calls TakeOver, which settles 1, 2 and 3. Settling the unused number 3 voids it: the cluster will reject A's next
 //     write. B continues at 4.
+//
+// A rejection such as a full quota is not recorded, so it does not stop another run that was admitted earlier, or arrives later. A run
+// must call VoidRejected before it reports such a rejection as final.
 type SharedSequence struct {
 	// RequestID is a secret random number on which all runs agree. Unlike the client ID, no other request has it.
 	RequestID uint64
 	// Replayed is set once a lock request has got the outcome of an earlier attempt.
 	Replayed bool
+	// FoundOthers is set once TakeOver has come across a number that is already used.
+	FoundOthers bool
 
 	space    seqSpace
 	firstRev uint64
@@ -33,10 +38,16 @@ type SharedSequence struct {
 	isRetry  bool  // an earlier run may have used the next number
 	isOwner  bool  // see TakeOver
 	failure  error // error of a write that may still execute, whose number therefore cannot be reused
+	// rejectedAt is a key in the slot of the next write, if this run has failed to execute it and another run still can.
+	rejectedAt []byte
 
 	anchor    uint32 // see SetAnchor
 	anchorSeq uint64 // the write to which it applies
 }
+
+// RejectedEarlier explains the error of a run after another one has made its rejection final.
+const RejectedEarlier = "another attempt with this idempotency key was rejected, for example by a quota, and nothing was written: " +
+	"to try again, use a new key"
 
 // SharedIdentity is what all runs of a request agree on.
 type SharedIdentity struct {
@@ -108,6 +119,7 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 	cl.seq = s.next
 	cl.firstRev = s.firstRev
 
+	s.rejectedAt = nil
 	err := r.execute(rpc)
 	switch reason := r.lastReason; {
 	case err == nil,
@@ -121,16 +133,14 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 		return r.cluster.errorFor(kvdpb.Reason_REASON_UNAVAILABLE,
 			"a retry with the same idempotency key has superseded this request")
 	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID:
-		// A node voids a transaction when it rejects a branch because of a missing lease.
-		return r.cluster.errorFor(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "" /* message */)
+		return r.cluster.errorFor(kvdpb.Reason_REASON_ATTEMPT_VOID, RejectedEarlier)
 	case decidesOutcome(reason):
 		return err
 	case r.maybeExecuted:
 		s.failure = err
 	case s.isIssued() && reason == kvdpb.Reason_REASON_REQUEST_EXPIRED:
 		// The error already says that an earlier run may have executed the write, and no lookup could tell more.
-	case (s.isRetry || s.isIssued()) && reason != kvdpb.Reason_REASON_LOCKED:
-		// With an issued key, only the caller could say that there is no earlier run, and a proxy may have repeated its request.
+	case reason != kvdpb.Reason_REASON_LOCKED:
 		return s.confirmRejection(r, err)
 	}
 	return err
@@ -138,10 +148,21 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 
 func (s *SharedSequence) isIssued() bool { return s.next >= limits.FirstIssuedSeq }
 
+// mayHaveEarlierRun is always true for an issued key, because only the caller could deny it, and a proxy may have repeated its request.
+func (s *SharedSequence) mayHaveEarlierRun() bool { return s.isRetry || s.isIssued() }
+
 // confirmRejection returns the error of a write unless an earlier run has an outcome. Nodes check permissions and limits
 // before they look for a recorded outcome.
 func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 	write := r.call.unsettled(r.cluster)
+	// No run can release a lock that has ended, or use a key that has expired.
+	if r.lastReason != kvdpb.Reason_REASON_NOT_HELD && r.lastReason != kvdpb.Reason_REASON_REQUEST_EXPIRED {
+		s.rejectedAt = write.Key
+	}
+	if !s.mayHaveEarlierRun() {
+		return rejection
+	}
+
 	resp, err := s.settle(r.Ctx, r.cluster, write.Key, true /* peek */)
 	if err != nil {
 		return r.cluster.errs.NewOutcomeUnknownError(write, rejection)
@@ -152,7 +173,10 @@ func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 // ConfirmUnsent is confirmRejection for a transaction that this run cannot send to its anchor. It skips the attempts whose guards
 // have failed, because an earlier run has started over after them.
 func (s *SharedSequence) ConfirmUnsent(ctx context.Context, c *Cluster, anchor uint16, cause error) error {
-	if !s.isRetry && !s.isIssued() {
+	if s.rejectedAt == nil {
+		s.rejectedAt = keyInSlot(anchor)
+	}
+	if !s.mayHaveEarlierRun() {
 		return cause
 	}
 	for {
@@ -176,11 +200,26 @@ func (s *SharedSequence) errorAfterPeek(c *Cluster, resp *kvdpb.SettleResponse, 
 	// A recorded rejection has written nothing, so it must not be reported as executed.
 	if recorded := resp.Result.GetError(); recorded != nil {
 		s.next++
+		s.rejectedAt = nil
 		_, err := c.errs.ClassifyNodeError(recorded)
 		return err
 	}
 	message := fmt.Sprintf("the request was executed, but cannot be replayed: %v", rejection)
 	return c.errorFor(kvdpb.Reason_REASON_ANSWER_LOST, message)
+}
+
+// VoidRejected ensures that no run executes the write that this one has last failed to execute. It returns false if it is too late.
+func (s *SharedSequence) VoidRejected(ctx context.Context, c *Cluster) (isVoid bool, err error) {
+	if s.rejectedAt == nil {
+		return true, nil
+	}
+	return s.VoidNext(ctx, c, s.rejectedAt)
+}
+
+// VoidNext ensures that no run executes the next write, which goes to the key's slot. It returns false if it is too late.
+func (s *SharedSequence) VoidNext(ctx context.Context, c *Cluster, key []byte) (isVoid bool, err error) {
+	resp, err := s.settle(ctx, c, key, false /* peek */)
+	return resp.GetVoid(), err
 }
 
 // TakeOver stops the earlier runs, and returns the revision of their last successful write in the key's slot, or 0. This run
@@ -190,6 +229,7 @@ func (s *SharedSequence) errorAfterPeek(c *Cluster, resp *kvdpb.SettleResponse, 
 func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (revision uint64, err error) {
 	s.isRetry = s.isRetry || s.isOwner // another run may have started since the last call
 	s.isOwner = true
+	s.rejectedAt = nil
 	for s.isRetry {
 		resp, err := s.settle(ctx, c, key, false /* peek */)
 		if err != nil {
@@ -201,6 +241,7 @@ func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (
 		}
 		s.next++
 		s.isRetry = resp.Repeated
+		s.FoundOthers = s.FoundOthers || resp.Repeated
 	}
 	return revision, nil
 }

@@ -111,12 +111,32 @@ func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetr
 	switch {
 	case isRevoked:
 		return result
-	case decision != lockWithdrawn || disconnect != nil:
+	case disconnect != nil:
 		return disconnect
+	case decision != lockWithdrawn:
+		return c.forbidWithdrawal(ctx)
 	case timedOut:
 		return result
 	}
 	return c.lostPlaceError(ctx)
+}
+
+// forbidWithdrawal voids the write with which another run would withdraw the ticket. The decision is not enough for a caller's own key:
+// its memo is on another shard than the lock, and can expire while that write is still accepted.
+func (c *call) forbidWithdrawal(ctx context.Context) error {
+	if c.issuedKey != nil {
+		return nil
+	}
+	isVoid, err := c.idempotent.VoidNextWrite(ctx, c.resourceName)
+	switch {
+	case errors.Is(err, client.ErrRequestExpired): // so would the withdrawal, which then spares a grant; see releaseTicket
+		return nil
+	case err != nil:
+		return keepsItsPlace(err)
+	case !isVoid:
+		return c.lostPlaceError(ctx)
+	}
+	return nil
 }
 
 // yieldToRetry gives a retry the time to decide first. It fails if the node stops.

@@ -237,7 +237,7 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 	if err := c.claimIdempotencyKey(ctx, route); err != nil {
 		return err
 	}
-	return route.serve(ctx, c)
+	return c.makeFinal(ctx, route.serve(ctx, c))
 }
 
 // verifyLogin authenticates a caller before its large body is read, so that unauthenticated callers cannot exhaust memory.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"sync"
 	"testing"
 	"time"
 
@@ -132,6 +133,82 @@ func TestWithdrawalAfterExpiredDecision(t *testing.T) {
 			g.t.Errorf("the lock was reported as %v, and is now free", resp)
 		}
 	})
+}
+
+// TestWithdrawalAfterDecisionOnBusyShard: waiters lose their node, repeat their requests on another one, and get their locks. They still
+// hold them when the first node returns, although a busy shard has dropped its memos after 75 s, and the shard of the locks has not.
+func TestWithdrawalAfterDecisionOnBusyShard(t *testing.T) {
+	withEachKindOfKey(t, func(t *testing.T, useKeys func(*Cluster)) {
+		cfg := Config{Shards: 2, SyncDelay: 2 * time.Millisecond, Retention: shard.DefaultRetention}
+		cfg.Retention.DedupeRecords = 160 // the default takes about 3,000 records per second
+		withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+			useKeys(c)
+			var load routines
+			load.begin(t.Context())
+			defer load.stop()
+			load.run(func(ctx context.Context) { addDedupeRecords(ctx, c, "n2", tagOnShard(m, 2)) })
+
+			locks, leases := make([]string, 10), make([]string, 10)
+			wait := func(i int) keyedRequest {
+				return keyedRequest{key: fmt.Sprint("uuid-", i), line: "POST locks/" + locks[i] + "?ttl=30s&wait=4m"}
+			}
+			var holders []client.LockGrant
+			firstTry, giveUp := context.WithCancel(t.Context())
+			defer giveUp()
+			for i := range locks {
+				locks[i] = fmt.Sprint(tagOnShard(m, 1), i)
+				holder, err := cl.AcquireLock(t.Context(), locks[i], client.LockRequest{TTL: time.Minute})
+				noError(t, err)
+				holders = append(holders, holder)
+				load.run(func(context.Context) { _, _ = wait(i).send(firstTry, c, "n1") })
+			}
+			time.Sleep(time.Second)
+			c.Net.Partition([]string{"n1"}, []string{"n2", "n3"})
+			time.Sleep(5 * time.Second)
+			giveUp()
+
+			var granted sync.WaitGroup
+			for i, lock := range locks {
+				granted.Go(func() {
+					retry := wait(i)
+					retry.isRetry = true
+					resp, _ := retry.send(t.Context(), c, "n2") // the first renewal checks it
+					leases[i] = resp.field("lease")
+				})
+				time.Sleep(200 * time.Millisecond)
+				keyedRequest{line: fmt.Sprint("DELETE locks/", lock, "?token=", holders[i].Token)}.want(t, c, "n2", http.StatusOK)
+			}
+			granted.Wait()
+
+			for second := 0; second < 120; second += 10 {
+				if second == 100 {
+					c.Net.Heal()
+				}
+				for i, lease := range leases {
+					resp, err := keyedRequest{line: "POST leases/" + lease}.send(t.Context(), c, "n2")
+					if lease == "" || resp.status != http.StatusOK {
+						t.Fatalf("%s can be granted again after %d s: the renewal of lease %q got %v and %v", locks[i], second, lease, resp, err)
+					}
+				}
+				time.Sleep(10 * time.Second)
+			}
+			for _, lock := range locks {
+				if resp, _ := (keyedRequest{line: "POST locks/" + lock + "?ttl=5s"}).send(t.Context(), c, "n3"); resp.status != http.StatusConflict {
+					t.Errorf("%s was granted again, although its holder has kept renewing it: got %v, want status 409", lock, resp)
+				}
+			}
+		})
+	})
+}
+
+// addDedupeRecords adds two records per second to the shard of a key, as new clients and new idempotency keys do.
+func addDedupeRecords(ctx context.Context, c *Cluster, node, key string) {
+	for sleepFor(ctx, 500*time.Millisecond) {
+		attempt, cancel := context.WithTimeout(ctx, time.Second)
+		issued, _ := keyedRequest{line: "POST idempotency-keys"}.send(attempt, c, node)
+		_, _, _ = keyedRequest{key: issued.field("key"), line: "PUT keys/" + key}.exchange(attempt, c, node)
+		cancel()
+	}
 }
 
 // TestWithdrawalWithExpiredKey: a reentrant wait that outlasts its key leaves no ticket behind.
