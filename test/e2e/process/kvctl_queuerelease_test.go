@@ -53,7 +53,7 @@ func testQueueSharedWith(t *testing.T, releasedKvctl string) {
 	pop(released, "4s", c, 2)
 	current.runOK(t, "queue", "ack", "jobs", pop(current, "1h", c, 3))
 
-	// A released consumer processes named jobs, but neither updates nor frees their names. A cancel copes with both.
+	// A consumer before 1.4 processes named jobs, but neither updates nor frees their names. A cancel and a push cope with that.
 	pushNamed := func(wantPushed string, flags ...string) {
 		t.Helper()
 		args := append([]string{"queue", "push", "jobs", "a", "--name", "job"}, flags...)
@@ -66,8 +66,6 @@ func testQueueSharedWith(t *testing.T, releasedKvctl string) {
 	current.runOK(t, "queue", "cancel", "jobs", "--name", "job")
 	pushNamed("1")
 	released.runOK(t, "queue", "ack", "jobs", pop(released, "1h", a, 1))
-	pushNamed("0")
-	current.run(t, "queue", "cancel", "jobs", "--name", "job") // it reports that there is no job
 	pushNamed("1")
 	current.runOK(t, "queue", "ack", "jobs", pop(released, "1h", a, 1))
 

@@ -186,6 +186,9 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 		}
 
 		runErr = cli.RunWhile(ctx, deliveryCtx, cmd, f.visibility/graceDivisor)
+		if runErr == nil && deliveryCtx.Err() != nil { // many commands exit with status 0 when they are terminated
+			runErr = fmt.Errorf("terminated the command, because the message could not be renewed: %w", context.Cause(deliveryCtx))
+		}
 		if runErr != nil && notify.Pause(ctx, shutdownSignalDelay) != nil {
 			reportShutdown()
 		}
