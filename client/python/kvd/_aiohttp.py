@@ -6,7 +6,8 @@ import math
 import ssl
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine, Sequence
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -59,7 +60,7 @@ class _AsyncRuntime:
         self._endpoints = [urlsplit(endpoint) for endpoint in endpoints]
         self._tls = {"ssl": tls} if tls else {}
         self._loops: dict[asyncio.AbstractEventLoop, _LoopSessions] = {}
-        self._cleanups: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
+        self._tasks: set[asyncio.Future[Any]] = set()  # a loop has only weak references to its tasks
 
     @asynccontextmanager
     async def open(self, attempt: _Attempt) -> AsyncIterator[_Response]:
@@ -142,6 +143,28 @@ class _AsyncRuntime:
         finally:
             await _end_task(running)
 
+    def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            return work
+
+        async def run() -> None:
+            await work()
+
+        task = loop.create_task(run())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+        async def finish() -> None:
+            if asyncio.get_running_loop() is loop and not task.done():
+                await task
+            await work()
+
+        # Nothing needs the work once its result has been dropped.
+        weakref.finalize(finish, lambda: loop.is_closed() or loop.call_soon_threadsafe(task.cancel))
+        return finish
+
     async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(call)
         cancellation: asyncio.CancelledError | None = None
@@ -160,8 +183,8 @@ class _AsyncRuntime:
 
     async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
         task = asyncio.ensure_future(cleanup)
-        self._cleanups.add(task)
-        task.add_done_callback(self._cleanups.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
         # A cancel scope of anyio cancels every await. Returning at once would let the caller close the client or loop.
         cancellation: asyncio.CancelledError | None = None

@@ -19,6 +19,8 @@ _DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
 
 _DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
 _INTEGER_PARAMS = ("add", "min", "max", "revision", "limit", "priority", "max_attempts")
+# In a transaction, None omits these, as it does for the options of the same names.
+_OPTIONAL_FIELDS = ("ttl", "ensure_ttl", "lease", "min", "max", "limit", "priority", "delay", "at")
 
 
 def _seconds(name: str, duration: Duration) -> float:
@@ -99,7 +101,24 @@ def _key_text(key: bytes) -> str:
     return key.decode(errors="surrogateescape")
 
 
+class _Base64(str):
+    """The field value in the JSON of a response. Written back, it stores the bytes that it encodes."""
+
+
+def _mark_base64(data: Any) -> Any:
+    if isinstance(data, list):
+        return [_mark_base64(item) for item in data]
+    if not isinstance(data, dict):
+        return data
+    marked = {name: _mark_base64(field) for name, field in data.items()}
+    if "value" in data and "value_base64" in data:
+        marked["value"] = _Base64(data["value"])
+    return marked
+
+
 def _bytes(value: Value) -> bytes:
+    if isinstance(value, _Base64):
+        return base64.b64decode(value)
     if isinstance(value, str):
         return value.encode()
     if not isinstance(value, (bytes, bytearray, memoryview)):
@@ -124,13 +143,28 @@ def _query(params: Json) -> str:
     return urlencode(converted, doseq=True, errors="surrogateescape")
 
 
+def _check_deleted_range(fields: Json) -> None:
+    """An empty variable would select every key, or every key on one side."""
+    for name in "prefix", "start", "end":
+        if name in fields and not _text(name, fields[name]):
+            raise ValueError(f"the {name} of a delete must not be empty")
+
+
 def _txn_item(item: Json) -> Json:
     """Converts the durations, the times, and the binary keys and values, in a comparison or an operation."""
     if not isinstance(item, Mapping):
         raise TypeError(f"a transaction takes lists of dicts, but one has an item of type {type(item).__name__}")
 
+    if isinstance(item.get("delete"), Mapping):
+        _check_deleted_range(item["delete"])
+    for names in ("value", "text", "value_base64"), ("key", "key_base64"):
+        if sum(item.get(name) is not None for name in names) > 1:
+            raise ValueError(f"{', '.join(names)} are mutually exclusive")
+
     converted: dict[str, Any] = {}
     for name, value in item.items():
+        if value is None and name in _OPTIONAL_FIELDS:
+            continue
         if isinstance(value, Mapping):
             converted[name] = _txn_item(value)
         elif name in _DURATION_PARAMS and value is not None:

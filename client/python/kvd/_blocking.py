@@ -10,7 +10,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, cast
@@ -76,6 +76,10 @@ class _BlockingRuntime:
         # Joining the thread would add up to a _TICK to every job.
         threading.Thread(target=_run, args=(task,), daemon=True).start()
         yield
+
+    def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+        _run(work())
+        return work
 
     async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
         await call

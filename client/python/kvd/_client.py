@@ -4,13 +4,13 @@ import copy
 import functools
 import inspect
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from typing import Any, AsyncContextManager, Concatenate, ParamSpec
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamSpec
 
 from ._aiohttp import _AsyncRuntime
 from ._arguments import Duration
 from ._blocking import _BlockingRuntime
+from ._callbacks import _to_completion
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._keys import _KeyCalls
 from ._locks import _LockCalls
@@ -19,7 +19,7 @@ from ._queues import _QueueCalls
 from ._results import Lock
 from ._runtime import _T, _Event, _run
 from ._transact import _transact
-from ._transaction import AsyncTransaction, Transaction, _TransactionState
+from ._transaction import AsyncTransaction, Transaction
 from ._transport import _Transport
 from ._watch import _WatchCalls
 from ._worker import _Worker
@@ -64,14 +64,15 @@ class AsyncClient(_AllCalls):
     async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
         """See Client.transact."""
 
-        def call(state: _TransactionState) -> Awaitable[_T]:
+        def start(tx: AsyncTransaction) -> Awaitable[_T]:
             # A plain function cannot await its reads, and would take each of them for a key that exists.
-            result = fn(AsyncTransaction(state))
+            result = fn(tx)
             if not inspect.isawaitable(result):
                 raise TypeError("AsyncClient.transact needs an async function: define it with 'async def'")
             return result
 
-        return await _transact(self._transport, call, fences)
+        call = _to_completion(start, is_async=True)
+        return await _transact(self._transport, lambda state: call(AsyncTransaction(state)), fences)
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
@@ -80,7 +81,8 @@ class AsyncClient(_AllCalls):
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
-        await _Worker(transport, queue, handler, visibility, max_attempts, backoff, max_backoff).run()
+        call = _to_completion(handler, is_async=True)
+        await _Worker(transport, queue, call, visibility, max_attempts, backoff, max_backoff).run()
 
 
 def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
@@ -95,32 +97,33 @@ def _generator(
     call: Callable[Concatenate[_AllCalls, _P], AsyncGenerator[_T, None]]
 ) -> Callable[Concatenate["Client", _P], Generator[_T, None, None]]:
     def method(self: "Client", /, *args: _P.args, **kwargs: _P.kwargs) -> Generator[_T, None, None]:
-        items = call(self._calls, *args, **kwargs)
-        try:
-            while True:
-                yield _run(items.__anext__())
-        except StopAsyncIteration:
-            return
-        finally:
-            _run(items.aclose())
+        return _iterate(call(self._calls, *args, **kwargs))
 
     functools.update_wrapper(method, call)
     return method
 
 
-def _as_coroutine(fn: Callable[[Any], _T]) -> Callable[[Any], Awaitable[_T]]:
-    """Rejects an async function, which would seem to succeed without having run."""
-    message = "Client needs a plain function: use AsyncClient for async functions"
-    if not callable(fn) or inspect.iscoroutinefunction(fn):
-        raise TypeError(message)
+def _iterate(items: AsyncGenerator[_T, None]) -> Generator[_T, None, None]:
+    try:
+        while True:
+            yield _run(items.__anext__())
+    except StopAsyncIteration:
+        return
+    finally:
+        _run(items.aclose())
 
-    async def call(argument: Any) -> _T:
-        result = fn(argument)
-        if inspect.iscoroutine(result):
-            raise TypeError(message)
-        return result
 
-    return call
+class _Holding:
+    """Unlike the result of contextmanager, it is no decorator, which would release the lock before a generator runs."""
+
+    def __init__(self, holding: AsyncContextManager[HeldLock]) -> None:
+        self._holding = holding
+
+    def __enter__(self) -> HeldLock:
+        return _run(self._holding.__aenter__())
+
+    def __exit__(self, *exception: Any) -> None:
+        _run(self._holding.__aexit__(*exception))
 
 
 class Client:
@@ -149,26 +152,22 @@ class Client:
         client._calls = _AllCalls(self._calls._transport.with_options(timeout, cancel))
         return client
 
-    @contextmanager
     def hold(
         self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
-    ) -> Iterator[HeldLock]:
+    ) -> ContextManager[HeldLock]:
         """Acquires a lock, renews it in the background, and releases it at the end of the with block.
 
         Stop working when HeldLock.lost turns true. The end of the block then raises an Error with reason "lock_lost".
         """
-        holding = self._calls._hold(HeldLock, name, ttl, wait, owner, shared)
-        with ExitStack() as stack:
-            held = _run(holding.__aenter__())
-            stack.push(lambda kind, error, traceback: _run(holding.__aexit__(kind, error, traceback)))
-            yield held
+        return _Holding(self._calls._hold(HeldLock, name, ttl, wait, owner, shared))
 
     def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
 
-        Returns the result of fn. If fn raises an exception, or returns before its reads, nothing is written.
+        Returns the result of fn. Nothing is written if fn raises an exception or returns before its reads, or if a call
+        on the transaction has failed.
         """
-        call = _as_coroutine(fn)
+        call: Callable[[Transaction], Awaitable[_T]] = _to_completion(fn, is_async=False)
         return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
 
     def work(
@@ -178,12 +177,14 @@ class Client:
     ) -> None:
         """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
 
-        If the handler returns, the message is acknowledged. If it raises an exception, the message returns after a
-        backoff that doubles with each attempt, or becomes a dead letter after max_attempts. Once stop is set, work
-        lets the handler finish, and returns. A handler that gives up early must raise an exception.
+        The message is acknowledged once the handler has returned, and any future that it returns has succeeded. After
+        an exception, the message returns after a backoff that doubles with each attempt, or becomes a dead letter
+        after max_attempts. Once stop is set, work lets the handler finish, and returns. A handler that gives up early
+        must raise an exception.
         """
         transport = self._calls._transport.with_options(cancel=stop)
-        _run(_Worker(transport, queue, _as_coroutine(handler), visibility, max_attempts, backoff, max_backoff).run())
+        call = _to_completion(handler, is_async=False)
+        _run(_Worker(transport, queue, call, visibility, max_attempts, backoff, max_backoff).run())
 
     close = _method(_AllCalls.close)
 

@@ -21,6 +21,23 @@ class Deferred(Generic[_T]):
             raise Error("answer_lost", "the transaction has committed, but this result is no longer available")
         return self._value
 
+    # Python's defaults would use the object instead, so that "tx.increment(...) == 0" would never hold. All other
+    # operators raise a TypeError.
+
     def __bool__(self) -> bool:
-        """Otherwise, "if tx.push_job(...)" would always hold."""
         return bool(self.value)
+
+    def __eq__(self, other: object) -> bool:
+        return self.value == other
+
+    def __hash__(self) -> int:
+        return hash(self.value)
+
+    def __str__(self) -> str:
+        return str(self.value)
+
+    def __format__(self, specification: str) -> str:
+        return format(self.value, specification)
+
+    def __repr__(self) -> str:
+        return f"Deferred({self._value!r})" if self._is_committed else "Deferred(<not committed>)"

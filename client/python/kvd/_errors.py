@@ -38,7 +38,7 @@ class _TimedOut(Error):
 
 
 class _Inconclusive(Error):
-    """A failure that says nothing about earlier attempts, such as a token that has just expired."""
+    """A failure that says nothing about earlier attempts, such as an expired token or a quota that has just filled."""
 
 
 class _Dismissed(Error):
@@ -73,6 +73,6 @@ def _response_error(status: int, body: bytes) -> Error:
         return dismissal
     if 502 <= status <= 504:
         return Error(reason, message, True)
-    if reason == "http" or status in (401, 403, 500):
+    if reason == "http" or status in (401, 403, 500, 507):
         return _Inconclusive(reason, message)
     return Error(reason, message, key=_key_of(error) if error.get("key") or error.get("key_base64") else None)

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, cast
 
-from ._arguments import Duration, Json, Value, _bytes, _integer, _path, _point_in_time, _text, _txn_item
+from ._arguments import Duration, Json, Value, _bytes, _check_deleted_range, _integer, _mark_base64, _path
+from ._arguments import _point_in_time, _text, _txn_item, _without_none
+from ._errors import Error
 from ._request import _Request
 from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _Change, _key_of, _key_value, _previous
 from ._transport import _Transport
@@ -23,10 +25,12 @@ class _Calls:
         if re.search(r"^/|[?#]|[^!-~]", path):
             raise ValueError(f"invalid path {path!r}: omit /v1/, percent-encode names, and pass parameters as keywords")
         transport = self._transport.with_options(params.get("timeout") or None)
-        return await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
+        response = await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
+        return cast(Json, _mark_base64(response))
 
     async def _pages(
-        self, path: str, items: str, limit: int | None, *, is_slow: bool = False, **params: Any
+        self, path: str, items: str, limit: int | None, *, page_size: int | None = None, is_slow: bool = False,
+        **params: Any,
     ) -> tuple[list[Json], Json]:
         """Returns up to limit items, and the last page with the revision of the first."""
         limit = _limit(limit)
@@ -34,12 +38,15 @@ class _Calls:
         found: list[Json] = []
         revision = None
         while True:
-            request = _Request("GET", path, limit=limit and min(limit - len(found), _MAX_PAGE), **params)
+            size = min(limit - len(found), page_size or _MAX_PAGE) if limit else page_size
+            request = _Request("GET", path, limit=size, **params)
             page = await transport.send(request.slow() if is_slow else request)
             found += page[items]
             revision = revision or page.get("revision")
-            if not page.get("next_token") or (limit and len(found) >= limit):
+            if (limit and len(found) >= limit) or not (page.get("next_token") or page.get("more")):
                 return found, {**page, "revision": revision}
+            if not page.get("next_token"):
+                raise Error("truncated", f"the node lists only {len(found)} {items}: upgrade it, or pass a limit")
             params |= {"token": page["next_token"], "revision": None, "as-of": None}  # the token has the snapshot
 
 
@@ -67,14 +74,14 @@ class _KeyCalls(_Calls):
 
     async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
         """Scans for the keys whose names contain a substring."""
-        params = _span(prefix) | {"contains": _text("contains", contains)}
-        entries, _ = await self._pages("keys", "entries", limit, is_slow=True, **params)
+        contains = _text("contains", contains)
+        entries, _ = await self._pages("keys", "entries", limit, is_slow=True, contains=contains, **_span(prefix))
         return [_key_of(entry) for entry in entries]
 
     async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
-        """Returns the versions of a key, newest first. The default limit is 1,000."""
-        found = await self._transport.call("GET", "history", key=_text("key", key), limit=limit)
-        return [(version["type"], _key_value(version)) for version in found["versions"]]
+        """Returns the versions of a key, newest first."""
+        versions, _ = await self._pages("history", "versions", limit, page_size=_MAX_PAGE, key=_text("key", key))
+        return [(version["type"], _key_value(version)) for version in versions]
 
     async def list(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
@@ -137,12 +144,14 @@ class _KeyCalls(_Calls):
         return _previous(await self._transport.send(request))
 
     async def delete_range(
-        self, prefix: str = "", *, start: str | None = None, end: str | None = None, all_keys: bool = False
+        self, prefix: str | None = None, *, start: str | None = None, end: str | None = None, all_keys: bool = False
     ) -> int:
         """Returns the number of deleted keys."""
-        if bool(prefix or start or end) == all_keys:
-            raise ValueError("pass either a prefix, start or end that is not empty, or all_keys=True")
-        request = _Request("DELETE", "keys", all=all_keys or None, **_span(prefix, start, end)).slow()
+        span = _without_none({"prefix": prefix, "start": start, "end": end})
+        _check_deleted_range(span)
+        if all_keys is not (not span):
+            raise ValueError("pass either a prefix, start or end, or all_keys=True")
+        request = _Request("DELETE", "keys", all=all_keys or None, **span).slow()
         return int((await self._transport.send(request))["deleted"])
 
     async def increment(
@@ -162,7 +171,8 @@ class _KeyCalls(_Calls):
         otherwise: Sequence[Json] = (),
     ) -> TxnResult:
         """Executes one transaction in the format of the HTTP API. Values may be bytes, and durations of any type."""
-        return cast(TxnResult, await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
+        response = await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise))
+        return cast(TxnResult, _mark_base64(response))
 
     async def grant_lease(self, ttl: Duration, *, lock: str | None = None) -> str:
         """Returns the ID of a lease, which you must renew. To hold a lock, it must be granted for that lock."""
@@ -170,7 +180,7 @@ class _KeyCalls(_Calls):
 
     async def renew_lease(self, lease: str) -> None:
         """Restarts the TTL of a lease, or fails with "lease_not_found"."""
-        await self._transport.send(_Request("POST", _path("leases", lease)).repeatable())
+        await self._transport.send(_Request("POST", _path("leases", lease)).renewal())
 
     async def revoke_lease(self, lease: str) -> None:
         """Deletes a lease with its keys, and releases its locks."""
@@ -181,7 +191,8 @@ class _KeyCalls(_Calls):
         found = await self._transport.send_unless("lease_not_found", _Request("GET", _path("leases", lease)))
         if not found:
             return None
-        return Lease(found.get("ttl_s", 0), found["left_s"], found.get("keys") or [], found.get("locks") or [])
+        keys, locks = found.get("keys") or [], found.get("locks") or []
+        return Lease(found.get("ttl_s", 0), found["left_s"], keys, locks, found.get("more", False))
 
 
 def _limit(limit: int | None) -> int | None:

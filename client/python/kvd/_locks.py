@@ -54,12 +54,16 @@ class _LockCalls(_Calls):
         return {lock["lock"]: _contenders(lock) for lock in (await self._transport.call("GET", "locks"))["locks"]}
 
     async def contenders(self, name: str) -> Sequence[Contender]:
-        """Returns the holders of a lock, followed by its waiters in order."""
-        return _contenders(await self._transport.call("GET", _path("locks", name)))
+        """Returns the holders of a lock, followed by its waiters in order. Above 1,000, it fails with "truncated"."""
+        state = await self._transport.call("GET", _path("locks", name))
+        contenders = _contenders(state)
+        if state.get("more") or state.get("waiting", 0) > sum(not contender.held for contender in contenders):
+            raise Error("truncated", f"lock {name!r} has more contenders than the {len(contenders)} that kvd lists")
+        return contenders
 
     async def leader(self, name: str) -> Contender | None:
         """Returns the first holder of a lock."""
-        return _first_holder(await self.contenders(name))
+        return _first_holder(_contenders(await self._transport.call("GET", _path("locks", name))))
 
     async def observe(self, name: str, *, wait: Duration = math.inf) -> AsyncGenerator[Contender | None, None]:
         """Yields the leader and then each new one, or None while there is none. It may skip short-lived leaders.
@@ -130,7 +134,7 @@ async def _is_released(lock: Lock, transport: _Transport) -> bool:
 
 
 def _lock_renewal(lock: Lock) -> _Request:
-    return _Request("POST", _path("leases", lock["lease"])).repeatable()
+    return _Request("POST", _path("leases", lock["lease"])).renewal()
 
 
 def _unlock(lock: Json) -> _Request:

@@ -5,6 +5,7 @@ import random
 import re
 import ssl
 from collections.abc import Sequence
+from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import Error
@@ -37,6 +38,7 @@ class _Nodes:
         self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
         self.any_responded = False
         self.keys = _KeyStack()
+        self.starting_watches: set[Any] = set()  # weak references to _WatchStart.settle
 
     def fail_over(self, failed: int) -> int:
         """Returns the next node. Each request keeps its own position, so other threads cannot make it skip one."""

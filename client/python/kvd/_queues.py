@@ -11,6 +11,7 @@ from ._request import _Request
 from ._results import Depth, JobState, Message, _depth, _message
 
 _MAX_REASON_BYTES = 1024
+_MAX_QUEUES_PER_PAGE = 1000
 
 
 class _QueueCalls(_Calls):
@@ -109,9 +110,10 @@ class _QueueCalls(_Calls):
         """Returns the number of messages in each state."""
         return _depth(await self._transport.call("GET", _path("queues", queue)))
 
-    async def queues(self, *, limit: int = 1000) -> dict[str, Depth]:
-        """Returns the first queues that are not empty."""
-        return {q["queue"]: _depth(q) for q in (await self._transport.call("GET", "queues", limit=limit))["queues"]}
+    async def queues(self, *, limit: int | None = None) -> dict[str, Depth]:
+        """Returns the queues that are not empty."""
+        found, _ = await self._pages("queues", "queues", limit, page_size=_MAX_QUEUES_PER_PAGE)
+        return {queue["queue"]: _depth(queue) for queue in found}
 
     async def messages(
         self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
@@ -138,4 +140,4 @@ def _reason_body(reason: str) -> bytes:
 
 
 def _message_renewal(queue: str, message: Message, visibility: Duration | None) -> _Request:
-    return _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility).repeatable()
+    return _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility).renewal()

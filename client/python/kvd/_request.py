@@ -19,6 +19,7 @@ class _Request:
         self.body = body
         self.grants_lease = params.get("ttl") is not None
         self.is_write = method != "GET"
+        self.is_renewal = False
         self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
         self.needs_own_connection = False
         self.ends_outage = True  # its success shows that the cluster is available
@@ -39,6 +40,11 @@ class _Request:
         """Saves the cost of an idempotency key, for a request that does no harm if it is applied twice."""
         self.is_write = False
         return self
+
+    def renewal(self) -> "_Request":
+        """Marks a request that changes no key, and must not wait for the start of a watch."""
+        self.is_renewal = True
+        return self.repeatable()
 
     def patient(self) -> "_Request":
         self.is_patient = True

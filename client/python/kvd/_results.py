@@ -82,6 +82,7 @@ class Lease:
     expires_in: float
     keys: list[str]
     locks: list[str]
+    more: bool = False  # keys is incomplete, because a shard has over 10,000 of them
 
 
 @dataclass(frozen=True)

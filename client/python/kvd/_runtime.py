@@ -53,6 +53,9 @@ class _Runtime(Protocol):
     def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
         """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
 
+    def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+        """Starts work from a function that is no coroutine. The result finishes it, possibly by calling it again."""
+
     async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
         """Runs a call that catches all its exceptions. It raises CancelledError only if the caller itself is canceled.
 

@@ -70,6 +70,8 @@ async def _run_attempt(
             "the function of transact has returned before its work was done, so nothing was written: "
             "wait for every read, and for every task or thread that uses the transaction"
         )
+    if state.rejection:
+        raise state.rejection
     await state.check_unsent_increments()
     return result
 

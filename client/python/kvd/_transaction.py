@@ -1,25 +1,28 @@
 """One attempt of a transaction: its reads, and the writes that it buffers for the commit."""
 
+import functools
 import inspect
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ._arguments import Duration, Json, Value, _bytes, _delivery, _integer, _job_name, _key_bytes, _key_text, _seconds
 from ._arguments import _path, _text, _txn_item, _without_none
 from ._claims import _mark_settled, _require_not_lost
 from ._counters import _Increment
 from ._deferred import Deferred
-from ._errors import Error
 from ._keys import _KeyCalls, _limit
 from ._queues import _QueueCalls
 from ._ranges import _KeyRange
 from ._results import JobState, KeyValue, Message
 from ._runtime import _T, _run
 from ._transport import _Transport
+
+_Arguments = ParamSpec("_Arguments")
+_Tx = TypeVar("_Tx", bound="_Writes")
 
 
 class _TransactionState:
@@ -34,7 +37,7 @@ class _TransactionState:
         self.writes: dict[str, Json] = {}
         self.increments: dict[str, _Increment] = {}  # of keys that are not in writes
         self._overwritten: list[_Increment] = []  # a write has replaced them, but their bounds must still hold
-        self.rejection: Error | None = None  # of an increment; it fails the attempt even if the function catches it
+        self.rejection: Exception | None = None  # of a call; it fails the attempt even if the function catches it
         self.queue_ops: list[Json] = []
         self.named_pushes: dict[int, Deferred[bool]] = {}  # by their index in queue_ops
         self.sums: list[Deferred[int]] = []
@@ -53,10 +56,23 @@ class _TransactionState:
                 raise RuntimeError("the transaction has ended: use it only until its function returns")
             yield self
 
-    def read(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Coroutine[Any, Any, _T]:
+    @contextmanager
+    def rejecting(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.rejection = self.rejection or error
+            raise
+
+    def read(self, call: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
         """A read is pending from its call, even if it is never awaited."""
+
+        async def run() -> _T:
+            with self.rejecting():
+                return await call()
+
         with self.active():
-            read = call()
+            read = run()
             self._reads.append(read)
         return read
 
@@ -153,8 +169,6 @@ class _TransactionState:
         self.write(key, {"put": {"key": key, "value": kv.value, **(expiry or _without_none({"ttl": ttl}))}}, kv)
 
     async def check_unsent_increments(self) -> None:
-        if self.rejection:
-            raise self.rejection
         for increment in self._overwritten:
             increment.applied_to(await self._get_stored(increment.key))
 
@@ -180,10 +194,22 @@ class _TransactionState:
             pushed._is_committed = True
 
 
+def _operation(method: Callable[Concatenate[_Tx, _Arguments], _T]) -> Callable[Concatenate[_Tx, _Arguments], _T]:
+    """Makes any failure of a method fail the attempt, including one that is due to an unknown option."""
+
+    def operation(tx: _Tx, /, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _T:
+        with tx._state.rejecting():
+            return method(tx, *args, **kwargs)
+
+    functools.update_wrapper(operation, method)
+    return operation
+
+
 class _Writes:
     def __init__(self, state: _TransactionState) -> None:
         self._state = state
 
+    @_operation
     def put(
         self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str | None = None
     ) -> None:
@@ -198,12 +224,14 @@ class _Writes:
                 put |= {"keep_ttl": None, **state.written_expiry(key)}
             state.write(key, {"put": _without_none(put)}, KeyValue(key, _bytes(value), 0))
 
+    @_operation
     def delete(self, key: str) -> None:
         """Deletes a key at the commit."""
         key = _canonical_key(key)
         with self._state.active() as state:
             state.write(key, {"delete": {"key": key}}, None)
 
+    @_operation
     def increment(
         self, key: str, delta: int = 1, *, min: int | None = None, max: int | None = None,
         ttl: Duration | None = None, ensure_ttl: Duration | None = None,
@@ -225,14 +253,11 @@ class _Writes:
             raise ValueError(f"min is {min}: must be at most max, which is {max}")
 
         with self._state.active() as state:
-            try:
-                state.increment(increment)
-            except Error as error:
-                state.rejection = error
-                raise
+            state.increment(increment)
             state.sums.append(total)
         return total
 
+    @_operation
     def push(
         self, queue: str, value: Value, *,
         priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
@@ -242,6 +267,7 @@ class _Writes:
         with self._state.active() as state:
             state.queue_ops.append(_txn_item({"push": push}))
 
+    @_operation
     def push_job(
         self, queue: str, name: str, value: Value, *,
         priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
@@ -249,6 +275,7 @@ class _Writes:
         """Calls Client.push_job at the commit, which succeeds even if the name is in use."""
         return self._push_named(queue, name, value, _delivery(priority, delay, at))
 
+    @_operation
     def replace_job(
         self, queue: str, name: str, value: Value, *,
         priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
@@ -264,6 +291,7 @@ class _Writes:
             state.named_pushes[len(state.queue_ops) - 1] = pushed
         return pushed
 
+    @_operation
     def ack(self, queue: str, message: Message) -> None:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
         with self._state.active() as state:
@@ -275,32 +303,39 @@ class _Writes:
 class AsyncTransaction(_Writes):
     """The argument of the function in AsyncClient.transact. Its reads see its own writes, and must be awaited."""
 
+    @_operation
     def get(self, key: str) -> Coroutine[Any, Any, KeyValue | None]:
-        return self._state.read(lambda: self._state.get(_canonical_key(key)))
+        key = _canonical_key(key)
+        return self._state.read(lambda: self._state.get(key))
 
+    @_operation
     def cancel_job(self, queue: str, name: str) -> Coroutine[Any, Any, bool]:
         """See Transaction.cancel_job."""
         return self._state.read(lambda: self._state.cancel_job(queue, name))
 
+    @_operation
     def list(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
         limit: int | None = None, reverse: bool = False, keys_only: bool = False,
     ) -> Coroutine[Any, Any, Sequence[KeyValue]]:
         """See Transaction.list."""
-        keys = _KeyRange.of(prefix, start, end)
-        return self._state.read(lambda: self._state.scan(keys, _limit(limit), reverse, keys_only))
+        keys, limit = _KeyRange.of(prefix, start, end), _limit(limit)
+        return self._state.read(lambda: self._state.scan(keys, limit, reverse, keys_only))
 
 
 class Transaction(_Writes):
     """The argument of the function in Client.transact. Its reads see its own writes."""
 
+    @_operation
     def get(self, key: str) -> KeyValue | None:
         return _run(AsyncTransaction(self._state).get(key))
 
+    @_operation
     def cancel_job(self, queue: str, name: str) -> bool:
         """Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict."""
         return _run(AsyncTransaction(self._state).cancel_job(queue, name))
 
+    @_operation
     def list(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
         limit: int | None = None, reverse: bool = False, keys_only: bool = False,

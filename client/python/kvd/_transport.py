@@ -37,6 +37,7 @@ class _Transport:
     attempt_timeout: float = math.inf
     outlasts_outages: bool = False  # keeps trying while no node accepts connections
     outage_log: _OutageLog | None = None
+    awaits_watches: bool = True  # a request is sent only after the start of every earlier watch
 
     def with_options(self, timeout: Duration | None = None, cancel: _Event | None = None) -> "_Transport":
         seconds = self.timeout if timeout is None else _seconds("timeout", timeout)
@@ -95,6 +96,9 @@ class _Transport:
         wait = request.wait_left()
         timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
         limited = self.within(wait + timeout)
+        if self.awaits_watches and not request.is_renewal:
+            await limited._await_watches()
+
         # A later retry might outlast the idempotency key.
         retrying = limited.within(wait + _settings.RETRY_TIMEOUT) if request.is_write else limited
 
@@ -154,6 +158,11 @@ class _Transport:
         if failure and not self.nodes.any_responded:
             cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC"
         raise Error("outcome_unknown" if may_be_applied else "unavailable", cause) from failure
+
+    async def _await_watches(self) -> None:
+        for reference in list(self.nodes.starting_watches):
+            if settle := reference():
+                await settle(self)
 
     async def wait_for(
         self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]

@@ -2,33 +2,31 @@
 
 import json
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 
-from ._arguments import Duration, Json, _integer, _seconds
+from ._arguments import Duration, Json, _integer, _key_bytes, _seconds
 from ._errors import Error, _NotSent
 from ._keys import _Calls, _span
 from ._request import _Request
 from ._results import Revision, _Change, _key_value
 from ._runtime import _Read
+from ._transport import _Transport
+from ._watchstart import _WatchStart
 
 
 class _WatchCalls(_Calls):
-    async def watch(
+    def watch(
         self, prefix: str = "", after: int | None = None, *,
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
     ) -> AsyncGenerator[_Change, None]:
         """Yields the changes of watch_revisions one by one."""
-        revisions = self.watch_revisions(
-            prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait
+        return _changes(
+            self.watch_revisions(prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait)
         )
-        async with aclosing(revisions):
-            async for revision in revisions:
-                for change in revision.changes:
-                    yield change
 
-    async def watch_revisions(
+    def watch_revisions(
         self, prefix: str = "", after: int | None = None, *,
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
@@ -36,39 +34,74 @@ class _WatchCalls(_Calls):
         """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
 
         With initial, the first item has all existing keys, even if there are none. With neither initial nor after, it
-        starts at the first iteration, and its first items can lack part of a cross-shard transaction. The iteration
-        ends after wait, or when the call is canceled.
+        starts at this call. The iteration ends after wait, or when the call is canceled.
         """
         if initial and after is not None:
             raise ValueError("after and initial are mutually exclusive")
-        transport = self._transport.within(_seconds("wait", wait)).reporting(f"watch of {key or start or prefix!r}")
-        params = _span(prefix, start, end) | {"key": key, "prev": prev}
-        node, was_sent, attempts = transport.nodes.current, False, 0
+        if after is not None and _integer("after", after) < 0:
+            raise ValueError(f"after is {after}: must be zero or more")
+        seconds = _seconds("wait", wait)
+        transport = self._transport.reporting(f"watch of {key or start or prefix!r}")
+        span = _span(prefix, start, end)
+        params = span | {"key": key, "prev": prev}
+        if initial or after is not None:
+            return _stream(transport, seconds, params, after, initial, has_connected=False)
 
-        while not transport.done:
-            attempts += 1
-            position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
-            request = _Request("GET", "watch", None, **params, **position)
-            try:
-                async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
-                    was_sent = True
-                    async for revision, changes in revisions:
-                        await transport.note_progress(node, is_stalled=revision == after)
-                        after = revision
-                        if changes or initial:
-                            yield Revision(revision, changes, initial)
-                        initial = False
-                        if transport.done:
-                            return
-            except _NotSent:
-                if not was_sent and attempts == len(transport.nodes.addresses):
-                    raise
-            except Error as error:
-                was_sent = True
-                if not error.retryable:
-                    raise
-            node = transport.nodes.fail_over(node)
-            await transport.back_off(2)
+        selection = span if key is None else {"start": key, "end": _key_bytes("key", key) + b"\0"}
+        beginning = _WatchStart(transport.within(seconds), selection)
+        finish = transport.runtime.begin(beginning.wait)
+        beginning.delay_later_requests()
+        return _stream_from(beginning, finish, transport, seconds, params)
+
+
+async def _changes(revisions: AsyncGenerator[Revision, None]) -> AsyncGenerator[_Change, None]:
+    async with aclosing(revisions):
+        async for revision in revisions:
+            for change in revision.changes:
+                yield change
+
+
+async def _stream_from(
+    beginning: _WatchStart, finish: Callable[[], Awaitable[None]], transport: _Transport, wait: float, params: Json
+) -> AsyncGenerator[Revision, None]:
+    transport = transport.within(wait)
+    await finish()
+    after = beginning.revision()
+    if after is not None:
+        async with aclosing(_stream(transport, wait, params, after, initial=False, has_connected=True)) as revisions:
+            async for revision in revisions:
+                yield revision
+
+
+async def _stream(
+    transport: _Transport, wait: float, params: Json, after: int | None, initial: bool, has_connected: bool
+) -> AsyncGenerator[Revision, None]:
+    transport = transport.within(wait)
+    node, attempts = transport.nodes.current, 0
+    while not transport.done:
+        attempts += 1
+        position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
+        request = _Request("GET", "watch", None, **params, **position)
+        try:
+            async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
+                has_connected = True
+                async for revision, changes in revisions:
+                    await transport.note_progress(node, is_stalled=revision == after)
+                    after = revision
+                    if changes or initial:
+                        yield Revision(revision, changes, initial)
+                    initial = False
+                    if transport.done:
+                        return
+        except _NotSent:
+            if not has_connected and attempts == len(transport.nodes.addresses):
+                raise
+        except Error as error:
+            has_connected = True
+            if not error.retryable:
+                raise
+        node = transport.nodes.fail_over(node)
+        await transport.back_off(2)
 
 
 async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:

@@ -1,7 +1,6 @@
 """The loop that runs a handler for each message of a queue."""
 
 import asyncio
-import inspect
 import math
 import time
 import traceback
@@ -25,8 +24,6 @@ class _Worker:
         self, transport: _Transport, queue: str, handler: Callable[[Job], Awaitable[object]],
         visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration | None,
     ) -> None:
-        if not callable(handler):
-            raise TypeError(f"the handler must be a function, not {type(handler).__name__}")
         self._transport = transport
         self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self._queue = queue
@@ -69,9 +66,7 @@ class _Worker:
         async def handle() -> None:
             nonlocal succeeded, failure
             try:
-                result = self._handler(job)
-                if inspect.isawaitable(result):  # a plain function has already done the job
-                    await result
+                await self._handler(job)
                 _require_not_lost(job)
                 succeeded = True
             except BaseException as error:

@@ -44,8 +44,11 @@ def expire_order(client: kvd.Client, job: kvd.Job) -> None:
     reservation = json.loads(job.text)
 
     def expire(tx: kvd.Transaction) -> None:
-        tx.increment(f"app/stock/{reservation['product']}")
-        tx.put(f"app/orders/{reservation['order']}", "expired")
+        # A job that was restored or pushed again must neither expire a paid order nor restock twice.
+        status = tx.get(f"app/orders/{reservation['order']}")
+        if status and status.text in ("unpaid", "late"):
+            tx.increment(f"app/stock/{reservation['product']}")
+            tx.put(status.key, "expired")
         tx.ack("timeouts", job)
 
     client.transact(expire)

@@ -55,7 +55,8 @@ class MockNode:
             def respond(self) -> None:
                 sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 url = urlsplit(self.path)
-                request = Request(url.path.removeprefix("/v1/"), dict(parse_qsl(url.query)), dict(self.headers), sent)
+                params = dict(parse_qsl(url.query, keep_blank_values=True))
+                request = Request(url.path.removeprefix("/v1/"), params, dict(self.headers), sent)
                 response: Response | None = node.readiness
                 if request.path == KEYS and hides_keys:
                     response = Response({"key": "issued"})
@@ -74,7 +75,7 @@ class MockNode:
                     self.end_headers()
                     self.wfile.write(body[:-1] if response.is_truncated else body)
 
-            do_GET = do_PUT = do_POST = do_DELETE = respond
+            do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = respond
 
         class Server(ThreadingHTTPServer):
             request_queue_size = 64

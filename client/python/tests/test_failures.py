@@ -106,7 +106,7 @@ class TestOutages(Case):
                 threads.submit(client.lock, name, 600, math.inf)
                 threads.submit(lambda: list(client.observe(name)))
                 threads.submit(lambda: list(client.watch(name)))
-                until(lambda: self.proxy.count("/v1/") >= 7)
+                until(lambda: self.proxy.count("/v1/") >= 8)
 
                 self.proxy.stop_listening()
                 self.proxy.disconnect()

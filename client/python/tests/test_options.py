@@ -45,8 +45,8 @@ class TestArguments(Case):
 
         call_each(self.client)
         call_each(kvd.AsyncClient(ENDPOINTS))
-        self.client.transact(call_each)
-        asyncio.run(kvd.AsyncClient(ENDPOINTS).transact(call_each_async))
+        self.assertRaisesRegex(TypeError, "limt", self.client.transact, call_each)
+        self.assertRaisesRegex(TypeError, "limt", asyncio.run, kvd.AsyncClient(ENDPOINTS).transact(call_each_async))
         self.assertRaisesRegex(kvd.Error, "limt", self.client.request, "GET", "keys", limt=1)
         self.assertRaisesRegex(kvd.Error, "limt", self.client.txn, [{"range": {"prefix": self.name, "limt": 1}}])
 

@@ -33,6 +33,6 @@ class TestNoQuorum(MockCase):
         node = MockNode(self, lambda _: Response(5 * progress + put))
         node.readiness = failure(503, "unavailable")
         with self.assertLogs("kvd") as logs:
-            self.assertEqual(next(self.connect(node).watch_revisions("k")).revision, 2)
+            self.assertEqual(next(self.connect(node).watch_revisions("k", 0)).revision, 2)
         self.assertEqual([record.levelname for record in logs.records], ["WARNING", "INFO"])
         self.assertIn("no node is ready", logs.output[0])

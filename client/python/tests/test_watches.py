@@ -1,7 +1,12 @@
-"""A watch yields whole revisions, also across reconnects."""
+"""A watch starts at its call, and yields whole revisions, also across reconnects."""
 
 import asyncio
+import gc
+import threading
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 
 import kvd
 from support import PROXY, Case
@@ -27,6 +32,66 @@ class TestRevisions(Case):
 
     def test_progress_is_not_yielded(self) -> None:
         self.assertEqual(list(self.client.watch_revisions(self.name, wait=1.5)), [])
+
+    def test_starts_at_the_call(self) -> None:
+        by_prefix, by_key = self.client.watch_revisions(self.name), self.client.watch(key=self.name + "/user")
+        written = self.rotate("1")
+        self.assertEqual((next(by_prefix).revision, next(by_key)[1].revision), (written, written))
+
+    def test_never_starts_within_a_transaction(self) -> None:
+        def write() -> None:
+            while not stop.is_set():
+                self.client.txn([{"put": {"key": f"{self.name}/{i}", "text": ""}} for i in range(12)])
+
+        stop = threading.Event()
+        with ThreadPoolExecutor() as threads:
+            threads.submit(write)
+            try:
+                sizes = {len(next(self.client.watch_revisions(self.name, wait=60)).changes) for _ in range(30)}
+            finally:
+                stop.set()
+        self.assertEqual(sizes, {12})
+
+    def test_later_requests_wait_for_the_start(self) -> None:
+        async def write_and_watch(changes: AsyncIterator[Any] | None) -> None:
+            changes = changes or client.watch(self.name, wait=30)
+            written = await client.with_options(timeout=30).put(self.name, "")
+            self.assertEqual((await anext(changes))[1].revision, written)
+
+        client = kvd.AsyncClient([PROXY])
+        self.proxy.script = [503, 503]
+        asyncio.run(write_and_watch(None))
+        self.proxy.script = [503, 503]
+        asyncio.run(write_and_watch(client.watch(self.name, wait=30)))  # created outside an event loop
+
+    def test_starts_without_a_later_request(self) -> None:
+        async def watch() -> None:
+            changes = kvd.AsyncClient([PROXY]).watch(self.name, wait=30)
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+            written = self.client.put(self.name, "")
+            self.assertEqual((await anext(changes))[1].revision, written)
+
+        asyncio.run(watch())
+
+    def test_start_that_is_stuck_or_rejected(self) -> None:
+        async def watch() -> None:
+            client = kvd.AsyncClient([PROXY], timeout=1)
+            self.proxy.default = 503
+            stuck = client.watch(self.name)
+            with self.assert_fails("unavailable"):
+                await client.put(self.name, "")
+            self.assertEqual(self.proxy.count("PUT"), 0)
+
+            del stuck
+            gc.collect()
+            client = client.with_options(timeout=30)
+            self.proxy.default = "forward"
+            rejected = client.watch(start="b", end="a")
+            await client.put(self.name, "")
+            with self.assert_fails("invalid"):
+                await anext(rejected)
+
+        asyncio.run(watch())
 
     def test_reconnects_tear_nothing(self) -> None:
         self.rotate("0")

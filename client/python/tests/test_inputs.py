@@ -1,0 +1,140 @@
+"""Every argument of every call is honored or rejected."""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import datetime, timezone
+from functools import partial
+from typing import Any
+
+import kvd
+from mock_node import MockCase, MockNode, Request, Response, failure
+
+LOCK = {"lock": "l", "token": 1, "lease": "1"}
+STOPPED = threading.Event()
+STOPPED.set()
+
+# By name, the values of required parameters.
+REQUIRED: dict[str, Any] = {
+    "key": "k", "value": "v", "queue": "q", "name": "n", "lease": "1", "lock": LOCK, "push_id": "p", "ttl": 600,
+    "contains": "c", "revision": 1, "method": "POST", "path": "p", "message": kvd.Message("m", b"", 1), "then": [],
+    "fn": lambda tx: tx.put("k", "v"), "handler": lambda job: 1 / 0,
+}
+# By name, a value of each option that differs from its default.
+OPTIONS: dict[str, Any] = {
+    "prefix": "p", "start": "s", "end": "t", "key": "k", "limit": 7, "token": "t", "revision": 7, "as_of": 7,
+    "after": 7, "ttl": 70, "ensure_ttl": 70, "lease": "7", "lock": "l", "fences": [LOCK], "delta": 7, "min": 0,
+    "max": 0, "compares": [{"key": "k", "version": 0}], "otherwise": [{"get": {"key": "k"}}], "body": "b",
+    "wait": 100, "owner": "o", "priority": 7, "delay": 70, "at": datetime(2100, 1, 1, tzinfo=timezone.utc),
+    "visibility": 70, "max_attempts": 7, "reason": "r", "state": "dead", "stop": STOPPED, "cancel": STOPPED,
+    "backoff": 7, "max_backoff": 0.5, "timeout": 7,
+    **dict.fromkeys(["stale", "reverse", "keys_only", "keep_ttl", "all_keys", "initial", "prev", "shared"], True),
+}
+# The arguments without which a call, or one of its options, would be rejected in any case.
+BASELINES: dict[str, dict[str, Any]] = {"lock": {"ttl": 600}, "delete_range": {"start": "a"}}
+# The wait of a stream ends it, and is not sent.
+OVERRIDES = {(method, "wait"): 0 for method in ("watch", "watch_revisions", "observe")}
+
+
+class TestOptions(MockCase):
+    def serve(self, request: Request) -> Response:
+        """Lets calls get as far as their last request."""
+        if request.path == "queues/q/pop" and self.node.paths().count(request.path) == 1:
+            return Response({"id": "m", "attempts": 1})
+        if request.path == "keys" and "limit" in request.params:
+            return Response({"revision": 1, "kvs": [], "entries": []})
+        return failure(400, "invalid")
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.node = MockNode(self, self.serve)
+        self.client = self.connect(self.node)
+
+    def observe(self, invoke: Callable[..., Any], arguments: dict[str, Any]) -> object:
+        """Returns the requests of a call, without the times that vary, or None if it has rejected its arguments."""
+        self.node.requests.clear()
+        try:
+            self.finish(invoke(**arguments))
+        except ValueError:
+            return None
+        except kvd.Error:
+            pass
+
+        def stable(r: Request) -> object:
+            times = {name: round(int(r.params[name][:-2]), -4) for name in ("wait", "timeout") if name in r.params}
+            conditions = {name: value for name, value in r.headers.items() if name.startswith("If-")}
+            return r.path, r.params | times, conditions, r.body
+
+        return [stable(request) for request in self.node.requests]
+
+    def finish(self, result: Any) -> None:
+        async def finish_async() -> None:
+            if inspect.iscoroutine(result):
+                await result
+            elif isinstance(result, AbstractAsyncContextManager):
+                await result.__aenter__()
+            else:
+                await anext(result, None)
+
+        if isinstance(result, (kvd.Client, kvd.AsyncClient)):
+            self.finish(result.count())
+        elif inspect.isgenerator(result):
+            next(result, None)
+        elif isinstance(result, AbstractContextManager):
+            result.__enter__()
+        elif self.new_client is kvd.AsyncClient:
+            asyncio.run(finish_async())
+
+    def check_options(self, target: type, invoker: Callable[[str], Callable[..., Any]]) -> None:
+        for method in [name for name in dir(target) if name[0] != "_"]:
+            _, *parameters = inspect.signature(getattr(target, method)).parameters.values()
+            parameters = [p for p in parameters if p.kind != p.VAR_KEYWORD]
+            arguments = {p.name: REQUIRED[p.name] for p in parameters if p.default is p.empty}
+            arguments |= BASELINES.get(method, {})
+            if "fn" in arguments:
+                arguments["fn"] = self.adapt(arguments["fn"])
+            baseline = self.observe(invoker(method), arguments)
+            self.assertIsNotNone(baseline, method)
+
+            for option in [p.name for p in parameters if p.default is not p.empty]:
+                with self.subTest(method=method, option=option):
+                    self.assertIn(option, OPTIONS, "a new option needs a value in this test")
+                    value = OVERRIDES.get((method, option), OPTIONS[option])
+                    self.assertNotEqual(self.observe(invoker(method), arguments | {option: value}), baseline)
+
+    def adapt(self, fn: Callable[[Any], Any]) -> Any:
+        async def adapted(tx: Any) -> Any:
+            return fn(tx)
+
+        return fn if self.new_client is kvd.Client else adapted
+
+    def test_options_of_the_client(self) -> None:
+        with self.assertLogs("kvd"):  # the worker's handler fails
+            self.check_options(self.new_client, lambda method: partial(getattr(self.client, method)))
+
+    def test_options_of_a_transaction(self) -> None:
+        def invoker(method: str) -> Callable[..., Any]:
+            return lambda **arguments: self.client.transact(self.adapt(lambda tx: getattr(tx, method)(**arguments)))
+
+        self.check_options(kvd.Transaction if self.new_client is kvd.Client else kvd.AsyncTransaction, invoker)
+
+    def test_deletes_reject_an_empty_prefix_or_bound(self) -> None:
+        ranges = [{"prefix": ""}, {"start": ""}, {"end": ""}, {"start": "a", "end": ""}, {"start": "", "end": "b"}]
+        for fields in [*ranges, {"prefix": "", "start": "a"}]:
+            with self.subTest(fields=fields):
+                self.assertRaisesRegex(ValueError, "empty", self.call, lambda: self.client.delete_range(**fields))
+                self.assertRaisesRegex(ValueError, "empty", self.call, self.client.txn, [{"delete": fields}])
+        self.assertRaises(TypeError, self.call, self.client.txn, [{"delete": {"start": "a", "end": None}}])
+        self.assertRaises(ValueError, self.call, self.client.delete_range)
+        self.assertEqual(self.node.requests, [])
+
+    def test_two_forms_of_a_field_are_rejected(self) -> None:
+        for fields in {"text": "b"}, {"value_base64": "Yg=="}, {"key_base64": "Yg=="}:
+            put = {"put": {"key": "k", "value": "a", **fields}}
+            self.assertRaisesRegex(ValueError, "mutually exclusive", self.call, self.client.txn, [put])
+
+
+class TestAsyncOptions(TestOptions):
+    new_client = kvd.AsyncClient

@@ -1,0 +1,138 @@
+"""A result is the truth, or an error."""
+
+import asyncio
+import base64
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import kvd
+from mock_node import MockCase, MockNode, Request, Response, failure
+from support import ENDPOINTS, Case
+
+
+class TestDeferred(Case):
+    def test_early_use_fails_the_transaction(self) -> None:
+        uses: list[Callable[[Any], object]] = [
+            bool, int, float, str, json.dumps, lambda r: r.value, lambda r: r == 1, lambda r: 1 != r, lambda r: r < 2,
+            lambda r: r + 1, lambda r: -r, lambda r: f"{r}", lambda r: f"{r:d}", lambda r: "%s" % r,
+            lambda r: r in (0, 1), lambda r: r in {0, 1}, lambda r: "ab"[r], lambda r: json.dumps(r, default=str),
+        ]
+        writes: list[Callable[[kvd.Transaction], object]] = [
+            lambda tx: tx.increment(self.name),
+            lambda tx: tx.push_job(self.name, "a", ""),
+            lambda tx: tx.replace_job(self.name, "a", ""),
+        ]
+        for write in writes:
+            for index, use in enumerate(uses):
+                with self.subTest(index), self.assertRaises((RuntimeError, TypeError)):
+                    self.client.transact(lambda tx: use(write(tx)))
+
+        async def await_sum(tx: Any) -> None:
+            await tx.increment(self.name)
+
+        self.assertRaises(TypeError, asyncio.run, kvd.AsyncClient(ENDPOINTS).transact(await_sum))
+        self.assertEqual((self.value(self.name), self.client.depth(self.name).waiting), (None, 0))
+
+    def test_use_after_the_commit(self) -> None:
+        total = self.client.transact(lambda tx: tx.increment(self.name, 7))
+        self.assertEqual((total == 7, total != 7, total in {7}, f"{total:02d} {total}"), (True, False, True, "07 7"))
+
+
+class TestRejections(Case):
+    def test_every_rejected_call_fails_its_transaction(self) -> None:
+        mistakes: dict[str, tuple[Any, ...]] = {
+            "get": ("",), "list": (None,), "put": ("k", 7), "delete": (None,), "increment": ("k", 0.5),
+            "push": ("q", None), "push_job": ("q", "", ""), "replace_job": ("q", "", ""), "cancel_job": ("q", ""),
+            "ack": ("q", None),
+        }
+
+        def run(tx: kvd.Transaction) -> None:
+            tx.put(self.name, "")
+            with suppress(Exception):
+                getattr(tx, method)(*args, **options)
+
+        async def run_async(tx: kvd.AsyncTransaction) -> None:
+            tx.put(self.name, "")
+            with suppress(Exception):
+                await getattr(tx, method)(*args, **options)
+
+        self.assertCountEqual(mistakes, [name for name in dir(kvd.Transaction) if name[0] != "_"])
+        for method, args in mistakes.items():
+            for options in dict[str, int](), {"typo": 1}:
+                with self.subTest(method, options=options):
+                    self.assertRaises(Exception, self.client.transact, run)
+                    self.assertRaises(Exception, asyncio.run, kvd.AsyncClient(ENDPOINTS).transact(run_async))
+                    self.assertIsNone(self.value(self.name))
+
+    def test_range_that_ends_before_its_start_is_empty(self) -> None:
+        for end in "a", "b":
+            self.assertEqual(self.client.transact(lambda tx: tx.list(start="b", end=end)), [])
+
+
+class TestValues(Case):
+    def test_value_in_json_stores_the_same_bytes(self) -> None:
+        self.client.put(self.name, b"\xffhello")
+        in_txn = self.client.txn([{"get": {"key": self.name}}])["results"][0]["get"]["kv"]
+        for kv in in_txn, self.client.request("GET", "keys", key=self.name):
+            self.client.put(self.name + "a", kv["value"])
+            self.client.txn([{"put": {"key": self.name + "b", "value": kv["value"], "ttl": None}}])
+            copies = [self.value(self.name + "a"), self.value(self.name + "b"), base64.b64decode(kv["value"])]
+            self.assertEqual(copies, [b"\xffhello"] * 3)
+
+
+class TestLists(Case):
+    def test_history_exceeds_a_page(self) -> None:
+        for version in range(10):
+            self.client.put(self.name, bytes([version]) * 1_000_000)
+        self.assertEqual([kv.value[0] for _, kv in self.client.history(self.name)], list(range(9, -1, -1)))
+
+
+class TestMocked(MockCase):
+    def test_lists_read_every_page(self) -> None:
+        def serve(request: Request) -> Response:
+            page = int(request.params.get("token", 0))
+            items = [] if page == 1 else [item(str(page))]
+            fields = dict.fromkeys(["queues", "versions", "messages", "entries", "kvs"], items)
+            return Response({**fields, "more": page < 2, **({"next_token": str(page + 1)} if page < 2 else {})})
+
+        client = self.connect(MockNode(self, serve))
+        lists = client.queues(), client.history("k"), client.messages("q"), client.children(), client.search("k")
+        self.assertEqual([len(found) for found in (*lists, client.list().kvs)], [2] * 6)
+
+    def test_list_that_cannot_continue_fails(self) -> None:
+        cut = {"queues": [item("q")], "versions": [item("k")], "more": True}
+        client = self.connect(MockNode(self, lambda _: Response(cut)))
+        self.assert_fails("truncated", client.queues)
+        self.assert_fails("truncated", client.history, "k")
+        self.assert_fails("truncated", lambda: client.history("k", limit=2))
+        self.assertEqual(len(client.history("k", limit=1)), 1)
+
+    def test_incomplete_lock_and_lease(self) -> None:
+        holder = {"owner": "", "token": 1, "held": True, "shared": False}
+        signs: list[kvd.Json] = [{"more": True}, {"waiting": 1}]
+        for sign in signs:
+            client = self.connect(MockNode(self, lambda _: Response({"queue": [holder], "left_s": 1, **sign})))
+            self.assert_fails("truncated", client.contenders, "l")
+            self.assertEqual((client.leader("l").token, client.get_lease("1").more), (1, "more" in sign))
+
+    def test_unrecorded_rejection_of_a_retry_is_not_final(self) -> None:
+        for reason in "over_quota", "lease_limit":
+            responses = [failure(507, reason), None, failure(507, reason)]
+            client = self.connect(MockNode(self, lambda _: responses.pop(0)))
+            self.assert_fails(reason, client.put, "k", "")
+            self.assert_fails("outcome_unknown", client.put, "k", "")
+
+    def test_voided_write_is_final(self) -> None:
+        node = MockNode(self, lambda _: None if len(node.requests) % 2 else failure(409, "attempt_void"))
+        client = self.connect(node)
+        self.assert_fails("attempt_void", client.transact, lambda tx: tx.put("k", ""))
+        self.assert_fails("attempt_void", client.lock, "l", 30, 60)
+        self.assertEqual(len(node.requests), 4)
+
+
+def item(name: str) -> kvd.Json:
+    """Returns what passes for an item of any list."""
+    numbers = dict.fromkeys(["mod_revision", "create_revision", "version", "attempts"], 1)
+    return {"queue": name, "key": name, "id": name, "type": "put", "lease": "", **numbers}
