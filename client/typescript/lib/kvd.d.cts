@@ -30,12 +30,16 @@ export type CallOptions = {
     /** Cancels the call. A canceled write may have been applied. */
     signal?: AbortSignal;
 };
-/** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
+/** A counter is a bigint only beyond 2^53, where a number would be rounded. */
+export type Integer = number | bigint;
 export type KeyValue = {
     /** Each byte that is not UTF-8 is a lone surrogate. The client accepts such a string as a key. */
     key: string;
     /** Is present only if the key is not UTF-8. */
     key_base64?: string;
+    /** Is absent only with the option `keysOnly`. */
+    value: Uint8Array;
+    /** Is absent if the value is not UTF-8. */
     text?: string;
     value_base64?: string;
     create_revision?: number;
@@ -70,6 +74,7 @@ export type KeyHistory = {
         time: string;
     })[];
     more: boolean;
+    next_token?: string;
 };
 export type Names = {
     entries: {
@@ -131,14 +136,14 @@ type CounterExpiry = {
 };
 /** A sum below `min` or above `max` is the error "out_of_bounds", and nothing is written. */
 export type IncrementOptions = FenceOptions & CounterExpiry & {
-    min?: number | bigint;
-    max?: number | bigint;
+    min?: Integer;
+    max?: Integer;
 };
 export type TxIncrementOptions = CounterExpiry & {
-    min?: number;
-    max?: number;
+    min?: Integer;
+    max?: Integer;
 };
-/** A watch starts `after` a revision, with the `initial` keys, or else when it connects. */
+/** A watch starts `after` a revision, with the `initial` keys, or else at its call. */
 export type WatchOptions = CallOptions & {
     after?: number;
     initial?: boolean;
@@ -148,12 +153,14 @@ export type Lease = {
     lease: string;
     ttl_s: number;
 };
+/** With `more`, `keys` is incomplete, because a shard has over 10,000 of them. */
 export type LeaseState = {
     lease: string;
     ttl_s?: number;
     left_s: number;
     keys?: string[];
     locks?: string[];
+    more?: boolean;
 };
 export type Fence = {
     lock: string;
@@ -172,13 +179,16 @@ export type Ticket = {
     owner: string;
     shared?: boolean;
     lease?: string;
+    value: Uint8Array;
     text?: string;
 };
+/** With `more`, `queue` has only the first 1,000 tickets. */
 export type LockState = {
     lock: string;
     queue: Ticket[];
     waiting: number;
     delayed?: boolean;
+    more?: boolean;
 };
 /** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
 export type HoldOptions = CallOptions & {
@@ -205,10 +215,13 @@ export type HeldLock = {
 export type Message = {
     id: string;
     push_id?: string;
+    value: Uint8Array;
     text?: string;
     value_base64: string;
     attempts: number;
 };
+/** A message as an argument, which needs no value. */
+export type Delivered = Omit<Message, "value">;
 /** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
 export type Job = Message & {
     readonly signal: AbortSignal;
@@ -240,6 +253,7 @@ export type Queues = {
         queue: string;
     })[];
     more: boolean;
+    next_token?: string;
 };
 /** A message is due after `delay`, or `at` a time. A past time means now. */
 export type Delivery = {
@@ -322,9 +336,9 @@ export type Op = {
     };
 } | {
     increment: TxnKey & {
-        add: number;
-        min?: number;
-        max?: number;
+        add: Integer;
+        min?: Integer;
+        max?: Integer;
         ttl?: Duration;
         ensure_ttl?: Duration;
     };
@@ -333,7 +347,9 @@ export type Op = {
 } | {
     delete: (TxnKey & {
         prev?: boolean;
-    }) | TxnRange;
+    }) | TxnRange | {
+        all: true;
+    };
 } | {
     range: TxnRange & {
         limit?: number;
@@ -382,7 +398,7 @@ export type TxnResult = {
             more?: boolean;
         };
         increment?: {
-            number: number;
+            number: Integer;
         };
         push?: {
             pushed?: number;
@@ -404,24 +420,29 @@ export type TxListOptions = {
 export type Deferred<T> = {
     readonly value: T;
 };
-/** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
+/** The result of a named push. Awaiting it reads the job, so that a change of its state causes a conflict. */
+export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
+/**
+ * Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. If a call fails,
+ * nothing is written, even if the function catches the error.
+ */
 export type Transaction = {
     get(key: string): Promise<KeyValue | undefined>;
     list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
     put(key: string, value: Value, options?: Expiry): void;
     delete(key: string): void;
     /** Does not read the counter, so concurrent increments do not conflict. The result is the sum. */
-    increment(key: string, add?: number, options?: TxIncrementOptions): Deferred<number>;
+    increment(key: string, add?: Integer, options?: TxIncrementOptions): Deferred<Integer>;
     push(queue: string, value: Value, options?: Delivery): void;
     /** The result is false if the name was in use, which does not fail the commit. */
-    pushJob(queue: string, name: string, value: Value, options?: Delivery): Deferred<boolean>;
+    pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
     /** The result is false if a worker had the job, which does not fail the commit. */
-    replaceJob(queue: string, name: string, value: Value, options?: Delivery): Deferred<boolean>;
+    replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
     /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
     cancelJob(queue: string, name: string): Promise<boolean>;
-    ack(queue: string, message: Message): void;
+    ack(queue: string, message: Delivered): void;
 };
-export type Params = Record<string, string | number | boolean | string[] | undefined>;
+export type Params = Record<string, string | number | bigint | boolean | string[] | undefined>;
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
  * "answer_lost", it was.
@@ -447,7 +468,10 @@ export declare function bytes(record: {
 }): ReturnType<Uint8Array["slice"]>;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
-/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+/**
+ * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are
+ * complete unless they have a limit.
+ */
 export declare class Client {
     #private;
     /** A string as the second argument is the token. */
@@ -457,14 +481,12 @@ export declare class Client {
     /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
     list(range: KeyRange, options?: ListOptions): Promise<Listing>;
     count(range: KeyRange, options?: ReadOptions): Promise<number>;
-    /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+    /** Returns the keys and directories directly under a prefix, or the keys that contain some text. */
     names(prefix: string, options?: PageOptions & {
         contains?: string;
     }): Promise<Names>;
     /** Returns the versions of a key, newest first. */
-    history(key: string, options?: CallOptions & {
-        limit?: number;
-    }): Promise<KeyHistory>;
+    history(key: string, options?: PageOptions): Promise<KeyHistory>;
     /** A duration as the third argument is the TTL. */
     put(key: string, value: Value, ttlOrOptions?: Duration | PutOptions, ...extra: never[]): Promise<Written>;
     /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
@@ -472,29 +494,30 @@ export declare class Client {
     /** Restarts a key's TTL, or removes it if ttl is null. Returns undefined if the key does not exist. */
     setTtl(key: string, ttl: Duration | null, options?: TtlOptions): Promise<Written | undefined>;
     delete(key: string, options?: DeleteOptions): Promise<Deleted>;
-    /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+    /** An empty prefix or bound is rejected: deleting every key takes `{ all: true }`. */
     deleteRange(range: KeyRange | {
         all: true;
     }, options?: CallOptions): Promise<Deleted>;
-    /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
-    increment(key: string, add?: number | bigint, options?: IncrementOptions): Promise<{
-        number: number;
+    /** Adds to a counter, which starts at 0. */
+    increment(key: string, add?: Integer, options?: IncrementOptions): Promise<{
+        number: Integer;
     }>;
     /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
     txn(then: Op[], options?: TxnOptions): Promise<TxnResult>;
     /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+    transact<T extends JobPush | boolean | null | undefined>(fn: (tx: Transaction) => T, options?: FenceOptions): Promise<T extends JobPush ? Deferred<boolean> : T>;
     transact<T>(fn: TransactionBody<T>, options?: FenceOptions): Promise<T>;
     /**
      * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
+     * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
      */
     watch(range: KeyRange | {
         key: string;
     }, afterOrOptions?: number | WatchOptions, ...extra: never[]): AsyncGenerator<Change>;
     /**
      * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
-     * option `initial`, the first result has all existing keys, even if there are none. With neither `initial` nor
-     * `after`, the first results can lack part of a cross-shard transaction.
+     * option `initial`, the first result has all existing keys, even if there are none.
      */
     watchRevisions(range: KeyRange | {
         key: string;
@@ -542,13 +565,13 @@ export declare class Client {
     work(queue: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;
     /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */
     pop(queue: string, waitOrOptions?: Duration | PopOptions, ...extra: never[]): Promise<Message | undefined>;
-    ack(queue: string, message: Message, options?: CallOptions): Promise<void>;
+    ack(queue: string, message: Delivered, options?: CallOptions): Promise<void>;
     /** Returns a message to its queue, which delivers it again after the delay. */
-    nack(queue: string, message: Message, delayOrOptions?: Duration | NackOptions, ...extra: never[]): Promise<void>;
+    nack(queue: string, message: Delivered, delayOrOptions?: Duration | NackOptions, ...extra: never[]): Promise<void>;
     /** Returns a message to its place in the queue, without using up an attempt. */
-    release(queue: string, message: Message, options?: CallOptions): Promise<void>;
+    release(queue: string, message: Delivered, options?: CallOptions): Promise<void>;
     /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
-    renewMessage(queue: string, message: Message, options?: CallOptions & {
+    renewMessage(queue: string, message: Delivered, options?: CallOptions & {
         visibility?: Duration;
     }): Promise<void>;
     /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
@@ -557,10 +580,8 @@ export declare class Client {
     purge(queue: string, options?: CallOptions): Promise<number>;
     depth(queue: string, options?: CallOptions): Promise<Depth>;
     /** Returns the queues that are not empty. */
-    queues(options?: CallOptions & {
-        limit?: number;
-    }): Promise<Queues>;
-    /** Returns a page of messages, without taking them. */
+    queues(options?: PageOptions): Promise<Queues>;
+    /** Returns messages, without taking them. */
     messages(queue: string, state: MessageState, options?: PageOptions): Promise<Messages>;
     /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
     retryDead(queue: string, id: string, options?: CallOptions): Promise<void>;

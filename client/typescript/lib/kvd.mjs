@@ -36,15 +36,32 @@ function compareKeys(a, b) {
 function percentEncode(text) {
     return isWellFormed(text) ? encodeURIComponent(text) : keyBytes(text).toString("hex").replace(/../g, "%$&");
 }
-/** Parses a response, and adds `key` wherever it has only `key_base64`. */
+// Converts the JSON of the HTTP API to results.
+// JSON.parse would round these. Within a string, the quotes would be escaped, so it matches only the field of a sum.
+const LONG_SUM = /"number":\s*(-?\d{16,})/g;
+/** Returns a number if that is exact. */
+function narrowed(integer) {
+    return Number.isSafeInteger(Number(integer)) ? Number(integer) : integer;
+}
+/** Parses a response. Sums are exact, `value` is bytes, and `key` is also set wherever there is `key_base64`. */
 function parseResponse(json) {
-    if (!json.includes('"key_base64"'))
-        return JSON.parse(json);
-    return JSON.parse(json, (_, field) => {
-        if (field?.key_base64)
-            field.key ??= keyText(Buffer.from(field.key_base64, "base64"));
-        return field;
-    });
+    const response = JSON.parse(json.replace(LONG_SUM, '"number":"$1"'));
+    decodeFields(response);
+    return response;
+}
+function decodeFields(data) {
+    if (typeof data !== "object" || data === null)
+        return;
+    for (const field of Object.values(data))
+        decodeFields(field);
+    const record = data;
+    const { key_base64, value_base64, number } = record;
+    if (typeof key_base64 === "string")
+        record.key ??= keyText(Buffer.from(key_base64, "base64"));
+    if (typeof value_base64 === "string")
+        record.value = Buffer.from(value_base64, "base64");
+    if (typeof number === "string")
+        record.number = narrowed(BigInt(number));
 }
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
@@ -78,7 +95,7 @@ class NetworkError extends KvdError {
 /** An attempt that the client has given up on. */
 class AbandonedError extends NetworkError {
 }
-/** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
+/** A rejection that says nothing about earlier attempts, such as for an expired token or a quota that has just filled. */
 class InconclusiveError extends KvdError {
 }
 /** Reports whether an error is a KvdError with one of the reasons. */
@@ -106,7 +123,7 @@ function responseError(status, body) {
     const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
     if ([502, 503, 504].includes(status))
         return new KvdError(reason, message, true);
-    if (reason === "http" || [401, 403, 500].includes(status))
+    if (reason === "http" || [401, 403, 500, 507].includes(status))
         return new InconclusiveError(reason, message);
     return new KvdError(reason, message, false, revision, key);
 }
@@ -164,16 +181,19 @@ function toCount(name, value) {
         throw invalid(name, value, "a non-negative integer");
     return number;
 }
+/** Returns an amount or a bound of a counter. A number beyond 2^53 has already been rounded. */
 function toInteger(name, value) {
-    if (!Number.isSafeInteger(value))
-        throw invalid(name, value, "an integer number between -2^53 and 2^53");
-    return value;
+    const isExact = typeof value === "bigint" || Number.isSafeInteger(value) || (typeof value === "string" && /^-?\d+$/.test(value));
+    if (!isExact || !isInt64(BigInt(value))) {
+        throw invalid(name, value, "an integer of 64 bits, and a bigint beyond 2^53");
+    }
+    return BigInt(value);
 }
-/** Unlike JSON, a query parameter can carry a bigint. */
+function isInt64(integer) {
+    return BigInt.asIntN(64, integer) === integer;
+}
 function toDecimal(name, value) {
-    if (!/^-?\d+$/.test(String(value)))
-        throw invalid(name, value, "an integer");
-    return String(value);
+    return String(toInteger(name, value));
 }
 function toTime(name, value) {
     if (!types.isDate(value) || Number.isNaN(value.getTime()))
@@ -301,6 +321,13 @@ function rangeParams(range, allowed = ["start", "end"]) {
     checkOptions(range, allowed);
     return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
 }
+/** An empty or undefined variable would select every key, or every key on one side. */
+function checkDeletedRange(fields) {
+    for (const name of ["prefix", "start", "end"]) {
+        if (name in fields && (fields[name] ?? "") === "")
+            throw invalid(`the ${name} of a delete`, fields[name], "non-empty");
+    }
+}
 function conditionHeaders({ ifRevision, ifExists = false }) {
     if (ifRevision === undefined)
         return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
@@ -322,7 +349,8 @@ function encodeTxn(then, { compares, otherwise, fences }) {
     if (!Array.isArray(then))
         throw invalid("the list of operations", then, "an array");
     const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
-    return Buffer.from(JSON.stringify(txn, encodeTxnField));
+    // JSON.stringify has no way to write a bigint, so amounts and bounds lose their quotes afterwards.
+    return Buffer.from(JSON.stringify(txn, encodeTxnField).replace(/"(add|min|max)":"(-?\d+)"/g, '"$1":$2'));
 }
 function encodeTxnField(name, field) {
     if (field === undefined)
@@ -330,7 +358,7 @@ function encodeTxnField(name, field) {
     if (["ttl", "ensure_ttl", "delay"].includes(name))
         return toDuration(name, field);
     if (["add", "min", "max"].includes(name))
-        return toInteger(name, field);
+        return toDecimal(name, field);
     if (name === "name")
         return toJobName(field);
     if (["key", "prefix", "start", "end", "queue"].includes(name))
@@ -342,6 +370,16 @@ function encodeTxnField(name, field) {
     if (typeof field !== "object" || field === null || Array.isArray(field))
         return field;
     const encoded = { ...field };
+    if (name === "delete")
+        checkDeletedRange(encoded);
+    for (const names of [
+        ["value", "text", "value_base64"],
+        ["key", "key_base64"],
+    ]) {
+        const isAmbiguous = names.filter((name) => encoded[name] !== undefined).length > 1;
+        if (isAmbiguous)
+            throw new TypeError(`${names.join(", ")} are mutually exclusive`);
+    }
     if (encoded.at !== undefined && typeof encoded.at !== "string")
         encoded.at = toTime("at", encoded.at);
     if ("value" in field) {
@@ -353,6 +391,36 @@ function encodeTxnField(name, field) {
         encoded.key = undefined;
     }
     return encoded;
+}
+// Runs the functions of an application to their end. A function that has returned may not have done its work yet.
+function checkCallback(name, fn) {
+    checkFunction(name, fn);
+    if (types.isGeneratorFunction(fn))
+        throw invalid(name, fn, "no generator, because a call would not run it");
+}
+/** Reports whether a function's awaited result needs completeWork. */
+function hasWork(result) {
+    return itemsOf(result).some((item) => types.isPromise(item) || isGenerator(item));
+}
+/** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
+async function completeWork(result) {
+    const items = itemsOf(result);
+    // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
+    const outcomes = await Promise.allSettled(items.map((item) => (types.isPromise(item) ? item.then(completeWork) : undefined)));
+    for (const outcome of outcomes) {
+        if (outcome.status === "rejected")
+            throw outcome.reason;
+    }
+    if (items.some(isGenerator))
+        throw new TypeError("the function has returned a generator without running it");
+}
+function itemsOf(result) {
+    return Array.isArray(result) ? result : [result];
+}
+/** It also recognizes what a compiler emits for a generator, which has the same methods. */
+function isGenerator(value) {
+    const { next, throw: raise } = Object(value);
+    return typeof next === "function" && typeof raise === "function";
 }
 /** Tells the application that a wait reaches no node, once per outage and cause. */
 class OutageReporter {
@@ -768,6 +836,7 @@ const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 class Cluster {
     endpoints;
     keys = new KeyStack();
+    #startingWatches = new Set();
     #current;
     #timeoutMs;
     #onOutage;
@@ -820,8 +889,30 @@ class Cluster {
     newOutageReporter(onOutage = this.#onOutage) {
         return new OutageReporter(this.endpoints.length, onOutage);
     }
+    /** A request that overtook the start of a watch could make a change that the watch misses. */
+    delayRequestsUntil(watchStart) {
+        const settled = watchStart.catch(() => { }).then(() => this.#startingWatches.delete(settled));
+        this.#startingWatches.add(settled);
+    }
+    async #awaitWatches(scope) {
+        const done = new AbortController();
+        const ignoreCaller = onAbort(scope.signal, () => done.abort());
+        const isOver = new Promise((resolve) => {
+            onAbort(done.signal, atTime(scope.deadline, () => resolve(true)));
+            onAbort(done.signal, () => resolve(true));
+        });
+        await Promise.race([Promise.all(this.#startingWatches), isOver]);
+        ignoreCaller();
+        done.abort();
+    }
     /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
     async send(call, scope) {
+        let cause = "the call has timed out";
+        if (this.#startingWatches.size > 0 && !call.startsWatch && !call.isRenewal) {
+            await this.#awaitWatches(scope);
+            if (scope.isOver)
+                cause = "the call has timed out, because an earlier watch of this client could not start";
+        }
         const isWrite = call.method !== "GET" && !call.isRepeatable;
         const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
         const keyEnd = performance.now() + RETRY_WINDOW_MS;
@@ -832,7 +923,6 @@ class Cluster {
         let unreachable = 0;
         let abandoned = 0;
         let failures = 0;
-        let cause = "the call has timed out";
         while (!scope.isOver && performance.now() < retryEnd) {
             // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
             const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
@@ -879,7 +969,7 @@ class Cluster {
             }
             finally {
                 scope.wasSent ||= wasSent;
-                scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
+                scope.outlastsOutages ||= wasSent && Boolean(call.startsWatch || (call.waits && attempt.patienceMs));
             }
             // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
             node = this.failOver(node);
@@ -953,7 +1043,8 @@ function unlockCall({ lock, token }) {
 function messageCall(queue, { id }, action, params) {
     if (action === "ack")
         return { method: "DELETE", route: toRoute("queues", queue, id) };
-    return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: action === "renew" };
+    const isRenewal = action === "renew";
+    return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
 }
 async function acquireLock(cluster, name, options) {
     const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
@@ -1105,7 +1196,7 @@ class Claim {
 }
 async function holdLock(cluster, name, options, work) {
     toParams(options, "ttl", "wait", "owner", "shared");
-    checkFunction("the last argument of hold", work);
+    checkCallback("the last argument of hold", work);
     const requested = performance.now();
     const lock = await acquireLock(cluster, name, options);
     const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
@@ -1128,6 +1219,7 @@ async function holdLock(cluster, name, options, work) {
                 return claim.lost;
             },
         });
+        await completeWork(result);
     }
     catch (error) {
         // Node's own functions wrap the reason of an aborted signal.
@@ -1187,7 +1279,7 @@ class QueueWorker {
     #onError;
     #outage;
     constructor(cluster, queue, handler, options) {
-        checkFunction("the handler", handler);
+        checkCallback("the handler", handler);
         checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
         this.#cluster = cluster;
         this.#queue = queue;
@@ -1244,7 +1336,7 @@ class QueueWorker {
         }
         const job = newJob(message, claim);
         try {
-            await this.#handler(job);
+            await completeWork(await this.#handler(job));
             requireNotLost(job);
         }
         catch (error) {
@@ -1299,16 +1391,34 @@ function newJob(message, claim) {
     });
     return job;
 }
-// Watches of keys and of leaders.
-/** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
-function stoppable(options, generate) {
+/**
+ * Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next().
+ * It calls start immediately, but reports all errors through the generator.
+ */
+function stoppable(options, start) {
     const stop = new AbortController();
-    async function* run() {
+    const newScope = () => {
         const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
         const scope = new Scope(0, stop.signal, caller.leftMs);
-        const ignoreCaller = onAbort(caller.signal, () => stop.abort());
+        return { scope, ignoreCaller: onAbort(caller.signal, () => stop.abort()) };
+    };
+    const limited = (step) => {
+        const { scope, ignoreCaller } = newScope();
+        return step(scope).finally(ignoreCaller);
+    };
+    let stream;
+    try {
+        stream = start(limited);
+    }
+    catch (error) {
+        stream = () => {
+            throw error;
+        };
+    }
+    async function* run() {
+        const { scope, ignoreCaller } = newScope();
         try {
-            for await (const item of generate(scope)) {
+            for await (const item of stream(scope)) {
                 if (scope.isOver)
                     return;
                 yield item;
@@ -1329,6 +1439,37 @@ function stoppable(options, generate) {
         return finish(value);
     };
     return generator;
+}
+/** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
+function startWatch(cluster, selection, options, limited) {
+    const params = { ...selection, ...options };
+    if (options.initial || options.revision)
+        return (scope) => streamRevisions(cluster, params, scope);
+    const start = limited((scope) => readStart(cluster, selection, scope));
+    cluster.delayRequestsUntil(start);
+    return async function* (scope) {
+        const revision = await start;
+        scope.wasSent = true;
+        if (revision !== undefined)
+            yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, scope);
+    };
+}
+/**
+ * Returns the current revision of the watched keys, or undefined if the watch ends first. It holds for all their shards,
+ * and every later write exceeds it.
+ */
+async function readStart(cluster, { key, ...range }, scope) {
+    const params = { ...(key === undefined ? range : { start: key, end: `${key}\0` }), limit: 1, keys_only: true };
+    scope.outage = cluster.newOutageReporter();
+    try {
+        return (await cluster.send({ method: "GET", route: "/v1/keys", params, startsWatch: true }, scope))
+            .revision;
+    }
+    catch (error) {
+        if (!scope.isOver)
+            throw error;
+        return undefined;
+    }
 }
 async function* streamRevisions(cluster, params, scope) {
     const outage = cluster.newOutageReporter();
@@ -1377,8 +1518,8 @@ async function* streamRevisions(cluster, params, scope) {
         await scope.backOff(1);
     }
 }
-async function* streamChanges(cluster, params, scope) {
-    for await (const { changes } of streamRevisions(cluster, params, scope))
+async function* changesOf(revisions) {
+    for await (const { changes } of revisions)
         yield* changes;
 }
 async function* serverSentEvents(stream) {
@@ -1426,6 +1567,22 @@ async function readRange(cluster, params, scope) {
     }
     return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
 }
+/** Reads one page if there is a limit, and otherwise all. `field` has the items. */
+async function readPages(read, field, params, pageSize) {
+    if (params.limit)
+        return read(params);
+    const items = [];
+    for (let { token } = params;;) {
+        const page = await read({ ...params, limit: pageSize, token });
+        items.push(...page[field]);
+        token = page.next_token;
+        if (token)
+            continue;
+        if (page.more)
+            throw new KvdError("truncated", `the node lists only ${items.length} ${field}: upgrade it, or pass a limit`);
+        return { ...page, [field]: items };
+    }
+}
 async function readJob(cluster, queue, name, scope) {
     const call = { method: "GET", route: toRoute("queues", queue, "job"), params: { name: toJobName(name) } };
     return cluster.send(call, scope);
@@ -1434,7 +1591,7 @@ async function readJob(cluster, queue, name, scope) {
 const MAX_PAGE_KEYS = 10_000;
 function ownKeyValue(key, value) {
     const text = isUtf8(value) ? value.toString() : undefined;
-    return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+    return { key, value: Buffer.from(value), text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
 }
 /** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
 async function readMerged(cluster, bounds, options, writes, scope) {
@@ -1471,7 +1628,7 @@ function isWithin({ prefix = "", start = "", end = "" }, key) {
     const hasPrefix = keyBytes(key).subarray(0, Buffer.byteLength(prefix)).equals(Buffer.from(prefix));
     return hasPrefix && compareKeys(start, key) <= 0 && (end === "" || compareKeys(key, end) < 0);
 }
-/** The result of a write in a transaction. It is no promise, because awaiting it before the commit would never end. */
+/** A value that is known once the transaction has committed. */
 class CommitResult {
     #run;
     #value;
@@ -1490,25 +1647,113 @@ class CommitResult {
         }
         return this.#value;
     }
+    [Symbol.toPrimitive]() {
+        return this.value;
+    }
+    toJSON() {
+        return this.value;
+    }
 }
+/**
+ * Tells an await of a result from an async function that returns it. Both call its `then`, but only the return settles
+ * the function's promise in the same step, so that its reaction runs between two microtasks around that step.
+ */
+class AwaitTracker {
+    /** The result that is being delivered. */
+    delivering;
+    /** How often a sum has been awaited or returned. */
+    sums = 0;
+    deliver(result, resolve) {
+        queueMicrotask(() => {
+            this.delivering = result;
+        });
+        try {
+            resolve();
+        }
+        finally {
+            queueMicrotask(() => {
+                this.delivering = undefined;
+            });
+        }
+    }
+}
+/** The result of an increment. No comparison with an object can throw, so its run fails if it has been awaited. */
+class SumResult extends CommitResult {
+    #run;
+    #awaits;
+    #isResolving = false;
+    constructor(run, awaits) {
+        super(run);
+        this.#run = run;
+        this.#awaits = awaits;
+    }
+    get then() {
+        if (this.#isResolving || this.#run.hasEnded)
+            return undefined;
+        return (resolve) => {
+            this.#awaits.sums++;
+            this.#isResolving = true;
+            this.#awaits.deliver(this, () => resolve(this));
+            this.#isResolving = false;
+        };
+    }
+}
+/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
+class PushResult {
+    committed;
+    #run;
+    #awaits;
+    #predict;
+    constructor(run, awaits, predict) {
+        this.committed = new CommitResult(run);
+        this.#run = run;
+        this.#awaits = awaits;
+        this.#predict = predict;
+    }
+    get value() {
+        return this.committed.value;
+    }
+    then(onResult, onError) {
+        const outcome = this.#run.isCommitted ? Promise.resolve().then(() => this.value) : this.#predict();
+        return outcome.then((pushed) => {
+            let result = pushed;
+            this.#awaits.deliver(this, () => {
+                if (onResult)
+                    result = onResult(pushed);
+            });
+            return result;
+        }, onError);
+    }
+    [Symbol.toPrimitive]() {
+        return this.value;
+    }
+    toJSON() {
+        return this.value;
+    }
+}
+const INT64_MIN = -(2n ** 63n);
+const INT64_MAX = 2n ** 63n - 1n;
 function newIncrement(key, add, options, result) {
     const params = toTxParams(options, "min", "max", "ttl", "ensureTtl");
     if (params.ttl && params.ensure_ttl)
         throw new TypeError("ttl and ensureTtl are mutually exclusive");
-    const min = options.min === undefined ? -Infinity : toInteger("min", options.min);
-    const max = options.max === undefined ? Infinity : toInteger("max", options.max);
-    if (min > max)
-        throw invalid("min", min, `at most max, which is ${max}`);
-    return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0 }] };
+    const min = options.min === undefined ? undefined : toInteger("min", options.min);
+    const max = options.max === undefined ? undefined : toInteger("max", options.max);
+    if ((min ?? INT64_MIN) > (max ?? INT64_MAX))
+        throw invalid("min", options.min, `at most max, which is ${max}`);
+    return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0n }] };
 }
 /** The bounds of the result hold exactly if those of both increments do. */
 function mergeIncrements(first, later) {
     if ((later.ttl || later.ensure_ttl) && (later.ttl !== first.ttl || later.ensure_ttl !== first.ensure_ttl)) {
         throw new TypeError(`the increments of ${quoted(first)} have different TTL options: pass one to the first only`);
     }
-    const min = Math.max(first.min + later.add, later.min);
-    const max = Math.min(first.max + later.add, later.max);
-    if (min > max)
+    let { min, max } = later;
+    if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN))
+        min = first.min + later.add;
+    if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX))
+        max = first.max + later.add;
+    if ((min ?? INT64_MIN) > (max ?? INT64_MAX))
         throw outOfBounds(first);
     const sums = [...first.sums.map(({ result, added }) => ({ result, added: added + later.add })), ...later.sums];
     return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, sums };
@@ -1519,24 +1764,20 @@ function applyIncrement(increment, kv) {
     if (!/^[+-]?0*\d{1,19}$/.test(text) || !isInt64(BigInt(text))) {
         throw new KvdError("not_a_number", `the value of ${quoted(increment)} is not a 64-bit integer`);
     }
-    const sum = BigInt(text) + BigInt(increment.add);
+    const sum = BigInt(text) + increment.add;
     if (!isInt64(sum))
         throw new KvdError("not_a_number", `the sum for ${quoted(increment)} overflows a 64-bit integer`);
-    if (sum < increment.min || sum > increment.max)
+    if (sum < (increment.min ?? INT64_MIN) || sum > (increment.max ?? INT64_MAX))
         throw outOfBounds(increment);
-    setSum(increment, Number(sum));
+    setSum(increment, sum);
     return Buffer.from(String(sum));
 }
 function setSum({ sums }, sum) {
     for (const { result, added } of sums)
-        result.set(sum - added);
+        result.set(narrowed(sum - added));
 }
 function incrementOp({ key, add, min, max, ttl, ensure_ttl }) {
-    const finite = (bound) => (Number.isFinite(bound) ? bound : undefined);
-    return { increment: { key, add, min: finite(min), max: finite(max), ttl, ensure_ttl } };
-}
-function isInt64(number) {
-    return BigInt.asIntN(64, number) === number;
+    return { increment: { key, add, min, max, ttl, ensure_ttl } };
 }
 function quoted({ key }) {
     return JSON.stringify(key);
@@ -1545,10 +1786,23 @@ function outOfBounds(increment) {
     const message = `the sum for ${quoted(increment)} would be out of bounds`;
     return new KvdError("out_of_bounds", message, false, undefined, increment.key);
 }
+const OPERATIONS = [
+    "get",
+    "list",
+    "put",
+    "delete",
+    "increment",
+    "push",
+    "pushJob",
+    "replaceJob",
+    "cancelJob",
+    "ack",
+];
 /** One run of a transaction's function. Each read adds a comparison that its result is still current. */
 class TransactionRun {
     compares = [];
     acks = [];
+    hasEnded = false;
     isCommitted = false;
     #cluster;
     #scope;
@@ -1561,10 +1815,10 @@ class TransactionRun {
     #namedPushes = new Map();
     /** Each job before the transaction, by jobId. */
     #jobs = new Map();
-    /** The error of an increment. It fails the run even if the function catches it. */
-    #rejection;
+    /** The errors of calls. They fail the run even if the function catches them. */
+    #rejections = [];
+    #awaits = new AwaitTracker();
     #pendingReads = 0;
-    #hasEnded = false;
     #wasUsedLate = false;
     constructor(cluster, scope) {
         this.#cluster = cluster;
@@ -1573,11 +1827,22 @@ class TransactionRun {
     /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
     async run(fn) {
         let result;
+        let returned;
         try {
-            result = await fn(this);
+            result = fn(this.#operations());
+            if (result instanceof PushResult) {
+                result = result.committed;
+            }
+            else {
+                result = await result;
+                returned = this.#awaits.delivering;
+            }
+            // An await would give pending work the time to go on unnoticed.
+            if (hasWork(result))
+                await completeWork(result);
         }
         finally {
-            this.#hasEnded = true;
+            this.hasEnded = true;
         }
         // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
         const hadPendingReads = this.#pendingReads > 0;
@@ -1585,14 +1850,43 @@ class TransactionRun {
         if (hadPendingReads || this.#pendingReads > 0 || this.#wasUsedLate) {
             throw new TypeError("the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback");
         }
-        if (this.#rejection)
-            throw this.#rejection;
+        if (this.#rejections.length > 0)
+            throw this.#rejections[0];
+        if (this.#awaits.sums > (returned instanceof SumResult ? 1 : 0)) {
+            throw new TypeError("the result of tx.increment was awaited, but the sum is known only at the commit, so nothing was written: remove the await, return it inside an object, or read the counter with tx.get");
+        }
+        // The caller may expect the object with `value`, which a function that is not async would have returned.
+        if (returned instanceof PushResult) {
+            throw new TypeError('an async function has returned the result of a named push, so nothing was written: use "return await", which gives a boolean');
+        }
         // An overwritten increment is not sent, but its bounds must still hold.
         for (const [key, increment] of this.#increments) {
             if (this.#writes.has(key))
                 applyIncrement(increment, await this.#stored(key));
         }
         return result;
+    }
+    /** Returns the methods that fn may call. The failure of any of them fails the run. */
+    #operations() {
+        const guarded = OPERATIONS.map((name) => {
+            const operation = (...args) => {
+                try {
+                    const result = Reflect.apply(this[name], this, args);
+                    return result instanceof Promise ? this.#guard(result) : result;
+                }
+                catch (error) {
+                    this.#rejections.push(error);
+                    throw error;
+                }
+            };
+            return [name, operation];
+        });
+        return Object.fromEntries(guarded);
+    }
+    #guard(read) {
+        // The run reports the error, so it is not unhandled.
+        read.catch((error) => this.#rejections.push(error));
+        return read;
     }
     async get(name, ...extra) {
         this.#requireActive();
@@ -1613,6 +1907,8 @@ class TransactionRun {
         // The bounds become part of a comparison, in which they must be UTF-8.
         for (const [name, bound] of Object.entries(bounds))
             toName(name, bound);
+        if (bounds.end && compareKeys(String(bounds.end), String(bounds.start ?? "")) <= 0)
+            return [];
         const own = new Map(this.#writes);
         for (const [key, increment] of [...this.#increments]) {
             if (own.has(key) || !isWithin(bounds, key))
@@ -1644,16 +1940,8 @@ class TransactionRun {
     increment(name, add = 1, options = {}) {
         this.#requireActive();
         const key = toKey("the key", name);
-        const sum = new CommitResult(this);
-        const increment = newIncrement(key, add, options, sum);
-        try {
-            this.#bufferIncrement(increment);
-        }
-        catch (error) {
-            if (error instanceof KvdError)
-                this.#rejection = error;
-            throw error;
-        }
+        const sum = new SumResult(this, this.#awaits);
+        this.#bufferIncrement(newIncrement(key, add, options, sum));
         return sum;
     }
     #bufferIncrement(increment) {
@@ -1687,7 +1975,7 @@ class TransactionRun {
         rejectExtraOptions("tx.cancelJob", extra);
         const job = { queue: toName("the queue", queue), name: toJobName(name) };
         const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-        if (this.#jobState(job, stored) !== "pending")
+        if (this.#jobState(job, stored, this.#queueOps) !== "pending")
             return false;
         this.#queueOps.push({ cancel: job });
         return true;
@@ -1716,7 +2004,7 @@ class TransactionRun {
         for (const increment of this.#sentIncrements) {
             const result = results[next++]?.increment;
             if (result)
-                setSum(increment, result.number);
+                setSum(increment, BigInt(result.number));
         }
         for (const op of this.#queueOps) {
             const result = results[next++]?.push;
@@ -1731,13 +2019,20 @@ class TransactionRun {
         this.#requireActive();
         const job = { queue: toName("the queue", queue), name: toJobName(name) };
         const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
-        const pushed = new CommitResult(this);
+        const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
         this.#queueOps.push(op);
-        this.#namedPushes.set(op, pushed);
+        this.#namedPushes.set(op, pushed.committed);
         return pushed;
     }
+    /** Returns what the commit will report for a named push. */
+    async #willPush(job, op) {
+        this.#requireActive();
+        const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
+        const state = this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+        return op.push.replace ? state !== "taken" : state === "none";
+    }
     #requireActive() {
-        if (!this.#hasEnded)
+        if (!this.hasEnded)
             return;
         this.#wasUsedLate = true;
         throw new TypeError("the transaction has ended: await all of its work within its function");
@@ -1757,13 +2052,13 @@ class TransactionRun {
         this.#jobs.set(jobId(job), stored);
         return stored;
     }
-    /** Returns the state of a job after the buffered operations. */
-    #jobState({ queue, name }, stored) {
+    /** Returns the state of a job after some of the buffered operations. */
+    #jobState({ queue, name }, stored, ops) {
         const isSameJob = (other) => other.queue === queue && other.name === name;
         const acked = this.acks.find((ack) => ack.queue === queue && ack.message.push_id === stored.push_id);
         const delivery = stored.push_id && acked?.message.id;
         let { state } = stored;
-        for (const op of this.#queueOps) {
+        for (const op of ops) {
             if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery)
                 state = "none";
             if ("cancel" in op && isSameJob(op.cancel))
@@ -1792,7 +2087,7 @@ function ttlConflict(key) {
 }
 // Optimistic transactions. After a conflict, a latch gives the next run its turn on the keys.
 async function runTransaction(cluster, fn, options) {
-    checkFunction("the first argument of transact", fn);
+    checkCallback("the first argument of transact", fn);
     toParams(options, "fences");
     const { fences = [] } = options;
     const scope = cluster.scope(options);
@@ -1872,14 +2167,16 @@ async function acquireLatch(cluster, body, tookMs, scope) {
     }
     return undefined;
 }
+const MAX_VERSIONS_PER_PAGE = 10_000;
+const MAX_QUEUES_PER_PAGE = 1000;
 /** The HTTP API omits this count if it is 0. */
 function withDelayed(depth) {
     return { ...depth, delayed: depth.delayed ?? 0 };
 }
-function watchParams(range, options) {
-    return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
-}
-/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+/**
+ * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are
+ * complete unless they have a limit.
+ */
 export class Client {
     #cluster;
     /** A string as the second argument is the token. */
@@ -1899,18 +2196,21 @@ export class Client {
     }
     async count(range, options = {}) {
         const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
-        return (await this.#scan(params, options)).count;
+        const call = { method: "GET", route: "/v1/keys", params };
+        return (await this.#cluster.scan(call, this.#cluster.scope(options))).count;
     }
-    /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+    /** Returns the keys and directories directly under a prefix, or the keys that contain some text. */
     async names(prefix, options = {}) {
         const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
         if (options.contains === undefined)
             params.folders = true;
-        return this.#scan(params, options);
+        const scope = this.#cluster.scope(options);
+        const read = (params) => this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, scope);
+        return readPages(read, "entries", params);
     }
     /** Returns the versions of a key, newest first. */
     async history(key, options = {}) {
-        return this.#call("GET", ["history", key], options, "limit");
+        return this.#pages(["history", key], "versions", options, MAX_VERSIONS_PER_PAGE);
     }
     /** A duration as the third argument is the TTL. */
     async put(key, value, ttlOrOptions, ...extra) {
@@ -1935,15 +2235,16 @@ export class Client {
     async delete(key, options = {}) {
         return this.#write("DELETE", key, toParams(options, "fences", "prev", "ifRevision", "ifExists"), options);
     }
-    /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+    /** An empty prefix or bound is rejected: deleting every key takes `{ all: true }`. */
     async deleteRange(range, options = {}) {
         const isAll = JSON.stringify(range) === '{"all":true}';
         const params = isAll ? { all: true } : rangeParams(range);
-        if (!Object.values(params).some(Boolean))
+        checkDeletedRange(params);
+        if (Object.keys(params).length === 0)
             throw invalid("the range", range, "a prefix, bounds or { all: true }");
         return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
     }
-    /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
+    /** Adds to a counter, which starts at 0. */
     async increment(key, add = 1, options = {}) {
         const params = toParams(options, "min", "max", "ttl", "ensureTtl", "fences");
         return this.#write("POST", key, { add: toDecimal("the amount", add), ...params }, options);
@@ -1953,32 +2254,24 @@ export class Client {
         toParams(options, "compares", "otherwise", "fences");
         return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
     }
-    /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
     transact(fn, options = {}) {
         return runTransaction(this.#cluster, fn, options);
     }
     /**
      * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
+     * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
      */
     watch(range, afterOrOptions, ...extra) {
-        const options = toOptions(afterOrOptions, "after");
-        return stoppable(options, (scope) => {
-            rejectExtraOptions("watch", extra);
-            return streamChanges(this.#cluster, watchParams(range, options), scope);
-        });
+        return this.#watch("watch", range, toOptions(afterOrOptions, "after"), extra, changesOf);
     }
     /**
      * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
-     * option `initial`, the first result has all existing keys, even if there are none. With neither `initial` nor
-     * `after`, the first results can lack part of a cross-shard transaction.
+     * option `initial`, the first result has all existing keys, even if there are none.
      */
     watchRevisions(range, afterOrOptions, ...extra) {
         const options = toOptions(afterOrOptions, "after");
-        return stoppable(options, (scope) => {
-            rejectExtraOptions("watchRevisions", extra);
-            return streamRevisions(this.#cluster, watchParams(range, options), scope);
-        });
+        return this.#watch("watchRevisions", range, options, extra, (revisions) => revisions);
     }
     /** To hold a lock, a lease must be granted with that lock's name. */
     async grantLease(ttl, options = {}) {
@@ -1987,7 +2280,7 @@ export class Client {
     }
     async renewLease(lease, options = {}) {
         toParams(options);
-        return this.#send({ method: "POST", route: toRoute("leases", lease), isRepeatable: true }, options);
+        return this.#send({ method: "POST", route: toRoute("leases", lease), isRepeatable: true, isRenewal: true }, options);
     }
     /** Deletes the lease's keys, and releases its locks. */
     async revokeLease(lease, options = {}) {
@@ -2028,9 +2321,10 @@ export class Client {
     }
     /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
     observe(name, options = {}) {
-        return stoppable(options, (scope) => {
+        return stoppable(options, () => {
             toParams(options);
-            return streamLeaders(this.#cluster, toRoute("locks", name), scope);
+            const route = toRoute("locks", name);
+            return (scope) => streamLeaders(this.#cluster, route, scope);
         });
     }
     async push(queue, value, options = {}) {
@@ -2104,15 +2398,15 @@ export class Client {
     }
     /** Returns the queues that are not empty. */
     async queues(options = {}) {
-        const page = await this.#call("GET", ["queues"], options, "limit");
+        const page = await this.#pages(["queues"], "queues", options, MAX_QUEUES_PER_PAGE);
         return { ...page, queues: page.queues.map(withDelayed) };
     }
-    /** Returns a page of messages, without taking them. */
+    /** Returns messages, without taking them. */
     async messages(queue, state, options = {}) {
         const states = ["waiting", "delayed", "taken", "dead"];
         if (!states.includes(state))
             throw invalid("the state", state, `one of ${states.join(", ")}`);
-        return this.#call("GET", ["queues", queue, state], options, "limit", "token");
+        return this.#pages(["queues", queue, state], "messages", options);
     }
     /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
     async retryDead(queue, id, options = {}) {
@@ -2129,11 +2423,19 @@ export class Client {
             throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
         const all = {};
         for (const [name, value] of new URLSearchParams(query)) {
+            if (name !== "fence" && name in all)
+                throw invalid("the route", route, `without a second ${name}`);
             all[name] = name === "fence" ? [...(all.fence ?? []), value] : value;
         }
         for (const [name, value] of Object.entries(params)) {
             const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
-            if (value !== undefined)
+            if (value === undefined)
+                continue;
+            if (name in all)
+                throw invalid("the route", route, `without ${name}, which the parameters also have`);
+            if (["add", "min", "max"].includes(name))
+                all[name] = toDecimal(name, value);
+            else
                 all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
         }
         const call = {
@@ -2149,12 +2451,21 @@ export class Client {
         const isScan = call.method === "GET" && ["count_only", "contains", "folders"].some((name) => name in all);
         return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
     }
+    #watch(method, range, options, extra, convert) {
+        return stoppable(options, (limited) => {
+            rejectExtraOptions(method, extra);
+            const selection = rangeParams(range, ["key", "start", "end"]);
+            const stream = startWatch(this.#cluster, selection, toParams(options, "after", "initial", "prev"), limited);
+            return (scope) => convert(stream(scope));
+        });
+    }
     #send(call, options) {
         return this.#cluster.send(call, this.#cluster.scope(options));
     }
-    /** Sends a request whose only parameters are the allowed options. */
-    #call(method, path, options, ...allowed) {
-        return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
+    /** Sends a request without parameters. */
+    #call(method, path, options) {
+        toParams(options);
+        return this.#send({ method, route: toRoute(...path) }, options);
     }
     #write(method, key, params, options, body) {
         const call = { method, route: "/v1/keys", params: { key: toKey("the key", key), ...params }, body };
@@ -2173,7 +2484,10 @@ export class Client {
         toParams(options);
         return this.#send({ ...call, isBulk: true }, options);
     }
-    #scan(params, options) {
-        return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
+    #pages(path, field, options, pageSize) {
+        const first = toParams(options, "limit", "token");
+        const route = toRoute(...path);
+        const scope = this.#cluster.scope(options);
+        return readPages((params) => this.#cluster.send({ method: "GET", route, params }, scope), field, first, pageSize);
     }
 }

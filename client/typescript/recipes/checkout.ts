@@ -33,9 +33,13 @@ export function payOrder(client: Client, order: string): Promise<boolean> {
 /** Run it with client.work("timeouts", (job) => expireOrder(client, job)), without maxAttempts. */
 export function expireOrder(client: Client, job: Job): Promise<void> {
   const { order, product } = JSON.parse(job.text ?? "");
-  return client.transact((tx) => {
-    tx.increment(`app/stock/${product}`);
-    tx.put(`app/orders/${order}`, "expired");
+  return client.transact(async (tx) => {
+    // A job that was restored or pushed again must neither expire a paid order nor restock twice.
+    const status = (await tx.get(`app/orders/${order}`))?.text;
+    if (status === "unpaid" || status === "late") {
+      tx.increment(`app/stock/${product}`);
+      tx.put(`app/orders/${order}`, "expired");
+    }
     tx.ack("timeouts", job);
   });
 }

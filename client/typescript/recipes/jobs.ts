@@ -10,7 +10,7 @@ export function runJobs(client: Client, queue: string, steps: Steps, options: Wo
     // The result and the ack commit together, and only while this worker has the job.
     await client.transact(async (tx) => {
       const key = `app/done/${job.text}`;
-      tx.put(key, String(Number((await tx.get(key))?.text ?? 0) + 1));
+      tx.put(key, String(BigInt((await tx.get(key))?.text ?? 0) + 1n));
       tx.ack(queue, job);
     });
     steps.done(job);

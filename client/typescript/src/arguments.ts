@@ -58,15 +58,22 @@ export function toCount(name: string, value: unknown): number {
   return number;
 }
 
-export function toInteger(name: string, value: unknown): number {
-  if (!Number.isSafeInteger(value)) throw invalid(name, value, "an integer number between -2^53 and 2^53");
-  return value as number;
+/** Returns an amount or a bound of a counter. A number beyond 2^53 has already been rounded. */
+export function toInteger(name: string, value: unknown): bigint {
+  const isExact =
+    typeof value === "bigint" || Number.isSafeInteger(value) || (typeof value === "string" && /^-?\d+$/.test(value));
+  if (!isExact || !isInt64(BigInt(value as bigint))) {
+    throw invalid(name, value, "an integer of 64 bits, and a bigint beyond 2^53");
+  }
+  return BigInt(value as bigint);
 }
 
-/** Unlike JSON, a query parameter can carry a bigint. */
+export function isInt64(integer: bigint): boolean {
+  return BigInt.asIntN(64, integer) === integer;
+}
+
 export function toDecimal(name: string, value: unknown): string {
-  if (!/^-?\d+$/.test(String(value))) throw invalid(name, value, "an integer");
-  return String(value);
+  return String(toInteger(name, value));
 }
 
 function toTime(name: string, value: unknown): string {
@@ -198,6 +205,14 @@ export function rangeParams(range: KeyRange | { key: string }, allowed = ["start
   return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
 }
 
+/** An empty or undefined variable would select every key, or every key on one side. */
+export function checkDeletedRange(fields: Record<string, unknown>): void {
+  for (const name of ["prefix", "start", "end"]) {
+    if (name in fields && (fields[name] ?? "") === "")
+      throw invalid(`the ${name} of a delete`, fields[name], "non-empty");
+  }
+}
+
 export function conditionHeaders({ ifRevision, ifExists = false }: Conditions): Record<string, string> {
   if (ifRevision === undefined) return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
   if (ifExists) throw new TypeError("ifRevision and ifExists are mutually exclusive");
@@ -217,13 +232,14 @@ export function toRoute(...segments: string[]): string {
 export function encodeTxn(then: Op[], { compares, otherwise, fences }: TxnOptions): Buffer {
   if (!Array.isArray(then)) throw invalid("the list of operations", then, "an array");
   const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
-  return Buffer.from(JSON.stringify(txn, encodeTxnField));
+  // JSON.stringify has no way to write a bigint, so amounts and bounds lose their quotes afterwards.
+  return Buffer.from(JSON.stringify(txn, encodeTxnField).replace(/"(add|min|max)":"(-?\d+)"/g, '"$1":$2'));
 }
 
 function encodeTxnField(name: string, field: unknown): unknown {
   if (field === undefined) return field;
   if (["ttl", "ensure_ttl", "delay"].includes(name)) return toDuration(name, field);
-  if (["add", "min", "max"].includes(name)) return toInteger(name, field);
+  if (["add", "min", "max"].includes(name)) return toDecimal(name, field);
   if (name === "name") return toJobName(field);
   if (["key", "prefix", "start", "end", "queue"].includes(name)) return toName(name, field);
   if (name === "text" && typeof field !== "string") throw invalid(name, field, "a string");
@@ -231,6 +247,14 @@ function encodeTxnField(name: string, field: unknown): unknown {
   if (typeof field !== "object" || field === null || Array.isArray(field)) return field;
 
   const encoded: Record<string, unknown> = { ...field };
+  if (name === "delete") checkDeletedRange(encoded);
+  for (const names of [
+    ["value", "text", "value_base64"],
+    ["key", "key_base64"],
+  ]) {
+    const isAmbiguous = names.filter((name) => encoded[name] !== undefined).length > 1;
+    if (isAmbiguous) throw new TypeError(`${names.join(", ")} are mutually exclusive`);
+  }
   if (encoded.at !== undefined && typeof encoded.at !== "string") encoded.at = toTime("at", encoded.at);
   if ("value" in field) {
     encoded.value = undefined;

@@ -1,4 +1,5 @@
 import {
+  checkDeletedRange,
   conditionHeaders,
   encodeTxn,
   invalid,
@@ -19,22 +20,26 @@ import {
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
-import { readJob, readKey, readRange } from "./reads.js";
-import { firstHolder, stoppable, streamChanges, streamLeaders, streamRevisions } from "./streams.js";
+import { type Page, readJob, readKey, readPages, readRange } from "./reads.js";
+import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
 import { runTransaction } from "./transact.js";
 import type { TransactionBody } from "./transaction.js";
 import type {
   CallOptions,
   Change,
   ClientOptions,
+  Deferred,
   Deleted,
   DeleteOptions,
+  Delivered,
   Depth,
   Duration,
   FenceOptions,
   HoldOptions,
   IncrementOptions,
+  Integer,
   Job,
+  JobPush,
   JobState,
   KeyHistory,
   KeyRange,
@@ -62,6 +67,7 @@ import type {
   Revision,
   SwapOptions,
   Ticket,
+  Transaction,
   TtlOptions,
   TxnOptions,
   TxnResult,
@@ -73,16 +79,18 @@ import type {
 import { acquireLock, messageCall, popMessage, unlockCall } from "./waits.js";
 import { QueueWorker, requireNotLost, settledMessages } from "./worker.js";
 
+const MAX_VERSIONS_PER_PAGE = 10_000;
+const MAX_QUEUES_PER_PAGE = 1000;
+
 /** The HTTP API omits this count if it is 0. */
 function withDelayed<T extends Depth>(depth: T): T {
   return { ...depth, delayed: depth.delayed ?? 0 };
 }
 
-function watchParams(range: KeyRange | { key: string }, options: WatchOptions): Params {
-  return { ...rangeParams(range, ["key", "start", "end"]), ...toParams(options, "after", "initial", "prev") };
-}
-
-/** A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. */
+/**
+ * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are
+ * complete unless they have a limit.
+ */
 export class Client {
   readonly #cluster: Cluster;
 
@@ -106,19 +114,22 @@ export class Client {
 
   async count(range: KeyRange, options: ReadOptions = {}): Promise<number> {
     const params = { ...rangeParams(range), ...toParams(options, "revision", "asOf", "stale"), count_only: true };
-    return (await this.#scan<{ count: number }>(params, options)).count;
+    const call = { method: "GET", route: "/v1/keys", params };
+    return (await this.#cluster.scan<{ count: number }>(call, this.#cluster.scope(options))).count;
   }
 
-  /** Returns a page of the keys and directories directly under a prefix, or of the keys that contain some text. */
+  /** Returns the keys and directories directly under a prefix, or the keys that contain some text. */
   async names(prefix: string, options: PageOptions & { contains?: string } = {}): Promise<Names> {
     const params = { ...rangeParams(prefix), ...toParams(options, "limit", "token", "contains") };
     if (options.contains === undefined) params.folders = true;
-    return this.#scan(params, options);
+    const scope = this.#cluster.scope(options);
+    const read = (params: Params) => this.#cluster.scan<Names>({ method: "GET", route: "/v1/keys", params }, scope);
+    return readPages(read, "entries", params);
   }
 
   /** Returns the versions of a key, newest first. */
-  async history(key: string, options: CallOptions & { limit?: number } = {}): Promise<KeyHistory> {
-    return this.#call("GET", ["history", key], options, "limit");
+  async history(key: string, options: PageOptions = {}): Promise<KeyHistory> {
+    return this.#pages<"versions", KeyHistory>(["history", key], "versions", options, MAX_VERSIONS_PER_PAGE);
   }
 
   /** A duration as the third argument is the TTL. */
@@ -154,16 +165,17 @@ export class Client {
     return this.#write("DELETE", key, toParams(options, "fences", "prev", "ifRevision", "ifExists"), options);
   }
 
-  /** An empty prefix is rejected: deleting every key takes `{ all: true }`. */
+  /** An empty prefix or bound is rejected: deleting every key takes `{ all: true }`. */
   async deleteRange(range: KeyRange | { all: true }, options: CallOptions = {}): Promise<Deleted> {
     const isAll = JSON.stringify(range) === '{"all":true}';
     const params = isAll ? { all: true } : rangeParams(range as KeyRange);
-    if (!Object.values(params).some(Boolean)) throw invalid("the range", range, "a prefix, bounds or { all: true }");
+    checkDeletedRange(params);
+    if (Object.keys(params).length === 0) throw invalid("the range", range, "a prefix, bounds or { all: true }");
     return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
   }
 
-  /** Adds to a counter, which starts at 0. Beyond 2^53, the returned number is rounded, but not the stored one. */
-  async increment(key: string, add: number | bigint = 1, options: IncrementOptions = {}): Promise<{ number: number }> {
+  /** Adds to a counter, which starts at 0. */
+  async increment(key: string, add: Integer = 1, options: IncrementOptions = {}): Promise<{ number: Integer }> {
     const params = toParams(options, "min", "max", "ttl", "ensureTtl", "fences");
     return this.#write("POST", key, { add: toDecimal("the amount", add), ...params }, options);
   }
@@ -175,30 +187,31 @@ export class Client {
   }
 
   /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
+  transact<T extends JobPush | boolean | null | undefined>(
+    fn: (tx: Transaction) => T,
+    options?: FenceOptions,
+  ): Promise<T extends JobPush ? Deferred<boolean> : T>;
+  transact<T>(fn: TransactionBody<T>, options?: FenceOptions): Promise<T>;
   transact<T>(fn: TransactionBody<T>, options: FenceOptions = {}): Promise<T> {
     return runTransaction(this.#cluster, fn, options);
   }
 
   /**
    * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-   * at its timeout, or when its signal aborts. A number as the second argument is the option `after`.
+   * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
+   * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
    */
   watch(
     range: KeyRange | { key: string },
     afterOrOptions?: number | WatchOptions,
     ...extra: never[]
   ): AsyncGenerator<Change> {
-    const options = toOptions<WatchOptions>(afterOrOptions, "after");
-    return stoppable(options, (scope) => {
-      rejectExtraOptions("watch", extra);
-      return streamChanges(this.#cluster, watchParams(range, options), scope);
-    });
+    return this.#watch("watch", range, toOptions<WatchOptions>(afterOrOptions, "after"), extra, changesOf);
   }
 
   /**
    * Like `watch`, but yields all changes of a revision together, so that no transaction is seen in part. With the
-   * option `initial`, the first result has all existing keys, even if there are none. With neither `initial` nor
-   * `after`, the first results can lack part of a cross-shard transaction.
+   * option `initial`, the first result has all existing keys, even if there are none.
    */
   watchRevisions(
     range: KeyRange | { key: string },
@@ -206,10 +219,7 @@ export class Client {
     ...extra: never[]
   ): AsyncGenerator<Revision> {
     const options = toOptions<WatchOptions>(afterOrOptions, "after");
-    return stoppable(options, (scope) => {
-      rejectExtraOptions("watchRevisions", extra);
-      return streamRevisions(this.#cluster, watchParams(range, options), scope);
-    });
+    return this.#watch("watchRevisions", range, options, extra, (revisions) => revisions);
   }
 
   /** To hold a lock, a lease must be granted with that lock's name. */
@@ -220,7 +230,10 @@ export class Client {
 
   async renewLease(lease: string, options: CallOptions = {}): Promise<Lease> {
     toParams(options);
-    return this.#send({ method: "POST", route: toRoute("leases", lease), isRepeatable: true }, options);
+    return this.#send(
+      { method: "POST", route: toRoute("leases", lease), isRepeatable: true, isRenewal: true },
+      options,
+    );
   }
 
   /** Deletes the lease's keys, and releases its locks. */
@@ -278,9 +291,10 @@ export class Client {
 
   /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
   observe(name: string, options: CallOptions = {}): AsyncGenerator<Ticket | undefined> {
-    return stoppable(options, (scope) => {
+    return stoppable(options, () => {
       toParams(options);
-      return streamLeaders(this.#cluster, toRoute("locks", name), scope);
+      const route = toRoute("locks", name);
+      return (scope) => streamLeaders(this.#cluster, route, scope);
     });
   }
 
@@ -329,7 +343,7 @@ export class Client {
     return popMessage(this.#cluster, queue, toOptions<PopOptions>(waitOrOptions, "wait"));
   }
 
-  async ack(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+  async ack(queue: string, message: Delivered, options: CallOptions = {}): Promise<void> {
     requireNotLost(message);
     await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
     settledMessages.add(message);
@@ -338,7 +352,7 @@ export class Client {
   /** Returns a message to its queue, which delivers it again after the delay. */
   async nack(
     queue: string,
-    message: Message,
+    message: Delivered,
     delayOrOptions?: Duration | NackOptions,
     ...extra: never[]
   ): Promise<void> {
@@ -349,14 +363,14 @@ export class Client {
   }
 
   /** Returns a message to its place in the queue, without using up an attempt. */
-  async release(queue: string, message: Message, options: CallOptions = {}): Promise<void> {
+  async release(queue: string, message: Delivered, options: CallOptions = {}): Promise<void> {
     await this.#giveBack(message, messageCall(queue, message, "release", toParams(options)), options);
   }
 
   /** Restarts the visibility timeout, by default with its current length, or with 30 s if that is longer. */
   async renewMessage(
     queue: string,
-    message: Message,
+    message: Delivered,
     options: CallOptions & { visibility?: Duration } = {},
   ): Promise<void> {
     await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
@@ -378,16 +392,16 @@ export class Client {
   }
 
   /** Returns the queues that are not empty. */
-  async queues(options: CallOptions & { limit?: number } = {}): Promise<Queues> {
-    const page: Queues = await this.#call("GET", ["queues"], options, "limit");
+  async queues(options: PageOptions = {}): Promise<Queues> {
+    const page = await this.#pages<"queues", Queues>(["queues"], "queues", options, MAX_QUEUES_PER_PAGE);
     return { ...page, queues: page.queues.map(withDelayed) };
   }
 
-  /** Returns a page of messages, without taking them. */
+  /** Returns messages, without taking them. */
   async messages(queue: string, state: MessageState, options: PageOptions = {}): Promise<Messages> {
     const states = ["waiting", "delayed", "taken", "dead"];
     if (!states.includes(state)) throw invalid("the state", state, `one of ${states.join(", ")}`);
-    return this.#call("GET", ["queues", queue, state], options, "limit", "token");
+    return this.#pages<"messages", Messages>(["queues", queue, state], "messages", options);
   }
 
   /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
@@ -412,11 +426,15 @@ export class Client {
     if (route.includes("#")) throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
     const all: Params = {};
     for (const [name, value] of new URLSearchParams(query)) {
+      if (name !== "fence" && name in all) throw invalid("the route", route, `without a second ${name}`);
       all[name] = name === "fence" ? [...((all.fence as string[]) ?? []), value] : value;
     }
     for (const [name, value] of Object.entries(params)) {
       const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
-      if (value !== undefined) all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
+      if (value === undefined) continue;
+      if (name in all) throw invalid("the route", route, `without ${name}, which the parameters also have`);
+      if (["add", "min", "max"].includes(name)) all[name] = toDecimal(name, value);
+      else all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
     }
 
     const call = {
@@ -432,18 +450,29 @@ export class Client {
     return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
   }
 
+  #watch<T>(
+    method: string,
+    range: KeyRange | { key: string },
+    options: WatchOptions,
+    extra: unknown[],
+    convert: (revisions: AsyncGenerator<Revision>) => AsyncGenerator<T>,
+  ): AsyncGenerator<T> {
+    return stoppable(options, (limited) => {
+      rejectExtraOptions(method, extra);
+      const selection = rangeParams(range, ["key", "start", "end"]);
+      const stream = startWatch(this.#cluster, selection, toParams(options, "after", "initial", "prev"), limited);
+      return (scope) => convert(stream(scope));
+    });
+  }
+
   #send<T>(call: Call, options: CallOptions): Promise<T> {
     return this.#cluster.send(call, this.#cluster.scope(options));
   }
 
-  /** Sends a request whose only parameters are the allowed options. */
-  #call<T, O extends CallOptions>(
-    method: string,
-    path: string[],
-    options: O,
-    ...allowed: (keyof O & string)[]
-  ): Promise<T> {
-    return this.#send({ method, route: toRoute(...path), params: toParams(options, ...allowed) }, options);
+  /** Sends a request without parameters. */
+  #call<T>(method: string, path: string[], options: CallOptions): Promise<T> {
+    toParams(options);
+    return this.#send({ method, route: toRoute(...path) }, options);
   }
 
   #write<T>(method: string, key: string, params: Params, options: DeleteOptions, body?: Buffer): Promise<T> {
@@ -457,7 +486,7 @@ export class Client {
   }
 
   /** A worker must not acknowledge the job, even if the request fails or the handler does not await it. */
-  #giveBack(message: Message, call: Call, options: CallOptions): Promise<unknown> {
+  #giveBack(message: Delivered, call: Call, options: CallOptions): Promise<unknown> {
     settledMessages.add(message);
     return this.#send(call, options);
   }
@@ -467,7 +496,20 @@ export class Client {
     return this.#send({ ...call, isBulk: true }, options);
   }
 
-  #scan<T>(params: Params, options: CallOptions): Promise<T> {
-    return this.#cluster.scan({ method: "GET", route: "/v1/keys", params }, this.#cluster.scope(options));
+  #pages<F extends string, P extends Page & Record<F, unknown[]>>(
+    path: string[],
+    field: F,
+    options: PageOptions,
+    pageSize?: number,
+  ): Promise<P> {
+    const first = toParams(options, "limit", "token");
+    const route = toRoute(...path);
+    const scope = this.#cluster.scope(options);
+    return readPages(
+      (params) => this.#cluster.send<P>({ method: "GET", route, params }, scope),
+      field,
+      first,
+      pageSize,
+    );
   }
 }

@@ -5,7 +5,7 @@ import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint } from "./endpoint.js";
 import { AbandonedError, hasReason, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
 import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
 import { OutageReporter } from "./outage.js";
-import { onAbort, pause, Scope } from "./scope.js";
+import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { CallOptions, ClientOptions, Duration } from "./types.js";
 
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
@@ -23,12 +23,17 @@ export type Call = Attempt & {
   isRepeatable?: boolean;
   /** The duration grows with the data, so one attempt may use the whole timeout. */
   isBulk?: boolean;
+  /** It reads the start of a watch, and outlasts an outage once it has reached a node. */
+  startsWatch?: boolean;
+  /** It changes no key, and must not wait for the start of a watch. */
+  isRenewal?: boolean;
 };
 
 /** Chooses a node for each request, and retries on the others. */
 export class Cluster {
   readonly endpoints: Endpoint[];
   readonly keys = new KeyStack();
+  readonly #startingWatches = new Set<Promise<unknown>>();
   #current: Endpoint;
   readonly #timeoutMs?: number;
   readonly #onOutage: (error: KvdError) => void;
@@ -83,8 +88,35 @@ export class Cluster {
     return new OutageReporter(this.endpoints.length, onOutage);
   }
 
+  /** A request that overtook the start of a watch could make a change that the watch misses. */
+  delayRequestsUntil(watchStart: Promise<unknown>): void {
+    const settled: Promise<unknown> = watchStart.catch(() => {}).then(() => this.#startingWatches.delete(settled));
+    this.#startingWatches.add(settled);
+  }
+
+  async #awaitWatches(scope: Scope): Promise<void> {
+    const done = new AbortController();
+    const ignoreCaller = onAbort(scope.signal, () => done.abort());
+    const isOver = new Promise((resolve) => {
+      onAbort(
+        done.signal,
+        atTime(scope.deadline, () => resolve(true)),
+      );
+      onAbort(done.signal, () => resolve(true));
+    });
+    await Promise.race([Promise.all(this.#startingWatches), isOver]);
+    ignoreCaller();
+    done.abort();
+  }
+
   /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
   async send<T>(call: Call, scope: Scope): Promise<T> {
+    let cause = "the call has timed out";
+    if (this.#startingWatches.size > 0 && !call.startsWatch && !call.isRenewal) {
+      await this.#awaitWatches(scope);
+      if (scope.isOver) cause = "the call has timed out, because an earlier watch of this client could not start";
+    }
+
     const isWrite = call.method !== "GET" && !call.isRepeatable;
     const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
     const keyEnd = performance.now() + RETRY_WINDOW_MS;
@@ -95,7 +127,6 @@ export class Cluster {
     let unreachable = 0;
     let abandoned = 0;
     let failures = 0;
-    let cause = "the call has timed out";
 
     while (!scope.isOver && performance.now() < retryEnd) {
       // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
@@ -140,7 +171,7 @@ export class Cluster {
         wasSent = !(error instanceof NotSentError);
       } finally {
         scope.wasSent ||= wasSent;
-        scope.outlastsOutages ||= wasSent && call.waits === true && Boolean(attempt.patienceMs);
+        scope.outlastsOutages ||= wasSent && Boolean(call.startsWatch || (call.waits && attempt.patienceMs));
       }
 
       // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.

@@ -1,34 +1,37 @@
 // The increments of a transaction. It may write each key only once, so several increments of a key become one.
 
-import { invalid, toInteger, toTxParams } from "./arguments.js";
-import type { CommitResult } from "./deferred.js";
+import { invalid, isInt64, toInteger, toTxParams } from "./arguments.js";
+import type { SumResult } from "./deferred.js";
 import { KvdError } from "./errors.js";
+import { narrowed } from "./responses.js";
 import type { Op, TxIncrementOptions } from "./types.js";
 
 export type Increment = {
   key: string;
-  add: number;
-  /** A missing bound is infinite. */
-  min: number;
-  max: number;
+  add: bigint;
+  min?: bigint;
+  max?: bigint;
   ttl?: string;
   ensure_ttl?: string;
   /** The result of each call, with what later calls have added. */
-  sums: { result: CommitResult<number>; added: number }[];
+  sums: { result: SumResult; added: bigint }[];
 };
+
+const INT64_MIN = -(2n ** 63n);
+const INT64_MAX = 2n ** 63n - 1n;
 
 export function newIncrement(
   key: string,
-  add: number,
+  add: number | bigint,
   options: TxIncrementOptions,
-  result: CommitResult<number>,
+  result: SumResult,
 ): Increment {
   const params = toTxParams(options, "min", "max", "ttl", "ensureTtl");
   if (params.ttl && params.ensure_ttl) throw new TypeError("ttl and ensureTtl are mutually exclusive");
-  const min = options.min === undefined ? -Infinity : toInteger("min", options.min);
-  const max = options.max === undefined ? Infinity : toInteger("max", options.max);
-  if (min > max) throw invalid("min", min, `at most max, which is ${max}`);
-  return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0 }] };
+  const min = options.min === undefined ? undefined : toInteger("min", options.min);
+  const max = options.max === undefined ? undefined : toInteger("max", options.max);
+  if ((min ?? INT64_MIN) > (max ?? INT64_MAX)) throw invalid("min", options.min, `at most max, which is ${max}`);
+  return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0n }] };
 }
 
 /** The bounds of the result hold exactly if those of both increments do. */
@@ -36,9 +39,10 @@ export function mergeIncrements(first: Increment, later: Increment): Increment {
   if ((later.ttl || later.ensure_ttl) && (later.ttl !== first.ttl || later.ensure_ttl !== first.ensure_ttl)) {
     throw new TypeError(`the increments of ${quoted(first)} have different TTL options: pass one to the first only`);
   }
-  const min = Math.max(first.min + later.add, later.min);
-  const max = Math.min(first.max + later.add, later.max);
-  if (min > max) throw outOfBounds(first);
+  let { min, max } = later;
+  if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN)) min = first.min + later.add;
+  if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX)) max = first.max + later.add;
+  if ((min ?? INT64_MIN) > (max ?? INT64_MAX)) throw outOfBounds(first);
 
   const sums = [...first.sums.map(({ result, added }) => ({ result, added: added + later.add })), ...later.sums];
   return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, sums };
@@ -50,25 +54,20 @@ export function applyIncrement(increment: Increment, kv: { text?: string } | und
   if (!/^[+-]?0*\d{1,19}$/.test(text) || !isInt64(BigInt(text))) {
     throw new KvdError("not_a_number", `the value of ${quoted(increment)} is not a 64-bit integer`);
   }
-  const sum = BigInt(text) + BigInt(increment.add);
+  const sum = BigInt(text) + increment.add;
   if (!isInt64(sum)) throw new KvdError("not_a_number", `the sum for ${quoted(increment)} overflows a 64-bit integer`);
-  if (sum < increment.min || sum > increment.max) throw outOfBounds(increment);
+  if (sum < (increment.min ?? INT64_MIN) || sum > (increment.max ?? INT64_MAX)) throw outOfBounds(increment);
 
-  setSum(increment, Number(sum));
+  setSum(increment, sum);
   return Buffer.from(String(sum));
 }
 
-export function setSum({ sums }: Increment, sum: number): void {
-  for (const { result, added } of sums) result.set(sum - added);
+export function setSum({ sums }: Increment, sum: bigint): void {
+  for (const { result, added } of sums) result.set(narrowed(sum - added));
 }
 
 export function incrementOp({ key, add, min, max, ttl, ensure_ttl }: Increment): Op {
-  const finite = (bound: number) => (Number.isFinite(bound) ? bound : undefined);
-  return { increment: { key, add, min: finite(min), max: finite(max), ttl, ensure_ttl } };
-}
-
-function isInt64(number: bigint): boolean {
-  return BigInt.asIntN(64, number) === number;
+  return { increment: { key, add, min, max, ttl, ensure_ttl } };
 }
 
 function quoted({ key }: Increment): string {

@@ -1,7 +1,8 @@
 import * as http from "node:http";
 import * as https from "node:https";
 import { AbandonedError, isRetryable, type KvdError, NetworkError, NotSentError, responseError } from "./errors.js";
-import { parseResponse, percentEncode } from "./keys.js";
+import { percentEncode } from "./keys.js";
+import { parseResponse } from "./responses.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { Params } from "./types.js";
 

@@ -1,4 +1,4 @@
-import { parseResponse } from "./keys.js";
+import { parseResponse } from "./responses.js";
 
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
@@ -35,7 +35,7 @@ export class NetworkError extends KvdError {
 /** An attempt that the client has given up on. */
 export class AbandonedError extends NetworkError {}
 
-/** A rejection that says nothing about earlier attempts, such as one for a token that has just expired. */
+/** A rejection that says nothing about earlier attempts, such as for an expired token or a quota that has just filled. */
 export class InconclusiveError extends KvdError {}
 
 /** Reports whether an error is a KvdError with one of the reasons. */
@@ -64,6 +64,6 @@ export function responseError(status: number, body: string): KvdError {
 
   const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
   if ([502, 503, 504].includes(status)) return new KvdError(reason, message, true);
-  if (reason === "http" || [401, 403, 500].includes(status)) return new InconclusiveError(reason, message);
+  if (reason === "http" || [401, 403, 500, 507].includes(status)) return new InconclusiveError(reason, message);
   return new KvdError(reason, message, false, revision, key);
 }

@@ -1,4 +1,5 @@
-import { checkFunction, toMs, toParams, toRoute } from "./arguments.js";
+import { toMs, toParams, toRoute } from "./arguments.js";
+import { checkCallback, completeWork } from "./callbacks.js";
 import { Claim } from "./claim.js";
 import type { Cluster } from "./cluster.js";
 import { hasReason, KvdError } from "./errors.js";
@@ -15,7 +16,7 @@ export async function holdLock<T>(
   work: LockedWork<T>,
 ): Promise<T> {
   toParams(options, "ttl", "wait", "owner", "shared");
-  checkFunction("the last argument of hold", work);
+  checkCallback("the last argument of hold", work);
   const requested = performance.now();
   const lock = await acquireLock(cluster, name, options);
 
@@ -41,6 +42,7 @@ export async function holdLock<T>(
         return claim.lost;
       },
     });
+    await completeWork(result);
   } catch (error) {
     // Node's own functions wrap the reason of an aborted signal.
     throw stop.signal.aborted && error instanceof Error && error.cause === stop.signal.reason ? error.cause : error;

@@ -34,12 +34,3 @@ export function compareKeys(a: string, b: string): number {
 export function percentEncode(text: string): string {
   return isWellFormed(text) ? encodeURIComponent(text) : keyBytes(text).toString("hex").replace(/../g, "%$&");
 }
-
-/** Parses a response, and adds `key` wherever it has only `key_base64`. */
-export function parseResponse<T>(json: string): T {
-  if (!json.includes('"key_base64"')) return JSON.parse(json);
-  return JSON.parse(json, (_, field) => {
-    if (field?.key_base64) field.key ??= keyText(Buffer.from(field.key_base64, "base64"));
-    return field;
-  });
-}

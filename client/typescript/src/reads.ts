@@ -2,7 +2,7 @@
 
 import { toJobName, toRoute } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
-import { ignoring } from "./errors.js";
+import { ignoring, KvdError } from "./errors.js";
 import type { Scope } from "./scope.js";
 import type { JobState, KeyValue, Listing, Params } from "./types.js";
 
@@ -25,6 +25,29 @@ export async function readRange(cluster: Cluster, params: Params, scope: Scope):
     next_token = page.next_token;
   }
   return { kvs, revision, ...(next_token && { next_token }), ...(staleness_ms !== undefined && { staleness_ms }) };
+}
+
+export type Page = { more?: boolean; next_token?: string };
+
+/** Reads one page if there is a limit, and otherwise all. `field` has the items. */
+export async function readPages<F extends string, P extends Page & Record<F, unknown[]>>(
+  read: (params: Params) => Promise<P>,
+  field: F,
+  params: Params,
+  pageSize?: number,
+): Promise<P> {
+  if (params.limit) return read(params);
+
+  const items: unknown[] = [];
+  for (let { token } = params; ; ) {
+    const page = await read({ ...params, limit: pageSize, token });
+    items.push(...page[field]);
+    token = page.next_token;
+    if (token) continue;
+    if (page.more)
+      throw new KvdError("truncated", `the node lists only ${items.length} ${field}: upgrade it, or pass a limit`);
+    return { ...page, [field]: items };
+  }
 }
 
 export type StoredJob = { state: JobState; push_id?: string };

@@ -4,19 +4,43 @@ import { toMs } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { chunks } from "./endpoint.js";
 import { isRetryable, type KvdError, NetworkError, NotSentError } from "./errors.js";
-import { parseResponse } from "./keys.js";
+import { parseResponse } from "./responses.js";
 import { onAbort, Scope } from "./scope.js";
-import type { CallOptions, Change, LockState, Params, Revision, Ticket } from "./types.js";
+import type { CallOptions, Change, Listing, LockState, Params, Revision, Ticket } from "./types.js";
 
-/** Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next(). */
-export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => AsyncGenerator<T>): AsyncGenerator<T> {
+type Stream<T> = (scope: Scope) => AsyncGenerator<T>;
+/** Runs a step of a stream within its timeout and signal. */
+type Limited = <R>(step: (scope: Scope) => Promise<R>) => Promise<R>;
+
+/**
+ * Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next().
+ * It calls start immediately, but reports all errors through the generator.
+ */
+export function stoppable<T>(options: CallOptions, start: (limited: Limited) => Stream<T>): AsyncGenerator<T> {
   const stop = new AbortController();
-  async function* run(): AsyncGenerator<T> {
+  const newScope = () => {
     const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
     const scope = new Scope(0, stop.signal, caller.leftMs);
-    const ignoreCaller = onAbort(caller.signal, () => stop.abort());
+    return { scope, ignoreCaller: onAbort(caller.signal, () => stop.abort()) };
+  };
+  const limited: Limited = (step) => {
+    const { scope, ignoreCaller } = newScope();
+    return step(scope).finally(ignoreCaller);
+  };
+
+  let stream: Stream<T>;
+  try {
+    stream = start(limited);
+  } catch (error) {
+    stream = () => {
+      throw error;
+    };
+  }
+
+  async function* run(): AsyncGenerator<T> {
+    const { scope, ignoreCaller } = newScope();
     try {
-      for await (const item of generate(scope)) {
+      for await (const item of stream(scope)) {
         if (scope.isOver) return;
         yield item;
       }
@@ -36,7 +60,37 @@ export function stoppable<T>(options: CallOptions, generate: (scope: Scope) => A
   return generator;
 }
 
-export async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
+/** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
+export function startWatch(cluster: Cluster, selection: Params, options: Params, limited: Limited): Stream<Revision> {
+  const params = { ...selection, ...options };
+  if (options.initial || options.revision) return (scope) => streamRevisions(cluster, params, scope);
+
+  const start = limited((scope) => readStart(cluster, selection, scope));
+  cluster.delayRequestsUntil(start);
+  return async function* (scope) {
+    const revision = await start;
+    scope.wasSent = true;
+    if (revision !== undefined) yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, scope);
+  };
+}
+
+/**
+ * Returns the current revision of the watched keys, or undefined if the watch ends first. It holds for all their shards,
+ * and every later write exceeds it.
+ */
+async function readStart(cluster: Cluster, { key, ...range }: Params, scope: Scope): Promise<number | undefined> {
+  const params = { ...(key === undefined ? range : { start: key, end: `${key}\0` }), limit: 1, keys_only: true };
+  scope.outage = cluster.newOutageReporter();
+  try {
+    return (await cluster.send<Listing>({ method: "GET", route: "/v1/keys", params, startsWatch: true }, scope))
+      .revision;
+  } catch (error) {
+    if (!scope.isOver) throw error;
+    return undefined;
+  }
+}
+
+async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
   const outage = cluster.newOutageReporter();
   const onNoneReady = (error: KvdError) => outage.recordNoneReady(error);
   const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
@@ -78,8 +132,8 @@ export async function* streamRevisions(cluster: Cluster, params: Params, scope: 
   }
 }
 
-export async function* streamChanges(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Change> {
-  for await (const { changes } of streamRevisions(cluster, params, scope)) yield* changes;
+export async function* changesOf(revisions: AsyncGenerator<Revision>): AsyncGenerator<Change> {
+  for await (const { changes } of revisions) yield* changes;
 }
 
 type ServerSentEvent = { id?: string; event: string; data: string };

@@ -1,6 +1,7 @@
 // Optimistic transactions. After a conflict, a latch gives the next run its turn on the keys.
 
-import { checkFunction, encodeTxn, formatMs, toParams, toRoute } from "./arguments.js";
+import { encodeTxn, formatMs, toParams, toRoute } from "./arguments.js";
+import { checkCallback } from "./callbacks.js";
 import { type Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { hasReason, isRetryable, KvdError } from "./errors.js";
 import type { Scope } from "./scope.js";
@@ -9,7 +10,7 @@ import type { FenceOptions, Op, TxnResult } from "./types.js";
 import { messageCall } from "./waits.js";
 
 export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>, options: FenceOptions): Promise<T> {
-  checkFunction("the first argument of transact", fn);
+  checkCallback("the first argument of transact", fn);
   toParams(options, "fences");
   const { fences = [] } = options;
   const scope = cluster.scope(options);

@@ -1,21 +1,24 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { rangeParams, rejectExtraOptions, toBuffer, toJobName, toKey, toName, toTxParams } from "./arguments.js";
+import { completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { applyIncrement, type Increment, incrementOp, mergeIncrements, newIncrement, setSum } from "./counters.js";
-import { CommitResult } from "./deferred.js";
-import { KvdError } from "./errors.js";
+import { AwaitTracker, type CommitResult, PushResult, SumResult } from "./deferred.js";
+import { compareKeys } from "./keys.js";
 import { readJob, readKey, type StoredJob } from "./reads.js";
 import type { Scope } from "./scope.js";
 import { isWithin, ownKeyValue, readMerged } from "./txrange.js";
 import type {
   Compare,
   Deferred,
+  Delivered,
   Delivery,
   Expiry,
+  Integer,
+  JobPush,
   JobState,
   KeyRange,
   KeyValue,
-  Message,
   Op,
   Transaction,
   TxIncrementOptions,
@@ -29,10 +32,24 @@ export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
 type JobName = { queue: string; name: string };
 
+const OPERATIONS = [
+  "get",
+  "list",
+  "put",
+  "delete",
+  "increment",
+  "push",
+  "pushJob",
+  "replaceJob",
+  "cancelJob",
+  "ack",
+] as const;
+
 /** One run of a transaction's function. Each read adds a comparison that its result is still current. */
 export class TransactionRun implements Transaction {
   readonly compares: Compare[] = [];
-  readonly acks: { queue: string; message: Message }[] = [];
+  readonly acks: { queue: string; message: Delivered }[] = [];
+  hasEnded = false;
   isCommitted = false;
   readonly #cluster: Cluster;
   readonly #scope: Scope;
@@ -45,10 +62,10 @@ export class TransactionRun implements Transaction {
   readonly #namedPushes = new Map<Op, CommitResult<boolean>>();
   /** Each job before the transaction, by jobId. */
   readonly #jobs = new Map<string, StoredJob>();
-  /** The error of an increment. It fails the run even if the function catches it. */
-  #rejection: KvdError | undefined;
+  /** The errors of calls. They fail the run even if the function catches them. */
+  readonly #rejections: unknown[] = [];
+  readonly #awaits = new AwaitTracker();
   #pendingReads = 0;
-  #hasEnded = false;
   #wasUsedLate = false;
 
   constructor(cluster: Cluster, scope: Scope) {
@@ -58,11 +75,20 @@ export class TransactionRun implements Transaction {
 
   /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
   async run<T>(fn: TransactionBody<T>): Promise<T> {
-    let result: T;
+    let result: unknown;
+    let returned: object | undefined;
     try {
-      result = await fn(this);
+      result = fn(this.#operations());
+      if (result instanceof PushResult) {
+        result = result.committed;
+      } else {
+        result = await result;
+        returned = this.#awaits.delivering;
+      }
+      // An await would give pending work the time to go on unnoticed.
+      if (hasWork(result)) await completeWork(result);
     } finally {
-      this.#hasEnded = true;
+      this.hasEnded = true;
     }
 
     // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
@@ -74,13 +100,47 @@ export class TransactionRun implements Transaction {
       );
     }
 
-    if (this.#rejection) throw this.#rejection;
+    if (this.#rejections.length > 0) throw this.#rejections[0];
+    if (this.#awaits.sums > (returned instanceof SumResult ? 1 : 0)) {
+      throw new TypeError(
+        "the result of tx.increment was awaited, but the sum is known only at the commit, so nothing was written: remove the await, return it inside an object, or read the counter with tx.get",
+      );
+    }
+    // The caller may expect the object with `value`, which a function that is not async would have returned.
+    if (returned instanceof PushResult) {
+      throw new TypeError(
+        'an async function has returned the result of a named push, so nothing was written: use "return await", which gives a boolean',
+      );
+    }
 
     // An overwritten increment is not sent, but its bounds must still hold.
     for (const [key, increment] of this.#increments) {
       if (this.#writes.has(key)) applyIncrement(increment, await this.#stored(key));
     }
-    return result;
+    return result as T;
+  }
+
+  /** Returns the methods that fn may call. The failure of any of them fails the run. */
+  #operations(): Transaction {
+    const guarded = OPERATIONS.map((name) => {
+      const operation = (...args: unknown[]) => {
+        try {
+          const result = Reflect.apply(this[name], this, args);
+          return result instanceof Promise ? this.#guard(result) : result;
+        } catch (error) {
+          this.#rejections.push(error);
+          throw error;
+        }
+      };
+      return [name, operation];
+    });
+    return Object.fromEntries(guarded);
+  }
+
+  #guard<T>(read: Promise<T>): Promise<T> {
+    // The run reports the error, so it is not unhandled.
+    read.catch((error) => this.#rejections.push(error));
+    return read;
   }
 
   async get(name: string, ...extra: never[]): Promise<KeyValue | undefined> {
@@ -102,6 +162,7 @@ export class TransactionRun implements Transaction {
     const bounds = rangeParams(range);
     // The bounds become part of a comparison, in which they must be UTF-8.
     for (const [name, bound] of Object.entries(bounds)) toName(name, bound);
+    if (bounds.end && compareKeys(String(bounds.end), String(bounds.start ?? "")) <= 0) return [];
 
     const own = new Map(this.#writes);
     for (const [key, increment] of [...this.#increments]) {
@@ -133,17 +194,11 @@ export class TransactionRun implements Transaction {
     this.#writes.set(toKey("the key", key), undefined);
   }
 
-  increment(name: string, add = 1, options: TxIncrementOptions = {}): Deferred<number> {
+  increment(name: string, add: Integer = 1, options: TxIncrementOptions = {}): Deferred<Integer> {
     this.#requireActive();
     const key = toKey("the key", name);
-    const sum = new CommitResult<number>(this);
-    const increment = newIncrement(key, add, options, sum);
-    try {
-      this.#bufferIncrement(increment);
-    } catch (error) {
-      if (error instanceof KvdError) this.#rejection = error;
-      throw error;
-    }
+    const sum = new SumResult(this, this.#awaits);
+    this.#bufferIncrement(newIncrement(key, add, options, sum));
     return sum;
   }
 
@@ -169,11 +224,11 @@ export class TransactionRun implements Transaction {
     this.#queueOps.push({ push: { queue: toName("the queue", queue), value: toBuffer(value), ...delivery } });
   }
 
-  pushJob(queue: string, name: string, value: Value, options: Delivery = {}): Deferred<boolean> {
+  pushJob(queue: string, name: string, value: Value, options: Delivery = {}): JobPush {
     return this.#pushNamed(queue, name, value, options);
   }
 
-  replaceJob(queue: string, name: string, value: Value, options: Delivery = {}): Deferred<boolean> {
+  replaceJob(queue: string, name: string, value: Value, options: Delivery = {}): JobPush {
     return this.#pushNamed(queue, name, value, options, { replace: true });
   }
 
@@ -182,12 +237,12 @@ export class TransactionRun implements Transaction {
     rejectExtraOptions("tx.cancelJob", extra);
     const job = { queue: toName("the queue", queue), name: toJobName(name) };
     const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-    if (this.#jobState(job, stored) !== "pending") return false;
+    if (this.#jobState(job, stored, this.#queueOps) !== "pending") return false;
     this.#queueOps.push({ cancel: job });
     return true;
   }
 
-  ack(queue: string, message: Message, ...extra: never[]): void {
+  ack(queue: string, message: Delivered, ...extra: never[]): void {
     this.#requireActive();
     rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
@@ -211,7 +266,7 @@ export class TransactionRun implements Transaction {
     let next = this.#writes.size;
     for (const increment of this.#sentIncrements) {
       const result = results[next++]?.increment;
-      if (result) setSum(increment, result.number);
+      if (result) setSum(increment, BigInt(result.number));
     }
     for (const op of this.#queueOps) {
       const result = results[next++]?.push;
@@ -223,24 +278,26 @@ export class TransactionRun implements Transaction {
     return [...this.#increments.values()].filter(({ key }) => !this.#writes.has(key));
   }
 
-  #pushNamed(
-    queue: string,
-    name: string,
-    value: Value,
-    options: Delivery,
-    mode?: { replace: true },
-  ): Deferred<boolean> {
+  #pushNamed(queue: string, name: string, value: Value, options: Delivery, mode?: { replace: true }): JobPush {
     this.#requireActive();
     const job = { queue: toName("the queue", queue), name: toJobName(name) };
     const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
-    const pushed = new CommitResult<boolean>(this);
+    const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
     this.#queueOps.push(op);
-    this.#namedPushes.set(op, pushed);
+    this.#namedPushes.set(op, pushed.committed);
     return pushed;
   }
 
+  /** Returns what the commit will report for a named push. */
+  async #willPush(job: JobName, op: Op & { push: { replace?: boolean } }): Promise<boolean> {
+    this.#requireActive();
+    const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
+    const state = this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+    return op.push.replace ? state !== "taken" : state === "none";
+  }
+
   #requireActive(): void {
-    if (!this.#hasEnded) return;
+    if (!this.hasEnded) return;
     this.#wasUsedLate = true;
     throw new TypeError("the transaction has ended: await all of its work within its function");
   }
@@ -261,14 +318,14 @@ export class TransactionRun implements Transaction {
     return stored;
   }
 
-  /** Returns the state of a job after the buffered operations. */
-  #jobState({ queue, name }: JobName, stored: StoredJob): JobState {
+  /** Returns the state of a job after some of the buffered operations. */
+  #jobState({ queue, name }: JobName, stored: StoredJob, ops: Op[]): JobState {
     const isSameJob = (other: Partial<JobName>) => other.queue === queue && other.name === name;
     const acked = this.acks.find((ack) => ack.queue === queue && ack.message.push_id === stored.push_id);
     const delivery = stored.push_id && acked?.message.id;
 
     let { state } = stored;
-    for (const op of this.#queueOps) {
+    for (const op of ops) {
       if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery) state = "none";
       if ("cancel" in op && isSameJob(op.cancel)) state = "none";
       if ("push" in op && isSameJob(op.push) && state === "none") state = "pending";

@@ -15,7 +15,7 @@ export type OwnWrites = Map<string, { value: Buffer } | undefined>;
 
 export function ownKeyValue(key: string, value: Buffer): KeyValue {
   const text = isUtf8(value) ? value.toString() : undefined;
-  return { key, text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
+  return { key, value: Buffer.from(value), text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
 }
 
 /** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
@@ -34,7 +34,8 @@ export async function readMerged(
   const { stored, revision } = await readAtLeast(cluster, { ...bounds, ...options }, limit + own.size, scope);
   const merged = stored.filter(({ key }) => !own.has(key));
   for (const [key, put] of own) {
-    if (put) merged.push(options.keys_only ? { key, mod_revision: 0, version: 0 } : ownKeyValue(key, put.value));
+    if (put)
+      merged.push(options.keys_only ? ({ key, mod_revision: 0, version: 0 } as KeyValue) : ownKeyValue(key, put.value));
   }
   const kvs = merged.sort(order).slice(0, limit);
 

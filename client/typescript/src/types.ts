@@ -27,12 +27,17 @@ export type CallOptions = {
   signal?: AbortSignal;
 };
 
-/** `text` is absent if the value is not UTF-8. The function `bytes` returns any value. */
+/** A counter is a bigint only beyond 2^53, where a number would be rounded. */
+export type Integer = number | bigint;
+
 export type KeyValue = {
   /** Each byte that is not UTF-8 is a lone surrogate. The client accepts such a string as a key. */
   key: string;
   /** Is present only if the key is not UTF-8. */
   key_base64?: string;
+  /** Is absent only with the option `keysOnly`. */
+  value: Uint8Array;
+  /** Is absent if the value is not UTF-8. */
   text?: string;
   value_base64?: string;
   create_revision?: number;
@@ -48,7 +53,7 @@ export type Change = KeyValue & { type: "put" | "delete"; prev?: KeyValue; initi
 export type Revision = { revision: number; changes: Change[]; initial: boolean };
 /** Pass `revision` to `watch` to get every later change. */
 export type Listing = { kvs: KeyValue[]; revision: number; next_token?: string; staleness_ms?: number };
-export type KeyHistory = { versions: (Change & { time: string })[]; more: boolean };
+export type KeyHistory = { versions: (Change & { time: string })[]; more: boolean; next_token?: string };
 export type Names = { entries: { key: string; folder: boolean }[]; next_token?: string };
 export type Written = { revision: number; prev?: KeyValue };
 export type Deleted = Written & { deleted: number };
@@ -69,18 +74,35 @@ export type TtlOptions = CallOptions & { ifRevision?: number; prev?: boolean };
 /** `ttl` applies only to a new counter, and `ensureTtl` to any counter without a TTL. */
 type CounterExpiry = { ttl?: Duration; ensureTtl?: Duration };
 /** A sum below `min` or above `max` is the error "out_of_bounds", and nothing is written. */
-export type IncrementOptions = FenceOptions & CounterExpiry & { min?: number | bigint; max?: number | bigint };
-export type TxIncrementOptions = CounterExpiry & { min?: number; max?: number };
-/** A watch starts `after` a revision, with the `initial` keys, or else when it connects. */
+export type IncrementOptions = FenceOptions & CounterExpiry & { min?: Integer; max?: Integer };
+export type TxIncrementOptions = CounterExpiry & { min?: Integer; max?: Integer };
+/** A watch starts `after` a revision, with the `initial` keys, or else at its call. */
 export type WatchOptions = CallOptions & { after?: number; initial?: boolean; prev?: boolean };
 
 export type Lease = { lease: string; ttl_s: number };
-export type LeaseState = { lease: string; ttl_s?: number; left_s: number; keys?: string[]; locks?: string[] };
+/** With `more`, `keys` is incomplete, because a shard has over 10,000 of them. */
+export type LeaseState = {
+  lease: string;
+  ttl_s?: number;
+  left_s: number;
+  keys?: string[];
+  locks?: string[];
+  more?: boolean;
+};
 export type Fence = { lock: string; token: number; lease?: string };
 export type Lock = { lock: string; token: number; lease: string };
 /** A holder of a lock, or a waiter. */
-export type Ticket = { token: number; held: boolean; owner: string; shared?: boolean; lease?: string; text?: string };
-export type LockState = { lock: string; queue: Ticket[]; waiting: number; delayed?: boolean };
+export type Ticket = {
+  token: number;
+  held: boolean;
+  owner: string;
+  shared?: boolean;
+  lease?: string;
+  value: Uint8Array;
+  text?: string;
+};
+/** With `more`, `queue` has only the first 1,000 tickets. */
+export type LockState = { lock: string; queue: Ticket[]; waiting: number; delayed?: boolean; more?: boolean };
 /** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
 export type HoldOptions = CallOptions & { ttl?: Duration; wait?: Duration; owner?: string; shared?: boolean };
 export type LockOptions = HoldOptions & { lease?: string };
@@ -97,7 +119,16 @@ export type HeldLock = {
   readonly lost: boolean;
 };
 
-export type Message = { id: string; push_id?: string; text?: string; value_base64: string; attempts: number };
+export type Message = {
+  id: string;
+  push_id?: string;
+  value: Uint8Array;
+  text?: string;
+  value_base64: string;
+  attempts: number;
+};
+/** A message as an argument, which needs no value. */
+export type Delivered = Omit<Message, "value">;
 /** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
 export type Job = Message & { readonly signal: AbortSignal; readonly lost: boolean };
 export type MessageState = "waiting" | "delayed" | "taken" | "dead";
@@ -109,7 +140,7 @@ export type Messages = {
   next_token?: string;
 };
 export type Depth = { waiting: number; taken: number; dead: number; delayed: number; oldest_age_s?: number };
-export type Queues = { queues: (Depth & { queue: string })[]; more: boolean };
+export type Queues = { queues: (Depth & { queue: string })[]; more: boolean; next_token?: string };
 /** A message is due after `delay`, or `at` a time. A past time means now. */
 export type Delivery = { priority?: number; delay?: Duration; at?: Date };
 export type PushOptions = CallOptions & Delivery;
@@ -140,9 +171,9 @@ export type Compare =
   | { job: { queue: string; name: string; state: JobState } };
 export type Op =
   | { put: TxnKey & TxnValue & { ttl?: Duration; keep_ttl?: boolean; lease?: string; prev?: boolean } }
-  | { increment: TxnKey & { add: number; min?: number; max?: number; ttl?: Duration; ensure_ttl?: Duration } }
+  | { increment: TxnKey & { add: Integer; min?: Integer; max?: Integer; ttl?: Duration; ensure_ttl?: Duration } }
   | { get: TxnKey }
-  | { delete: (TxnKey & { prev?: boolean }) | TxnRange }
+  | { delete: (TxnKey & { prev?: boolean }) | TxnRange | { all: true } }
   | { range: TxnRange & { limit?: number; reverse?: boolean; keys_only?: boolean; count_only?: boolean } }
   | { push: { queue: string; name?: string; replace?: boolean } & TxnValue & Delivery }
   | { cancel: { queue: string; name: string } }
@@ -156,7 +187,7 @@ export type TxnResult = {
     put?: { prev?: KeyValue };
     delete?: { deleted?: number; prev?: KeyValue };
     range?: { kvs?: KeyValue[]; count?: number; more?: boolean };
-    increment?: { number: number };
+    increment?: { number: Integer };
     push?: { pushed?: number; found?: JobState };
     cancel?: { canceled: boolean; found: JobState };
     error?: string;
@@ -165,22 +196,27 @@ export type TxnResult = {
 export type TxListOptions = { limit?: number; reverse?: boolean; keysOnly?: boolean };
 /** The result of a write. Return it from the function of `transact`, and then read its value. */
 export type Deferred<T> = { readonly value: T };
-/** Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. */
+/** The result of a named push. Awaiting it reads the job, so that a change of its state causes a conflict. */
+export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
+/**
+ * Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. If a call fails,
+ * nothing is written, even if the function catches the error.
+ */
 export type Transaction = {
   get(key: string): Promise<KeyValue | undefined>;
   list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
   put(key: string, value: Value, options?: Expiry): void;
   delete(key: string): void;
   /** Does not read the counter, so concurrent increments do not conflict. The result is the sum. */
-  increment(key: string, add?: number, options?: TxIncrementOptions): Deferred<number>;
+  increment(key: string, add?: Integer, options?: TxIncrementOptions): Deferred<Integer>;
   push(queue: string, value: Value, options?: Delivery): void;
   /** The result is false if the name was in use, which does not fail the commit. */
-  pushJob(queue: string, name: string, value: Value, options?: Delivery): Deferred<boolean>;
+  pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
   /** The result is false if a worker had the job, which does not fail the commit. */
-  replaceJob(queue: string, name: string, value: Value, options?: Delivery): Deferred<boolean>;
+  replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
   /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
   cancelJob(queue: string, name: string): Promise<boolean>;
-  ack(queue: string, message: Message): void;
+  ack(queue: string, message: Delivered): void;
 };
 
-export type Params = Record<string, string | number | boolean | string[] | undefined>;
+export type Params = Record<string, string | number | bigint | boolean | string[] | undefined>;

@@ -8,7 +8,7 @@ import { hasReason } from "./errors.js";
 import { KeyedWrite } from "./idempotency.js";
 import type { OutageReporter } from "./outage.js";
 import { Scope } from "./scope.js";
-import type { Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
+import type { Delivered, Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
 
 export const DEFAULT_LOCK_TTL = "30s";
 export const CLEANUP_TIMEOUT_MS = 2_000;
@@ -17,9 +17,10 @@ export function unlockCall({ lock, token }: Lock): Call {
   return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
 }
 
-export function messageCall(queue: string, { id }: Message, action: string, params?: Params): Call {
+export function messageCall(queue: string, { id }: Delivered, action: string, params?: Params): Call {
   if (action === "ack") return { method: "DELETE", route: toRoute("queues", queue, id) };
-  return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: action === "renew" };
+  const isRenewal = action === "renew";
+  return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
 }
 
 export async function acquireLock(cluster: Cluster, name: string, options: LockOptions): Promise<Lock> {

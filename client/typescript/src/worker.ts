@@ -1,21 +1,22 @@
 import { inspect } from "node:util";
 import { checkFunction, checkOptions, formatMs, invalid, toMs, toReason } from "./arguments.js";
+import { checkCallback, completeWork } from "./callbacks.js";
 import { Claim } from "./claim.js";
 import type { Cluster } from "./cluster.js";
 import { hasReason, KvdError } from "./errors.js";
 import type { OutageReporter } from "./outage.js";
 import { onAbort, pause } from "./scope.js";
-import type { Job, Message, Params, WorkOptions } from "./types.js";
+import type { Delivered, Job, Message, Params, WorkOptions } from "./types.js";
 import { messageCall, popMessage } from "./waits.js";
 
 const POP_RETRY_MS = 1_000;
 const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
 
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
-export const settledMessages = new WeakSet<Message>();
+export const settledMessages = new WeakSet<Delivered>();
 
 /** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
-export function requireNotLost(message: Message & Partial<Job>): void {
+export function requireNotLost(message: Delivered & Partial<Job>): void {
   if (message.signal?.aborted && message.lost) throw message.signal.reason;
 }
 
@@ -33,7 +34,7 @@ export class QueueWorker {
   readonly #outage: OutageReporter;
 
   constructor(cluster: Cluster, queue: string, handler: (job: Job) => unknown, options: WorkOptions) {
-    checkFunction("the handler", handler);
+    checkCallback("the handler", handler);
     checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
     this.#cluster = cluster;
     this.#queue = queue;
@@ -89,7 +90,7 @@ export class QueueWorker {
 
     const job = newJob(message, claim);
     try {
-      await this.#handler(job);
+      await completeWork(await this.#handler(job));
       requireNotLost(job);
     } catch (error) {
       claim.end();

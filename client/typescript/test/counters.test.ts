@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
-import type { Transaction } from "kvd";
+import type { Integer, Transaction } from "kvd";
 import { client, fails, text } from "./helpers.js";
 
 type Step = { method: string; number: number; min?: number; max?: number };
@@ -23,7 +23,7 @@ function model(initial: number, steps: Step[]): { value: number; seen?: number[]
   return { value, seen };
 }
 
-async function runSteps(tx: Transaction, key: string, steps: Step[]): Promise<{ value: number }[]> {
+async function runSteps(tx: Transaction, key: string, steps: Step[]): Promise<{ value: Integer }[]> {
   const seen = [];
   for (const { method, number, min, max } of steps) {
     if (method === "put") tx.put(key, `${number}\n`);
@@ -44,6 +44,56 @@ describe("counters", { concurrency: 4, timeout: 240_000 }, () => {
       await assert.rejects(client.txn([{ increment: { key, add: -1, max: 0 } }]), error);
       assert.equal(await text(key), "2");
     }
+  });
+
+  test("sums, amounts and bounds are exact in all 64 bits", async ({ name: key }) => {
+    const big = 1_800_000_000_000_000_001n;
+    assert.equal((await client.increment(key, 2 ** 53 - 1)).number, 2 ** 53 - 1);
+    assert.equal((await client.increment(key, 2)).number, 2n ** 53n + 1n);
+    await client.put(key, String(-big));
+    assert.equal((await client.increment(key, -1, { min: -big - 1n })).number, -big - 1n);
+    await fails(client.increment(key, -1, { min: -big - 1n }), "out_of_bounds");
+
+    const { results } = await client.txn([{ increment: { key, add: 2n * big + 1n, min: big, max: big } }]);
+    assert.equal(results[0]?.increment?.number, big);
+    const sums = await client.transact((tx) => [
+      tx.increment(key, 1, { max: big + 1n }),
+      tx.increment(key, 1, { min: big + 2n }),
+      tx.increment(key, -big),
+    ]);
+    assert.deepEqual(
+      sums.map(({ value }) => value),
+      [big + 1n, big + 2n, 2],
+    );
+    const own = await client.transact((tx) => {
+      tx.put(key, String(big));
+      return tx.increment(key);
+    });
+    assert.equal(own.value, big + 1n);
+    await fails(
+      client.transact((tx) => tx.increment(key, 1, { max: big + 1n })),
+      "out_of_bounds",
+    );
+    assert.deepEqual((await client.request<{ number: Integer }>("POST", "keys", { key, add: 1 })).number, big + 2n);
+
+    const lookalike = `{"number":${big},"add":"1"}`;
+    await client.txn([{ put: { key, text: lookalike } }]);
+    assert.equal(await text(key), lookalike);
+  });
+
+  test("a number that may have been rounded is rejected", async ({ name: key }) => {
+    for (const inexact of [2 ** 53, -(2 ** 60), 2n ** 63n]) {
+      for (const { add = 1, ...bounds } of [{ add: inexact }, { min: inexact }, { max: inexact }]) {
+        await assert.rejects(client.increment(key, add, bounds), TypeError);
+        await assert.rejects(client.txn([{ increment: { key, add, ...bounds } }]), TypeError);
+        await assert.rejects(
+          client.transact((tx) => tx.increment(key, add, bounds)),
+          TypeError,
+        );
+        await assert.rejects(client.request("POST", "keys", { key, add, ...bounds }), TypeError);
+      }
+    }
+    assert.equal(await text(key), undefined);
   });
 
   test("a stock sells exactly once, without conflicts", async ({ name }) => {

@@ -76,6 +76,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
         const error = { reason: "overloaded", message: `request ${"x".repeat(node.requests.length)}` };
         if (isOverloaded) reply(res, { error }, 503);
         else if (pathname === "/v1/watch") res.write("id: 1\nevent: progress\ndata: {}\n\n");
+        else if (pathname === "/v1/keys") reply(res, { revision: 1 });
         else if (search === "") reply(res, { queue: [] });
       });
       const reports: string[] = [];
@@ -149,7 +150,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     const node = await startMock(t, (_, res) => res.write(`${progress.repeat(5)}id: 2\nevent: put\ndata: {}\n\n`));
     node.readiness = 503;
     const reports: string[] = [];
-    const changes = new Client([node.url], { onOutage: ({ message }) => reports.push(message) }).watch("k");
+    const changes = new Client([node.url], { onOutage: ({ message }) => reports.push(message) }).watch("k", 0);
     await changes.next();
     await changes.return(undefined);
     assert.equal(reports.length, 1);
@@ -185,7 +186,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     test(`a slow ${name} is not abandoned`, async (t) => {
       const node = await startMock(
         t,
-        (_, res) => node.requests.length === 1 && sleep(SLOW_MS).then(() => reply(res, {})),
+        (_, res) => node.requests.length === 1 && sleep(SLOW_MS).then(() => reply(res, { entries: [] })),
       );
       await scan(inOrder(node));
       assert.ok(timeoutMs(node.requests[0]) > 90_000);

@@ -1,0 +1,37 @@
+// Runs the functions of an application to their end. A function that has returned may not have done its work yet.
+
+import { types } from "node:util";
+import { checkFunction, invalid } from "./arguments.js";
+
+export function checkCallback(name: string, fn: unknown): void {
+  checkFunction(name, fn);
+  if (types.isGeneratorFunction(fn)) throw invalid(name, fn, "no generator, because a call would not run it");
+}
+
+/** Reports whether a function's awaited result needs completeWork. */
+export function hasWork(result: unknown): boolean {
+  return itemsOf(result).some((item) => types.isPromise(item) || isGenerator(item));
+}
+
+/** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
+export async function completeWork(result: unknown): Promise<void> {
+  const items = itemsOf(result);
+  // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
+  const outcomes = await Promise.allSettled(
+    items.map((item) => (types.isPromise(item) ? item.then(completeWork) : undefined)),
+  );
+  for (const outcome of outcomes) {
+    if (outcome.status === "rejected") throw outcome.reason;
+  }
+  if (items.some(isGenerator)) throw new TypeError("the function has returned a generator without running it");
+}
+
+function itemsOf(result: unknown): unknown[] {
+  return Array.isArray(result) ? result : [result];
+}
+
+/** It also recognizes what a compiler emits for a generator, which has the same methods. */
+function isGenerator(value: unknown): boolean {
+  const { next, throw: raise } = Object(value);
+  return typeof next === "function" && typeof raise === "function";
+}

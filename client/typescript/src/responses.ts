@@ -1,0 +1,29 @@
+// Converts the JSON of the HTTP API to results.
+
+import { keyText } from "./keys.js";
+
+// JSON.parse would round these. Within a string, the quotes would be escaped, so it matches only the field of a sum.
+const LONG_SUM = /"number":\s*(-?\d{16,})/g;
+
+/** Returns a number if that is exact. */
+export function narrowed(integer: bigint): number | bigint {
+  return Number.isSafeInteger(Number(integer)) ? Number(integer) : integer;
+}
+
+/** Parses a response. Sums are exact, `value` is bytes, and `key` is also set wherever there is `key_base64`. */
+export function parseResponse<T>(json: string): T {
+  const response = JSON.parse(json.replace(LONG_SUM, '"number":"$1"'));
+  decodeFields(response);
+  return response;
+}
+
+function decodeFields(data: unknown): void {
+  if (typeof data !== "object" || data === null) return;
+  for (const field of Object.values(data)) decodeFields(field);
+
+  const record = data as Record<string, unknown>;
+  const { key_base64, value_base64, number } = record;
+  if (typeof key_base64 === "string") record.key ??= keyText(Buffer.from(key_base64, "base64"));
+  if (typeof value_base64 === "string") record.value = Buffer.from(value_base64, "base64");
+  if (typeof number === "string") record.number = narrowed(BigInt(number));
+}
