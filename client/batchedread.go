@@ -215,6 +215,7 @@ func (f *fetch) firstPageRequest(groups int) *kvdpb.ShardRead {
 	return &kvdpb.ShardRead{
 		Start:        f.start,
 		End:          f.end,
+		Scope:        f.scope,
 		Slots:        f.slotsToList(f.client.cluster.HeaderFor(f.group.shard)),
 		Revision:     f.revision,
 		Limit:        limit,

@@ -79,6 +79,16 @@ func TestDeleteRangeBounds(t *testing.T) {
 	if _, err := c.DeleteRange(ctx, "", ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
 		t.Errorf("empty bounds: %v", err)
 	}
+	for _, bounds := range [][2]string{{"a", ""}, {"", "b"}} {
+		if _, err := c.DeleteRange(ctx, bounds[0], bounds[1]); !errors.Is(err, ErrInvalid) {
+			t.Errorf("the bounds %q: %v", bounds, err)
+		}
+	}
+	for i, keys := range [][]SelectOption{nil, {Prefix("")}, {From("")}, {From("a"), To("")}, {Prefix("a"), From("")}, {IncludeReserved()}} {
+		if _, err := c.Txn(ctx, Txn{Then: []Op{OpDeleteRange(keys...)}}); !errors.Is(err, ErrInvalid) {
+			t.Errorf("selection %d in a transaction: %v", i, err)
+		}
+	}
 	if _, err := c.DeleteRange(ctx, "b", "a"); !errors.Is(err, ErrInvalid) {
 		t.Errorf("start after end: %v", err)
 	}

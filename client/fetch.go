@@ -37,6 +37,7 @@ type fetch struct {
 	opts   *rangeOptions
 	start  []byte
 	end    []byte
+	scope  kvdpb.Scope
 
 	revision      uint64 // read revision; 0 until the first response
 	remaining     uint64 // keys that the consumer may still need, if there is a limit
@@ -61,6 +62,7 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, gro
 		opts:          o,
 		start:         sp.start,
 		end:           sp.end,
+		scope:         sp.scope,
 		revision:      rev,
 		remaining:     limit,
 		batchSize:     min(max(limit/uint64(groups)+1, minBatchSize), limit),
@@ -72,7 +74,7 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, gro
 
 // continueWith returns a fetch that resumes at f's position, for a subset of its group.
 func (f *fetch) continueWith(g slotGroup) *fetch {
-	next := f.client.newFetch(g, f.opts, span{start: f.start, end: f.end}, f.revision, 1 /* groups */)
+	next := f.client.newFetch(g, f.opts, span{start: f.start, end: f.end, scope: f.scope}, f.revision, 1 /* groups */)
 	next.remaining = f.remaining
 	next.batchSize = f.batchSize
 	next.preferReplica = false
@@ -251,6 +253,7 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 		Header:    f.client.cluster.HeaderFor(f.group.shard),
 		Start:     f.start,
 		End:       f.end,
+		Scope:     f.scope,
 		Revision:  f.revision,
 		Limit:     min(f.batchSize, f.remaining),
 		Reverse:   f.opts.reverse,

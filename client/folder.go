@@ -34,7 +34,7 @@ type Entry struct {
 // The listing starts after the entry named by after, or at the beginning if after is empty. An error ends the
 // iteration. It returns the same errors as Range.
 func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry, error] {
-	return c.listWithin(ctx, span{}, prefix, after)
+	return c.listWithin(ctx, span{scope: prefixSpan(prefix).scope}, prefix, after)
 }
 
 // listWithin is List for the keys in an interval.
@@ -52,7 +52,8 @@ func (c *Client) listWithin(ctx context.Context, bounds span, prefix, after stri
 		for read.More && bounds.contains(from) {
 			var last Entry
 			entries := 0
-			keys := c.Range(ctx, Prefix(prefix), From(from), To(string(bounds.end)), Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
+			keys := c.Range(ctx, Prefix(prefix), From(from), To(string(bounds.end)), withScope(bounds.scope),
+				Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
 			for kv, err := range keys {
 				if err != nil {
 					yield(Entry{}, err)

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
@@ -64,6 +65,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		}
 		revisions = tok.revisions
 		o.AtRevision = 0
+		o.scope = o.span().scope
 		if o.reverse {
 			o.to = tok.lastKey
 		} else {
@@ -134,7 +136,7 @@ func (s *scan) readPageKeys(o *rangeOptions, shards int) (Page, error) {
 // because the token has the revisions.
 func (o *rangeOptions) fingerprint() uint32 {
 	var flags byte
-	for i, set := range []bool{o.reverse, o.keysOnly, o.Stale} {
+	for i, set := range []bool{o.reverse, o.keysOnly, o.Stale, o.scope == kvdpb.Scope_SCOPE_ALL_KEYS} {
 		if set {
 			flags |= 1 << i
 		}

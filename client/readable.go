@@ -104,7 +104,7 @@ func (r *Readable) parts(opts ...RangeOption) (parts []span) {
 			s.end = whole.end
 		}
 		if !s.empty() {
-			parts = append(parts, span{start: s.start, end: s.end})
+			parts = append(parts, span{start: s.start, end: s.end, scope: whole.scope})
 		}
 	}
 	if o.reverse {
@@ -114,7 +114,7 @@ func (r *Readable) parts(opts ...RangeOption) (parts []span) {
 }
 
 func withBounds(opts []RangeOption, s span) []RangeOption {
-	return append(slices.Clip(opts), From(string(s.start)), To(string(s.end)))
+	return append(slices.Clip(opts), From(string(s.start)), To(string(s.end)), withScope(s.scope))
 }
 
 // Range is like Client.Range. Limit and Info apply to each part.
@@ -150,11 +150,11 @@ func (r *Readable) Count(ctx context.Context, opts ...RangeOption) (count uint64
 	return count, nil
 }
 
-// List is like Client.List. It includes a directory if that contains a readable key.
+// List is like Client.List, but includes the reserved keys. It includes a directory if that contains a readable key.
 func (r *Readable) List(ctx context.Context, prefix, after string) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		last := after // several parts can be in one directory
-		for _, part := range r.parts(Prefix(prefix)) {
+		for _, part := range r.parts(Prefix(prefix), IncludeReserved()) {
 			for entry, err := range r.client.listWithin(ctx, part, prefix, last) {
 				if !yield(entry, err) || err != nil {
 					return

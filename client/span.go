@@ -2,7 +2,10 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/reserved"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -12,10 +15,19 @@ type span struct {
 	end     []byte // empty means no upper bound
 	slot    uint16
 	oneSlot bool // all keys of the span are in slot
+	// scope is set if the interval that the caller has selected may contain reserved keys, and is not inside a reserved prefix. It
+	// carries over to any part of that interval.
+	scope kvdpb.Scope
 }
 
 func (s span) empty() bool {
 	return len(s.end) > 0 && bytes.Compare(s.start, s.end) >= 0
+}
+
+// selects reports whether a key lies in the interval, and in its scope.
+func (s span) selects(key string) bool {
+	isSkipped := s.scope == kvdpb.Scope_SCOPE_USER_KEYS && reserved.Is([]byte(key))
+	return s.contains(key) && !isSkipped
 }
 
 // contains reports whether a key lies in the interval.
@@ -51,7 +63,15 @@ func (o *rangeOptions) span() span {
 	if !s.empty() {
 		s.slot, s.oneSlot = slot.OfKeyOrRange(s.start, s.end)
 	}
+	if o.scope == kvdpb.Scope_SCOPE_USER_KEYS || reserved.Hidden(s.start, s.end) {
+		s.scope = cmp.Or(o.scope, kvdpb.Scope_SCOPE_USER_KEYS)
+	}
 	return s
+}
+
+// anchorSlot returns the slot that records the outcome of a transaction with only this range.
+func (s span) anchorSlot() uint16 {
+	return slot.OfRanges(func(yield func(start, end []byte) bool) { yield(s.start, s.end) })
 }
 
 // keyAfter returns the first key after key.

@@ -85,7 +85,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 func (tx *Tx) ownKeysIn(o *rangeOptions) (keys []string) {
 	sp := o.span()
 	for key := range tx.writes {
-		if sp.contains(key) {
+		if sp.selects(key) {
 			keys = append(keys, key)
 		}
 	}

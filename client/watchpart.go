@@ -168,6 +168,7 @@ func (p *watchPart) subscribeAtLeader(retry *cluster.Retry) error {
 	p.sub = w.client.watchAt(rep.Node, p, &kvdpb.WatchCreate{
 		Start:      sp.start,
 		End:        sp.end,
+		Scope:      sp.scope,
 		After:      p.receivedUpTo,
 		SeenChange: p.shard.SeenChange(),
 		Slots:      p.encodedSlots(),

@@ -101,7 +101,7 @@ func (r *applier) checkGuards(op *logpb.Txn, o *Outcome) (bool, error) {
 		if !c.Guard {
 			continue
 		}
-		if holds, err := keyCompareHolds(r.batch, c); !holds || err != nil {
+		if holds, err := keyCompareHolds(unfilteredView{r.batch}, c); !holds || err != nil {
 			o.Code = ConditionFailed
 			return false, err
 		}

@@ -128,7 +128,7 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 	var ranges []rangeDelete
 	for _, w := range writes {
 		if d := w.GetDeleteRange(); d != nil {
-			found, err := r.findAllOwnedKeys(d.Start, d.End)
+			found, err := r.findAllOwnedKeys(d)
 			if err != nil {
 				return err
 			}
@@ -150,8 +150,8 @@ func copyWrite(w *logpb.Write) *logpb.Write {
 
 // findAllOwnedKeys returns the keys that a committed range delete deletes. It has no limit of its own: prepare has checked
 // the number of owned keys, and the intent has blocked writes to the range since.
-func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
-	page, err := r.batch.OwnedVersions(r.fsm.slots, start, end, math.MaxInt)
+func (r *applier) findAllOwnedKeys(d *logpb.DeleteRange) (rangeDelete, error) {
+	page, err := r.batch.OwnedVersions(r.fsm.slots, deletedRange(d), math.MaxInt)
 	return rangeDelete{keys: page.Versions, noOtherKeys: !page.SkippedKeys}, err
 }
 

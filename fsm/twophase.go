@@ -133,7 +133,7 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 			continue
 		}
 
-		versions, _, err := ownedVersions(r.view(), r.fsm.slots.Has, c.Key, u.End, &keysLeft)
+		versions, _, err := ownedVersions(r.view(), r.fsm.slots.Has, comparedRange(c.Key, u), &keysLeft)
 		if err != nil || keysLeft < 0 {
 			return false, err
 		}

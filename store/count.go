@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sort"
 
+	"github.com/kvd-io/kvd/proto/reserved"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -52,16 +53,16 @@ type countedRange struct {
 // afterAllKeys is greater than all keys.
 var afterAllKeys = bytes.Repeat([]byte{0xFF}, MaxKeyBytes+1)
 
-// Count returns the number of keys in [start, end) at a revision, or now if rev is 0. An empty end is the end of the key
-// space.
-func (s *Store) Count(ctx context.Context, start, end []byte, rev uint64) (n uint64, err error) {
-	page := RangePage{More: true, Next: start, Revision: rev}
+// Count returns the number of keys in a range at a revision, or now if rev is 0.
+func (s *Store) Count(ctx context.Context, keys KeyRange, rev uint64) (n uint64, err error) {
+	page := RangePage{More: true, Next: keys.Start, Revision: rev}
 	for page.More {
 		page, err = s.CountPage(ctx, RangeOptions{
-			Start:     page.Next,
-			End:       end,
-			Revision:  page.Revision,
-			CountOnly: true,
+			Start:        page.Next,
+			End:          keys.End,
+			Revision:     page.Revision,
+			CountOnly:    true,
+			SkipReserved: keys.SkipReserved,
 		})
 		if err != nil {
 			return 0, err
@@ -73,7 +74,30 @@ func (s *Store) Count(ctx context.Context, start, end []byte, rev uint64) (n uin
 
 // CountPage is like Range, but only counts. It counts the keys in the slots that the shard owns, in ascending order. A page
 // can be empty although there are more keys.
-func (s *Store) CountPage(ctx context.Context, o RangeOptions) (RangePage, error) {
+func (s *Store) CountPage(ctx context.Context, o RangeOptions) (page RangePage, err error) {
+	areaStart, areaEnd, hasArea := reserved.FirstArea(o.Start, o.End)
+	if !o.SkipReserved || !hasArea {
+		return s.countAllKeys(ctx, o)
+	}
+
+	// The cached counts include reserved keys, so they serve only between the areas of such keys.
+	end := o.End
+	if bytes.Equal(areaStart, o.Start) {
+		o.End = areaEnd
+		page, err = s.Range(ctx, o)
+	} else {
+		o.End = areaStart
+		page, err = s.countAllKeys(ctx, o)
+	}
+	if !page.More && !bytes.Equal(o.End, end) {
+		page.More = true
+		page.Next = o.End
+	}
+	return page, err
+}
+
+// countAllKeys is CountPage for a range that skips no reserved key.
+func (s *Store) countAllKeys(ctx context.Context, o RangeOptions) (RangePage, error) {
 	page, ok, err := s.countWithCache(ctx, o)
 	if !ok && err == nil {
 		return s.Range(ctx, o)

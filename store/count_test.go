@@ -38,7 +38,7 @@ func TestCountAlongsideWriter(t *testing.T) {
 					continue
 				}
 				start, end := key(rng.IntN(keys)), key(rng.IntN(keys))
-				n, err := s.Count(context.Background(), start, end, rev)
+				n, err := s.Count(context.Background(), KeyRange{Start: start, End: end}, rev)
 				page, rangeErr := s.Range(context.Background(), RangeOptions{Start: start, End: end, Revision: rev, CountOnly: true})
 				if err != nil || rangeErr != nil || n != uint64(page.Count) {
 					t.Errorf("from %s to %s at %d: %d, %v; a range has %d, %v", start, end, rev, n, err, page.Count, rangeErr)
@@ -116,7 +116,7 @@ func TestCountCacheIsBounded(t *testing.T) {
 	defer s.Close()
 	for i := range 1000 {
 		key := fmt.Appendf(nil, "%0*d", MaxKeyBytes, i)
-		if n, err := s.Count(context.Background(), key, nil, 0); n != 0 || err != nil {
+		if n, err := s.Count(context.Background(), KeyRange{Start: key}, 0); n != 0 || err != nil {
 			t.Fatal(n, err)
 		}
 		kept := 0

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"fmt"
 	"math"
+
+	"github.com/kvd-io/kvd/proto/reserved"
 )
 
 // latestRevision is the revision at which reads return the newest version.
@@ -21,6 +23,19 @@ func (s span) endsBefore(key []byte) bool {
 		return bytes.Compare(key, s.start) < 0
 	}
 	return len(s.end) > 0 && bytes.Compare(key, s.end) >= 0
+}
+
+// after returns the part of the span that follows the interval [start, end) in its direction, or nil if none does.
+func (s span) after(start, end []byte) *span {
+	if s.reverse {
+		s.end = bytes.Clone(start)
+	} else {
+		s.start = end
+	}
+	if len(s.end) > 0 && bytes.Compare(s.start, s.end) >= 0 {
+		return nil
+	}
+	return &s
 }
 
 // layerResult is the result of looking up a key at a revision in one layer.
@@ -60,6 +75,11 @@ type mergeIterator struct {
 	cur    *curLayer  // is also in layers
 	filter slotFilter // keys in other slots are not live
 	runs   *runFinder // nil unless the scan jumps over runs of such keys
+
+	// With stopsAtReserved, the iteration ends before the first reserved key. rest is then the span after that key's reserved
+	// prefix, if there is any, for a new iterator.
+	stopsAtReserved bool
+	rest            *span
 
 	key    []byte // valid until the next call of next
 	result layerResult
@@ -145,6 +165,13 @@ func (m *mergeIterator) next() bool {
 	}
 	if best < 0 {
 		return false
+	}
+
+	if m.stopsAtReserved {
+		if start, end, ok := reserved.Around(m.layers[best].currentKey); ok {
+			m.rest = m.span.after(start, end)
+			return false
+		}
 	}
 
 	// Consume the key in every layer. The newest layer with a visible version provides the result.

@@ -180,7 +180,7 @@ func checkBatchScans(t testing.TB, b *Batch, start, end []byte, limit int, live 
 		}
 	}
 
-	page, err := b.OwnedVersions(&fixedSlots, start, end, limit)
+	page, err := b.OwnedVersions(&fixedSlots, KeyRange{Start: start, End: end}, limit)
 	check("OwnedVersions", page, err, slices.DeleteFunc(slices.Clone(live), func(v Version) bool { return isMovingKey(v.Key) }))
 
 	versions, more, err := b.Versions(start, end, limit)

@@ -289,7 +289,7 @@ func (w *randomWriter) checkRange(t testing.TB, s *Store, rng *rand.Rand, rev ui
 		t.Fatalf("Range(%+v): %d keys, want %d", first, count, len(want))
 	}
 	if o.Slots == nil {
-		if n, err := s.Count(context.Background(), first.Start, first.End, rev); err != nil || n != uint64(len(want)) {
+		if n, err := s.Count(context.Background(), KeyRange{Start: first.Start, End: first.End}, rev); err != nil || n != uint64(len(want)) {
 			t.Fatalf("Count(%x, %x, %d) = %d, %v; want %d", first.Start, first.End, rev, n, err, len(want))
 		}
 	}

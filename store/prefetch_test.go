@@ -138,7 +138,7 @@ func TestReadSlots(t *testing.T) {
 				_, err := s.Changes(ctx, ChangesOptions{AfterRevision: after, Select: func([]byte, bool) (bool, bool) { return true, true }})
 				return err
 			},
-			"count": func(ctx context.Context) error { _, err := s.Count(ctx, nil, nil, 0); return err },
+			"count": func(ctx context.Context) error { _, err := s.Count(ctx, KeyRange{}, 0); return err },
 			"changed": func(ctx context.Context) error {
 				_, err := s.AnyChanged(ctx, after, func([]byte) bool { return false })
 				return err

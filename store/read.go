@@ -178,6 +178,8 @@ type RangeOptions struct {
 	KeysOnly   bool      // without values
 	CountOnly  bool      // without Versions
 	Slots      *slot.Set // slots to include; nil means those that the shard owns
+	// SkipReserved omits the keys that package reserved defines. The cost is one seek per reserved prefix.
+	SkipReserved bool
 
 	onKey func(keyBytes, valueBytes int) // called for each key of the page; optional
 }
@@ -197,6 +199,8 @@ const (
 	maxPageKeys  = 10_000
 	maxPageBytes = 4 << 20
 	maxPageSteps = 100_000
+	// seekSteps is the cost of a seek, in steps.
+	seekSteps = 64
 	// ctxCheckInterval is how many steps pass between two checks of the context.
 	ctxCheckInterval = 1024
 )
@@ -254,14 +258,16 @@ func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedS
 		if readsState && !sp.reverse {
 			sp.start = state.emptyRanges.skip(sp.start)
 		}
-		m := newMergeIterator(v, reader, sp, pager.page.Revision, state.AppliedIndex)
-		if pager.options.Slots == nil {
-			s.scanOwned(m, pager.filter)
-		} else {
-			m.filter = pager.filter
+		for {
+			m := newMergeIterator(v, reader, sp, pager.page.Revision, state.AppliedIndex)
+			if err := s.fillFrom(ctx, pager, m); err != nil || m.rest == nil {
+				return err
+			}
+			sp = *m.rest
+			if !pager.skipTo(sp) {
+				return nil
+			}
 		}
-		defer s.endScan(m)
-		return pager.fill(ctx, m)
 	})
 	s.releaseReader(v.file, reader)
 	if err != nil {
@@ -270,10 +276,23 @@ func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedS
 	return applied, nil
 }
 
+// fillFrom adds the keys of an iterator to a page.
+func (s *Store) fillFrom(ctx context.Context, pager *rangePager, m *mergeIterator) error {
+	m.stopsAtReserved = pager.options.SkipReserved
+	if pager.options.Slots == nil {
+		s.scanOwned(m, pager.filter)
+	} else {
+		m.filter = pager.filter
+	}
+	defer s.endScan(m)
+	return pager.fill(ctx, m)
+}
+
 // rangePager collects a page.
 type rangePager struct {
 	options      RangeOptions
 	filter       slotFilter
+	steps        int
 	maxSteps     int
 	page         RangePage
 	bytes        int
@@ -293,8 +312,8 @@ func (s *Store) newRangePager(o RangeOptions, state *appliedState, rev uint64) r
 
 func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 	limit, maxBytes := p.limits()
-	for steps := 0; merged.next(); steps++ {
-		if steps%ctxCheckInterval == 0 && ctx.Err() != nil {
+	for ; merged.next(); p.steps++ {
+		if p.steps%ctxCheckInterval == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
 
@@ -302,7 +321,7 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 		live := merged.result.live
 		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
 		endsPage := full && live
-		if endsPage || steps >= p.maxSteps {
+		if endsPage || p.steps >= p.maxSteps {
 			p.page.More = true
 			p.page.Next = p.nextFrom(merged.key)
 			return nil
@@ -316,6 +335,18 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 		p.lastKey = append(p.lastKey[:0], merged.key...)
 	}
 	return merged.err
+}
+
+// skipTo accounts for a seek past a reserved prefix, and reports whether the page continues with the rest of its span.
+func (p *rangePager) skipTo(rest span) bool {
+	p.steps += seekSteps
+	p.lastKey = append(p.lastKey[:0], rest.end...) // a reverse page resumes before it
+	if p.steps < p.maxSteps {
+		return true
+	}
+	p.page.More = true
+	p.page.Next = p.nextFrom(rest.start)
+	return false
 }
 
 func (p *rangePager) limits() (keys, bytes int) {

@@ -81,7 +81,7 @@ func (s *clusterSource) KeepHistoryFrom(ctx context.Context, revision uint64) er
 // Keys implements Source.
 func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for kv, err := range s.client.Range(ctx, client.From(start), client.AtRevision(rev)) {
+		for kv, err := range s.client.Range(ctx, client.From(start), client.IncludeReserved(), client.AtRevision(rev)) {
 			if err != nil {
 				yield(nil, err)
 				return
@@ -97,7 +97,7 @@ func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter
 func (s *clusterSource) Changes(ctx context.Context, after, upTo uint64) iter.Seq2[client.Update, error] {
 	var progress client.ProgressRequester
 	progress.UpTo(upTo)
-	return s.client.Watch(ctx, client.FromRevision(after+1), client.WithProgressRequester(&progress))
+	return s.client.Watch(ctx, client.IncludeReserved(), client.FromRevision(after+1), client.WithProgressRequester(&progress))
 }
 
 // UsersAndRoles implements Source.

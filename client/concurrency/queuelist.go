@@ -21,7 +21,7 @@ func Queues(ctx context.Context, c *client.Client, limit int) (names []string, m
 	from := queue.Root
 	// Each read finds one queue or one unrelated key. The subtraction avoids overflow with a large limit.
 	for reads := 0; reads-maxUnrelated < limit; reads++ {
-		key, err := readable.FirstKey(ctx, client.Prefix(queue.Root), client.From(from))
+		key, err := readable.FirstKey(ctx, client.Prefix(queue.Root), client.IncludeReserved(), client.From(from))
 		if err != nil || key == "" {
 			return names, false, err
 		}

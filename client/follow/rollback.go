@@ -88,7 +88,7 @@ func (l LastChanges) CheckPresent(ctx context.Context, c *client.Client, rev uin
 // CheckKeyCount fails if the cluster has another number of keys at a revision than it once had (see IsRollback). Unlike
 // CheckPresent, it detects undone deletions without knowing their keys.
 func CheckKeyCount(ctx context.Context, c *client.Client, rev, want uint64) error {
-	counted, err := c.Count(ctx, client.AtRevision(rev))
+	counted, err := c.Count(ctx, client.IncludeReserved(), client.AtRevision(rev))
 	switch {
 	case errors.Is(err, client.ErrCompacted):
 		return nil // the check is no longer possible

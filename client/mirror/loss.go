@@ -40,7 +40,7 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 		return nil // the interrupted copy has passed this check
 	}
 
-	page, err := m.target.RangePage(ctx, client.KeysOnly(), client.Limit(1))
+	page, err := m.target.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1))
 	if err != nil || len(page.KVs) == 0 {
 		return err
 	}

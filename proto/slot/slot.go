@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"iter"
+	"strconv"
 
 	"github.com/cespare/xxhash/v2"
 )
@@ -113,6 +114,15 @@ func OfKeyOrRange(start, end []byte) (s uint16, ok bool) {
 		return Of(start), true
 	}
 	return OfRange(start, end)
+}
+
+// KeyIn returns an arbitrary key of a slot. It consists of digits, so it also serves as a tag.
+func KeyIn(s uint16) []byte {
+	for i := 0; ; i++ {
+		if key := strconv.AppendInt(nil, int64(i), 10); Of(key) == s {
+			return key
+		}
+	}
 }
 
 // OfRanges returns the slot of a transaction that has only ranges: the slot of the first single-slot range, or else slot

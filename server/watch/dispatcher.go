@@ -297,8 +297,9 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 		// Swap the buffers, so that prevLists holds the matches of the previous change.
 		lists, prevLists = prevLists, lists
 		lists = d.syncedWatches.appendMatchingLists(lists[:0], change.Key)
-		sameType := i > 0 && change.Deleted == page.Changes[i-1].Deleted
-		if sameType && slices.EqualFunc(lists, prevLists, sameList) {
+		kind := kindOf(change.Key, change.Deleted)
+		sameKind := i > 0 && kind == kindOf(page.Changes[i-1].Key, page.Changes[i-1].Deleted)
+		if sameKind && slices.EqualFunc(lists, prevLists, sameList) {
 			if multiShardRev > 0 {
 				multiShardRev = change.ModRevision
 			}
@@ -307,7 +308,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 
 		for _, list := range lists {
 			for _, w := range list {
-				if !w.wants(change.Deleted) {
+				if !w.wants(kind) {
 					continue
 				}
 				if w.spansShards {

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/proto/reserved"
 	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/store"
 )
@@ -17,6 +18,7 @@ type watch struct {
 	seenChange    uint64 // if nonzero, the shard must have a change at this revision
 	wantsPuts     bool
 	wantsDeletes  bool
+	skipsReserved bool
 	withPrev      bool // send the previous versions, too
 	spansShards   bool // the range has keys on several shards
 	feed          *feed
@@ -29,9 +31,19 @@ type watch struct {
 // startsNow reports whether the watch starts at the current revision, which prepare has yet to store in afterRevision.
 func (w *watch) startsNow() bool { return w.afterRevision == 0 }
 
-// wants reports whether the watch accepts a change of this type: a delete if deleted is set, and otherwise a put.
-func (w *watch) wants(deleted bool) bool {
-	if deleted {
+// changeKind is what the filters of watches need to know about a change.
+type changeKind struct{ deleted, reserved bool }
+
+func kindOf(key []byte, deleted bool) changeKind {
+	return changeKind{deleted: deleted, reserved: reserved.Is(key)}
+}
+
+// wants reports whether the watch accepts a change of this kind.
+func (w *watch) wants(kind changeKind) bool {
+	if kind.reserved && w.skipsReserved {
+		return false
+	}
+	if kind.deleted {
 		return w.wantsDeletes
 	}
 	return w.wantsPuts
@@ -117,8 +129,9 @@ func (x *watchIndex) removeUnordered(list []*watch, w *watch) []*watch {
 func (x *watchIndex) wants(key []byte, deleted bool) (want, prev bool) {
 	var buf [4][]*watch
 	for _, list := range x.appendMatchingLists(buf[:0], key) {
+		kind := kindOf(key, deleted)
 		for _, w := range list {
-			if !w.wants(deleted) {
+			if !w.wants(kind) {
 				continue
 			}
 			want = true
@@ -168,7 +181,7 @@ type watcherGroup struct {
 
 	matchingLists     [][]*watch // index lists that match this change
 	lastMatchingLists [][]*watch // index lists that matched the previous change
-	deleted           bool
+	kind              changeKind
 	reusable          bool // the next change has the same group if it has the same lists
 }
 
@@ -177,18 +190,19 @@ type watcherGroup struct {
 func (g *watcherGroup) setForChange(x *watchIndex, c *store.Change) {
 	g.matchingLists, g.lastMatchingLists = g.lastMatchingLists, g.matchingLists
 	g.matchingLists = x.appendMatchingLists(g.matchingLists[:0], c.Key)
-	mayReuse := g.reusable && g.deleted == c.Deleted
+	kind := kindOf(c.Key, c.Deleted)
+	mayReuse := g.reusable && g.kind == kind
 	if mayReuse && slices.EqualFunc(g.matchingLists, g.lastMatchingLists, sameList) {
 		return
 	}
 
 	g.watchIDs = g.watchIDs[:0]
 	g.withPrev = false
-	g.deleted = c.Deleted
+	g.kind = kind
 	g.reusable = true
 	for _, list := range g.matchingLists {
 		for _, w := range list {
-			if !w.wants(c.Deleted) {
+			if !w.wants(kind) {
 				continue
 			}
 			if w.afterRevision >= c.ModRevision {

@@ -61,7 +61,7 @@ func checkWatcherGroup(t *testing.T, x *watchIndex, group *watcherGroup, watches
 	var wanted, prevWanted, prev bool
 	for id, w := range watches {
 		in := bytes.Compare(c.Key, w.start) >= 0 && (len(w.end) == 0 || bytes.Compare(c.Key, w.end) < 0)
-		if !in || !w.wants(c.Deleted) {
+		if !in || !w.wants(kindOf(c.Key, c.Deleted)) {
 			continue
 		}
 		wanted, prevWanted = true, prevWanted || w.withPrev

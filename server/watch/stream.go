@@ -107,6 +107,7 @@ func (s *Stream) addToFeed(
 		seenChange:    create.SeenChange,
 		wantsPuts:     !create.NoPuts,
 		wantsDeletes:  !create.NoDeletes,
+		skipsReserved: create.Scope == kvdpb.Scope_SCOPE_USER_KEYS,
 		withPrev:      create.Prev,
 		spansShards:   !singleSlot,
 		feed:          f,

@@ -560,6 +560,7 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
+	selectionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs, queueOpsBugs,

@@ -15,7 +15,7 @@ var standbyBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestRemoteFollowersDelayNoWriter$", wantMessage: "the slowest put"},
 		[]edit{{"client/follow", `
 			+ if BUG { return CurrentRevision(ctx, c) }
-			  page, err := c.RangePage(ctx, client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
+			  page, err := c.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
 	{"mirror-shortens-ttl", "A mirror shortens the TTL of a key.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorStoresTTLs$", wantMessage: "later in the target"},
 		[]edit{{"client/mirror", `

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -396,15 +395,6 @@ func (cl *call) wait(ctx context.Context) (abandoned, sent bool) {
 		}
 		if cl.state.CompareAndSwap(state, callAbandoned) {
 			return true, state == callSent
-		}
-	}
-}
-
-// keyInSlot returns an arbitrary key of a slot.
-func keyInSlot(slotID uint16) []byte {
-	for i := 0; ; i++ {
-		if key := strconv.AppendInt(nil, int64(i), 10); slot.Of(key) == slotID {
-			return key
 		}
 	}
 }

@@ -174,13 +174,13 @@ func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 // have failed, because an earlier run has started over after them.
 func (s *SharedSequence) ConfirmUnsent(ctx context.Context, c *Cluster, anchor uint16, cause error) error {
 	if s.rejectedAt == nil {
-		s.rejectedAt = keyInSlot(anchor)
+		s.rejectedAt = slot.KeyIn(anchor)
 	}
 	if !s.mayHaveEarlierRun() {
 		return cause
 	}
 	for {
-		resp, err := s.settle(ctx, c, keyInSlot(anchor), true /* peek */)
+		resp, err := s.settle(ctx, c, slot.KeyIn(anchor), true /* peek */)
 		if err != nil {
 			return c.errorFor(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, cause.Error()+" (retry with the same idempotency key)")
 		}

@@ -36,7 +36,7 @@ func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
 
 	key := bytes.Clone(cl.key())
 	if len(key) == 0 && cl.shard == nil { // the cluster keeps the record by slot, so any key of the slot will do
-		key = keyInSlot(cl.slot)
+		key = slot.KeyIn(cl.slot)
 	}
 
 	putReturnsPrev := cl.kind == opPut && cl.put.Prev

@@ -1,27 +1,20 @@
-// Package internalkeys identifies the keys in which kvd stores its own data alongside user data: queues, one-time jobs,
-// double barriers, the position of a mirror, and the Consul, etcd and ZooKeeper keyspaces. kvctl and the dashboard hide
-// them by default. docs/using/limits.md lists them.
+// Package internalkeys interprets the reserved keys, which proto/reserved defines, for kvctl and the dashboard.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package internalkeys
 
 import (
 	"context"
-	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/reserved"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
-var pattern = regexp.MustCompile(`^(?:(?:queue|once|barrier)/[^{]*\{|kvd/mirror$|\{(?:consul|etcd|zookeeper)/)`)
-
-// Directories contain the internal keys. Those that do not start with '{' can also contain user keys.
-var Directories = []string{"queue/", "once/", "barrier/", "kvd/", "{consul/", "{etcd/", "{zookeeper/"}
-
-// Match reports whether a key is internal.
-func Match(key string) bool { return pattern.MatchString(key) }
+// Match reports whether a key is reserved.
+func Match(key string) bool { return reserved.Is([]byte(key)) }
 
 // IsMirrorCursor reports whether a key holds the position of a mirror. It describes the cluster rather than its data, so
 // restoring it would make another cluster behave like a standby.
@@ -35,13 +28,14 @@ func IsMirrorCursor(key string) bool {
 // first and last key of a directory: internal keys contain a '{', which sorts after most other characters, so user keys
 // would most likely come first.
 func MatchEntry(ctx context.Context, keys *client.Readable, e client.Entry) (bool, error) {
-	if !slices.Contains(Directories, e.Name) {
+	prefix := []byte(e.Name)
+	if !e.Folder || !reserved.Hidden(prefix, slot.EndOfPrefix(prefix)) {
 		return Match(e.Name), nil
 	}
 
 	directions := [][]client.RangeOption{nil, {client.Reverse()}}
 	for _, opts := range directions {
-		key, err := keys.FirstKey(ctx, append(opts, client.Prefix(e.Name))...)
+		key, err := keys.FirstKey(ctx, append(opts, client.Prefix(e.Name), client.IncludeReserved())...)
 		if err != nil || (key != "" && !Match(key)) {
 			return false, err
 		}

@@ -189,8 +189,13 @@ func (c *call) rangeOptions() (opts []client.RangeOption, err error) {
 	return opts, nil
 }
 
-// deleteKeys deletes a range of keys, in several transactions. It deletes all keys only with ?all=true.
+// deleteKeys deletes a range of keys. It deletes all keys only with ?all=true.
 func deleteKeys(ctx context.Context, c *call) error {
+	for _, param := range selectParams {
+		if c.hasParam(param) && c.textParam(param) == "" {
+			return badRequest("%s is empty: omit a bound for an open range, or pass all=true to delete all keys", param)
+		}
+	}
 	span, err := c.selectOptions()
 	if err != nil {
 		return err
@@ -204,28 +209,21 @@ func deleteKeys(ctx context.Context, c *call) error {
 		return badRequest("select the keys by prefix, or by start and end; all=true deletes all keys")
 	}
 
-	deleteInBatches := func() (res client.DeleteResult, err error) {
-		switch {
-		case deleteAll:
-			res, err = c.client.DeleteAll(ctx)
-		case c.hasParam("prefix"):
-			res, err = c.client.DeletePrefix(ctx, c.textParam("prefix"))
-		default:
-			res, err = c.client.DeleteRange(ctx, c.textParam("start"), c.textParam("end"))
-		}
-		if err != nil {
-			apiErr := *toAPIError(err)
-			apiErr.Message += deletedKeysNote(res.Deleted)
-			err = &apiErr
-		}
-		return res, err
-	}
-
 	var res client.DeleteResult
-	if c.idempotent != nil {
-		res, err = c.deleteRangeOnce(ctx, span, deleteInBatches)
-	} else {
-		res, err = deleteInBatches()
+	switch {
+	case c.idempotent != nil && deleteAll:
+		res, err = c.idempotent.DeleteRange(ctx, client.OpDeleteAll())
+	case c.idempotent != nil:
+		res, err = c.idempotent.DeleteRange(ctx, client.OpDeleteRange(span...))
+	case deleteAll:
+		res, err = c.client.DeleteAll(ctx)
+	default:
+		res, err = c.client.DeleteKeys(ctx, span...)
+	}
+	if err != nil && res.Deleted > 0 {
+		apiErr := *toAPIError(err)
+		apiErr.Message += deletedKeysNote(res.Deleted)
+		return &apiErr
 	}
 	if err != nil {
 		return err

@@ -88,7 +88,7 @@ func measure(ctx context.Context, keys *client.Readable, prefix string, entries 
 		if u.Accuracy != accuracyLowerBound {
 			continue
 		}
-		count, err := keys.Count(ctx, client.Prefix(entries[i].name))
+		count, err := keys.Count(ctx, client.Prefix(entries[i].name), client.IncludeReserved())
 		if err != nil {
 			return err
 		}
@@ -100,7 +100,7 @@ func measure(ctx context.Context, keys *client.Readable, prefix string, entries 
 // sampleEntries measures entries in a single scan, which stops in the first directory that exceeds the sample limits. It
 // returns the number of entries that it has covered.
 func sampleEntries(ctx context.Context, keys *client.Readable, prefix string, entries []directoryEntry) (done int, err error) {
-	for kv, err := range keys.Range(ctx, client.Prefix(prefix), client.From(entries[0].name)) {
+	for kv, err := range keys.Range(ctx, client.Prefix(prefix), client.From(entries[0].name), client.IncludeReserved()) {
 		if err != nil {
 			return done, err
 		}

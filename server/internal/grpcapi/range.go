@@ -79,14 +79,15 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		layoutRevision: layout,
 		reservation:    s.memory.Responses.For(memoryUser(ctx)),
 		options: store.RangeOptions{
-			Start:     req.Start,
-			End:       req.End,
-			Revision:  rev,
-			MaxBytes:  maxFirstPageBytes,
-			Slots:     slots,
-			Reverse:   req.Reverse && !req.CountOnly,
-			KeysOnly:  req.KeysOnly,
-			CountOnly: req.CountOnly,
+			Start:        req.Start,
+			End:          req.End,
+			Revision:     rev,
+			MaxBytes:     maxFirstPageBytes,
+			Slots:        slots,
+			Reverse:      req.Reverse && !req.CountOnly,
+			KeysOnly:     req.KeysOnly,
+			CountOnly:    req.CountOnly,
+			SkipReserved: s.scopeRule(ctx).readSkips(req.Start, req.End, req.Scope),
 		},
 	}
 	defer p.reservation.Release()

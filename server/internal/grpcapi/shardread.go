@@ -300,14 +300,15 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 	}
 
 	opts := store.RangeOptions{
-		Start:    op.Start,
-		End:      op.End,
-		Revision: res.Revision,
-		Limit:    maxFirstPageKeys,
-		MaxBytes: maxFirstPageBytes,
-		Reverse:  op.Reverse,
-		KeysOnly: op.KeysOnly,
-		Slots:    slots,
+		Start:        op.Start,
+		End:          op.End,
+		Revision:     res.Revision,
+		Limit:        maxFirstPageKeys,
+		MaxBytes:     maxFirstPageBytes,
+		Reverse:      op.Reverse,
+		KeysOnly:     op.KeysOnly,
+		Slots:        slots,
+		SkipReserved: len(op.Keys) == 0 && s.scopeRule(ctx).readSkips(op.Start, op.End, op.Scope),
 	}
 	if op.Limit > 0 {
 		opts.Limit = int(min(op.Limit, maxFirstPageKeys))

@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/reserved"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/keys"
@@ -185,13 +186,33 @@ type resultReader struct {
 }
 
 // keyRange is the half-open range [start, end). An empty end means no upper bound.
-type keyRange struct{ start, end []byte }
+type keyRange struct {
+	start, end   []byte
+	skipReserved bool
+}
+
+// newKeyRange returns the range of an operation whose scope is resolved.
+func newKeyRange(start, end []byte, scope kvdpb.Scope) keyRange {
+	return keyRange{start: start, end: end, skipReserved: scope == kvdpb.Scope_SCOPE_USER_KEYS}
+}
+
+func (d keyRange) isEmpty() bool { return len(d.end) > 0 && bytes.Compare(d.start, d.end) >= 0 }
 
 func (d keyRange) contains(key []byte) bool {
-	if bytes.Compare(key, d.start) < 0 {
+	if bytes.Compare(key, d.start) < 0 || (d.skipReserved && reserved.Is(key)) {
 		return false
 	}
 	return len(d.end) == 0 || bytes.Compare(key, d.end) < 0
+}
+
+// readOp returns the operation that reads the range.
+func (d keyRange) readOp() *kvdpb.TxnOp {
+	return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: d.start, End: d.end, Scope: resolvedScope(d.skipReserved)}}}
+}
+
+// countBefore returns the number of keys that a range had before the transaction.
+func (r *resultReader) countBefore(d keyRange) (uint64, error) {
+	return r.store.Count(r.ctx, store.KeyRange{Start: d.start, End: d.end, SkipReserved: d.skipReserved}, r.beforeRevision)
 }
 
 // intersect returns the keys that are in both ranges.
@@ -203,6 +224,7 @@ func (d keyRange) intersect(e keyRange) keyRange {
 	if len(d.end) == 0 || endsEarlier {
 		d.end = e.end
 	}
+	d.skipReserved = d.skipReserved || e.skipReserved
 	return d
 }
 
@@ -227,14 +249,14 @@ func (r *resultReader) read(op *kvdpb.TxnOp, res *kvdpb.TxnResult) error {
 		return r.readKey(o.Delete.Key, r.beforeRevision, res)
 
 	case *kvdpb.TxnOp_DeleteRange:
-		deleted := keyRange{o.DeleteRange.Start, o.DeleteRange.End}
-		if !deleted.contains(deleted.start) {
-			return nil // the range is empty
+		deleted := newKeyRange(o.DeleteRange.Start, o.DeleteRange.End, o.DeleteRange.Scope)
+		if deleted.isEmpty() {
+			return nil
 		}
 		var err error
 		i, _ := r.searchDeleted(deleted.start)
 		r.deletedRanges = slices.Insert(r.deletedRanges, i, deleted)
-		res.Count, err = r.store.Count(r.ctx, deleted.start, deleted.end, r.beforeRevision)
+		res.Count, err = r.countBefore(deleted)
 		return err
 
 	case *kvdpb.TxnOp_Get:
@@ -257,7 +279,7 @@ func (r *resultReader) isWritten(key []byte) bool {
 	}
 	i, exact := r.searchDeleted(key)
 	if exact {
-		return true
+		i++
 	}
 	return i > 0 && r.deletedRanges[i-1].contains(key)
 }
@@ -314,22 +336,23 @@ func (r *resultReader) reserve(v store.Version) bool {
 // readRange reads a range into res. It merges the keys from before the transaction with the transaction's earlier puts and
 // deletes.
 func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error {
+	within := newKeyRange(op.Start, op.End, op.Scope)
 	if op.CountOnly && op.Limit == 0 {
-		return r.countRange(keyRange{op.Start, op.End}, res)
+		return r.countRange(within, res)
 	}
 
 	opts := store.RangeOptions{
-		Start:    op.Start,
-		End:      op.End,
-		Reverse:  op.Reverse,
-		KeysOnly: op.KeysOnly || op.CountOnly,
+		Start:        op.Start,
+		End:          op.End,
+		Reverse:      op.Reverse,
+		KeysOnly:     op.KeysOnly || op.CountOnly,
+		SkipReserved: within.skipReserved,
 	}
 	if op.Limit > 0 && op.Limit < maxFirstPageKeys {
 		opts.Limit = int(op.Limit) + 1 // so that take sees whether there are more
 	}
 
 	// Collect the keys that the transaction has put in the range, in result order.
-	within := keyRange{op.Start, op.End}
 	var putKeys [][]byte
 	for key, exists := range r.writtenKeys {
 		if exists && within.contains([]byte(key)) {
@@ -415,7 +438,7 @@ func (r *resultReader) appendKeyValue(kvs []*kvdpb.KeyValue, v *store.Version) [
 
 // countRange sets a result to the number of keys in a range, as changed by the transaction so far.
 func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err error) {
-	res.Count, err = r.store.Count(r.ctx, within.start, within.end, r.beforeRevision)
+	res.Count, err = r.countBefore(within)
 	if err != nil {
 		return err
 	}
@@ -437,10 +460,10 @@ func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err er
 
 	for _, d := range r.deletedRanges {
 		overlap := d.intersect(within)
-		if !overlap.contains(overlap.start) {
+		if overlap.isEmpty() {
 			continue
 		}
-		n, err := r.store.Count(r.ctx, overlap.start, overlap.end, r.beforeRevision)
+		n, err := r.countBefore(overlap)
 		if err != nil {
 			return err
 		}

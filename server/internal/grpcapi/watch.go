@@ -179,6 +179,7 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 		}
 	}
 
+	create.Scope = resolvedScope(w.scopeRule(ctx).readSkips(create.Start, create.End, create.Scope))
 	if err := w.watches.CreateWatch(ctx, watchedShard{r, w.service}, h, create); err != nil {
 		return err
 	}

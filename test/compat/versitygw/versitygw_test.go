@@ -194,7 +194,7 @@ func startCluster(t *testing.T) *client.Client {
 // keys returns all keys, each with its revision and the length of its value.
 func keys(ctx context.Context, t *testing.T, cl *client.Client) (entries []string) {
 	t.Helper()
-	for kv, err := range cl.Range(ctx) {
+	for kv, err := range cl.Range(ctx, client.IncludeReserved()) {
 		if err != nil {
 			t.Fatal(err)
 		}

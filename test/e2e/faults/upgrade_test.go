@@ -245,7 +245,7 @@ func readMap(ctx context.Context, t *testing.T, cl *client.Client) *client.Map {
 func readKeys(ctx context.Context, t *testing.T, cl *client.Client) map[string]string {
 	t.Helper()
 	keys := make(map[string]string)
-	for kv, err := range cl.Range(ctx) {
+	for kv, err := range cl.Range(ctx, client.IncludeReserved()) {
 		if err != nil {
 			t.Fatal(err)
 		}

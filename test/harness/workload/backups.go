@@ -236,7 +236,7 @@ func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string
 	w.mu.Unlock()
 
 	var inCluster []client.KeyValue
-	for kv, err := range cl.Range(ctx, client.AtRevision(revision)) {
+	for kv, err := range cl.Range(ctx, client.IncludeReserved(), client.AtRevision(revision)) {
 		if errors.Is(err, client.ErrCompacted) {
 			return nil
 		}

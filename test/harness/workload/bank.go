@@ -280,7 +280,7 @@ func (w *Bank) ReadMirror(ctx context.Context, cl *client.Client) (consistent bo
 	var accounts []client.KeyValue
 	var cursor mirror.Cursor
 	// A snapshot shows one state of the mirror, even if this state existed only for a millisecond.
-	for kv, err := range cl.Range(ctx, client.Snapshot(), client.From(bankPrefix), client.To(mirror.CursorKey+"\x00")) {
+	for kv, err := range cl.Range(ctx, client.IncludeReserved(), client.Snapshot(), client.From(bankPrefix), client.To(mirror.CursorKey+"\x00")) {
 		switch {
 		case err != nil:
 			return false, err

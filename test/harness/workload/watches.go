@@ -126,7 +126,7 @@ func (w *Watches) isComplete(s *watchedSpan) bool {
 
 // follow watches for a random time.
 func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan, rng *rand.Rand) error {
-	opts := []client.WatchOption{client.Prefix(s.prefix), client.Progress(w.ProgressInterval)}
+	opts := []client.WatchOption{client.Prefix(s.prefix), client.IncludeReserved(), client.Progress(w.ProgressInterval)}
 	if s.upToRevision == 0 {
 		opts = append(opts, client.Initial())
 		s.initialKeys = make(map[string]client.KeyValue)
@@ -312,7 +312,7 @@ func (w *Watches) CheckFinalKeys(ctx context.Context, cl *client.Client) error {
 	defer w.mu.Unlock()
 
 	inCluster := make(map[string]client.KeyValue)
-	for kv, err := range cl.Range(ctx) {
+	for kv, err := range cl.Range(ctx, client.IncludeReserved()) {
 		if err != nil {
 			return err
 		}

@@ -210,7 +210,7 @@ func liveHeapKiB() (int64, error) {
 }
 
 func (c *cluster) countKeys(ctx context.Context) (keys int64, _ error) {
-	for _, err := range c.client.Range(ctx, client.KeysOnly()) {
+	for _, err := range c.client.Range(ctx, client.IncludeReserved(), client.KeysOnly()) {
 		if err != nil {
 			return 0, err
 		}

@@ -30,7 +30,7 @@ func requireErrorIs(t *testing.T, got, want error) {
 // requireKeysAndLeases checks the number of keys and leases in the cluster.
 func requireKeysAndLeases(t *testing.T, cl *client.Client, wantKeys uint64, wantLeases int) []client.LeaseInfo {
 	t.Helper()
-	keys, err := cl.Count(t.Context())
+	keys, err := cl.Count(t.Context(), client.IncludeReserved())
 	requireErrorIs(t, err, nil)
 	if keys.Count != wantKeys {
 		t.Fatalf("got %d keys, want %d", keys.Count, wantKeys)

@@ -46,12 +46,16 @@ type proxies struct {
 
 	// featureLevel replaces the level in cluster maps. It must be set before clients connect.
 	featureLevel *uint32
+	// rejectsTxns makes range deletes proceed in batches, as if they had too many keys. It must be set before the delete.
+	rejectsTxns bool
 
 	mu          sync.Mutex // guards the fields below
 	rng         *rand.Rand
 	perThousand faultCounts
 	injected    faultCounts // how often each fault has happened
 }
+
+var errTooManyKeys = rpcError(codes.InvalidArgument, &kvdpb.Error{Reason: kvdpb.Reason_REASON_TOO_MANY_KEYS})
 
 const proxyPrefix = "proxy-"
 
@@ -261,10 +265,16 @@ func (f *forwarder) Delete(ctx context.Context, req *kvdpb.DeleteRequest) (*kvdp
 }
 
 func (f *forwarder) DeleteRange(ctx context.Context, req *kvdpb.DeleteRangeRequest) (*kvdpb.DeleteRangeResponse, error) {
+	if req.UpToRevision == 1 { // it deletes nothing, and only finds the cutoff for the batches
+		return kvdpb.NewKVClient(f.proxies.nodes[f.node]).DeleteRange(ctx, req)
+	}
 	return forward(f, ctx, req, kvdpb.KVClient.DeleteRange)
 }
 
 func (f *forwarder) Txn(ctx context.Context, req *kvdpb.TxnRequest) (*kvdpb.TxnResponse, error) {
+	if f.proxies.rejectsTxns {
+		return nil, errTooManyKeys
+	}
 	return forward(f, ctx, req, kvdpb.KVClient.Txn)
 }
 

@@ -191,7 +191,7 @@ func raceClose(t *testing.T, cl *client.Client, rnd *rand.Rand, round int) {
 			if locks, err := cl.Locks(t.Context()); err != nil || len(locks) > 0 {
 				t.Errorf("round %d: locks after Close: %+v, %v; want none", round, locks, err)
 			}
-			if n, err := cl.Count(t.Context(), client.Prefix("barrier/")); err != nil || n.Count > 0 {
+			if n, err := cl.Count(t.Context(), client.Prefix("barrier/"), client.IncludeReserved()); err != nil || n.Count > 0 {
 				t.Errorf("round %d: %d keys of the session after Close, %v; want none", round, n.Count, err)
 			}
 		})

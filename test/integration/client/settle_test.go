@@ -104,7 +104,7 @@ func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 		t.Errorf("after the delete: %v", err)
 	}
 
-	// A deletion of many keys, which is sent in pieces.
+	// The record of a range delete lacks the number of keys, so Settle has to count them.
 	putKeys(t, other, "{r}", 20)
 	pieces := dropResponses(func(ctx context.Context) error {
 		_, err := cl.DeletePrefix(ctx, "{r}")
@@ -214,8 +214,8 @@ func TestSettleWithoutQuorum(t *testing.T) {
 	})
 }
 
-// TestSettleDeleteOverShards: a range of keys on three shards is deleted, and the responses of all three are lost. The
-// error has the outcome of each shard, and each can be settled.
+// TestSettleDeleteOverShards: a range of keys on three shards is deleted in batches, and the responses of all three are lost.
+// The error has the outcome of each shard, and each can be settled.
 func TestSettleDeleteOverShards(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 3}, func(t *testing.T, c *sim.Cluster) {
 		p := startProxies(t, c, 1)
@@ -229,6 +229,7 @@ func TestSettleDeleteOverShards(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		p.rejectsTxns = true
 		p.setFaults(faultCounts{loseReply: 1000})
 		var err error
 		expectUnknownOutcome(t, func(ctx context.Context) error {

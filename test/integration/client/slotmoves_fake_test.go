@@ -341,6 +341,7 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					return nil
 				}
 
+				n.onTxn = func(*kvdpb.TxnRequest) (*kvdpb.TxnResponse, error) { return nil, errTooManyKeys }
 				n.onDeleteRange = func(req *kvdpb.DeleteRangeRequest) (*kvdpb.DeleteRangeResponse, error) {
 					h, err := header(req.Header)
 					if err != nil {

@@ -181,7 +181,7 @@ func TestOldLayouts(t *testing.T) {
 			}
 		}
 
-		res, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteRange()}})
+		res, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteAll()}})
 		if err != nil || res.Results[0].Count != uint64(len(keys)) {
 			t.Errorf("with the new map: %v, %v; want %d keys deleted", res, err, len(keys))
 		}

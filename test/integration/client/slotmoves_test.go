@@ -112,7 +112,9 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			return errors.New("no versions")
 		})
 
-		for name, prefix := range map[string]string{"delete within a slot": "{d%d}/", "delete in all slots": "d/%d/"} {
+		// No transaction may write the keys of several ZooKeeper trees.
+		deletes := map[string]string{"delete within a slot": "{d%d}/", "delete in all slots": "d/%d/", "delete in batches": "{zookeeper/%d/"}
+		for name, prefix := range deletes {
 			repeat(name, func(n int) error {
 				prefix := fmt.Sprintf(prefix, n)
 				for i := range 5 {

@@ -25,7 +25,7 @@ func TestRangeTxnHomeSlot(t *testing.T) {
 		slot uint16
 	}{
 		"one tag":    {client.Txn{Then: []client.Op{client.OpDeleteRange(client.Prefix("{job3}/"))}}, tagged("job3")},
-		"everything": {client.Txn{Then: []client.Op{client.OpDeleteRange()}}, 0},
+		"everything": {client.Txn{Then: []client.Op{client.OpDeleteAll()}}, 0},
 		"the first range with a tag": {client.Txn{
 			Then: []client.Op{client.OpDeleteRange(client.Prefix("a")), client.OpDeleteRange(client.Prefix("{x}"))},
 		}, tagged("x")},

@@ -148,7 +148,7 @@ func checkArchiveAtRevision(t *testing.T, cl *client.Client, store *archive.Arch
 		t.Fatal(err)
 	}
 
-	next, stop := iter.Pull2(cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(revision)))
+	next, stop := iter.Pull2(cl.Range(timeoutContext(t, recoverTimeout), client.IncludeReserved(), client.AtRevision(revision)))
 	defer stop()
 	for l, err := range store.KeysAt(t.Context(), m, changes, revision) {
 		if err != nil {

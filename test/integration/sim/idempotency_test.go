@@ -88,7 +88,7 @@ func testIdempotentWrites(t *testing.T, useKeys func(*Cluster)) {
 		write(200, "POST queues/purged 2")
 
 		state := func() string {
-			page, err := cl.RangePage(t.Context())
+			page, err := cl.RangePage(t.Context(), client.IncludeReserved())
 			noError(t, err)
 			leases, err := cl.Leases(t.Context())
 			noError(t, err)

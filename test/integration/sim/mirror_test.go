@@ -79,7 +79,7 @@ func (m *runningMirror) awaitCopied(revision uint64) mirror.Status {
 func allKeys(t *testing.T, c *client.Client) map[string]string {
 	t.Helper()
 	keys := make(map[string]string)
-	for kv, err := range c.Range(timeoutContext(t, recoverTimeout)) {
+	for kv, err := range c.Range(timeoutContext(t, recoverTimeout), client.IncludeReserved()) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -128,7 +128,7 @@ func TestMirrorLargeTxn(t *testing.T) {
 			for ; ctx.Err() == nil; time.Sleep(time.Millisecond) {
 				var cursor mirror.Cursor
 				values := map[string]int{}
-				for kv, err := range to.Range(ctx, client.Snapshot(), client.From(mirror.CursorKey), client.To("large0")) {
+				for kv, err := range to.Range(ctx, client.IncludeReserved(), client.Snapshot(), client.From(mirror.CursorKey), client.To("large0")) {
 					switch {
 					case err != nil:
 						values = nil

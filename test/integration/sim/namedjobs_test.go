@@ -33,7 +33,7 @@ func cancelNamed(t *testing.T, q *concurrency.Queue, name string, want concurren
 
 func wantNoQueueKeys(t *testing.T, cl *client.Client) {
 	t.Helper()
-	if keys, err := listKeys(t.Context(), cl, queue.Root); len(keys) > 0 || err != nil {
+	if keys, err := listKeys(t.Context(), cl, queue.Root, client.IncludeReserved()); len(keys) > 0 || err != nil {
 		t.Fatalf("the keys %q are left behind (%v)", keys, err)
 	}
 }

@@ -134,7 +134,7 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 		if elapsed := client.TimeOf(put(t, cl, "lonely", "after")).Sub(m.Time); elapsed > 10*time.Second {
 			t.Errorf("rejected restores have advanced the cluster's clock by %v", elapsed)
 		}
-		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(before)) {
+		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.IncludeReserved(), client.AtRevision(before)) {
 			if err != nil {
 				t.Fatalf("a rejected restore has deleted history: %v", err)
 			}
@@ -208,7 +208,7 @@ func TestRestoreRejectedDuringMoves(t *testing.T) {
 			t.Errorf("restored into a cluster with a lease: %v", err)
 		}
 
-		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(m.Revision)) {
+		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.IncludeReserved(), client.AtRevision(m.Revision)) {
 			if err != nil {
 				t.Fatalf("a rejected restore has deleted history: %v", err)
 			}
@@ -361,7 +361,7 @@ func (r *restoreRun) countKeysBefore(end string) (n uint64) {
 func (r *restoreRun) compareWithBackup(t *testing.T, cl *client.Client) {
 	t.Helper()
 	var got []client.KeyValue
-	for kv, err := range cl.Range(timeoutContext(t, recoverTimeout)) {
+	for kv, err := range cl.Range(timeoutContext(t, recoverTimeout), client.IncludeReserved()) {
 		if err != nil {
 			t.Fatal(err)
 		}

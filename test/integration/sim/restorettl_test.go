@@ -189,7 +189,7 @@ func TestRestoreResumesWhileKeysExpire(t *testing.T) {
 			t.Errorf("skipped %d keys, want the 2 that had expired when the restore began", done.SkippedLeased)
 		}
 		time.Sleep(time.Second)
-		if count, err := to.Count(t.Context()); count.Count != 6 {
+		if count, err := to.Count(t.Context(), client.IncludeReserved()); count.Count != 6 {
 			t.Errorf("a second after the restore there are %d keys (%v), want the 6 permanent ones", count.Count, err)
 		}
 	})

@@ -173,7 +173,7 @@ func (r *jobRound) recur(ctx context.Context) (pushed bool, err error) {
 func checkJobRecords(ctx context.Context, cl *client.Client) error {
 	const queues = queue.Root + "{" + namedJobs
 	var got, want []string
-	for kv, err := range cl.Range(ctx, client.Prefix(queues)) {
+	for kv, err := range cl.Range(ctx, client.Prefix(queues), client.IncludeReserved()) {
 		if err != nil {
 			return err
 		}
@@ -192,6 +192,6 @@ func checkJobRecords(ctx context.Context, cl *client.Client) error {
 		return fmt.Errorf("the named jobs have the records %q, want %q", got, want)
 	}
 
-	_, err := cl.DeletePrefix(ctx, queues)
+	_, err := cl.DeleteKeys(ctx, client.Prefix(queues), client.IncludeReserved())
 	return err
 }

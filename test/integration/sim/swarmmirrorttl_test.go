@@ -79,7 +79,7 @@ func (s *swarm) expireKeysDuringFaults(m *runningMirror) {
 
 // checkNoLingeringTTLs checks that the keys with TTLs that only a promoted standby has, of any workload, are about to expire.
 func checkNoLingeringTTLs(ctx context.Context, source, standby *client.Client) error {
-	for kv, err := range standby.Range(ctx, client.KeysOnly()) {
+	for kv, err := range standby.Range(ctx, client.IncludeReserved(), client.KeysOnly()) {
 		if err != nil {
 			return err
 		}

@@ -142,7 +142,7 @@ func (r *queueRound) check(ctx context.Context) error {
 func (s *swarm) checkQueueCounts(ctx context.Context, cl *client.Client) error {
 	const prefix = queue.Root + "{" + queueOps
 	for {
-		keys, err := listKeys(ctx, cl, prefix)
+		keys, err := listKeys(ctx, cl, prefix, client.IncludeReserved())
 		if err != nil {
 			return err
 		}
@@ -165,7 +165,7 @@ func (s *swarm) checkQueueCounts(ctx context.Context, cl *client.Client) error {
 			}
 		}
 		if maps.Equal(got, want) {
-			_, err := cl.DeletePrefix(ctx, prefix)
+			_, err := cl.DeleteKeys(ctx, client.Prefix(prefix), client.IncludeReserved())
 			return err
 		}
 		if !sleepFor(ctx, time.Second) { // a shard may still be counting

@@ -29,7 +29,7 @@ var _ = registerFeatures(
 		background: true,
 		paths:      []string{pathUpgradeFinish},
 		configure: func(s *swarm) {
-			s.config.BootstrapLevel = new([]uint32{level.StoredTTL - 1, level.TxnTurns - 1, level.IssuedKeys - 1}[s.seed%3])
+			s.config.BootstrapLevel = new([]uint32{level.StoredTTL - 1, level.TxnTurns - 1, level.IssuedKeys - 1, level.Scopes - 1}[s.seed%4])
 		},
 		start: startUpgradeFinish,
 	},

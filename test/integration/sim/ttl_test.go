@@ -255,7 +255,7 @@ func TestLeaseOfTTLKey(t *testing.T) {
 				keys, locks int
 			}{{9900 * time.Millisecond, 12, 1}, {10600 * time.Millisecond, 1, 0}, {13900 * time.Millisecond, 1, 0}, {15 * time.Second, 0, 0}} {
 				time.Sleep(step.at - time.Since(began))
-				keys, err := cl.Count(ctx)
+				keys, err := cl.Count(ctx, client.IncludeReserved())
 				locks, locksErr := cl.Locks(ctx)
 				noError(t, errors.Join(err, locksErr))
 				if int(keys.Count) != step.keys || len(locks) != step.locks {

@@ -190,7 +190,7 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				began := time.Now()
 				release := holdHistory(ctx, c, 0 /* since */) // otherwise, a compaction could make the count fail
 				defer release()
-				count, err := c.Count(ctx) // also fails fast if the cluster cannot be read
+				count, err := c.Count(ctx, client.IncludeReserved()) // also fails fast if the cluster cannot be read
 				if err != nil {
 					return err
 				}

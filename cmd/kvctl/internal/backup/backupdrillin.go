@@ -37,7 +37,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, sourceCluster strin
 		return fmt.Errorf("%w: the backup was taken from %s: specify a different cluster", client.ErrRefused, name)
 	}
 
-	existing, err := c.Count(ctx)
+	existing, err := c.Count(ctx, client.IncludeReserved())
 	if err != nil {
 		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, "+
 			"finish it with 'kvctl --context %s backup restore DIR'", err, name, name)
@@ -88,7 +88,7 @@ func undoRestore(ctx context.Context, c *client.Client, result archive.RestoreRe
 	}
 
 	for start := ""; ; {
-		page, err := c.RangePage(ctx, client.From(start), client.KeysOnly(), client.Limit(drillCleanupKeys))
+		page, err := c.RangePage(ctx, client.From(start), client.IncludeReserved(), client.KeysOnly(), client.Limit(drillCleanupKeys))
 		if err != nil || len(page.KVs) == 0 {
 			return err
 		}

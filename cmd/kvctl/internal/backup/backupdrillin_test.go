@@ -54,7 +54,7 @@ func TestUndoRestoreKeepsOtherWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 		var keys []string
-		for _, kv := range must[client.Page](t)(spare.RangePage(ctx)).KVs {
+		for _, kv := range must[client.Page](t)(spare.RangePage(ctx, client.IncludeReserved())).KVs {
 			keys = append(keys, kv.Key)
 		}
 		if want := []string{"new", "overwritten"}; !slices.Equal(keys, want) {
@@ -80,7 +80,7 @@ func TestUndoRestoreKeepsOtherRestore(t *testing.T) {
 		if err := undoRestore(ctx, c, archive.RestoreResult{}, nil); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Count(ctx); err == nil {
+		if _, err := c.Count(ctx, client.IncludeReserved()); err == nil {
 			t.Error("the partially restored cluster is open, want it to stay closed")
 		}
 	})

@@ -399,7 +399,7 @@ func TestUpgradeStatus(t *testing.T) {
 		{[]uint32{1, 1, 2, 1}, "before finalizing: n1 n3"},
 		{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
 		{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
-		{[]uint32{level.Newest, 9, 9}, "raises it to 9, which enables:\nthe features described in that release's manual"},
+		{[]uint32{level.Newest, 99, 99}, "raises it to 99, which enables:\nthe features described in that release's manual"},
 	} {
 		f := startFakeCluster(t, &fakeCluster{levels: c.levels})
 		if status, out, errs := f.kvctl(t.Context(), "upgrade", "status"); status != cli.ExitOK || !strings.Contains(out, c.says) {

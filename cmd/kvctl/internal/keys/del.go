@@ -3,6 +3,7 @@ package keys
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -10,8 +11,10 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/proto/slot"
 )
+
+// internalFlag is the name of the flag that includes reserved keys in a command.
+const internalFlag = "internal"
 
 type delFlags struct {
 	prefix     string
@@ -33,9 +36,9 @@ func newDel(a *cli.App) *cobra.Command {
 		Long: "Delete a key, all keys with a prefix, or all keys from --start (inclusive) to --end (exclusive). Prints the number\n" +
 			"of keys deleted, which may be 0.\n\n" +
 			"'kvctl del -r users' deletes the key users and everything under users/, but not users2 (see 'kvctl ls').\n\n" +
-			"kvd also stores internal data, such as queues, as keys. If the range includes internal keys, the command deletes\n" +
-			"nothing and exits with status 3, unless you pass --internal or the range is entirely within a reserved prefix.\n\n" +
-			"Range deletes are not atomic: keys are deleted in per-shard batches of up to 1,000.",
+			"kvd also stores internal data, such as queues, as keys. A range spares these keys, unless you pass\n" +
+			"--internal or the range lies inside a reserved prefix.\n\n" +
+			"A delete of up to 10,000 keys is atomic. A larger one may proceed in batches, which spare newer keys.",
 		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users",
 		Args:              cli.UsageArgs(rejectSecondKey),
 		ValidArgsFunction: a.CompleteKeys,
@@ -85,15 +88,16 @@ func (f *delFlags) check(cmd *cobra.Command, args []string) error {
 	}
 
 	emptyPrefix := changed("prefix") && f.prefix == ""
-	unbounded := changed("start") && f.start == "" && f.end == ""
 	hasName := len(args) > 0 && args[0] != ""
 	singleKey := len(args) > 0 && !f.folder
 	needsSingleKey := changed("if-revision") || f.prev || len(f.fences) > 0
 	switch {
 	case selectors != 1:
 		return cli.Usagef("specify exactly one of KEY, -r DIR, --prefix, --start/--end or --all")
-	case emptyPrefix || unbounded:
-		return cli.Usagef("an empty --prefix or --start would delete all keys: use --all if that is intended")
+	case emptyPrefix:
+		return cli.Usagef("an empty --prefix would delete all keys: use --all if that is intended")
+	case changed("start") && f.start == "":
+		return cli.Usagef("--start is empty: omit it to delete from the first key, or use --all to delete all keys")
 	case changed("end") && f.end == "":
 		return cli.Usagef("--end is empty: omit it to delete through the last key")
 	case f.end != "" && f.end <= f.start:
@@ -133,45 +137,65 @@ func delKey(a *cli.App, cmd *cobra.Command, key string, f delFlags) error {
 
 func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-		if !f.internal && !f.allKeys {
-			start, end := cmp.Or(f.prefix, f.start), f.end
-			if f.folder {
-				start = folderOf(args[0])
-			}
-			if f.folder || f.prefix != "" {
-				end = string(slot.EndOfPrefix([]byte(start)))
-			}
-			if err := rejectInternalKeys(ctx, c, start, end); err != nil {
-				return err
-			}
-		}
-
 		var res client.DeleteResult
 		var err error
 		switch {
 		case f.allKeys:
 			res, err = c.DeleteAll(ctx)
 		case f.folder:
-			res, err = delFolder(ctx, c, args[0])
-		case f.prefix != "":
-			res, err = c.DeletePrefix(ctx, f.prefix)
+			f.prefix = folderOf(args[0])
+			res, err = delFolder(ctx, c, args[0], f.selection())
 		default:
-			res, err = c.DeleteRange(ctx, f.start, f.end)
+			res, err = c.DeleteKeys(ctx, f.selection()...)
+		}
+		if err != nil && res.Deleted > 0 {
+			return fmt.Errorf("%w (%d keys were already deleted)", err, res.Deleted)
 		}
 		if err != nil {
-			return fmt.Errorf("%w (%d keys were already deleted)", err, res.Deleted)
+			return err
 		}
 		return printDel(a, res, false /* withPrev */)
 	})
 }
 
-// delFolder deletes the key name and all keys under name/.
-func delFolder(ctx context.Context, c *client.Client, name string) (client.DeleteResult, error) {
-	result, err := c.DeletePrefix(ctx, folderOf(name))
-	if err != nil || folderOf(name) == name {
-		return result, err
+// selection returns the options for the flags that are set.
+func (f *delFlags) selection() (keys []client.SelectOption) {
+	if f.prefix != "" {
+		keys = append(keys, client.Prefix(f.prefix))
+	}
+	if f.start != "" {
+		keys = append(keys, client.From(f.start))
+	}
+	if f.end != "" {
+		keys = append(keys, client.To(f.end))
+	}
+	if f.internal {
+		keys = append(keys, client.IncludeReserved())
+	}
+	return keys
+}
+
+// delFolder deletes the key name and its contents, the keys under name/. It is atomic if a delete of the contents is.
+func delFolder(ctx context.Context, c *client.Client, name string, contents []client.SelectOption) (client.DeleteResult, error) {
+	if folderOf(name) == name {
+		return c.DeleteKeys(ctx, contents...)
 	}
 
+	txn, err := c.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteRange(contents...), client.OpDelete(name)}})
+	if err == nil {
+		deleted := client.DeleteResult{Deleted: txn.Results[0].Count + txn.Results[1].Count, Revision: txn.Revision}
+		return deleted, cmp.Or(txn.Results[0].Err, txn.Results[1].Err)
+	}
+	// ErrInvalid is the error for the keys of several etcd keyspaces, for example.
+	tooLarge := errors.Is(err, client.ErrTooManyKeys) || errors.Is(err, client.ErrInvalid)
+	if !tooLarge || errors.Is(err, client.ErrOutcomeUnknown) {
+		return client.DeleteResult{}, err
+	}
+
+	result, err := c.DeleteKeys(ctx, contents...)
+	if err != nil {
+		return result, err
+	}
 	keyResult, err := c.Delete(ctx, name)
 	result.Deleted += keyResult.Deleted
 	result.Revision = max(result.Revision, keyResult.Revision)

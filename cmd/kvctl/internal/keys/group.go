@@ -35,11 +35,6 @@ var outcomes = []cli.Outcome{
 		Advice:  "reread the compared keys and retry the transaction with their current values",
 	},
 	{
-		Matches: cli.IsErrorType[*internalKeysError],
-		Status:  cli.ExitConditionFailed,
-		Advice:  "nothing was deleted: pass --internal to include them, or narrow the range",
-	},
-	{
 		Matches: cli.MatchesAny(errNoTxn),
 		Status:  cli.ExitNotFound,
 		Advice:  "list in-flight transactions with 'kvctl txn list'",

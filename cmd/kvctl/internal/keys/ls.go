@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/reserved"
 )
 
 // errEmptyFolder sets the exit status of an ls that found nothing.
@@ -75,7 +76,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 				return err
 			}
 			if isInternal {
-				if len(hidden) < len(internalkeys.Directories) {
+				if len(hidden) < len(reserved.Areas) {
 					hidden = append(hidden, entry.Name)
 				}
 				continue

@@ -1,0 +1,129 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
+)
+
+const (
+	selections   = "selections"
+	largeDeletes = "large-deletes"
+
+	pathNewerKeySpared = "a large delete spared a newer key"
+
+	// selectedKeys is the number of the user's keys that each round of selections writes.
+	selectedKeys = 6
+)
+
+var _ = registerFeatures(
+	feature{name: selections, percent: 30, start: startSelections},
+	// The other features would copy, compare or replay its many keys.
+	feature{
+		name:     largeDeletes,
+		percent:  15,
+		excludes: []string{"upgrade-finish", "backups", "watches", "quotas", "disk-faults"},
+		paths:    []string{pathNewerKeySpared},
+		start:    startLargeDeletes,
+	},
+)
+
+// startSelections fills and deletes a range that has reserved keys among the user's. Reads must see all of the user's keys or none,
+// and no delete may take a reserved one.
+func startSelections(s *swarm) {
+	const prefix = "queue/selections/"
+	reservedKey := func(number int) string { return fmt.Sprintf("%s3/{%d}/kept", prefix, number) }
+
+	s.runClients(selections, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		hasReservedKey := false
+		for sleepFor(ctx, durationBelow(rng, s.paced(2*time.Second))) {
+			callCtx := s.deadline(5 * time.Second)
+			var seen uint64
+			var err error
+			switch rng.IntN(4) {
+			case 0:
+				fill := client.Txn{Then: []client.Op{client.OpPut(reservedKey(number), nil)}}
+				for i := range selectedKeys {
+					fill.Then = append(fill.Then, client.OpPut(fmt.Sprint(prefix, i), nil))
+				}
+				_, err = cl.Txn(callCtx, fill)
+				hasReservedKey = hasReservedKey || err == nil
+			case 1:
+				var res client.DeleteResult
+				res, err = cl.DeletePrefix(callCtx, prefix)
+				seen = res.Deleted
+			default:
+				var res client.CountResult
+				res, err = cl.Count(callCtx, client.Prefix(prefix))
+				if s.config.BootstrapLevel == nil { // an earlier level includes the reserved keys
+					seen = res.Count
+				}
+			}
+			if errors.Is(err, client.ErrRefused) && s.config.BootstrapLevel != nil {
+				continue
+			}
+			s.recorder.RecordCall(selections, number, history.CallPut, err)
+
+			// At an earlier level, a reserved key can also appear between the check of a delete and its commit.
+			if s.config.BootstrapLevel != nil {
+				continue
+			}
+			if err == nil && seen != 0 && seen != selectedKeys {
+				s.report(fmt.Errorf("a selection of %s took %d keys, want 0 or %d", prefix, seen, selectedKeys))
+			}
+			if _, err := cl.Get(callCtx, reservedKey(number)); hasReservedKey && errors.Is(err, client.ErrNotFound) {
+				s.report(fmt.Errorf("a selection of %s took the reserved key %s", prefix, reservedKey(number)))
+			}
+		}
+	})
+}
+
+// startLargeDeletes deletes one range that needs batches, and rewrites its last key after the first batch. That key must survive.
+func startLargeDeletes(s *swarm) {
+	const prefix, keys = "{large-deletes}/", client.MaxTxnKeys + 1
+	key := func(i int) string { return fmt.Sprintf("%s%05d", prefix, i) }
+	deleter := s.connect("large-deleter")
+
+	s.runClients(largeDeletes, 1, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		for next := 0; next < keys; {
+			var fill client.Txn
+			for i := next; i < min(next+1000, keys); i++ {
+				fill.Then = append(fill.Then, client.OpPut(key(i), nil))
+			}
+			_, err := cl.Txn(s.deadline(10*time.Second), fill)
+			s.recorder.RecordCall(largeDeletes, number, history.CallPut, err)
+			if err == nil {
+				next += len(fill.Then)
+			}
+			// A fill that may still arrive would be newer than the delete.
+			if errors.Is(err, client.ErrOutcomeUnknown) || !sleepFor(ctx, durationBelow(rng, s.faultTime/10)) {
+				return
+			}
+		}
+
+		deleted := make(chan error, 1)
+		go func() { deleted <- errorOf(deleter.DeletePrefix(s.deadline(time.Minute), prefix)) }()
+		var err error
+		for len(deleted) == 0 && !errors.Is(err, client.ErrNotFound) {
+			time.Sleep(time.Millisecond)
+			_, err = cl.Get(s.deadline(3*time.Second), key(0))
+		}
+		hasBegun := errors.Is(err, client.ErrNotFound)
+		_, putErr := cl.Put(s.deadline(10*time.Second), key(keys-1), nil)
+		if deleteErr := <-deleted; !hasBegun || putErr != nil || deleteErr != nil {
+			return
+		}
+
+		left, err := listKeys(s.deadline(10*time.Second), cl, prefix)
+		if err == nil && (len(left) != 1 || left[0] != key(keys-1)) {
+			s.report(fmt.Errorf("a large delete has left %d keys, want only the newer one", len(left)))
+		}
+		s.reached(pathNewerKeySpared)
+	})
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error { return errorOf(cl.DeletePrefix(ctx, prefix)) })
+}

@@ -1,0 +1,33 @@
+package main
+
+// selectionBugs are bugs in the scope of ranges, and in range deletes.
+var selectionBugs = []bug{
+	{"delete-takes-reserved", "A range delete takes the queues within its bounds.",
+		narrowSwarm("selections", "violation: a selection of .* took"), []edit{{"fsm", `
+			- return store.KeyRange{Start: d.Start, End: d.End, SkipReserved: d.SkipReserved}
+			+ return store.KeyRange{Start: d.Start, End: d.End, SkipReserved: d.SkipReserved && !BUG}`}}},
+	{"node-trusts-scope", "Only clients apply the rule for reserved keys.",
+		jobTest("TestScopeOfPlainRequests", "a range without a scope has"), []edit{{"server/internal/grpcapi", `
+			- return scope == kvdpb.Scope_SCOPE_USER_KEYS || reserved.Hidden(start, end)
+			+ return scope == kvdpb.Scope_SCOPE_USER_KEYS || (reserved.Hidden(start, end) && !BUG)`}}},
+	{"released-backup-lacks-queues", "A backup or mirror with the kvctl of 1.4 misses the reserved keys.",
+		jobTest("TestScopeOfPlainRequests", "a range without a scope has"), []edit{{"server/internal/grpcapi", `
+			- if r.goClient && scope == kvdpb.Scope_SCOPE_UNSPECIFIED {
+			+ if r.goClient && scope == kvdpb.Scope_SCOPE_UNSPECIFIED && !BUG {`}}},
+	{"empty-prefix-deletes-all", "A delete with an empty prefix erases the cluster.",
+		jobTest("TestScopeOfPlainRequests", "a delete without bounds"), []edit{{"server/internal/grpcapi", `
+			- if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS {
+			+ if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS && !BUG {`}}},
+	{"small-delete-in-batches", "Readers see a part of a small range delete.",
+		jobTest("TestRangeDeleteIsAtomic", "was split"), []edit{{"client", `
+			  func (c *Client) deleteSpan(ctx context.Context, sp span) (DeleteResult, error) {
+			+ if BUG { return c.deleteInBatches(ctx, sp, 0) }`}}},
+	{"batches-take-newer-keys", "A large delete takes keys that were written after it began.",
+		jobTest("TestLargeDeleteSparesNewerKeys", "the cluster has the keys"), []edit{{"fsm", `
+			- if op.UpToRevision != 0 {
+			+ if op.UpToRevision != 0 && (op.UpToRevision == 1 || !BUG) {`}}},
+	{"retried-delete-not-voided", "The retry of a large delete takes the rest in a transaction, including newer keys.",
+		jobTest("TestRetriedLargeDeleteSparesNewerKeys", "the cluster has the keys"), []edit{{"client", `
+			+ if BUG { return c.deleteInBatches(ctx, sp, agreed.Value[0]) }
+			  voided, err := r.VoidNextWrite(ctx, string(anchor))`}}},
+}
