@@ -1,5 +1,7 @@
 package main
 
+import "slices"
+
 var namedJobsSwarm = narrowSwarm("named-jobs", "violation: .*named job")
 
 func jobTest(name, wantMessage string) testRun {
@@ -64,4 +66,4 @@ var jobBugs = append([]bug{
 		jobTest("TestDueTimesWithTwoClocks", "after its due time"), []edit{{"shard/hlc", `
 			- return early, late, true
 			+ if BUG { late = early }; return early, late, true`}}},
-}, finalityBugs...)
+}, slices.Concat(finalityBugs, shopBugs)...)

@@ -1,6 +1,6 @@
 // Package workload has clients work on a cluster, and checks the results. Each type is one kind of work: registers, lists,
-// counters, a bank, rooms, watches, locks, leases, queues, backups. Run works until its context ends. Check then compares the
-// cluster with what the clients have seen.
+// counters, a bank, rooms, watches, locks, leases, queues, a shop, backups. Run works until its context ends. Check then
+// compares the cluster with what the clients have seen.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package workload

@@ -29,9 +29,14 @@ const (
 // maxCallTime allows for one slot move.
 func (s *swarm) maxCallTime() time.Duration { return s.scaled(maxHandoverPause) }
 
-// maxDenseCallTime also allows for the queue of the dense keys.
+// maxDenseCallTime also allows for the queue of the dense keys, or of the shop.
 func (s *swarm) maxDenseCallTime() time.Duration {
-	return max(s.maxCallTime(), maxHandoverPause+s.denseQueueTime())
+	queueTime := s.denseQueueTime()
+	// A change of permissions or quotas rejects the writes that already wait, so each of them can waste a turn.
+	if s.has("auth") || s.has("quotas") {
+		queueTime *= 2
+	}
+	return max(s.maxCallTime(), maxHandoverPause+queueTime)
 }
 
 // denseQueueTime is how long a call on the dense keys waits if every other writer has its turn first.
@@ -59,7 +64,7 @@ func forbidOutages(s *swarm) {
 // boundCalls limits the latency of each call of a Go client. Only lock requests may wait longer.
 func (s *swarm) boundCalls(host string, cfg *client.Config) {
 	bound := s.maxCallTime()
-	if slices.Contains([]string{denseKeys, denseHolder, blindBursts}, strings.TrimRight(host, "0123456789")) {
+	if slices.Contains([]string{denseKeys, denseHolder, blindBursts, shop, shopManager}, strings.TrimRight(host, "0123456789")) {
 		bound = s.maxDenseCallTime()
 	}
 

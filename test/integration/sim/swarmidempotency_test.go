@@ -38,6 +38,7 @@ type retryingClient struct {
 	workload         string
 	number, requests int
 	book             *keyBook // nil if it chooses its own keys
+	isPaced          bool     // its caller pauses between requests
 }
 
 // newRetryingClient returns a client that uses issued keys if its number is odd.
@@ -108,7 +109,9 @@ func (c *retryingClient) newRequest(line string) keyedRequest {
 func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ...string) (first keyedResponse, ok bool) {
 	s := c.swarm
 	line := req.line
-	sleepFor(ctx, durationBelow(c.rng, time.Second))
+	if !c.isPaced {
+		sleepFor(ctx, durationBelow(c.rng, time.Second))
+	}
 	expiry := time.Now().Add(min(s.config.Retention.Dedupe/2, time.Minute))
 
 	for !ok && sleepFor(ctx, 100*time.Millisecond) && time.Now().Before(expiry) {
@@ -142,7 +145,7 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 				isProvoked = true
 			}
 			// Replayed values come from the history.
-			if strings.Contains(resp.body, "answer_lost") && slices.ContainsFunc(compactingFeatures, s.has) {
+			if resp.hasLostResult() && slices.ContainsFunc(compactingFeatures, s.has) {
 				return resp, false
 			}
 			if strings.Contains(resp.body, "request_expired") && req.isAcknowledged() {
@@ -181,6 +184,11 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 // isWithdrawn reports whether a lock request has left the queue. The reason depends on whether the lock is free by now.
 func (r keyedResponse) isWithdrawn() bool {
 	return strings.Contains(r.body, `"locked"`) || strings.Contains(r.body, "has left its queue")
+}
+
+// hasLostResult reports whether a replay lacks the result of its write, or of an operation in its transaction.
+func (r keyedResponse) hasLostResult() bool {
+	return strings.Contains(r.body, "answer_lost") || strings.Contains(r.body, client.ErrAnswerLost.Error())
 }
 
 func (r keyedResponse) needsUpgrade() bool { return strings.Contains(r.body, "kvctl upgrade finish") }

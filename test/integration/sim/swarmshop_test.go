@@ -1,0 +1,62 @@
+package sim
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/workload"
+)
+
+const (
+	shop        = workload.ShopWorkName
+	shopManager = "shop-manager"
+	shopCallers = 9
+)
+
+var _ = registerFeatures(feature{name: shop, percent: 40, paths: workload.ShopPaths, start: startShop})
+
+// startShop starts callers of which the first two are workers. Those with odd numbers, and the last one, use HTTP.
+func startShop(s *swarm) {
+	work := &workload.Shop{
+		Recorder:    &s.recorder,
+		Reached:     s.reached,
+		Pause:       s.scaled(time.Second),
+		Visibility:  s.shortTTL(),
+		CallTimeout: s.longCallTimeout(),
+		NodesAhead:  bubbleClockOffset,
+		ClocksJump:  s.has("clock-faults"),
+		Upgrades:    s.config.BootstrapLevel != nil,
+	}
+
+	s.cluster.ClientHost(keyedHost)
+	s.runClients(shop, shopCallers, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		caller := workload.ShopCaller{Number: number, Rand: rng, Session: openSession(s.t, cl), IsWorker: number < 2}
+		defer caller.Session.Close(s.t.Context())
+		if isLast := number == shopCallers-1; number%2 == 1 || isLast {
+			// A late attempt with a key of the caller's own may be applied again once that key has expired.
+			caller.Send = s.newShopSender(number, !isLast || s.has("short-dedupe"))
+		}
+		work.Run(ctx, caller)
+	})
+	s.runClients(shopManager, 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
+		session := openSession(s.t, cl)
+		defer session.Close(s.t.Context())
+		work.Manage(ctx, session, rng)
+	})
+	s.atEnd(cleanupPhase, work.Check)
+	s.slowWork = append(s.slowWork, shop)
+}
+
+// newShopSender returns a workload.ShopCaller.Send that races each request on two gateways, and compares their responses.
+func (s *swarm) newShopSender(number int, usesIssuedKeys bool) func(context.Context, string) (int, string, bool) {
+	web := &retryingClient{swarm: s, rng: s.random(shop, "http", number), workload: shop, number: number, isPaced: true}
+	if usesIssuedKeys {
+		web.book = newKeyBook(true /* isClient */)
+	}
+	return func(ctx context.Context, line string) (status int, body string, ok bool) {
+		resp, ok := web.write(ctx, line)
+		return resp.status, resp.body, ok
+	}
+}
