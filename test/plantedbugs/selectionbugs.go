@@ -12,8 +12,8 @@ var selectionBugs = []bug{
 			+ return scope == kvdpb.Scope_SCOPE_USER_KEYS || (reserved.Hidden(start, end) && !BUG)`}}},
 	{"released-backup-lacks-queues", "A backup or mirror with the kvctl of 1.4 misses the reserved keys.",
 		jobTest("TestScopeOfPlainRequests", "a range without a scope has"), []edit{{"server/internal/grpcapi", `
-			- if r.goClient && scope == kvdpb.Scope_SCOPE_UNSPECIFIED {
-			+ if r.goClient && scope == kvdpb.Scope_SCOPE_UNSPECIFIED && !BUG {`}}},
+			- return r.skips(start, end, scope) && !r.isUnawareClient(scope)
+			+ return r.skips(start, end, scope) && (!r.isUnawareClient(scope) || BUG)`}}},
 	{"empty-prefix-deletes-all", "A delete with an empty prefix erases the cluster.",
 		jobTest("TestScopeOfPlainRequests", "a delete without bounds"), []edit{{"server/internal/grpcapi", `
 			- if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS {

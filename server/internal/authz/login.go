@@ -142,9 +142,6 @@ func (a *Authenticator) GatewayLogin(token, addr string, certificate grpctls.Inf
 // Caller identifies the client by the rules that this node has, even while authentication is disabled.
 func (l *Login) Caller() *Caller { return l.callerByRules(l.auth.rules.CachedRules()) }
 
-// IsGoClient reports whether the request comes from kvd's Go client, as opposed to a plain gRPC stub.
-func (c *Caller) IsGoClient() bool { return c.login != nil && c.login.clientVersion != "" }
-
 // OverTLS reports whether the client's connection has TLS.
 func (l *Login) OverTLS() bool { return l.overTLS }
 

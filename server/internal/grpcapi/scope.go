@@ -15,26 +15,23 @@ import (
 
 // scopeRule resolves the scopes of one request's ranges.
 type scopeRule struct {
-	enabled bool // the cluster has level.Scopes. Before that, reads must agree with the compares that validate them.
-	// A Go client names the scope of each range that may contain reserved keys. One that does not is from 1.4 or earlier, and
-	// may be making a backup or a mirror, whose reads look like any others.
-	goClient bool
-}
-
-func newScopeRule(c *authz.Caller, featureLevel uint32) scopeRule {
-	return scopeRule{enabled: featureLevel >= level.Scopes, goClient: c.IsGoClient()}
+	ctx     context.Context //nolint:containedctx // scoped to the request
+	enabled bool            // the cluster has level.Scopes. Before that, reads must agree with the compares that validate them.
 }
 
 func (s *service) scopeRule(ctx context.Context) scopeRule {
-	return newScopeRule(s.caller(ctx), s.featureLevel())
+	return scopeRule{ctx: ctx, enabled: s.featureLevel() >= level.Scopes}
+}
+
+// isUnawareClient reports whether a Go client has left a scope unspecified. If the range may contain reserved keys, that client is
+// from 1.4 or earlier. It may be making a backup or a mirror, whose reads look like any others.
+func (r scopeRule) isUnawareClient(scope kvdpb.Scope) bool {
+	return scope == kvdpb.Scope_SCOPE_UNSPECIFIED && authz.MetadataValue(r.ctx, authz.ClientVersionKey) != ""
 }
 
 // readSkips reports whether a read, a watch or a compare excludes reserved keys.
 func (r scopeRule) readSkips(start, end []byte, scope kvdpb.Scope) bool {
-	if r.goClient && scope == kvdpb.Scope_SCOPE_UNSPECIFIED {
-		return false
-	}
-	return r.skips(start, end, scope)
+	return r.skips(start, end, scope) && !r.isUnawareClient(scope)
 }
 
 func (r scopeRule) skips(start, end []byte, scope kvdpb.Scope) bool {
@@ -87,7 +84,7 @@ func (t *txn) resolveScope(scope *kvdpb.Scope, skipReserved bool) {
 
 // isDeleteAll reports whether a request is a Go client's DeleteAll without a scope. Its other deletes always have a bound.
 func (r scopeRule) isDeleteAll(req *kvdpb.DeleteRangeRequest) bool {
-	return r.goClient && len(req.Start)+len(req.End) == 0 && req.Scope == kvdpb.Scope_SCOPE_UNSPECIFIED
+	return len(req.Start)+len(req.End) == 0 && r.isUnawareClient(req.Scope)
 }
 
 // resolvedScope returns the scope with which a range goes on to other shards and to watches. They exclude reserved keys only with

@@ -36,7 +36,7 @@ func TestReservedKeysWithReleasedKvctl(t *testing.T) {
 
 	standbyEndpoints := cluster.Start(t, cluster.Options{}).Endpoints()
 	standby := newKvctl(t, standbyEndpoints...)
-	mirror := &kvctl{binary: released.binary, env: append(standby.env, "KVCTL_CONFIG="+filepath.Join(t.TempDir(), "contexts"))}
+	mirror := &kvctl{binary: released.binary, env: []string{"KVCTL_CONFIG=" + filepath.Join(t.TempDir(), "contexts.yaml")}}
 	mirror.runOK(t, "context", "add", "source", "--endpoints", strings.Join(endpoints, ","))
 	mirror.runOK(t, "context", "add", "standby", "--endpoints", strings.Join(standbyEndpoints, ","))
 	mirror.start(t, "--context", "standby", "mirror", "follow", "source")
