@@ -147,15 +147,15 @@ func BenchmarkCount(b *testing.B) {
 
 	put(25_000, 1)
 	mustCheckpoint(b, s)
-	countByRange := func(ctx context.Context, start, end []byte, rev uint64) (uint64, error) {
-		page, err := s.Range(ctx, RangeOptions{Start: start, End: end, Revision: rev, CountOnly: true})
+	countByRange := func(ctx context.Context, keys KeyRange, rev uint64) (uint64, error) {
+		page, err := s.Range(ctx, RangeOptions{Start: keys.Start, End: keys.End, Revision: rev, CountOnly: true})
 		return uint64(page.Count), err
 	}
-	for name, count := range map[string]func(context.Context, []byte, []byte, uint64) (uint64, error){"tally": s.Count, "each key": countByRange} {
+	for name, count := range map[string]func(context.Context, KeyRange, uint64) (uint64, error){"tally": s.Count, "each key": countByRange} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				put(25_000, 100)
-				if n, err := count(context.Background(), nil, nil, 0); n != 25_000 || err != nil {
+				if n, err := count(context.Background(), KeyRange{}, 0); n != 25_000 || err != nil {
 					b.Fatal(n, err)
 				}
 			}

@@ -81,7 +81,7 @@ var growthBugs = []bug{
 	{"unowned-keys-count", "Keys that have moved away count toward the limit of a range.",
 		testRun{pkg: "fsm", pattern: "^TestUnownedKeysDoNotCount$"}, []edit{{"fsm", `
 			- return &ownedView{Batch: r.batch, slots: r.fsm.slots}
-			+ if BUG { return r.batch }
+			+ if BUG { return unfilteredView{r.batch} }
 			+ return &ownedView{Batch: r.batch, slots: r.fsm.slots}`}}},
 	{"peer-keeps-deleted-record", "A node without a replica of the meta shard keeps a deleted role or token.",
 		testRun{pkg: "shard/access", pattern: "^TestPeerWithUnknownRevision$"}, []edit{{"shard/access", `

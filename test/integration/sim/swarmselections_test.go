@@ -83,47 +83,60 @@ func startSelections(s *swarm) {
 	})
 }
 
-// startLargeDeletes deletes one range that needs batches, and rewrites its last key after the first batch. That key must survive.
+const largeDeletePrefix = "{large-deletes}/"
+
+// startLargeDeletes runs one large delete, and then keeps writing, as the progress check expects of every client.
 func startLargeDeletes(s *swarm) {
-	const prefix, keys = "{large-deletes}/", client.MaxTxnKeys + 1
-	key := func(i int) string { return fmt.Sprintf("%s%05d", prefix, i) }
 	deleter := s.connect("large-deleter")
-
 	s.runClients(largeDeletes, 1, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
-		for next := 0; next < keys; {
-			var fill client.Txn
-			for i := next; i < min(next+1000, keys); i++ {
-				fill.Then = append(fill.Then, client.OpPut(key(i), nil))
-			}
-			_, err := cl.Txn(s.deadline(10*time.Second), fill)
-			s.recorder.RecordCall(largeDeletes, number, history.CallPut, err)
-			if err == nil {
-				next += len(fill.Then)
-			}
-			// A fill that may still arrive would be newer than the delete.
-			if errors.Is(err, client.ErrOutcomeUnknown) || !sleepFor(ctx, durationBelow(rng, s.faultTime/10)) {
-				return
-			}
+		s.checkLargeDelete(ctx, cl, deleter, rng)
+		for sleepFor(ctx, time.Second) {
+			s.recorder.RecordCall(largeDeletes, number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), largeDeletePrefix, nil)))
 		}
+	})
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error { return errorOf(cl.DeletePrefix(ctx, largeDeletePrefix)) })
+}
 
-		deleted := make(chan error, 1)
-		go func() { deleted <- errorOf(deleter.DeletePrefix(s.deadline(time.Minute), prefix)) }()
-		var err error
-		for len(deleted) == 0 && !errors.Is(err, client.ErrNotFound) {
-			time.Sleep(time.Millisecond)
-			_, err = cl.Get(s.deadline(3*time.Second), key(0))
+// checkLargeDelete deletes a range that needs batches, and rewrites its last key after the first batch. That key must survive.
+func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client, rng *rand.Rand) {
+	const keys = client.MaxTxnKeys + 1
+	key := func(i int) string { return fmt.Sprintf("%s%05d", largeDeletePrefix, i) }
+	for next := 0; next < keys; {
+		var fill client.Txn
+		for i := next; i < min(next+1000, keys); i++ {
+			fill.Then = append(fill.Then, client.OpPut(key(i), nil))
 		}
-		hasBegun := errors.Is(err, client.ErrNotFound)
-		_, putErr := cl.Put(s.deadline(10*time.Second), key(keys-1), nil)
-		if deleteErr := <-deleted; !hasBegun || putErr != nil || deleteErr != nil {
+		_, err := cl.Txn(s.deadline(10*time.Second), fill)
+		s.recorder.RecordCall(largeDeletes, 0 /* client */, history.CallPut, err)
+		if err == nil {
+			next += len(fill.Then)
+		}
+		// A fill that may still arrive would be newer than the delete.
+		if errors.Is(err, client.ErrOutcomeUnknown) || !sleepFor(ctx, durationBelow(rng, min(s.faultTime/10, 3*time.Second))) {
 			return
 		}
+	}
 
-		left, err := listKeys(s.deadline(10*time.Second), cl, prefix)
-		if err == nil && (len(left) != 1 || left[0] != key(keys-1)) {
-			s.report(fmt.Errorf("a large delete has left %d keys, want only the newer one", len(left)))
-		}
+	deleted := make(chan error, 1)
+	deleteCtx := s.deadline(20 * time.Second)
+	go func() { deleted <- errorOf(deleter.DeletePrefix(deleteCtx, largeDeletePrefix)) }()
+	var err error
+	for len(deleted) == 0 && !errors.Is(err, client.ErrNotFound) {
+		time.Sleep(5 * time.Millisecond)
+		_, err = cl.Get(deleteCtx, key(0))
+	}
+	hasBegun := errors.Is(err, client.ErrNotFound)
+	isUnderWay := len(deleted) == 0
+	_, putErr := cl.Put(deleteCtx, key(keys-1), nil)
+	if deleteErr := <-deleted; !hasBegun || putErr != nil || deleteErr != nil {
+		return
+	}
+
+	left, err := listKeys(s.deadline(5*time.Second), cl, largeDeletePrefix)
+	if err == nil && (len(left) != 1 || left[0] != key(keys-1)) {
+		s.report(fmt.Errorf("a large delete has left %d keys, want only the newer one", len(left)))
+	}
+	if err == nil && isUnderWay {
 		s.reached(pathNewerKeySpared)
-	})
-	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error { return errorOf(cl.DeletePrefix(ctx, prefix)) })
+	}
 }
