@@ -29,6 +29,7 @@ const (
 	identityFile     = "node.json"
 	identityTemp     = "node.json.tmp"
 	lockFile         = "LOCK"
+	lostAndFound     = "lost+found"
 	maxIdentityBytes = 1 << 20
 
 	// identityFormat is the newest format that this binary reads. A directory stays at format 1 for as long as the first
@@ -192,8 +193,12 @@ func (d *directory) checkForeign() error {
 		switch e.Name() {
 		case identityFile:
 			return nil
-		case identityTemp, lockFile, "lost+found":
+		case identityTemp, lockFile, lostAndFound:
 			// These may exist in a new directory.
+		case raftlog.NodeLogDir:
+			if !d.isLogDirEmpty() {
+				foreignFile = e.Name()
+			}
 		default:
 			foreignFile = e.Name()
 		}
@@ -203,6 +208,12 @@ func (d *directory) checkForeign() error {
 			ErrForeignDir, d.path, foreignFile, identityFile)
 	}
 	return nil
+}
+
+// isLogDirEmpty reports whether the log directory is as empty as a new disk.
+func (d *directory) isLogDirEmpty() bool {
+	entries, err := d.fs.ReadDir(filepath.Join(d.path, raftlog.NodeLogDir))
+	return err == nil && !slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() != lostAndFound })
 }
 
 func (d *directory) loadIdentity(cfg Config) error {

@@ -2,12 +2,16 @@ package shard
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
@@ -22,6 +26,95 @@ const (
 
 func (d *directory) oldFilesPath(old *identity) string {
 	return filepath.Join(d.path, fmt.Sprintf(oldFilesFormat, old.Generation, d.identityAtStart.Incarnation))
+}
+
+// logDiskPath returns where a log on a disk of its own keeps the segments that belong to a directory of old files.
+func (d *directory) logDiskPath(oldFiles string) string {
+	return filepath.Join(d.path, raftlog.NodeLogDir, filepath.Base(oldFiles))
+}
+
+// setAside moves the logs and the replicas of an earlier incarnation into a subdirectory. It stores that identity there last,
+// which marks the move as complete.
+func (d *directory) setAside(old *identity) error {
+	aside := d.oldFilesPath(old)
+	if HasNode(d.fs, aside) {
+		return d.fs.SyncDir(aside)
+	}
+	if err := d.fs.MkdirAll(aside, 0o700); err != nil {
+		return err
+	}
+	if err := d.fs.SyncDir(d.path); err != nil {
+		return err
+	}
+
+	entries, err := d.fs.ReadDir(d.path)
+	if err != nil {
+		return err
+	}
+	for _, e := range entries {
+		if _, isReplica := shardOfDir(e); !isReplica && !raftlog.IsSharedFile(e.Name()) {
+			continue
+		}
+		if err := d.fs.Rename(filepath.Join(d.path, e.Name()), filepath.Join(aside, e.Name())); err != nil {
+			return err
+		}
+	}
+	if err := d.setLogAside(aside); err != nil {
+		return err
+	}
+	if err := errors.Join(d.fs.SyncDir(aside), d.fs.SyncDir(d.path)); err != nil {
+		return err
+	}
+
+	subdirectory := &directory{fs: d.fs, path: aside}
+	return subdirectory.saveIdentity(*old)
+}
+
+// setLogAside empties the log directory, which stays in place. Segments on another disk are not copied, because they may be
+// unreadable.
+func (d *directory) setLogAside(aside string) error {
+	logDir := filepath.Join(d.path, raftlog.NodeLogDir)
+	if _, err := d.fs.Stat(logDir); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+
+	err := d.moveFiles(logDir, filepath.Join(aside, raftlog.NodeLogDir))
+	if errors.Is(err, syscall.EXDEV) {
+		return d.moveFiles(logDir, d.logDiskPath(aside))
+	}
+	return err
+}
+
+// moveFiles durably moves the files of a directory, but not its subdirectories, into another one, which it creates.
+func (d *directory) moveFiles(from, to string) error {
+	entries, err := d.fs.ReadDir(from)
+	if err != nil {
+		return err
+	}
+	if err := d.fs.MkdirAll(to, 0o700); err != nil {
+		return err
+	}
+	if err := d.fs.SyncDir(filepath.Dir(to)); err != nil {
+		return err
+	}
+
+	for _, e := range entries {
+		if e.IsDir() {
+			continue
+		}
+		if err := d.fs.Rename(filepath.Join(from, e.Name()), filepath.Join(to, e.Name())); err != nil {
+			return err
+		}
+	}
+	return errors.Join(d.fs.SyncDir(to), d.fs.SyncDir(from))
+}
+
+// removeOldFiles removes a directory of old files. That goes last, because the next start finds the segments through it.
+func (d *directory) removeOldFiles(path string) error {
+	if err := d.removeTree(d.logDiskPath(path)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return d.removeTree(path)
 }
 
 // deleteOldFiles deletes the files that rebuilds have set aside, as soon as the node can do without them.
@@ -58,7 +151,8 @@ func (n *Node) deleteUnneededOldFiles(ctx context.Context) (done bool, err error
 		}
 
 		path := filepath.Join(n.cfg.Dir, e.Name())
-		unneeded := n.Ready() == nil || (n.lacksSpaceBeside(path) && n.allShardsHaveVerifiedMajority(ctx))
+		lacksSpace := func() bool { return n.lacksSpaceBeside(path) || n.logDiskLacksSpaceBeside(path) }
+		unneeded := n.Ready() == nil || (lacksSpace() && n.allShardsHaveVerifiedMajority(ctx))
 		if !unneeded {
 			return false, nil
 		}
@@ -67,7 +161,7 @@ func (n *Node) deleteUnneededOldFiles(ctx context.Context) (done bool, err error
 			n.logger.Warn("keeping files that may have writes which a recovery has lost; delete them once you no longer need them", "old_files", path)
 			continue
 		}
-		if err := n.dir.removeTree(path); err != nil {
+		if err := n.dir.removeOldFiles(path); err != nil {
 			return false, err
 		}
 		n.logger.Info("deleted the files from before the rebuild", "old_files", path)
@@ -83,6 +177,13 @@ func (n *Node) lacksSpaceBeside(oldFiles string) bool {
 	}
 	free, total, known := vfs.Space(n.cfg.FS, n.cfg.Dir)
 	return known && free-max(missing, 0) < lowThresholdLater.bytes(reserveOf(total))
+}
+
+// logDiskLacksSpaceBeside reports whether the log has a disk of its own, on which the new log could not grow as large as the old.
+func (n *Node) logDiskLacksSpaceBeside(oldFiles string) bool {
+	segments := n.dir.logDiskPath(oldFiles)
+	free, _, known := vfs.Space(n.cfg.FS, filepath.Dir(segments))
+	return known && free < n.dir.treeBytes(segments)
 }
 
 // treeBytes returns the size of the readable files below a directory.

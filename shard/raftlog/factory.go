@@ -130,7 +130,7 @@ func (f *Factory) openLog(shard uint32, onFailure func(error)) (*Log, error) {
 	var found storedLog
 	var err error
 	if f.nodeLog != nil {
-		path = filepath.Join(f.cfg.Dir, "log")
+		path = filepath.Join(f.cfg.Dir, NodeLogDir)
 		disk, found = openNodeShard(f.nodeLog, shard)
 	} else {
 		disk, found, err = openBolt(f.cfg.FS, path)

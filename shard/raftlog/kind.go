@@ -106,6 +106,6 @@ func writeKindAndClose(f *os.File, kind Kind) (err error) {
 	return f.Sync()
 }
 
-// IsSharedFile reports whether a name in the data directory is a part of the logs of all shards. kindFile is not, so that
-// new logs are of the same kind.
-func IsSharedFile(name string) bool { return name == "log" || name == committedFile }
+// IsSharedFile reports whether a file in the data directory, outside NodeLogDir, is a part of the logs of all shards.
+// kindFile is not, so that new logs are of the same kind.
+func IsSharedFile(name string) bool { return name == committedFile }

@@ -170,15 +170,16 @@ func deleteLogs(cfg Config, shards []uint32, kind Kind) error {
 			paths = append(paths, filepath.Join(shardDir(cfg.Dir, shard), "log.db"))
 		}
 	} else {
-		dir := filepath.Join(cfg.Dir, "log")
+		dir := filepath.Join(cfg.Dir, NodeLogDir)
 		entries, err := cfg.FS.ReadDir(dir)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 		for _, e := range entries {
-			paths = append(paths, filepath.Join(dir, e.Name()))
+			if !e.IsDir() {
+				paths = append(paths, filepath.Join(dir, e.Name()))
+			}
 		}
-		paths = append(paths, dir)
 	}
 
 	for _, path := range paths {

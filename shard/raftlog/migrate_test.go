@@ -135,10 +135,9 @@ func TestMigrate(t *testing.T) {
 				t.Fatalf("stopped after %d changes, and again: %v, %v", stop, retried, retryErr)
 			}
 			expectIntact(dir, to)
-			for _, path := range map[Kind][]string{Bolt: {"log"}, Node: {"shard-1/log.db"}}[to] {
-				if _, err := os.Stat(filepath.Join(dir, path)); err == nil {
-					t.Errorf("%s is left", path)
-				}
+			oldLogs := map[Kind]string{Bolt: "log/*", Node: "shard-1/log.db"}[to]
+			if left, _ := filepath.Glob(filepath.Join(dir, oldLogs)); len(left) > 0 {
+				t.Errorf("%s are left", left)
 			}
 			if err == nil {
 				break

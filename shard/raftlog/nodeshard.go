@@ -6,10 +6,14 @@ import (
 	"github.com/kvd-io/kvd/shard/nodelog"
 )
 
+// NodeLogDir, in the data directory, holds the log of the kind Node. It may be a mount point or a symbolic link, so it is
+// never renamed or removed. Its subdirectories, such as lost+found, are not part of the log.
+const NodeLogDir = "log"
+
 // nodeLogConfig returns the configuration of the log that a node's shards share.
 func nodeLogConfig(cfg Config) nodelog.Config {
 	return nodelog.Config{
-		Dir:          filepath.Join(cfg.Dir, "log"),
+		Dir:          filepath.Join(cfg.Dir, NodeLogDir),
 		FS:           cfg.FS,
 		SegmentBytes: cfg.SegmentBytes,
 		Logger:       cfg.Logger,

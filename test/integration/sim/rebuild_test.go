@@ -256,35 +256,38 @@ func TestRebuildTakesSpaceOfOldFiles(t *testing.T) {
 // A rebuild survives a crash before each change of a directory.
 func TestRebuildSurvivesCrashes(t *testing.T) {
 	var hook fileHook
-	withEachLogStore(t, Config{ConfigureNode: hook.install}, func(rt *repairTest) {
-		for step := int32(1); ; step += unlessShort[int32](1, 4) {
-			rt.restartWithCorruptLogs("n1")
-			var steps atomic.Int32
-			disk := rt.Disk("n1")
-			hook.set(func(string) {
-				if steps.Add(1) == step {
-					disk.Break(errCrash)
-				}
-			})
-			poll.Eventually(rt.t, time.Minute, 500*time.Millisecond, func() error {
-				if steps.Load() >= step {
-					return nil
-				}
-				return rt.checkRebuilt("n1")
-			})
+	withEachLogStore(t, Config{ConfigureNode: hook.install}, func(rt *repairTest) { rt.rebuildWithCrashes(&hook) })
+}
 
-			hook.call.Store(nil)
-			rt.Crash("n1")
-			rt.StartNode("n1")
-			rt.awaitRebuild("n1")
-			if steps.Load() < step {
-				rt.t.Logf("a rebuild has %d steps", steps.Load())
-				break
+// rebuildWithCrashes rebuilds n1 repeatedly, and crashes it at a later step each time.
+func (rt *repairTest) rebuildWithCrashes(hook *fileHook) {
+	for step := int32(1); ; step += unlessShort[int32](1, 4) {
+		rt.restartWithCorruptLogs("n1")
+		var steps atomic.Int32
+		disk := rt.Disk("n1")
+		hook.set(func(string) {
+			if steps.Add(1) == step {
+				disk.Break(errCrash)
 			}
+		})
+		poll.Eventually(rt.t, time.Minute, 500*time.Millisecond, func() error {
+			if steps.Load() >= step {
+				return nil
+			}
+			return rt.checkRebuilt("n1")
+		})
+
+		hook.call.Store(nil)
+		rt.Crash("n1")
+		rt.StartNode("n1")
+		rt.awaitRebuild("n1")
+		if steps.Load() < step {
+			rt.t.Logf("a rebuild has %d steps", steps.Load())
+			break
 		}
-		rt.checkAllKeys()
-		rt.checkReplicas()
-	})
+	}
+	rt.checkAllKeys()
+	rt.checkReplicas()
 }
 
 // The health on which the cluster has admitted a node can be outdated at once. If a second log is corrupt then, the node keeps

@@ -1,0 +1,63 @@
+package sim
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/shard/raftlog"
+)
+
+// logDiskFS behaves as if the log directory were a mount point.
+type logDiskFS struct {
+	hookedFS
+	mountPoint string
+}
+
+func (f logDiskFS) Rename(from, to string) error {
+	onLogDisk := func(path string) bool { return strings.HasPrefix(path, f.mountPoint+"/") }
+	switch {
+	case from == f.mountPoint:
+		return &os.LinkError{Op: "rename", Old: from, New: to, Err: syscall.EBUSY}
+	case onLogDisk(from) != onLogDisk(to):
+		return &os.LinkError{Op: "rename", Old: from, New: to, Err: syscall.EXDEV}
+	}
+	return f.hookedFS.Rename(from, to)
+}
+
+// A node starts with an empty disk for its log, and rebuilds itself on it despite crashes, without leaving old segments there.
+func TestRebuildWithLogOnOwnDisk(t *testing.T) {
+	var hook fileHook
+	logDisk := t.TempDir()
+	noError(t, os.Mkdir(filepath.Join(logDisk, "lost+found"), 0o700))
+	var link string
+	mount := func(cfg *server.Config) {
+		if cfg.Name != "n1" {
+			return
+		}
+		if link == "" {
+			link = filepath.Join(cfg.DataDir, raftlog.NodeLogDir)
+			noError(t, os.MkdirAll(cfg.DataDir, 0o700))
+			noError(t, os.Symlink(logDisk, link))
+		}
+		hook.install(cfg)
+		cfg.FS = logDiskFS{cfg.FS.(hookedFS), link}
+	}
+
+	withRepairTest(t, Config{ConfigureNode: mount, LogStore: raftlog.Node}, func(rt *repairTest) {
+		rt.rebuildWithCrashes(&hook)
+		if target, err := os.Readlink(link); target != logDisk {
+			rt.t.Errorf("the log directory links to %q (%v), want %s", target, err, logDisk)
+		}
+		entries, err := os.ReadDir(logDisk)
+		noError(rt.t, err)
+		for _, e := range entries {
+			if e.IsDir() && e.Name() != "lost+found" {
+				rt.t.Errorf("%s is left on the log's disk", e.Name())
+			}
+		}
+	})
+}
