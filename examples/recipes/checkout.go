@@ -68,6 +68,14 @@ func (s shop) expireOrder(ctx context.Context, job concurrency.Message) error {
 		return err
 	}
 	_, err := s.client.Transact(ctx, func(tx *client.Tx) error {
+		status, err := tx.Get("app/orders/" + r.Order)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		// A job can be restored from a backup after its order was settled.
+		if text := string(status.Value); text != "unpaid" && text != "late" {
+			return s.timeouts.AckTx(tx, job.ID)
+		}
 		return errors.Join(
 			tx.Increment("app/stock/"+r.Product, 1),
 			tx.Put("app/orders/"+r.Order, []byte("expired")),
