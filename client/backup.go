@@ -231,6 +231,31 @@ func (a *Admin) BeginRestore(ctx context.Context, above uint64) error {
 	return nil
 }
 
+// CheckRestore fails like BeginRestore if the cluster has data, but changes nothing. closed reports whether an earlier
+// BeginRestore has closed a shard, in which case the data is not checked.
+//
+// Experimental: intended for kvctl. It may change or be removed in any release.
+func (a *Admin) CheckRestore(ctx context.Context) (closed bool, err error) {
+	// With an outdated routing table, a shard would look closed.
+	if _, err := a.client.cluster.GetNewestMap(ctx); err != nil {
+		return false, &Error{Op: "check the cluster for a restore", Err: err}
+	}
+
+	var rejection error
+	for _, sh := range a.client.cluster.RoutingTable().ShardsWithSlots {
+		hasData, err := a.probeForData(ctx, sh)
+		switch {
+		case cluster.IsErrSlotsMoved(err):
+			return true, nil
+		case err != nil && !hasData:
+			return false, &Error{Op: "check the cluster for a restore", Err: err}
+		case err != nil:
+			rejection = &Error{Op: "check the cluster for a restore", Err: err}
+		}
+	}
+	return false, rejection
+}
+
 // beginRestore first closes the shards with data, which reject the request unless a restore has already closed them. A
 // cluster in use therefore remains open, including its empty shards.
 func (a *Admin) beginRestore(ctx context.Context, above uint64) error {

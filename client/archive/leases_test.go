@@ -44,7 +44,7 @@ func FuzzLeaseRecord(f *testing.F) {
 		for id, want := range leases {
 			got := reread[id]
 			got.Expires, want.Expires = got.Expires.UTC(), want.Expires.UTC()
-			if got != want && !want.IsSession() {
+			if got != want && !want.Expires.IsZero() {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
 		}

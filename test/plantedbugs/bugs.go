@@ -563,6 +563,6 @@ var bugs = append([]bug{
 	selectionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
-	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, progressBugs, queueOpsBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, jobBugs, pipelineBugs,
 )...)

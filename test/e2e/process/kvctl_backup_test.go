@@ -102,8 +102,10 @@ func TestBackupAndRestore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := old.Client().Put(t.Context(), "ephemeral", nil, client.WithLease(session)); err != nil {
-		t.Fatal(err)
+	for _, key := range []string{"registration", fmt.Sprintf("election/%x", session)} {
+		if _, err := old.Client().Put(t.Context(), key, nil, client.WithLease(session)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	withSession := t.TempDir()
 	k.runOK(t, "backup", "create", withSession)

@@ -97,9 +97,14 @@ func TestRestoreRoundTrip(t *testing.T) {
 			defer c.Close()
 			c.WaitReady(recoverTimeout, c.Names()...)
 			cl := c.Connect("restorer", client.Config{})
-			done, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{})
-			if err != nil || done.KeyCount != first.KeyCount || done.SkippedLeased != m.LeasedKeys {
+			var granted []uint64
+			opts := archive.RestoreOptions{OnGrant: func(lease uint64) { granted = append(granted, lease) }}
+			done, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, opts)
+			if err != nil || done.KeyCount != m.KeyCount || done.SkippedLeased != 0 {
 				t.Fatalf("restored %+v, %v", done, err)
+			}
+			for _, lease := range granted {
+				noError(t, cl.Revoke(t.Context(), lease))
 			}
 			m = backUp(t, cl, store)
 			last = m
@@ -297,7 +302,7 @@ func (r *restoreRun) run(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 	}
 
-	if want := r.manifest.KeyCount - r.manifest.LeasedKeys; done.KeyCount != want {
+	if want := r.manifest.KeyCount; done.KeyCount != want {
 		t.Errorf("restored %d keys, want %d", done.KeyCount, want)
 	}
 	r.compareWithBackup(t, cl)
@@ -349,15 +354,13 @@ func (r *restoreRun) checkCounts(ctx context.Context, t *testing.T, cl *client.C
 
 // countKeysBefore returns how many of the restored keys are before a key.
 func (r *restoreRun) countKeysBefore(end string) (n uint64) {
-	for l := range r.store.Keys(context.Background(), r.manifest, "", end) {
-		if l.Lease == 0 {
-			n++
-		}
+	for range r.store.Keys(context.Background(), r.manifest, "", end) {
+		n++
 	}
 	return n
 }
 
-// compareWithBackup checks that the cluster has exactly the keys of the backup, except those with leases.
+// compareWithBackup checks that the cluster has exactly the keys of the backup. Those with leases are rewritten.
 func (r *restoreRun) compareWithBackup(t *testing.T, cl *client.Client) {
 	t.Helper()
 	var got []client.KeyValue
@@ -373,10 +376,15 @@ func (r *restoreRun) compareWithBackup(t *testing.T, cl *client.Client) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if l.Lease != 0 {
-			continue
-		}
 		want := client.KeyValue{Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version}
+		if l.Lease != 0 && i < len(got) {
+			if got[i].Lease == 0 {
+				t.Errorf("%q has lost its lease", l.Key)
+			}
+			want = got[i]
+			want.Key = l.Key
+			want.Value = l.Value
+		}
 		if i >= len(got) || fmt.Sprint(got[i]) != fmt.Sprint(want) {
 			t.Fatalf("key %d is not %+v", i, want)
 		}

@@ -26,7 +26,7 @@ func TestRestoreTwice(t *testing.T) {
 			if _, err := cl.Delete(ctx, "key"); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := store.Restore(ctx, cl, m, archive.RestoreOptions{}); err != nil {
+			if _, err := store.Restore(ctx, cl, m, archive.RestoreOptions{DiscardHistory: true}); err != nil {
 				t.Fatal(err)
 			}
 			rev := put(t, cl, "key", "new")

@@ -89,7 +89,12 @@ func undoRestore(ctx context.Context, c *client.Client, result archive.RestoreRe
 
 	for start := ""; ; {
 		page, err := c.RangePage(ctx, client.From(start), client.IncludeReserved(), client.KeysOnly(), client.Limit(drillCleanupKeys))
-		if err != nil || len(page.KVs) == 0 {
+		if err != nil {
+			return err
+		}
+		if len(page.KVs) == 0 {
+			// The next drill would take the history of this one for newer data.
+			_, err := c.Admin().Compact(ctx, client.Compaction{Before: page.Revision})
 			return err
 		}
 		start = page.KVs[len(page.KVs)-1].Key + "\x00"

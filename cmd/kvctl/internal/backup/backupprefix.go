@@ -1,13 +1,13 @@
 package backup
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"strings"
+	"sync"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
@@ -18,25 +18,22 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 )
 
-// A prefix restore rolls back part of a live cluster. It walks the old keys (Want) and the current keys (Have) side by side
-// in key order, and decides for each key:
-//
-//	old      current   action
-//	"a"      absent    add the key
-//	"a"      "a"       none
-//	"a"      "b"       write "a", unless --missing is set
-//	absent   "b"       keep the key, unless --delete is set
-//
-// An old key with a TTL gets the time that it has left. Expired keys and session keys are skipped. gatewayState
-// makes exceptions for the bookkeeping of the Consul and ZooKeeper gateways.
+// A prefix restore brings back part of a live cluster with regular writes; prefixdiff.go decides which. Without --overwrite it
+// only adds keys: a first pass rejects the restore if it would change or delete any, and the second one writes with the
+// condition that the key is missing, so that it also spares concurrent writes.
 //
 // The restore is not atomic and stores no progress. A rerun for the same point in time finds the remaining differences.
+
+// errNewerKeys rejects a restore that lacks --overwrite.
+var errNewerKeys = errors.New("the restore would destroy newer data")
 
 // prefixFlags select the keys to restore in a running cluster, and what to do with the keys that exist.
 type prefixFlags struct {
 	prefix      string
 	into        string // replaces prefix in the restored keys, if set
 	onlyMissing bool   // restore only keys that do not exist
+	overwrite   bool   // newer data may be destroyed
+	internal    bool   // include reserved keys, whatever the prefix
 	dryRun      bool
 	withDeletes bool
 	withLeased  bool
@@ -70,171 +67,118 @@ func (f *prefixFlags) targetPrefix() string {
 	return f.into
 }
 
-// restorePrefix uses regular writes to restore the keys with a prefix to their state at revision. old yields all keys with
-// the prefix as of then, in byte order. resumeFlag is the flag that selects the same point in time in a later run.
+// restorePrefix restores the keys with a prefix to their state at revision. old yields all keys with the prefix as of then,
+// in byte order, and may be read twice. resumeFlag is the flag that selects the same point in time in a later run.
 func restorePrefix(
 	ctx context.Context, a *cli.App, c *client.Client, f *prefixFlags,
 	revision uint64, resumeFlag string, old iter.Seq2[*line.KeyVersion, error],
 ) error {
-	f.into = f.targetPrefix()
+	flags := *f
+	flags.into = f.targetPrefix()
+	if flags.needsCheck() && !flags.dryRun {
+		if err := checkOnlyAdds(ctx, c, flags, old); err != nil {
+			return err
+		}
+		flags.onlyMissing = true
+		flags.withDeletes = false
+	}
+
 	bar := cli.NewProgressBar(a.Stderr, "restoring "+cli.KeyField(f.prefix))
 	defer bar.Clear()
-
-	result := prefixResult{Time: client.TimeOf(revision).UTC().Format(cli.TimeFormat)}
-	// Writes are create-only with --missing, in case another client creates a key concurrently.
+	diff := newPrefixDiff(flags)
+	result := &diff.result
+	result.Time = client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+	plan := restorePlan{App: a}
 	writer := &loader{
 		app:    a,
 		client: c,
-		flags:  &importFlags{createOnly: f.onlyMissing},
+		flags:  &importFlags{createOnly: flags.onlyMissing},
 		result: new(importResult),
 	}
-	plan := restorePlan{App: a}
-	gateways := gatewayState{prefix: f.into}
 
-	current := c.Range(ctx, client.Prefix(f.into))
-	for pair, err := range mirror.PairKeys(f.wantedKeys(ctx, c, old), current) {
-		if err := cmp.Or(err, ctx.Err()); err != nil {
-			return err
-		}
-
-		pair.Want = gateways.matchFlags(f, pair)
-		if pair.Want == nil && pair.Have == nil {
-			continue
-		}
-		if pair.Want != nil {
-			gateways.noteRestored(pair.Key)
-		}
-		if pair.Want != nil || f.withDeletes {
-			pair.Want = gateways.keepLockIndex(pair.Want, pair.Have)
-		}
-
-		if gateways.mustKeep(pair.Key, pair.Want, pair.Have) {
-			continue
-		}
-		change, needsWrite := result.countKey(f, pair)
-		if !needsWrite {
-			continue
-		}
-
-		isFirstChange := result.Added+result.Changed+result.Deleted == 1
-		if isFirstChange && !f.dryRun {
-			// Print this before the first write: a relative time resolves differently when the command is rerun.
-			a.PrintNotice("if interrupted, resume with " + resumeFlag)
+	// Print this before the first write: a relative time resolves differently when the command is rerun.
+	printResumeFlag := sync.OnceFunc(func() { a.PrintNotice("if interrupted, resume with " + resumeFlag) })
+	err := diff.walk(ctx, c, old, func(pair mirror.Pair, change keyChange) error {
+		if !f.dryRun {
+			printResumeFlag()
 		}
 		// In a dry run on a terminal, the list of keys shows the progress.
 		if !f.dryRun || !a.Terminal {
 			bar.Show(-1 /* fraction */, cli.CountText(result.Same+result.Changed+result.Added, "key"))
 		}
-
-		switch {
-		case f.dryRun:
-			err = plan.add(pair.Key, change)
-		case pair.Want == nil && isConsulKV(pair.Key):
-			// A session may have locked the key since it was read.
-			_, err = c.Delete(ctx, pair.Key, client.IfRevision(pair.Have.ModRevision))
-			if errors.Is(err, client.ErrConditionFailed) {
-				result.Deleted--
-				result.Kept++
-				continue
-			}
-		case pair.Want == nil:
-			_, err = c.Delete(ctx, pair.Key)
-		default:
-			entry := keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, Replaces: pair.Have != nil}
-			if pair.Want.Expiry != nil {
-				entry.Expires = pair.Want.Expiry.At
-			}
-			err = writer.add(ctx, entry)
+		if f.dryRun {
+			return plan.add(pair.Key, change)
 		}
-		if err != nil {
-			return err
-		}
-		if pair.Want == nil {
-			gateways.lastDeleted = pair.Key
-		}
+		return writeChange(ctx, writer, pair)
+	})
+	if err == nil && !f.dryRun {
+		err = finishWrites(ctx, writer, diff)
+	}
+	if err != nil {
+		return err
 	}
 
+	bar.Clear()
+	return printPrefix(a, result, f, resumeFlag, &plan)
+}
+
+// needsCheck reports whether the user has left open what happens to keys that have changed.
+func (f *prefixFlags) needsCheck() bool { return !f.overwrite && !f.onlyMissing }
+
+// checkOnlyAdds returns errNewerKeys if a restore would change or delete a key. Raising the counter of a znode loses nothing.
+func checkOnlyAdds(ctx context.Context, c *client.Client, f prefixFlags, old iter.Seq2[*line.KeyVersion, error]) error {
+	var count uint64
+	var first string
+	err := newPrefixDiff(f).walk(ctx, c, old, func(pair mirror.Pair, change keyChange) error {
+		if change == deleteKey || (change == changeKey && !internalkeys.IsCounter(pair.Key)) {
+			count++
+			first = cmp.Or(first, pair.Key)
+		}
+		return nil
+	})
+	if err != nil || count == 0 {
+		return err
+	}
+	return fmt.Errorf("%w: it would overwrite or delete %s, such as %.100q", errNewerKeys, cli.CountText(count, "key"), first)
+}
+
+// writeChange deletes a key, or adds it to the writer's batch.
+func writeChange(ctx context.Context, writer *loader, pair mirror.Pair) error {
+	if pair.Want != nil {
+		entry := keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, Replaces: pair.Have != nil}
+		if pair.Want.Expiry != nil {
+			entry.Expires = pair.Want.Expiry.At
+		}
+		return writer.add(ctx, entry)
+	}
+
+	var opts []client.DeleteOption
+	if isConsulKV(pair.Key) { // a session may have locked the key since it was read
+		opts = append(opts, client.IfRevision(pair.Have.ModRevision))
+	}
+	_, err := writer.client.Delete(ctx, pair.Key, opts...)
+	if errors.Is(err, client.ErrConditionFailed) {
+		return errKeyKept
+	}
+	return err
+}
+
+// finishWrites writes what a walk has left pending, and corrects its result.
+func finishWrites(ctx context.Context, writer *loader, diff *prefixDiff) error {
 	if err := writer.flush(ctx); err != nil {
 		return err
 	}
-	if counter := gateways.parentCounter; counter.Key != "" && !f.dryRun {
-		if _, err := internalkeys.RaiseCounter(ctx, c, counter.Key, counter.Value); err != nil {
+	if counter := diff.gateways.parentCounter; counter.Key != "" {
+		if _, err := internalkeys.RaiseCounter(ctx, writer.client, counter.Key, counter.Value); err != nil {
 			return err
 		}
 	}
 
 	// Keys that another client created or locked concurrently were kept.
-	result.Added -= writer.result.Existing - writer.notReplaced
-	result.Changed -= writer.notReplaced
-	result.Kept += writer.result.Existing
-	bar.Clear()
-	return printPrefix(a, &result, f, resumeFlag, &plan)
-}
-
-// countKey decides what happens to a key and counts that outcome. change names the write for the output of a dry run.
-func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair) (change string, needsWrite bool) {
-	switch {
-	case pair.Want == nil && !f.withDeletes:
-		r.Newer++
-		return "", false
-	case pair.Want == nil:
-		r.Deleted++
-		return "delete", true
-	case isLeased(pair.Want) && !f.withLeased && pair.Want.Expiry == nil:
-		r.SkippedLeased++
-		return "", false
-	case pair.Have == nil:
-		r.Added++
-		return "add", true
-	case isUnchanged(pair.Want, pair.Have):
-		r.Same++
-		return "", false
-	case f.onlyMissing && !internalkeys.IsCounter(pair.Key):
-		r.Kept++
-		return "", false
-	default:
-		r.Changed++
-		return "change", true
-	}
-}
-
-// isLeased reports whether a key is attached to a lease or a ZooKeeper session.
-func isLeased(kv *client.KeyValue) bool { return kv.Lease != 0 || internalkeys.IsEphemeral(*kv) }
-
-// isUnchanged reports whether a key needs no write. A key must be rewritten if it has gained a lease, or if its TTL was
-// removed or replaced. Renewals are not undone.
-func isUnchanged(want, have *client.KeyValue) bool {
-	gainedLease := have.Lease != 0 && want.Lease == 0
-	changedTTL := want.Expiry != nil && have.Lease != want.Lease && !expiresAt(have, want.Expiry.At)
-	return bytes.Equal(want.Value, have.Value) && !gainedLease && !changedTTL
-}
-
-// wantedKeys yields the old keys with f.into in place of f.prefix. They have an Expiry only if they are restored with a TTL.
-func (f *prefixFlags) wantedKeys(
-	ctx context.Context, c *client.Client, old iter.Seq2[*line.KeyVersion, error],
-) iter.Seq2[client.KeyValue, error] {
-	return func(yield func(client.KeyValue, error) bool) {
-		ttls := ttlFinder{client: c, leases: f.leases}
-		for version, err := range old {
-			var expiry *client.Expiry
-			if err == nil && !f.withLeased {
-				expiry, err = ttls.expiryOf(ctx, version)
-			}
-			if err != nil {
-				yield(client.KeyValue{}, err)
-				return
-			}
-
-			key := f.into + strings.TrimPrefix(version.Key, f.prefix)
-			kv := client.KeyValue{Key: key, Value: version.Value, Lease: version.Lease}
-			if expiry != nil && expiry.Left() > 0 {
-				kv.Expiry = expiry
-			}
-			if !yield(kv, nil) {
-				return
-			}
-		}
-	}
+	diff.result.Added -= writer.result.Existing - writer.notReplaced
+	diff.result.Changed -= writer.notReplaced
+	diff.result.Kept += writer.result.Existing
+	return nil
 }
 
 func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag string, plan *restorePlan) error {
@@ -246,10 +190,13 @@ func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag st
 	text := fmt.Sprintf("%sadded %s, changed %d and deleted %d; %d unchanged",
 		would, cli.CountText(result.Added, "key"), result.Changed, result.Deleted, result.Same)
 	if result.Newer > 0 && f.prefix != "" {
-		text += fmt.Sprintf("; kept %d newer keys (use --delete to remove them)", result.Newer)
+		text += fmt.Sprintf("; kept %d newer keys (use --delete --overwrite to remove them)", result.Newer)
 	}
 	if result.Kept > 0 {
 		text += fmt.Sprintf("; kept %d modified keys", result.Kept)
+	}
+	if f.dryRun && f.needsCheck() && result.Changed+result.Deleted > 0 {
+		text += "; changes and deletes require --overwrite"
 	}
 	if result.SkippedLeased > 0 {
 		text += skippedText(result.SkippedLeased)
@@ -288,7 +235,7 @@ func holdHistory(ctx context.Context, c *client.Client, since uint64) (release f
 // historicKeys yields all keys with a prefix as of a revision, read from the cluster's own history.
 func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.AtRevision(revision)) {
+		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.IncludeReserved(), client.AtRevision(revision)) {
 			if !yield(line.FromKeyValue(kv), err) || err != nil {
 				return
 			}

@@ -50,13 +50,17 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"relative --as-of such as 5m resolves to a different time on the rerun and is rejected; the error shows the time to\n" +
 			"use.\n\n" +
 			"Keys keep their versions and TTLs. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
-			"Expired keys are skipped. Sessions, their keys and locks are not restored, so their owners must recreate them. A new\n" +
-			"cluster allows unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
+			"Keys with a lease get its remaining time, and expired keys are skipped. Sessions and locks are not restored, so their\n" +
+			"owners must recreate them. A new cluster allows unauthenticated access; to protect the data, restore users and roles\n" +
+			"first with --access. The restore discards the cluster's MVCC history, and so requires --overwrite if that has newer\n" +
+			"writes.\n\n" +
 			"With --initial, kvctl waits for a cluster started with 'kvd start --await-restore', restores keys and users, and then\n" +
 			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
-			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the restore point are\n" +
-			"overwritten unless you pass --missing, which restores only deleted keys. To undo a deletion that 'kvctl backup follow'\n" +
-			"has already saved, set --as-of to an earlier time. Use --dry-run to preview the effect on each key.\n\n" +
+			"With --prefix, deleted keys are restored into a live cluster using regular writes. If any key has been modified since\n" +
+			"the restore point, nothing is written, unless you pass --missing to keep such keys or --overwrite to roll them back.\n" +
+			"Queues and other reserved keys are restored only by a prefix within them, or with --internal. To undo a deletion that\n" +
+			"'kvctl backup follow' has already saved, set --as-of to an earlier time. Use --dry-run to preview the effect on each\n" +
+			"key.\n\n" +
 			"With --from-history, no backup is needed: keys are restored from the cluster's MVCC history, which covers the last\n" +
 			"few minutes (see 'kvd start --history').",
 		Example: "  kvctl --endpoints unix:/var/lib/kvd/admin.sock backup restore /backups/kvd --access\n" +
@@ -92,20 +96,24 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 		"with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
 	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix or --missing, list the changes without applying them")
 	flags.BoolVar(&f.onlyMissing, "missing", false, "restore only keys that no longer exist, into a live cluster")
-	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix, delete keys created after the restore point")
+	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix and --overwrite, delete keys created after the restore point")
+	flags.BoolVar(&f.overwrite, "overwrite", false,
+		"allow the restore to destroy newer data: modified keys with --prefix, and otherwise the history of deleted keys")
+	flags.BoolVar(&f.internal, "internal", false,
+		"with --prefix or --missing, also restore queues and other reserved keys; finished jobs then run again")
 	flags.BoolVar(&f.withAccess, "access", false,
 		"restore users, roles, tokens, quotas and the replication policy instead of keys; the cluster must have no users, and "+
 			"--endpoints unix:DATA_DIR/admin.sock is recommended")
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false,
-		"restore all keys with a TTL or lease as permanent keys, including expired keys and keys that belong to a session")
+		"restore all keys with a TTL or lease as permanent keys, even expired ones, except for those of locks and elections")
 	return cmd
 }
 
 func (f *restoreFlags) check(args []string) error {
 	intoLiveCluster := f.prefix != "" || f.onlyMissing
-	needsLiveCluster := f.fromHistory != "" || f.dryRun
+	needsLiveCluster := f.fromHistory != "" || f.dryRun || f.internal
 	needsPrefix := f.into != "" || f.withDeletes
 	isPartial := f.withAccess || intoLiveCluster
 	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf != ""
@@ -115,10 +123,14 @@ func (f *restoreFlags) check(args []string) error {
 		return cli.Usagef("--initial restores everything: omit --access, --missing and --prefix")
 	case f.withAccess && (intoLiveCluster || f.dryRun):
 		return cli.Usagef("--access does not support --prefix, --missing or --dry-run")
+	case f.withAccess && f.withLeased:
+		return cli.Usagef("--access restores no keys: omit --with-leased")
+	case f.overwrite && (f.withAccess || f.initial || f.onlyMissing):
+		return cli.Usagef("--access, --initial and --missing never overwrite anything: omit --overwrite")
 	case needsPrefix && f.prefix == "":
 		return cli.Usagef("--into and --delete require --prefix")
 	case needsLiveCluster && !intoLiveCluster:
-		return cli.Usagef("--from-history and --dry-run require --prefix or --missing")
+		return cli.Usagef("--from-history, --dry-run and --internal require --prefix or --missing")
 	case f.onlyMissing && f.withDeletes:
 		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
 	case f.fromHistory != "" && selectsBackup:
@@ -233,7 +245,7 @@ func isAwaitingRestore(ctx context.Context, c *client.Client) bool {
 func (f *restoreFlags) planRestore(
 	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest,
 ) (_ *archive.Manifest, opts archive.RestoreOptions, err error) {
-	opts = archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
+	opts = archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial, DiscardHistory: f.overwrite}
 	switch {
 	case f.asOf != "":
 		m, err = f.planAsOf(ctx, source, m, &opts)

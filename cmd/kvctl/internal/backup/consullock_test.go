@@ -60,6 +60,7 @@ func TestPrefixKeepsNewConsulLock(t *testing.T) {
 			path, holder := "kv/"+test.name, newSession()
 			request(http.MethodPut, path, "unlocked")
 			test.flags.prefix = "{consul/dc1}k" + test.name
+			test.flags.overwrite = true
 
 			// The restore reads the cluster before the backup.
 			backup := func(yield func(*line.KeyVersion, error) bool) {

@@ -44,6 +44,6 @@ func expiresAt(kv *client.KeyValue, at time.Time) bool {
 
 // skippedText describes the keys that a restore or import has skipped because of their TTLs or leases.
 func skippedText(count uint64) string {
-	return fmt.Sprintf("; skipped %s that expired or belonged to a session (--with-leased makes all keys permanent instead)",
+	return fmt.Sprintf("; skipped %s that expired or belonged to a session (--with-leased makes keys permanent instead)",
 		cli.CountText(count, "key"))
 }

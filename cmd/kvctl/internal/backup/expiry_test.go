@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -22,6 +23,8 @@ func putExpiringKeys(t *testing.T, c *client.Client) (deadline time.Time, revisi
 	written(c.Put(ctx, "ttl", nil, client.WithTTL(2*time.Hour)))
 	written(c.Put(ctx, "granted", nil, client.WithLease(granted(c.Grant(ctx, 2*time.Hour)))))
 	written(c.Put(ctx, "session", nil, client.WithLease(granted(c.Grant(ctx, time.Minute)))))
+	lease := granted(c.Grant(ctx, time.Hour))
+	written(c.Put(ctx, fmt.Sprintf("lock/%x", lease), nil, client.WithLease(lease)))
 	return deadline, written(c.Put(ctx, "expired", nil, client.WithTTL(10*time.Second))).Revision
 }
 
@@ -31,16 +34,20 @@ func wantCopiedKeys(t *testing.T, c *client.Client, prefix string, deadline time
 	if kv, err := c.Get(t.Context(), prefix+"plain"); err != nil || kv.Expiry != nil {
 		t.Errorf("%splain has the TTL %+v (%v), want none", prefix, kv.Expiry, err)
 	}
-	for _, key := range []string{"ttl", "granted"} {
+	for key, deadline := range map[string]time.Time{"ttl": deadline, "granted": deadline, "session": deadline.Add(time.Minute - 2*time.Hour)} {
 		kv, err := c.Get(t.Context(), prefix+key)
 		if err != nil || kv.Expiry == nil || kv.Expiry.At.Before(deadline) || kv.Expiry.At.After(deadline.Add(time.Second)) {
 			t.Errorf("%s has the TTL %+v (%v), want it to expire at %v", prefix+key, kv.Expiry, err, deadline)
 		}
 	}
-	for _, key := range []string{"session", "expired"} {
-		if _, err := c.Get(t.Context(), prefix+key); !errors.Is(err, client.ErrNotFound) {
-			t.Errorf("%s: got %v, want ErrNotFound", prefix+key, err)
-		}
+	wantNoKeys(t, c, prefix+"expired")
+	wantNoKeys(t, c, prefix+"lock/")
+}
+
+func wantNoKeys(t *testing.T, c *client.Client, prefix string) {
+	t.Helper()
+	for kv, err := range c.Range(t.Context(), client.Prefix(prefix)) {
+		t.Errorf("got the key %q (%v), want none under %s", kv.Key, err, prefix)
 	}
 }
 
@@ -72,8 +79,8 @@ func TestExportKeepsTTLs(t *testing.T) {
 				summary, _ := captureOutput(t, app, func() error { return importFile(ctx, app, c, "-", file, &f) })
 				return summary
 			}
-			if summary := importWith(importFlags{into: "copy/"}); !strings.Contains(summary, "wrote 3 keys; skipped 1 key ") {
-				t.Errorf("the %s import printed %q, want 3 keys and 1 skipped", format, summary)
+			if summary := importWith(importFlags{into: "copy/"}); !strings.Contains(summary, "wrote 4 keys; skipped 1 key ") {
+				t.Errorf("the %s import printed %q, want 4 keys and 1 skipped", format, summary)
 			}
 			wantCopiedKeys(t, c, "copy/", deadline)
 
@@ -104,7 +111,7 @@ func TestUndeleteKeepsTTLs(t *testing.T) {
 		restore := func(want string) {
 			t.Helper()
 			summary, _ := captureOutput(t, app, func() error {
-				return restorePrefix(ctx, app, c, &prefixFlags{}, revision, "", historicKeys(ctx, c, "", revision))
+				return restorePrefix(ctx, app, c, &prefixFlags{overwrite: true}, revision, "", historicKeys(ctx, c, "", revision))
 			})
 			if !strings.Contains(summary, want) {
 				t.Errorf("got %q, want %q", summary, want)
@@ -117,11 +124,19 @@ func TestUndeleteKeepsTTLs(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+		must[client.DeleteResult](t)(c.DeletePrefix(ctx, "lock/"))
 		time.Sleep(20 * time.Second)
-		restore("added 3 keys, changed 0 and deleted 0; 0 unchanged; skipped 2 keys")
-		restore("added 0 keys, changed 0 and deleted 0; 3 unchanged")
+		restore("added 4 keys, changed 0 and deleted 0; 0 unchanged; skipped 2 keys")
+		restore("added 0 keys, changed 0 and deleted 0; 4 unchanged")
 
 		must[client.PutResult](t)(c.RemoveTTL(ctx, "ttl"))
 		restore("added 0 keys, changed 1 ")
+
+		// As a permanent key, it would hold the lock forever.
+		captureOutput(t, app, func() error {
+			flags := &prefixFlags{prefix: "lock/", withLeased: true}
+			return restorePrefix(ctx, app, c, flags, revision, "", historicKeys(ctx, c, "lock/", revision))
+		})
+		wantNoKeys(t, c, "lock/")
 	})
 }

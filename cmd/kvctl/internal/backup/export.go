@@ -7,15 +7,18 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/proto/reserved"
 )
 
 type exportFlags struct {
@@ -34,7 +37,7 @@ type exportResult struct {
 }
 
 func (r *exportResult) skippedText() string {
-	return fmt.Sprintf("skipped %s with the lease of a session (--with-leased exports all keys as permanent)",
+	return fmt.Sprintf("skipped %s with the lease of a session (--with-leased exports keys as permanent)",
 		cli.CountText(r.SkippedLeased, "key"))
 }
 
@@ -45,8 +48,8 @@ func newExport(a *cli.App) *cobra.Command {
 		Short: "Export keys to a JSON Lines or CSV file",
 		Long: "Export a consistent snapshot of all keys to a new file that 'kvctl import' can read. The extension determines the\n" +
 			"format: .jsonl or .csv, optionally followed by .gz or .zst for compression. If FILE is -, write to stdout.\n\n" +
-			"Keys with a TTL are exported with the time at which they expire. Keys that belong to a session are counted but\n" +
-			"skipped, because they would lose their leases on import and never expire.",
+			"Keys with a TTL or lease are exported with the time at which they expire. The keys of locks, elections and Consul\n" +
+			"and ZooKeeper sessions are counted but skipped, because they are meaningless without their owners.",
 		Example: "  kvctl export users.csv --prefix users/\n" +
 			"  kvctl export before.jsonl.zst --as-of 5m\n" +
 			"  kvctl export - --format jsonl | jq .key",
@@ -67,7 +70,7 @@ func newExport(a *cli.App) *cobra.Command {
 	f.AddFlags(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
 	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, including session keys")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, except for those of locks and elections")
 	return cmd
 }
 
@@ -116,7 +119,9 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 		ttls.leases = follow.Leases{} // only leaders list leases
 	}
 	var info client.RangeInfo
-	opts := []client.RangeOption{client.Prefix(f.prefix), client.Info(&info)}
+	namesArea := func(area reserved.Area) bool { return strings.HasPrefix(f.prefix, string(area.Start)) }
+	withReserved := f.prefix == "" || slices.ContainsFunc(reserved.Areas, namesArea)
+	opts := append(selection(f.prefix, withReserved), client.Info(&info))
 	for _, o := range f.Options() {
 		opts = append(opts, o)
 	}
@@ -138,6 +143,11 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 	for kv, err := range c.Range(ctx, opts...) {
 		if err != nil {
 			return err
+		}
+
+		if archive.IsLockKey(kv.Key, kv.Lease) {
+			result.SkippedLeased++
+			continue
 		}
 
 		exported := line.FromKeyValue(kv)

@@ -21,6 +21,21 @@ type gatewayState struct {
 	parentCounter client.KeyValue
 }
 
+// adjust changes what a pair wants, as the gateways require. It returns false if the key must be left alone.
+func (g *gatewayState) adjust(f *prefixFlags, pair *mirror.Pair) bool {
+	pair.Want = g.matchFlags(f, *pair)
+	if pair.Want == nil && pair.Have == nil {
+		return false
+	}
+	if pair.Want != nil {
+		g.noteRestored(pair.Key)
+	}
+	if pair.Want != nil || f.withDeletes {
+		pair.Want = g.keepLockIndex(pair.Want, pair.Have)
+	}
+	return !g.mustKeep(pair.Key, pair.Want, pair.Have)
+}
+
 // mustKeep reports whether a key holds live cluster state that must not be rolled back. want or have may be nil.
 func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 	switch {

@@ -81,6 +81,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 			}
 			app := new(cli.App)
 			app.Stdout, app.Stderr = bufio.NewWriter(io.Discard), io.Discard
+			test.flags.overwrite = !test.flags.onlyMissing
 			if err := restorePrefix(ctx, app, c, &test.flags, 1, "", backup); err != nil {
 				t.Fatalf("%s: %v", test.name, err)
 			}
@@ -139,6 +140,7 @@ func TestPrefixRestoresConsulKey(t *testing.T) {
 				}
 			}
 			test.flags.prefix = key
+			test.flags.overwrite = !test.flags.onlyMissing
 			if err := restorePrefix(t.Context(), app, c, &test.flags, 1, "", backup); err != nil {
 				t.Fatalf("%s: %v", test.name, err)
 			}

@@ -26,6 +26,17 @@ var Group = cli.Group{
 var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*badFileError], Advice: "fix the file and retry the import"},
 	{
+		Matches: cli.MatchesAny(errNewerKeys),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: list the keys with --dry-run, then keep them with --missing or roll them back with --overwrite",
+	},
+	{
+		Matches: cli.MatchesAny(archive.ErrNewerHistory),
+		Status:  cli.ExitConditionFailed,
+		Advice: "nothing was changed: recover the keys with 'kvctl backup restore --from-history TIME --missing', " +
+			"or discard the history with 'kvctl backup restore --overwrite'",
+	},
+	{
 		Matches: cli.MatchesAny(mirror.ErrWouldReplace, mirror.ErrPromoted),
 		Status:  cli.ExitConditionFailed,
 		Advice:  "nothing was changed: use --dry-run to preview the changes",

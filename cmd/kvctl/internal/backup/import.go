@@ -24,6 +24,7 @@ type importFlags struct {
 	createOnly bool
 	dryRun     bool
 	withLeased bool
+	internal   bool
 }
 
 // badFileError reports invalid content in the file being imported.
@@ -41,6 +42,7 @@ type importResult struct {
 	Added         uint64   `json:"added"`    // Added, Changed and Same are set only with --dry-run
 	Changed       uint64   `json:"changed"`
 	Same          uint64   `json:"same"`
+	Reserved      uint64   `json:"reserved,omitzero"` // skipped, because neither --into nor --internal selects them
 	Notes         []string `json:"notes,omitempty"`
 }
 
@@ -57,6 +59,8 @@ func newImport(a *cli.App) *cobra.Command {
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.\n\n" +
+			"The keys of queues and other reserved keys are counted and skipped, unless --into is within a reserved prefix or you\n" +
+			"pass --internal.\n\n" +
 			"Keys keep the TTLs that the file has. In CSV, use a column named ttl (3600, 90m or 7d) or expires\n" +
 			"(a time in RFC 3339). Expired keys, and keys with a lease but no TTL, are counted and skipped.",
 		Example: "  kvctl import users.csv --dry-run\n" +
@@ -85,6 +89,7 @@ func newImport(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
+	cmd.Flags().BoolVar(&f.internal, "internal", false, "also import queues and other reserved keys; finished jobs then run again")
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
 	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "import all keys with a TTL or lease as permanent keys, even expired ones")
 	return cmd
@@ -112,6 +117,10 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	}
 	result.SkippedLeased = 0
 	err := eachEntry(ctx, a, file, label, f, func(e keyfile.Entry) error {
+		if !selects(f.into, e.Key, f.internal) {
+			result.Reserved++
+			return nil
+		}
 		if err := writer.checkSize(e); err != nil {
 			return err
 		}
@@ -155,12 +164,15 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 	if result.SkippedLeased > 0 {
 		text += skippedText(result.SkippedLeased)
 	}
+	if result.Reserved > 0 {
+		text += fmt.Sprintf("; skipped %s, such as those of queues (--internal imports them)", cli.CountText(result.Reserved, "reserved key"))
+	}
 
 	for _, note := range result.Notes {
 		fmt.Fprintln(a.Stderr, "kvctl: "+note)
 	}
-	headers := []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED"}
-	cells := []any{result.File, result.Keys, result.Existing, result.SkippedLeased, result.Added, result.Changed, result.Same}
+	headers := []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED", "RESERVED"}
+	cells := []any{result.File, result.Keys, result.Existing, result.SkippedLeased, result.Added, result.Changed, result.Same, result.Reserved}
 	return a.PrintRow(result, headers, cells, text)
 }
 

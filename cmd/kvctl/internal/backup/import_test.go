@@ -54,7 +54,7 @@ func TestImportSkipsLiveState(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := importFile(t.Context(), app, c, "-", file, &importFlags{withLeased: test.withLeased}); err != nil {
+			if err := importFile(t.Context(), app, c, "-", file, &importFlags{withLeased: test.withLeased, internal: true}); err != nil {
 				t.Fatal(err)
 			}
 			if _, err := c.Get(t.Context(), test.key); !errors.Is(err, test.want) {

@@ -41,7 +41,9 @@ type loader struct {
 }
 
 // skipsLeased reports whether an entry is skipped because it has expired or belongs to a session.
-func (l *loader) skipsLeased(e keyfile.Entry) bool { return e.Leased && !l.flags.withLeased }
+func (l *loader) skipsLeased(e keyfile.Entry) bool {
+	return e.IsLock || (e.Leased && !l.flags.withLeased)
+}
 
 // checkSize returns an error for an entry whose key, value or TTL the cluster would reject as too large.
 func (l *loader) checkSize(e keyfile.Entry) error {

@@ -22,7 +22,8 @@ type plannedKey struct {
 	Change    string  `json:"change"`               // add, change or delete
 }
 
-func (p *restorePlan) add(key, change string) error {
+func (p *restorePlan) add(key string, kind keyChange) error {
+	change := string(kind)
 	p.keys++
 	switch p.Output {
 	case cli.OutputJSON:

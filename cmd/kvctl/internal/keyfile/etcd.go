@@ -5,7 +5,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/etcdfile"
 )
 
@@ -32,13 +32,12 @@ func (f *File) readEtcdSnapshot(yield func(Entry) bool) error {
 	return err
 }
 
-// newEtcdEntry converts a key of a snapshot. Its lease is a TTL or a session by the same rule as in kvd's etcd API. The
-// snapshot has no clock, so the TTL starts now, as it does when etcd restores the snapshot.
+// newEtcdEntry converts a key of a snapshot. The snapshot has no clock, so a TTL starts now, as it does when etcd restores the
+// snapshot.
 func newEtcdEntry(k etcdfile.Key) Entry {
-	lease := follow.Lease{ID: k.Lease.ID, TTL: k.Lease.TTL}
-	lease.KeyTTL = !lease.IsSession()
-	if lease.IsTTLOf(k.Name) {
+	isLock := archive.IsLockKey(k.Name, k.Lease.ID)
+	if k.Lease.TTL > 0 && !isLock {
 		return Entry{Key: k.Name, Value: k.Value, Expires: time.Now().Add(k.Lease.Left)}
 	}
-	return Entry{Key: k.Name, Value: k.Value, Leased: k.Leased}
+	return Entry{Key: k.Name, Value: k.Value, Leased: k.Leased, IsLock: isLock}
 }

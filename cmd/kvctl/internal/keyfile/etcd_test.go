@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/etcdfile"
 )
 
-// A long lease in an etcd snapshot becomes a TTL. Sessions, locks and keys with unknown leases do not.
+// A lease in an etcd snapshot becomes a TTL. Locks and keys with unknown leases do not.
 func TestEtcdLeaseAsTTL(t *testing.T) {
 	long := etcdfile.Lease{ID: 0x7f, TTL: time.Hour, Left: 10 * time.Minute}
 	for _, test := range []struct {
@@ -17,7 +17,7 @@ func TestEtcdLeaseAsTTL(t *testing.T) {
 	}{
 		{"event", long, long.Left},
 		{"lock/7f", long, 0},
-		{"session", etcdfile.Lease{ID: 1, TTL: time.Minute, Left: time.Minute}, 0},
+		{"session", etcdfile.Lease{ID: 1, TTL: time.Minute, Left: time.Minute}, time.Minute},
 		{"unknown", etcdfile.Lease{ID: 2}, 0},
 	} {
 		e := newEtcdEntry(etcdfile.Key{Name: test.key, Leased: true, Lease: test.lease})

@@ -34,6 +34,7 @@ type Entry struct {
 	Flags    uint64    // flags of a Consul key
 	HasFlags bool      // distinguishes zero flags from absent flags
 	Leased   bool      // the key was attached to a lease that is a session, or whose expiry is not in the file
+	IsLock   bool      // the key holds or awaits a lock; see archive.IsLockKey
 	Expires  time.Time // when the key's TTL elapses, or zero if it has none
 	Replaces bool      // a restore found the key in the cluster
 	Line     int       // line number, or 0 for binary files

@@ -1,0 +1,25 @@
+package main
+
+// onlyAddsBugs let a restore destroy newer data, or a permission reach further than its queue.
+var onlyAddsBugs = []bug{
+	{"restore-skips-check", "A restore that would overwrite a newer value is not rejected.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestPrefixRestoreOnlyAdds$", wantMessage: "newer value: got"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			- if err != nil || count == 0 {
+			+ if err != nil || count == 0 || BUG {`}}},
+	{"restore-overwrites-racing-write", "A restore overwrites a key that was written after its check.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestPrefixRestoreSparesConcurrentWrites$", wantMessage: "was lost"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			- flags.onlyMissing = true
+			+ flags.onlyMissing = !BUG`}}},
+	{"restore-revives-jobs", "A restore of all missing keys delivers finished jobs again.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestBulkWritesSpareReservedKeys$", wantMessage: "left the keys"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			  func selects(prefix, key string, internal bool) bool {
+			+ if BUG { return true }`}}},
+	{"restore-discards-compacted-write", "A full restore overlooks a newer value that was written before the history begins.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreKeepsNewerHistory$", wantMessage: "compacted true"},
+		[]edit{{"client/archive", `
+			- if oldest > revision {
+			+ if oldest > revision && !BUG {`}}},
+}
