@@ -96,9 +96,8 @@ func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracke
 
 // queueLabel names a queue if the caller may read its timers, which reveal no messages.
 func queueLabel(prefix queue.Prefix, caller *authz.Caller) string {
-	from, to := prefix.Range(queue.Timers)
 	name := prefix.Name()
-	if caller == nil || !caller.MayAccessRange(authz.ReadGrant, []byte(from), []byte(to)) || len(name) > maxQueueLabelBytes {
+	if caller == nil || !caller.MayAccessQueuePart(authz.ReadGrant, prefix, queue.Timers) || len(name) > maxQueueLabelBytes {
 		return otherQueues
 	}
 	if quoted := strconv.Quote(name); quoted != `"`+name+`"` || name == otherQueues {

@@ -180,6 +180,8 @@ type RangeOptions struct {
 	Slots      *slot.Set // slots to include; nil means those that the shard owns
 	// SkipReserved omits the keys that package reserved defines. The cost is one seek per reserved prefix.
 	SkipReserved bool
+	// Filter, if set, reports whether to include a key. CountPage does not support it.
+	Filter func(key []byte) bool
 
 	onKey func(keyBytes, valueBytes int) // called for each key of the page; optional
 }
@@ -318,7 +320,7 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 		}
 
 		full := p.page.Count >= limit || p.bytes >= maxBytes
-		live := merged.result.live
+		live := merged.result.live && (p.options.Filter == nil || p.options.Filter(merged.key))
 		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
 		endsPage := full && live
 		if endsPage || p.steps >= p.maxSteps {

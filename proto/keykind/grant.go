@@ -30,18 +30,17 @@ func SmallestGrant(key string) string {
 	return "=" + key
 }
 
-// MessagesOf returns the range of the messages whose permissions also apply to a record of a queue, so that roles from earlier
+// MessagesOf returns the part with the messages whose permissions also apply to a record of a queue, so that roles from earlier
 // releases cover it. ok is false for other keys.
-func MessagesOf(key []byte) (start, end []byte, ok bool) {
-	prefix, part, _, ok := queue.Split(string(key))
-	if !ok || !queue.IsRecord(part) {
-		return nil, nil, false
+func MessagesOf(key []byte) (prefix queue.Prefix, part string, ok bool) {
+	prefix, part, _, ok = queue.Split(string(key))
+	switch {
+	case !ok || !queue.IsRecord(part):
+		return "", "", false
+	case part == queue.Reasons:
+		return prefix, queue.Dead, true
 	}
-	from, to := prefix.Range(queue.Waiting)
-	if part == queue.Reasons {
-		from, to = prefix.Range(queue.Dead)
-	}
-	return []byte(from), []byte(to), true
+	return prefix, queue.Waiting, true
 }
 
 // GrantArgs returns the arguments of `kvctl role grant` for a grant. For the keys of a queue, it suggests a

@@ -19,8 +19,9 @@ type watch struct {
 	wantsPuts     bool
 	wantsDeletes  bool
 	skipsReserved bool
-	withPrev      bool // send the previous versions, too
-	spansShards   bool // the range has keys on several shards
+	filter        func(key []byte) bool // may be nil; decides only what is sent, not when the feed wakes
+	withPrev      bool                  // send the previous versions, too
+	spansShards   bool                  // the range has keys on several shards
 	feed          *feed
 	// startBounds are the revisions up to which a watch that starts now waits for intents, or 0; see feed.chooseStarts.
 	startBounds [2]uint64
@@ -208,6 +209,12 @@ func (g *watcherGroup) setForChange(x *watchIndex, c *store.Change) {
 			if w.afterRevision >= c.ModRevision {
 				g.reusable = false // this watch may want the next change
 				continue
+			}
+			if w.filter != nil {
+				g.reusable = false
+				if !w.filter(c.Key) {
+					continue
+				}
 			}
 			g.watchIDs = append(g.watchIDs, w.id)
 			g.withPrev = g.withPrev || w.withPrev

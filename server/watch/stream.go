@@ -54,8 +54,15 @@ func (ds *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse
 // CreateWatch starts a watch. The caller must have checked that the client may read its range. h carries the shard layout
 // that the client expects. ctx is the stream's context, and bounds the lifetime of the watch.
 func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate) error {
+	return s.CreateFilteredWatch(ctx, shard, h, create, nil /* filter */)
+}
+
+// CreateFilteredWatch is CreateWatch for only the keys that a filter accepts. That must be safe for concurrent use, and not block.
+func (s *Stream) CreateFilteredWatch(
+	ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate, filter func(key []byte) bool,
+) error {
 	for {
-		ending, err := s.addToFeed(ctx, shard, h, create)
+		ending, err := s.addToFeed(ctx, shard, h, create, filter)
 		if ending == nil {
 			return err
 		}
@@ -70,7 +77,7 @@ func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, 
 // addToFeed adds a watch to the shard's feed. If that feed is ending, it returns a channel that is closed at the end, and
 // the caller tries again then.
 func (s *Stream) addToFeed(
-	ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate,
+	ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate, filter func(key []byte) bool,
 ) (ending <-chan struct{}, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,6 +115,7 @@ func (s *Stream) addToFeed(
 		wantsPuts:     !create.NoPuts,
 		wantsDeletes:  !create.NoDeletes,
 		skipsReserved: create.Scope == kvdpb.Scope_SCOPE_USER_KEYS,
+		filter:        filter,
 		withPrev:      create.Prev,
 		spansShards:   !singleSlot,
 		feed:          f,

@@ -66,7 +66,7 @@ func (s *compiledSet) compile(names []string) *permissions {
 		}
 	}
 
-	p := compilePermissions(grants, s.readOnly)
+	p := compilePermissions(grants, s.readOnly || s.demoted)
 	if s.demoted {
 		p.keysByKind[kvdpb.Grant_KIND_WRITE] = nil
 		p.keysByKind[kvdpb.Grant_KIND_LOCK] = nil

@@ -16,6 +16,8 @@ type permissions struct {
 	grants []*kvdpb.Grant // sorted, without duplicates
 	// clusterGrants holds the cluster-wide grants, such as view, indexed by kind.
 	clusterGrants [kvdpb.Grant_KIND_BACKUP + 1]bool
+	// keysByQueue holds the key ranges of the grants that are confined to a queue; see queuegrants.go.
+	keysByQueue map[queueGrantKey]keyRanges
 	// keysByKind holds the key ranges of the other grants, indexed by kind.
 	keysByKind [kvdpb.Grant_KIND_CREATE + 1]keyRanges
 	// writesOrLocks is set if a grant allows writes or locks on any key. A read-only cluster does not clear it.
@@ -34,10 +36,18 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 	})
 	grants = slices.CompactFunc(grants, sameGrant)
 
-	p := &permissions{grants: grants}
+	p := &permissions{grants: grants, keysByQueue: make(map[queueGrantKey]keyRanges)}
 	var ranges [len(p.keysByKind)]keyRanges
 	for _, g := range grants {
+		mutates := g.Kind == kvdpb.Grant_KIND_WRITE || g.Kind == kvdpb.Grant_KIND_CREATE || g.Kind == kvdpb.Grant_KIND_LOCK
+		p.writesOrLocks = p.writesOrLocks || mutates
+		owner, isQueueGrant := queueOfGrant(g, grants)
+
 		switch {
+		case mutates && readOnly:
+		case isQueueGrant:
+			key := queueGrantKey{owner, g.Kind}
+			p.keysByQueue[key] = mergeKeyRanges(append(p.keysByQueue[key], keyRangeOf(g)))
 		case g.Kind.AppliesToKeys():
 			ranges[g.Kind] = append(ranges[g.Kind], keyRangeOf(g))
 		case uint(g.Kind) < uint(len(p.clusterGrants)):
@@ -58,14 +68,8 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 		ranges[kvdpb.Grant_KIND_READ] = allKeys()
 	}
 
-	mutatingGrants := len(ranges[kvdpb.Grant_KIND_WRITE]) + len(ranges[kvdpb.Grant_KIND_CREATE]) + len(ranges[kvdpb.Grant_KIND_LOCK])
-	p.writesOrLocks = admin || mutatingGrants > 0
-	if readOnly {
-		ranges[kvdpb.Grant_KIND_WRITE] = nil
-		ranges[kvdpb.Grant_KIND_CREATE] = nil
-		ranges[kvdpb.Grant_KIND_LOCK] = nil
-	}
 	if admin {
+		p.writesOrLocks = true
 		ranges[kvdpb.Grant_KIND_WRITE] = allKeys()
 		ranges[kvdpb.Grant_KIND_LOCK] = allKeys()
 	}

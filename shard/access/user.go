@@ -1,6 +1,7 @@
 package access
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"time"
@@ -38,14 +39,18 @@ func (u *User) HasClusterGrant(kind kvdpb.Grant_Kind) bool {
 	return uint(kind) < uint(len(u.permissions.clusterGrants)) && u.permissions.clusterGrants[kind]
 }
 
-// MayAccess reports whether the user may read, write, create or lock a key. It does not allocate.
+// MayAccess reports whether the user may read, write, create or lock a key. It allocates only for the keys of queues.
 func (u *User) MayAccess(kind kvdpb.Grant_Kind, key []byte) bool {
-	return u.permissions.keysFor(kind).covers(key)
+	return u.permissions.keysFor(kind).covers(key) || u.permissions.queueGrantsCover(kind, key)
 }
 
 // MayAccessRange reports whether the user may read or write every key in [start, end). An empty end means no upper bound.
-// It does not allocate.
+// A grant on a queue does not suffice for more than one key, because the range may contain other queues.
 func (u *User) MayAccessRange(kind kvdpb.Grant_Kind, start, end []byte) bool {
+	isOneKey := len(end) == len(start)+1 && end[len(start)] == 0 && bytes.HasPrefix(end, start)
+	if isOneKey {
+		return u.MayAccess(kind, start)
+	}
 	return u.permissions.keysFor(kind).coversRange(start, end)
 }
 

@@ -22,4 +22,14 @@ var onlyAddsBugs = []bug{
 		[]edit{{"client/archive", `
 			- if oldest > revision {
 			+ if oldest > revision && !BUG {`}}},
+	{"queue-grant-covers-directory", "The permission for a queue also opens the queues whose prefixes lie within its own.",
+		testRun{pkg: "shard/access", pattern: "^TestQueueGrantsCoverOneQueue$", wantMessage: "lets its user"},
+		[]edit{{"shard/access", `
+			- case isQueueGrant:
+			+ case isQueueGrant && !BUG:`}}},
+	{"queue-scan-unfiltered", "A range or watch of a queue returns the jobs of the queues that are nested in it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueuePermissionOpensOneQueue$", wantMessage: "opens another queue"},
+		[]edit{{"server/internal/authz", `
+			  func (c *Caller) ScanFilter(start, end []byte) func(key []byte) bool {
+			+ if BUG { return nil }`}}},
 }

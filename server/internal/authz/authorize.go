@@ -278,7 +278,7 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (accesses []conflict.Acc
 		readOnly = readOnly || !mayWrite
 		exclusive := mayWrite && req.Exclusive
 		if !exclusive {
-			denial = cmp.Or(denial, c.rangeDenial(ReadGrant, kr.Start, kr.End))
+			denial = cmp.Or(denial, c.scanDenial(kr.Start, kr.End))
 		}
 		accesses = append(accesses, conflict.Range(kr.Start, kr.End, exclusive || alwaysExclusive))
 	}
@@ -293,7 +293,7 @@ func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (accesses []conflict.Acc
 // AuthorizeConfirm returns the permission for a request that checks whether keys have changed.
 func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 	if len(req.Keys) == 0 {
-		return c.RequireReadRange(req.Start, req.End)
+		return c.RequireScan(req.Start, req.End)
 	}
 	for _, key := range req.Keys {
 		if denial := c.keyDenial(ReadGrant, key); denial != nil {

@@ -160,11 +160,11 @@ func (c *Caller) MayAccessKey(kind kvdpb.Grant_Kind, key []byte) bool {
 	if c.user.MayAccess(kind, key) {
 		return true
 	}
-	if start, end, ok := keykind.MessagesOf(key); ok {
+	if prefix, part, ok := keykind.MessagesOf(key); ok {
 		// A producer has to learn whether a name is in use.
 		checksName := kind == ReadGrant && keykind.Of(key, 0 /* lease */) == keykind.JobLocation
-		mayPush := c.user.MayAccessRange(createGrant, start, end) || c.user.MayAccessRange(writeGrant, start, end)
-		return c.user.MayAccessRange(kind, start, end) || (checksName && mayPush)
+		mayPush := c.user.MayAccessQueuePart(createGrant, prefix, part) || c.user.MayAccessQueuePart(writeGrant, prefix, part)
+		return c.user.MayAccessQueuePart(kind, prefix, part) || (checksName && mayPush)
 	}
 	isAuthenticatedRead := kind == ReadGrant && c.user.ID != 0
 	return isAuthenticatedRead && kvdpb.IsKeyspaceRecord(key)

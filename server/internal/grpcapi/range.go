@@ -47,7 +47,8 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	}
 
 	ctx := stream.Context()
-	r, err := s.route(s.caller(ctx).RequireReadRange(req.Start, req.End), req.Header, nil /* key */)
+	caller := s.caller(ctx)
+	r, err := s.route(caller.RequireScan(req.Start, req.End), req.Header, nil /* key */)
 	if err != nil {
 		return nil, err
 	}
@@ -72,6 +73,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	p := &pager{
 		kvService:      s,
 		ctx:            ctx,
+		authorized:     caller,
 		replica:        r,
 		req:            req,
 		stream:         stream,
@@ -88,6 +90,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 			KeysOnly:     req.KeysOnly,
 			CountOnly:    req.CountOnly,
 			SkipReserved: s.scopeRule(ctx).readSkips(req.Start, req.End, req.Scope),
+			Filter:       caller.ScanFilter(req.Start, req.End),
 		},
 	}
 	defer p.reservation.Release()
@@ -127,11 +130,12 @@ func (s *kvService) prepareRange(
 // pager reads a range page by page, all as of one revision.
 type pager struct {
 	*kvService
-	ctx     context.Context //nolint:containedctx // scoped to the stream
-	replica *shard.Replica
-	req     *kvdpb.RangeRequest
-	stream  kvdpb.KV_RangeServer
-	header  *kvdpb.ResponseHeader
+	ctx        context.Context //nolint:containedctx // scoped to the stream
+	authorized *authz.Caller   // as of the start
+	replica    *shard.Replica
+	req        *kvdpb.RangeRequest
+	stream     kvdpb.KV_RangeServer
+	header     *kvdpb.ResponseHeader
 	// layoutRevision is the layout that the shard had before the revision was chosen and the page was read. If slots have
 	// arrived or left since then, the page may lack their keys, and the revision may be older than their last writes.
 	layoutRevision uint64
@@ -195,7 +199,7 @@ func (p *pager) sendCount() error {
 	}
 
 	var data fsm.PageReader = p.replica.Store()
-	if p.req.Limit == 0 && p.options.Slots == nil { // the cached counts cover all owned slots
+	if p.req.Limit == 0 && p.options.Slots == nil && p.options.Filter == nil { // the cached counts cover all owned keys
 		data = pageCounter{p.replica.Store()}
 	}
 	pages := data
@@ -242,8 +246,10 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if err != nil {
 		return page, false, err
 	}
-	if err := p.caller(p.ctx).RequireReadRange(p.req.Start, p.req.End).Err(); err != nil {
-		return page, false, err // the permissions may have changed since the previous page
+	if caller := p.caller(p.ctx); caller != p.authorized {
+		if err := caller.RequireSameScan(p.authorized, p.req.Start, p.req.End).Err(); err != nil {
+			return page, false, err // the permissions have changed since the range began
+		}
 	}
 
 	p.header.Revision = max(p.header.Revision, page.Revision)

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/store"
 )
@@ -53,6 +54,7 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 			defer wg.Done()
 			reader := shardReader{
 				service:       b.service,
+				authorized:    caller,
 				replica:       r,
 				waitForTxns:   req.Wait,
 				responseLimit: limit,
@@ -77,7 +79,11 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 	// Confirming leadership may have delivered newer permissions.
 	if current := b.caller(ctx); current != caller {
 		for i, op := range req.Reads {
-			if err := current.AuthorizeConfirm(scopeOfRead(op)).Err(); err != nil {
+			perm := current.AuthorizeConfirm(scopeOfRead(op))
+			if len(op.Keys) == 0 && perm.Err() == nil {
+				perm = current.RequireSameScan(caller, op.Start, op.End)
+			}
+			if err := perm.Err(); err != nil {
 				results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, 0 /* shardID */)}
 			}
 		}
@@ -122,6 +128,7 @@ func targetOfRead(op *kvdpb.ShardRead) callTarget {
 //     their results are meaningless for keys that have moved.
 type shardReader struct {
 	*service
+	authorized    *authz.Caller
 	replica       *shard.Replica
 	waitForTxns   bool
 	responseLimit *responseLimit
@@ -270,7 +277,8 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 		less := bytes.Compare(key, first) < 0
 		return first == nil || less != op.Reverse
 	}
-	wasRead := readKeyFilter(scopeOfRead(op))
+	inScope, mayRead := readKeyFilter(scopeOfRead(op)), s.scanFilter(op)
+	wasRead := func(key []byte) bool { return inScope(key) && (mayRead == nil || mayRead(key)) }
 	searched := 0
 	mayGiveUp := !op.CheckOnly && since+revision.FromDuration(recentChangesAge) < res.Resolved
 	stopped, err := data.AnyChanged(ctx, since, func(key []byte) (stop bool) {
@@ -293,6 +301,14 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 	return err
 }
 
+// scanFilter returns the authz.Caller.ScanFilter of a range, and nil for other reads.
+func (s *shardReader) scanFilter(op *kvdpb.ShardRead) func(key []byte) bool {
+	if len(op.Keys) > 0 {
+		return nil
+	}
+	return s.authorized.ScanFilter(op.Start, op.End)
+}
+
 // read adds the keys to the result, and charges them to the response.
 func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot.Set, res *kvdpb.ShardReadResult) error {
 	if s.responseLimit.reached() {
@@ -309,6 +325,7 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		KeysOnly:     op.KeysOnly,
 		Slots:        slots,
 		SkipReserved: len(op.Keys) == 0 && s.scopeRule(ctx).readSkips(op.Start, op.End, op.Scope),
+		Filter:       s.scanFilter(op),
 	}
 	if op.Limit > 0 {
 		opts.Limit = int(min(op.Limit, maxFirstPageKeys))

@@ -1,11 +1,13 @@
 package grpcapi
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/status"
@@ -13,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/memory/grpcmem"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/server/watch"
@@ -24,9 +27,10 @@ import (
 // goroutine sends responses.
 type watchStream struct {
 	*service
-	stream    kvdpb.KV_WatchServer
-	responses chan *kvdpb.WatchResponse // unbuffered; write skips nil
-	watches   *watch.Stream
+	authorized atomic.Pointer[authz.Caller] // the caller under the latest permissions
+	stream     kvdpb.KV_WatchServer
+	responses  chan *kvdpb.WatchResponse // unbuffered; write skips nil
+	watches    *watch.Stream
 }
 
 // Watch implements kvdpb.KVServer.
@@ -65,7 +69,8 @@ func (w *watchStream) reauthorize(c *authz.Caller) error {
 	if err := c.RequireLoginUnlessObserving().Err(); err != nil {
 		return err
 	}
-	w.watches.Reauthorize(func(start, end []byte) error { return c.RequireReadRange(start, end).Err() })
+	w.authorized.Store(c)
+	w.watches.Reauthorize(func(start, end []byte) error { return c.RequireScan(start, end).Err() })
 	return nil
 }
 
@@ -169,7 +174,7 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 	}
 
 	c := w.caller(ctx)
-	r, err := w.route(c.RequireReadRange(create.Start, create.End), h, nil /* key */)
+	r, err := w.route(c.RequireScan(create.Start, create.End), h, nil /* key */)
 	if err != nil {
 		return err
 	}
@@ -180,7 +185,8 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 	}
 
 	create.Scope = resolvedScope(w.scopeRule(ctx).readSkips(create.Start, create.End, create.Scope))
-	if err := w.watches.CreateWatch(ctx, watchedShard{r, w.service}, h, create); err != nil {
+	w.authorized.Store(c)
+	if err := w.watches.CreateFilteredWatch(ctx, watchedShard{r, w.service}, h, create, w.queueFilter(c, create)); err != nil {
 		return err
 	}
 	// The permissions may have changed before the watch was added.
@@ -188,6 +194,23 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 		return w.reauthorize(current)
 	}
 	return nil
+}
+
+// queueFilter returns the ScanFilter of a watch within a queue, which follows changes of permissions, and nil for other watches.
+func (w *watchStream) queueFilter(creator *authz.Caller, create *kvdpb.WatchCreate) func(key []byte) bool {
+	start, end := create.Start, create.End
+	if !bytes.HasPrefix(start, []byte(queue.Root)) {
+		return nil
+	}
+	return func(key []byte) bool {
+		// A watch that has lost its permission is about to end. It must not skip events until then, or it would resume after them.
+		c := w.authorized.Load()
+		if !c.MayScan(start, end) {
+			c = creator
+		}
+		filter := c.ScanFilter(start, end)
+		return filter == nil || filter(key)
+	}
 }
 
 // probePeers returns the shards of other nodes that are quiet in a range. It skips nodes whose probe fails.
