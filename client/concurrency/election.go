@@ -27,11 +27,13 @@ func (s *Session) Election(name string, opts ...LockOption) Election {
 // Leadership is the leader's lock, which it holds until Resign or until its session ends.
 type Leadership struct{ *Held }
 
-// Campaign waits until this candidate is the leader. Others can read its value. It returns the same errors as
-// Mutex.Lock.
+// Campaign waits until this candidate is the leader. Others can read its value. If that is nil, the election's option
+// Value applies. It returns the same errors as Mutex.Lock.
 func (e Election) Campaign(ctx context.Context, value []byte) (Leadership, error) {
 	req := e.mutex.request
-	req.Value = value
+	if value != nil {
+		req.Value = value
+	}
 	h, err := e.mutex.acquire(ctx, req)
 	if err != nil {
 		return Leadership{}, err

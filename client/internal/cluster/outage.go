@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -91,4 +92,12 @@ func (r *Retry) awaitTurn(sh *Shard, o Outcome) (waited bool) {
 	case <-r.Ctx.Done():
 	}
 	return true
+}
+
+// AwaitLeader is QueryLeader for the start of a watch. It lasts until ctx is done, and takes turns during an outage (see outageQueue).
+func (c *Cluster) AwaitLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
+	const endless = 100 * 365 * 24 * time.Hour
+	r := c.NewRetryUntil(ctx, time.Now().Add(endless))
+	r.NoConnectTimeout = true
+	return r.queryLeader(sh, rpc)
 }
