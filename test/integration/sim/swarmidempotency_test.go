@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,8 +38,9 @@ type retryingClient struct {
 	rng              *rand.Rand
 	workload         string
 	number, requests int
-	book             *keyBook // nil if it chooses its own keys
-	isPaced          bool     // its caller pauses between requests
+	book             *keyBook      // nil if it chooses its own keys
+	isPaced          bool          // its caller pauses between requests
+	patience         time.Duration // of most attempts; 0 means 3 s
 }
 
 // newRetryingClient returns a client that uses issued keys if its number is odd.
@@ -121,7 +123,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		mayUpgrade := s.has("upgrade-finish") && !s.isUpgraded.Load()
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
-			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
+			patience := cmp.Or(c.patience, 3*time.Second)
+			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), patience, patience)
 			if timeout < time.Second {
 				shortAttempts++
 			}

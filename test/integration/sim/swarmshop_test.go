@@ -2,7 +2,9 @@ package sim
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -55,8 +57,20 @@ func (s *swarm) newShopSender(number int, usesIssuedKeys bool) func(context.Cont
 	if usesIssuedKeys {
 		web.book = newKeyBook(true /* isClient */)
 	}
+	if s.has(noFaults) { // a request that times out in the queue for a hot key would count as an outage
+		web.patience = 10 * time.Second
+	}
+
 	return func(ctx context.Context, line string) (status int, body string, ok bool) {
-		resp, ok := web.write(ctx, line)
+		resp, ok := web.write(ctx, withTimeoutParam(line, s.longCallTimeout()))
 		return resp.status, resp.body, ok
 	}
+}
+
+// withTimeoutParam replaces a gateway's default timeout, which does not suit a slow cluster.
+func withTimeoutParam(line string, timeout time.Duration) string {
+	method, rest, _ := strings.Cut(line, " ")
+	target, body, _ := strings.Cut(rest, " ")
+	path, query, _ := strings.Cut(target, "?")
+	return fmt.Sprintf("%s %s?timeout=%v&%s %s", method, path, timeout, query, body)
 }
