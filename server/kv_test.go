@@ -323,7 +323,7 @@ func TestRange(t *testing.T) {
 	}
 
 	var deleted uint64
-	req := &kvdpb.DeleteRangeRequest{Header: h0}
+	req := &kvdpb.DeleteRangeRequest{Header: h0, Scope: kvdpb.Scope_SCOPE_ALL_KEYS}
 	for {
 		resp, err := kv.DeleteRange(testContext(t), req)
 		if err != nil {

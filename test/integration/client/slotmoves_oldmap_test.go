@@ -125,11 +125,11 @@ func TestOldLayouts(t *testing.T) {
 					return err
 				},
 				"a deletion": func() error {
-					_, err := kv.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{Header: h, Attempt: &kvdpb.Attempt{ClientId: 7, Seq: 1, FirstRev: 1}})
+					_, err := kv.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{Header: h, Start: []byte{0}, Attempt: &kvdpb.Attempt{ClientId: 7, Seq: 1, FirstRev: 1}})
 					return err
 				},
 				"a transaction of all shards": func() error {
-					return txn(h, 2, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{}}})
+					return txn(h, 2, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: []byte{0}}}})
 				},
 				"a transaction that reads": func() error {
 					return txn(h, 4, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: []byte("a"), End: []byte("b")}}})

@@ -97,7 +97,7 @@ func TestRangeTxnFromReleasedClients(t *testing.T) {
 			attempt := &kvdpb.Attempt{ClientId: 7, Seq: uint64(shard) + 1, FirstRev: 1}
 			req := &kvdpb.TxnRequest{
 				Header: &kvdpb.Header{Shard: shard + 1}, Attempt: attempt,
-				Then: []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{}}}},
+				Then: []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: []byte{0}}}}},
 			}
 			first, err := c.KV(leader).Txn(ctx, req)
 			if err != nil {
