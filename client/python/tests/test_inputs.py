@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import ssl
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -113,6 +114,22 @@ class TestOptions(MockCase):
     def test_options_of_the_client(self) -> None:
         with self.assertLogs("kvd"):  # the worker's handler fails
             self.check_options(self.new_client, lambda method: partial(getattr(self.client, method)))
+
+    def test_options_of_the_constructor(self) -> None:
+        def observe(**options: Any) -> object:
+            for node in nodes:
+                node.requests.clear()
+            for _ in range(25):
+                self.call(self.new_client([node.url for node in nodes], **options).purge, "q")
+            return [{(r.headers.get("Authorization"), r.params["timeout"]) for r in node.requests} for node in nodes]
+
+        nodes = [MockNode(self, lambda _: Response({"purged": 0})) for _ in range(2)]
+        options = {"token": "t", "timeout": 7, "randomize": False}
+        self.assertCountEqual(inspect.signature(self.new_client).parameters, ["endpoints", "tls", *options])
+        self.assertRaisesRegex(ValueError, "https", observe, tls=ssl.create_default_context())
+        baseline = observe()
+        for name, value in options.items():
+            self.assertNotEqual(observe(**{name: value}), baseline, name)
 
     def test_options_of_a_transaction(self) -> None:
         def invoker(method: str) -> Callable[..., Any]:

@@ -88,6 +88,16 @@ class TestLists(Case):
             self.client.put(self.name, bytes([version]) * 1_000_000)
         self.assertEqual([kv.value[0] for _, kv in self.client.history(self.name)], list(range(9, -1, -1)))
 
+    def test_transaction_lists_around_reserved_keys(self) -> None:
+        def list_keys(tx: kvd.Transaction) -> list[str]:
+            attempts.append(self.client.push(self.name, ""))
+            tx.put(self.name, "")
+            return [kv.key for kv in tx.list("queue")]
+
+        attempts: list[str] = []
+        self.client.put("queued", "")
+        self.assertEqual((self.client.transact(list_keys), len(attempts)), (["queued"], 1))
+
 
 class TestMocked(MockCase):
     def test_lists_read_every_page(self) -> None:

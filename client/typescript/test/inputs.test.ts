@@ -114,6 +114,29 @@ test("each option of the client changes the request, or fails", async (t) => {
   );
 });
 
+test("each option of the constructor changes the request, or fails", async (t) => {
+  const seen = new Set<string>();
+  const startNode = (index: number) =>
+    startMock(t, (req, res) => {
+      seen.add(`${index} ${req.headers.authorization}`);
+      res.end("{}");
+    });
+  const urls = [(await startNode(0)).url, (await startNode(1)).url];
+  const observe = async (options: object) => {
+    seen.clear();
+    for (let i = 0; i < 25; i++) await new Client(urls, options).get("k");
+    return [...seen].sort().join();
+  };
+
+  // failures.test.ts covers onOutage.
+  const options = { token: "t", tls: {}, timeout: 0, randomize: false };
+  await assert.rejects(observe({ typo: 1 }), new RegExp(`use ${Object.keys(options).join(", ")}, onOutage$`));
+  const baseline = await observe({});
+  for (const [name, value] of Object.entries(options)) {
+    assert.notEqual(await observe({ [name]: value }).catch(String), baseline, name);
+  }
+});
+
 test("each option of a transaction changes the request, or fails", async (t) => {
   const names = await client.transact((tx) => Object.keys(tx));
   assert.deepEqual(new Set(TX_CALLS.map(([name]) => name)), new Set(names));
