@@ -5,7 +5,7 @@ import "strings"
 // The prefix of a queue can contain other queues: "queue/{shop}/" contains the queue "{shop}/payroll", and its part
 // "queue/{shop}/r/" the queue "{shop}/r". So only the end of a key tells which queue it belongs to. After the prefix, it has
 // a part of one character and a name without a slash, or else the bucket and the delivery of a taken message. New kinds of
-// records that keep to this form need no change here, and are covered by existing permissions.
+// records that keep to this form are covered by existing permissions, and need only be added to IsPart.
 
 // OwnerOf returns the queue to which a key belongs. Unlike Split, it accepts unknown parts and names. ok is false if the key
 // belongs to no queue.
@@ -40,7 +40,7 @@ func (p Prefix) MayOwnKeysIn(start, end string) bool {
 		dir, _ = cutLast(dir[:len(dir)-1])
 	}
 
-	rest := strings.TrimSuffix(strings.TrimPrefix(dir, string(p)), "/")
-	bucket, isTaken := strings.CutPrefix(rest, Taken)
-	return len(dir) <= len(p) || len(rest) == 1 || (isTaken && isHex(bucket))
+	rest := strings.TrimPrefix(dir, string(p))
+	bucket, isTaken := strings.CutPrefix(strings.TrimSuffix(rest, "/"), Taken)
+	return len(dir) <= len(p) || IsPart(rest) || (isTaken && isHex(bucket))
 }

@@ -50,6 +50,7 @@ func TestQueuePermissionOpensOneQueue(t *testing.T) {
 			wantDenied("get "+key, errorOf(worker.Get(ctx, key)))
 			wantDenied("delete "+key, errorOf(worker.Delete(ctx, key)))
 		}
+		wantDenied("a purge", errorOf(session.Queue("{shop}/a").Purge(ctx)))
 		wantDenied("a range delete", errorOf(worker.DeletePrefix(ctx, prefix+queue.Waiting)))
 		wantDenied("a range in a transaction", errorOf(worker.Txn(ctx, client.Txn{Then: []client.Op{client.OpRange(client.Prefix(prefix))}})))
 
