@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard/raftlog"
+	"github.com/kvd-io/kvd/test/harness/faultfs"
 )
 
 // logDiskFS behaves as if the log directory were a mount point.
@@ -26,6 +27,19 @@ func (f logDiskFS) Rename(from, to string) error {
 		return &os.LinkError{Op: "rename", Old: from, New: to, Err: syscall.EXDEV}
 	}
 	return f.hookedFS.Rename(from, to)
+}
+
+var _ = registerFeatures(feature{name: "log-disk", percent: 30, constant: true, excludes: []string{"bolt-log"}, configure: mountLogDisks})
+
+// mountLogDisks gives the log of each node in the swarm a disk of its own.
+func mountLogDisks(s *swarm) {
+	configure := s.config.ConfigureNode
+	s.config.ConfigureNode = func(cfg *server.Config) {
+		if configure != nil {
+			configure(cfg)
+		}
+		cfg.FS = logDiskFS{hookedFS{cfg.FS.(*faultfs.FS), new(fileHook)}, filepath.Join(cfg.DataDir, raftlog.NodeLogDir)}
+	}
 }
 
 // A node starts with an empty disk for its log, and rebuilds itself on it despite crashes, without leaving old segments there.
