@@ -82,7 +82,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					if err != nil {
 						t.Fatal(err)
 					}
-					res, err := from.Put(timeoutContext(t, recoverTimeout), "leased", nil, client.WithLease(lease))
+					res, err := from.Put(timeoutContext(t, recoverTimeout), fmt.Sprintf("election/%x", lease), nil, client.WithLease(lease))
 					if err != nil {
 						t.Fatal(err)
 					}

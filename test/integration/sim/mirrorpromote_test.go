@@ -276,8 +276,8 @@ func TestPromoteAfterReplace(t *testing.T) {
 	})
 }
 
-// TestPromoteLeases checks that keys with leases expire soon after the target is promoted without its source, even if
-// the mirror still runs.
+// TestPromoteLeases checks that the keys of sessions expire soon after the target is promoted without its source, even if
+// the mirror still runs. Other keys with a lease last as long as that.
 func TestPromoteLeases(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		east, west := startTwoClusters(t, 1)
@@ -291,6 +291,8 @@ func TestPromoteLeases(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		candidate := fmt.Sprintf("election/%x", lease)
+		noError(t, errorOf(from.Put(t.Context(), candidate, nil, client.WithLease(lease))))
 		res, err := from.Put(timeoutContext(t, recoverTimeout), "service", nil, client.WithLease(lease))
 		if err != nil {
 			t.Fatal(err)
@@ -299,7 +301,7 @@ func TestPromoteLeases(t *testing.T) {
 
 		east.StopNode(east.Names()[0])
 		time.Sleep(5 * time.Minute)
-		if _, exists := allKeys(t, to)["service"]; !exists {
+		if _, exists := allKeys(t, to)[candidate]; !exists {
 			t.Error("the key ended before the promotion")
 		}
 
@@ -307,6 +309,13 @@ func TestPromoteLeases(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(2 * time.Minute)
+		if _, exists := allKeys(t, to)[candidate]; exists {
+			t.Error("the candidate of a lost process has not expired")
+		}
+		if _, exists := allKeys(t, to)["service"]; !exists {
+			t.Error("a key has expired long before its lease")
+		}
+		time.Sleep(time.Hour)
 		if _, exists := allKeys(t, to)["service"]; exists {
 			t.Error("the key of a lost process has not expired")
 		}
