@@ -136,12 +136,20 @@ func TestBulkWritesSpareReservedKeys(t *testing.T) {
 		})
 		wantKeys("--delete", job)
 
-		importWith := func(f importFlags) string {
+		importAll := func(f importFlags) error {
 			file := must[*keyfile.File](t)(keyfile.Open("-", strings.NewReader("key,value\n"+strings.Join(all, ",v\n")+",v\n"), keyfile.Options{}))
-			summary, _ := captureOutput(t, app, func() error { return importFile(t.Context(), app, c, "-", file, &f) })
+			return importFile(t.Context(), app, c, "-", file, &f)
+		}
+		if err := importAll(importFlags{}); !errors.Is(err, errReservedKeys) {
+			t.Errorf("an import of reserved keys returned %v, want errReservedKeys", err)
+		}
+		wantKeys("a rejected import")
+
+		importWith := func(f importFlags) string {
+			summary, _ := captureOutput(t, app, func() error { return importAll(f) })
 			return summary
 		}
-		if got, want := importWith(importFlags{}), "wrote 1 key; skipped 3 reserved keys"; !strings.Contains(got, want) {
+		if got, want := importWith(importFlags{skipsReserved: true}), "wrote 1 key; skipped 3 reserved keys"; !strings.Contains(got, want) {
 			t.Errorf("the import printed %q, want %q", got, want)
 		}
 		wantKeys("an import", all[0])

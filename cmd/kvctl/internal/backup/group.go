@@ -26,6 +26,11 @@ var Group = cli.Group{
 var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*badFileError], Advice: "fix the file and retry the import"},
 	{
+		Matches: cli.MatchesAny(errReservedKeys),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "pass --internal to import them, which delivers their jobs again, or --internal=false to skip them",
+	},
+	{
 		Matches: cli.MatchesAny(errNewerKeys),
 		Status:  cli.ExitConditionFailed,
 		Advice:  "nothing was changed: list the keys with --dry-run, then keep them with --missing or roll them back with --overwrite",

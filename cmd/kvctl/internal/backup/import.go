@@ -20,12 +20,16 @@ import (
 
 type importFlags struct {
 	keyfile.Options
-	into       string
-	createOnly bool
-	dryRun     bool
-	withLeased bool
-	internal   bool
+	into          string
+	createOnly    bool
+	dryRun        bool
+	withLeased    bool
+	internal      bool
+	skipsReserved bool // --internal=false was given explicitly
 }
+
+// errReservedKeys rejects an import that would either revive finished jobs, or silently lose the queues of a migration.
+var errReservedKeys = errors.New("the file has queues or other reserved keys")
 
 // badFileError reports invalid content in the file being imported.
 type badFileError struct{ err error }
@@ -42,7 +46,7 @@ type importResult struct {
 	Added         uint64   `json:"added"`    // Added, Changed and Same are set only with --dry-run
 	Changed       uint64   `json:"changed"`
 	Same          uint64   `json:"same"`
-	Reserved      uint64   `json:"reserved,omitzero"` // skipped, because neither --into nor --internal selects them
+	Reserved      uint64   `json:"reserved,omitzero"` // skipped because of --internal=false
 	Notes         []string `json:"notes,omitempty"`
 }
 
@@ -59,8 +63,8 @@ func newImport(a *cli.App) *cobra.Command {
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.\n\n" +
-			"The keys of queues and other reserved keys are counted and skipped, unless --into is within a reserved prefix or you\n" +
-			"pass --internal.\n\n" +
+			"A file with queues or other reserved keys is rejected, unless --into is within a reserved prefix. Pass --internal to\n" +
+			"import them, or --internal=false to skip them.\n\n" +
 			"Keys keep the TTLs that the file has. In CSV, use a column named ttl (3600, 90m or 7d) or expires\n" +
 			"(a time in RFC 3339). Expired keys, and keys with a lease but no TTL, are counted and skipped.",
 		Example: "  kvctl import users.csv --dry-run\n" +
@@ -68,6 +72,8 @@ func newImport(a *cli.App) *cobra.Command {
 			"  consul kv export | kvctl import -",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			f.skipsReserved = cmd.Flags().Changed("internal") && !f.internal
+
 			// Opening a named pipe blocks until it has a writer.
 			file, err := cli.Await(cmd.Context(), func() (*keyfile.File, error) { return keyfile.Open(args[0], a.Stdin, f.Options) })
 			if errors.Is(err, context.Canceled) {
@@ -89,7 +95,8 @@ func newImport(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
-	cmd.Flags().BoolVar(&f.internal, "internal", false, "also import queues and other reserved keys; finished jobs then run again")
+	cmd.Flags().BoolVar(&f.internal, "internal", false,
+		"import queues and other reserved keys, which runs finished jobs again; --internal=false skips them")
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
 	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "import all keys with a TTL or lease as permanent keys, even expired ones")
 	return cmd
@@ -104,9 +111,16 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 		result: &result,
 	}
 
+	check := func(e keyfile.Entry) error {
+		if !f.skipsReserved && !selects(f.into, e.Key, f.internal) {
+			return fmt.Errorf("%w, such as %.100q", errReservedKeys, e.Key)
+		}
+		return writer.checkSize(e)
+	}
+
 	// If possible, validate the whole file before writing anything.
 	if file.Rereadable() {
-		if err := eachEntry(ctx, a, file, "checking", f, writer.checkSize); err != nil {
+		if err := eachEntry(ctx, a, file, "checking", f, check); err != nil {
 			return cmp.Or(ctx.Err(), result.withImportedCount(err))
 		}
 	}
@@ -117,12 +131,12 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	}
 	result.SkippedLeased = 0
 	err := eachEntry(ctx, a, file, label, f, func(e keyfile.Entry) error {
+		if err := check(e); err != nil {
+			return err
+		}
 		if !selects(f.into, e.Key, f.internal) {
 			result.Reserved++
 			return nil
-		}
-		if err := writer.checkSize(e); err != nil {
-			return err
 		}
 		return writer.add(ctx, e)
 	})
@@ -146,7 +160,7 @@ func (d *importResult) withImportedCount(err error) error {
 	switch {
 	case d.Keys > 0:
 		return fmt.Errorf("import stopped after writing %s; rerun the command to resume: %w", cli.CountText(d.Keys, "key"), err)
-	case cli.IsErrorType[*badFileError](err):
+	case cli.IsErrorType[*badFileError](err), errors.Is(err, errReservedKeys):
 		return fmt.Errorf("nothing was written: %w", err)
 	}
 	return err
@@ -165,7 +179,7 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 		text += skippedText(result.SkippedLeased)
 	}
 	if result.Reserved > 0 {
-		text += fmt.Sprintf("; skipped %s, such as those of queues (--internal imports them)", cli.CountText(result.Reserved, "reserved key"))
+		text += "; skipped " + cli.CountText(result.Reserved, "reserved key")
 	}
 
 	for _, note := range result.Notes {
