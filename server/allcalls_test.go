@@ -58,7 +58,7 @@ type testCaller struct {
 }
 
 func shopGrants(kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
-	return append(grantsOn("shop/", kinds...), grantsOn("queue/{shop}/", kinds...)...)
+	return slices.Concat(grantsOn("shop/", kinds...), grantsOn("queue/{shop}/", kinds...), grantsOn("queue/{shop}/empty/", kinds...))
 }
 
 func grantsOn(prefix string, kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
