@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
@@ -279,6 +280,9 @@ func (c *call) wholeCatalog(snap snapshot) *catalog {
 	return cat
 }
 
+// maxRecordsPerRead bounds the records that a request holds before it has charged them.
+const maxRecordsPerRead = 64
+
 // nodeCatalog reads the catalog node with its services and checks. It takes their keys from the directory, so it has to
 // read them at the revision of the directory.
 func (c *call) nodeCatalog(name string) (*catalog, error) {
@@ -303,12 +307,17 @@ func (c *call) nodeCatalog(name string) (*catalog, error) {
 	}
 
 	var kvs []client.KeyValue
-	for part := range slices.Chunk(keys, client.MaxGetMany) {
+	for part := range slices.Chunk(keys, maxRecordsPerRead) {
 		res, err := c.client.GetMany(c.ctx, part, client.AtRevision(revision))
 		if err != nil {
 			return nil, err
 		}
-		kvs = slices.AppendSeq(kvs, maps.Values(res.KVs))
+		for _, kv := range res.KVs {
+			if err := c.responseWriter.Response.Add(keyCopies * gateway.SizeOf(&kv)); err != nil {
+				return nil, err
+			}
+			kvs = append(kvs, kv)
+		}
 	}
 
 	slices.SortFunc(kvs, func(a, b client.KeyValue) int { return strings.Compare(a.Key, b.Key) })

@@ -10,8 +10,8 @@ type catalogRegistration struct {
 	catalogNode // only ID, Node, Address and TaggedAddresses are in the request
 
 	NodeMeta       map[string]string
-	Token          string // ignored, like PeerName
-	PeerName       string
+	Token          string // ignored
+	PeerName       noPeer
 	SkipNodeUpdate bool
 	Service        *serviceDefinition
 	Check          *check
@@ -22,6 +22,9 @@ type catalogRegistration struct {
 func (c *call) registerInCatalog() (any, error) {
 	var req catalogRegistration
 	if err := c.decodeStrictBody(&req); err != nil {
+		return nil, err
+	}
+	if err := c.checkDatacenter(req.Datacenter); err != nil {
 		return nil, err
 	}
 	switch {
@@ -75,11 +78,15 @@ func (c *call) registerInCatalog() (any, error) {
 // services and checks.
 func (c *call) deregisterFromCatalog() (any, error) {
 	var req struct {
-		Node, ServiceID, CheckID string
+		Node, ServiceID, CheckID, Datacenter string
+		PeerName                             noPeer
 
-		Address, Datacenter, Token, PeerName string // ignored
+		Address, Token string // ignored
 	}
 	if err := c.decodeStrictBody(&req); err != nil {
+		return nil, err
+	}
+	if err := c.checkDatacenter(req.Datacenter); err != nil {
 		return nil, err
 	}
 	if req.Node == "" {

@@ -58,7 +58,7 @@ type meshDefinition struct{ SidecarService rawObject }
 // ignoredFields are accepted for compatibility, and have no effect.
 type ignoredFields struct {
 	Token       string // the request's token applies instead
-	PeerName    string
+	PeerName    noPeer
 	Datacenter  string
 	ContentHash string
 	Proxy       rawObject

@@ -90,6 +90,8 @@ type sessionRequest struct {
 	LockDelay          lockDelay
 	Checks, NodeChecks []string
 	ServiceChecks      []struct{ ID string }
+
+	tenancyFields
 }
 
 // lockDelay is a duration such as "15s", or a number of nanoseconds. As in Consul, numbers below 1000 are seconds.

@@ -36,13 +36,13 @@ type rejectedOperation struct {
 type txnOperation struct {
 	KV *struct {
 		kvOperation
-		ignoredOwner
+		tenancyFields
 	}
 	Node *struct {
 		Verb string
 		Node struct {
 			catalogNode
-			ignoredOwner
+			tenancyFields
 		}
 	}
 	Service *struct {
@@ -54,23 +54,20 @@ type txnOperation struct {
 		Verb  string
 		Check struct {
 			check
-			ignoredOwner
+			tenancyFields
 		}
 	}
 }
 
-// ignoredOwner holds tenancy fields that operations may contain. As in Consul's community edition, they have no effect.
-type ignoredOwner struct{ Namespace, Partition, PeerName string }
-
 // txnService is a service in a transaction. Unlike PUT /v1/agent/service/register, Consul accepts the fields of
-// ignoredOwner here.
+// tenancyFields here.
 type txnService struct{ serviceDefinition }
 
 func (s *txnService) UnmarshalJSON(data []byte) error {
 	type plain serviceDefinition
 	return decodeStrict(data, &struct {
 		*plain
-		ignoredOwner
+		tenancyFields
 	}{plain: (*plain)(&s.serviceDefinition)})
 }
 

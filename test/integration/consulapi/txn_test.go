@@ -79,7 +79,7 @@ func TestTxnFields(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	const (
-		tenancy  = `"Namespace":"default","Partition":"default","PeerName":"dc2",`
+		tenancy  = `"Namespace":"default","Partition":"default","PeerName":"",`
 		index    = `"CreateIndex":0,"ModifyIndex":0`
 		locality = `"Locality":{"Region":"eu","Zone":"a"}`
 	)
