@@ -27,15 +27,22 @@ func (v KeyVersion) Time() time.Time { return revision.Time(v.ModRevision) }
 // History returns the retained versions of a key, newest first (see Compact). It yields nothing for a key that never
 // existed. An error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) History(ctx context.Context, key string) iter.Seq2[KeyVersion, error] {
+	return c.HistoryBefore(ctx, key, 0 /* before */)
+}
+
+// HistoryBefore is History for the versions with a ModRevision below before, or for all if before is 0.
+//
+// Experimental: intended for the kvd gateways. It may change or be removed in any release.
+func (c *Client) HistoryBefore(ctx context.Context, key string, before uint64) iter.Seq2[KeyVersion, error] {
 	return func(yield func(KeyVersion, error) bool) {
 		yieldVersion := func(v KeyVersion) bool { return yield(v, nil) }
-		if err := c.forEachVersion(ctx, key, yieldVersion); err != nil {
+		if err := c.forEachVersion(ctx, key, before, yieldVersion); err != nil {
 			yield(KeyVersion{}, &Error{Op: "history", Key: key, Err: err})
 		}
 	}
 }
 
-func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyVersion) bool) error {
+func (c *Client) forEachVersion(ctx context.Context, key string, before uint64, yield func(KeyVersion) bool) error {
 	if err := checkKeyValue(key, nil /* value */); err != nil {
 		return err
 	}
@@ -44,7 +51,10 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 	}
 
 	era := c.cluster.Era()
-	var rev uint64 // start of the next page; 0 for the newest version
+	if before == 1 {
+		return nil
+	}
+	rev := max(before, 1) - 1 // start of the next page; 0 for the newest version
 	for {
 		resp, err := c.historyPage(ctx, era, key, rev)
 		if rev != 0 && errors.Is(err, ErrCompacted) {

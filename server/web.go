@@ -75,7 +75,8 @@ func writeAPIError(w http.ResponseWriter, r *http.Request, status int, message s
 	case http.StatusServiceUnavailable:
 		reason = "unavailable"
 		// A browser reconnects an event stream only if it started successfully.
-		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
+		isWatch := r.Method == http.MethodGet && strings.TrimSuffix(r.URL.Path, "/") == apiPath+"watch"
+		if isWatch && strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "retry: 1000\n\n")
 			return

@@ -28,4 +28,12 @@ func TestAPIWhileOpening(t *testing.T) {
 	if w.Code != http.StatusOK || w.Body.String() != "retry: 1000\n\n" {
 		t.Errorf("a browser that watches does not reconnect: status %d, %q", w.Code, w.Body)
 	}
+
+	write := httptest.NewRequest(http.MethodPut, "/v1/keys/a", nil)
+	write.Header.Set("Accept", "text/event-stream")
+	w = httptest.NewRecorder()
+	new(Node).guardAPI(nil).ServeHTTP(w, write)
+	if w.Code != http.StatusServiceUnavailable {
+		t.Errorf("a write that accepts an event stream: got status %d, want 503", w.Code)
+	}
 }

@@ -45,8 +45,9 @@ const TimeFormat = "2006-01-02T15:04:05.000Z07:00"
 
 // History lists the versions of a key, newest first.
 type History struct {
-	Versions []Version `json:"versions"`
-	More     bool      `json:"more"` // there are older versions
+	Versions  []Version `json:"versions,omitzero"`
+	More      bool      `json:"more"`                 // there are older versions
+	NextToken string    `json:"next_token,omitempty"` // only in the HTTP API
 }
 
 // NewVersion converts a version of a key.

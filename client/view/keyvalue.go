@@ -150,4 +150,11 @@ type DeleteResponse struct {
 // IncrementResponse is the new value of a key after an increment.
 type IncrementResponse struct {
 	Number int64 `json:"number"`
+	// Decimal is the same number, for JSON parsers that round above 2^53.
+	Decimal string `json:"decimal"`
+}
+
+// NewIncrementResponse converts the sum of an increment.
+func NewIncrementResponse(sum int64) IncrementResponse {
+	return IncrementResponse{Number: sum, Decimal: strconv.FormatInt(sum, 10)}
 }

@@ -73,7 +73,8 @@ func ParseLeasePageToken(token string) (after uint64, err error) {
 type LeaseDetails struct {
 	LeaseState
 	Keys  []string `json:"keys"`
-	Locks []string `json:"locks"` // locks that the lease holds or waits for
+	Locks []string `json:"locks"`          // locks that the lease holds or waits for
+	More  bool     `json:"more,omitempty"` // Keys is incomplete
 }
 
 // RevokeResponse identifies the revoked lease.

@@ -11,7 +11,8 @@ type Lock struct {
 	Lock    string   `json:"lock"`  // quoted if it is not UTF-8
 	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' includes only the holders
 	Waiting int      `json:"waiting"`
-	Delayed bool     `json:"delayed"` // the last holder's lease expired, and the lock delay is in effect
+	Delayed bool     `json:"delayed"`        // the last holder's lease expired, and the lock delay is in effect
+	More    bool     `json:"more,omitempty"` // Queue lacks some waiters, or may lack some holders
 }
 
 // Ticket is an entry in a lock's queue.
@@ -26,6 +27,9 @@ type Ticket struct {
 	Text        *string `json:"text,omitempty"`
 }
 
+// maxListedTickets is the length at which client.LockState.Queue is truncated.
+const maxListedTickets = 1000
+
 // NewLock converts the state of a lock.
 func NewLock(l *client.LockState) Lock {
 	out := Lock{
@@ -34,6 +38,9 @@ func NewLock(l *client.LockState) Lock {
 		Waiting: l.Waiting,
 		Delayed: l.Delayed,
 	}
+
+	waiters := len(l.Queue) - len(l.Holders())
+	out.More = waiters < l.Waiting || (waiters == 0 && len(l.Queue) == maxListedTickets)
 
 	for i, h := range l.Queue {
 		out.Queue[i] = Ticket{
@@ -50,6 +57,13 @@ func NewLock(l *client.LockState) Lock {
 	return out
 }
 
+// NewListedLock converts a lock in a list, which has all of its holders and none of its waiters.
+func NewListedLock(l client.LockState) Lock {
+	out := NewLock(&l)
+	out.More = false
+	return out
+}
+
 // Locks lists the locks that are held.
 type Locks struct {
 	Locks []Lock `json:"locks"`
@@ -59,7 +73,7 @@ type Locks struct {
 func NewLocks(locks []client.LockState) Locks {
 	out := Locks{make([]Lock, len(locks))}
 	for i := range locks {
-		out.Locks[i] = NewLock(&locks[i])
+		out.Locks[i] = NewListedLock(locks[i])
 	}
 	return out
 }

@@ -44,7 +44,7 @@ type ListedMessage struct {
 
 // Messages is a page of the messages in one state.
 type Messages struct {
-	Messages  []ListedMessage `json:"messages"`
+	Messages  []ListedMessage `json:"messages,omitzero"`
 	More      bool            `json:"more"`
 	NextToken string          `json:"next_token,omitempty"`
 }
@@ -53,19 +53,24 @@ type Messages struct {
 func NewMessages(page concurrency.MessagePage) Messages {
 	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken}
 	for _, m := range page.Messages {
-		listed := ListedMessage{
-			Message:  NewMessage(&m.Message),
-			Priority: m.Priority,
-			Since:    m.Since.UTC().Format(time.RFC3339),
-			Name:     m.Name,
-			Reason:   m.Reason,
-		}
-		if !m.Due.IsZero() {
-			listed.Due = m.Due.UTC().Format(time.RFC3339)
-		}
-		out.Messages = append(out.Messages, listed)
+		out.Messages = append(out.Messages, NewListedMessage(m))
 	}
 	return out
+}
+
+// NewListedMessage converts a message of a page.
+func NewListedMessage(m concurrency.ListedMessage) ListedMessage {
+	listed := ListedMessage{
+		Message:  NewMessage(&m.Message),
+		Priority: m.Priority,
+		Since:    m.Since.UTC().Format(time.RFC3339),
+		Name:     m.Name,
+		Reason:   m.Reason,
+	}
+	if !m.Due.IsZero() {
+		listed.Due = m.Due.UTC().Format(time.RFC3339)
+	}
+	return listed
 }
 
 // Purged reports the number of messages that a purge has deleted.
@@ -146,8 +151,9 @@ type Queue struct {
 	Depth
 }
 
-// Queues lists non-empty queues. More is set if the list is truncated.
+// Queues is a page of the non-empty queues.
 type Queues struct {
-	Queues []Queue `json:"queues"`
-	More   bool    `json:"more"`
+	Queues    []Queue `json:"queues"`
+	More      bool    `json:"more"`
+	NextToken string  `json:"next_token,omitempty"`
 }

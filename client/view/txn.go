@@ -29,8 +29,8 @@ type Txn struct {
 
 // Fence requires that a lock is held with a token.
 type Fence struct {
-	Lock  string `json:"lock"  yaml:"lock"`
-	Token uint64 `json:"token" yaml:"token"`
+	Lock  string   `json:"lock"  yaml:"lock"`
+	Token Unsigned `json:"token" yaml:"token"`
 }
 
 // Keys selects the keys with a prefix, or in the range [start, end).
@@ -42,19 +42,19 @@ type Keys struct {
 
 // Compare is a condition on one key or on a range of keys.
 type Compare struct {
-	Key            *string `json:"key"             yaml:"key"`
-	KeyBase64      *string `json:"key_base64"      yaml:"key_base64"`
-	Op             string  `json:"op"              yaml:"op"`
-	Value          *string `json:"value"           yaml:"value"`
-	Text           *string `json:"text"            yaml:"text"`
-	ValueBase64    *string `json:"value_base64"    yaml:"value_base64"`
-	Version        *uint64 `json:"version"         yaml:"version"`
-	CreateRevision *uint64 `json:"create_revision" yaml:"create_revision"`
-	ModRevision    *uint64 `json:"mod_revision"    yaml:"mod_revision"`
-	Lease          *string `json:"lease"           yaml:"lease"`
+	Key            *string   `json:"key"             yaml:"key"`
+	KeyBase64      *string   `json:"key_base64"      yaml:"key_base64"`
+	Op             string    `json:"op"              yaml:"op"`
+	Value          *string   `json:"value"           yaml:"value"`
+	Text           *string   `json:"text"            yaml:"text"`
+	ValueBase64    *string   `json:"value_base64"    yaml:"value_base64"`
+	Version        *Unsigned `json:"version"         yaml:"version"`
+	CreateRevision *Unsigned `json:"create_revision" yaml:"create_revision"`
+	ModRevision    *Unsigned `json:"mod_revision"    yaml:"mod_revision"`
+	Lease          *string   `json:"lease"           yaml:"lease"`
 	Keys           `yaml:",inline"`
-	NoneNewer      *uint64 `json:"none_newer" yaml:"none_newer"`
-	Count          *uint64 `json:"count"      yaml:"count"`
+	NoneNewer      *Unsigned `json:"none_newer" yaml:"none_newer"`
+	Count          *Unsigned `json:"count"      yaml:"count"`
 	// StartBase64 and EndBase64 replace Start and End. A partly read range ends at a stored key, which need not be UTF-8.
 	StartBase64 *string `json:"start_base64" yaml:"start_base64"`
 	EndBase64   *string `json:"end_base64"   yaml:"end_base64"`
@@ -93,21 +93,22 @@ type Get struct {
 	KeyBase64 *string `json:"key_base64" yaml:"key_base64"`
 }
 
-// Delete deletes one key or a range of keys.
+// Delete deletes one key, a range of keys, or all keys.
 type Delete struct {
 	Key       *string `json:"key"        yaml:"key"`
 	KeyBase64 *string `json:"key_base64" yaml:"key_base64"`
 	Keys      `yaml:",inline"`
+	All       bool `json:"all"  yaml:"all"`
 	Prev      bool `json:"prev" yaml:"prev"`
 }
 
 // Range reads or counts a range of keys.
 type Range struct {
 	Keys      `yaml:",inline"`
-	Limit     int  `json:"limit"      yaml:"limit"`
-	Reverse   bool `json:"reverse"    yaml:"reverse"`
-	KeysOnly  bool `json:"keys_only"  yaml:"keys_only"`
-	CountOnly bool `json:"count_only" yaml:"count_only"`
+	Limit     Integer `json:"limit"      yaml:"limit"`
+	Reverse   bool    `json:"reverse"    yaml:"reverse"`
+	KeysOnly  bool    `json:"keys_only"  yaml:"keys_only"`
+	CountOnly bool    `json:"count_only" yaml:"count_only"`
 }
 
 // ParseTxn parses a transaction in JSON or YAML.
@@ -119,7 +120,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 
 	t := new(Txn)
 	if bytes.HasPrefix(bytes.TrimSpace(data), []byte("{")) {
-		err = textfile.DecodeJSON(data, t)
+		err = decodeJSON(data, t)
 	} else {
 		err = decodeYAML(data, t)
 	}
@@ -139,7 +140,7 @@ func (t *Txn) ToClient() (client.Txn, error) {
 		if f.Lock == "" || f.Token == 0 {
 			return txn, fmt.Errorf("fence %d: lock and token are required", i+1)
 		}
-		txn.Fences = append(txn.Fences, client.Fence(f))
+		txn.Fences = append(txn.Fences, client.Fence{Lock: f.Lock, Token: uint64(f.Token)})
 	}
 
 	for i := range t.If {
@@ -279,15 +280,15 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 		targets++
 	}
 	if c.Version != nil {
-		out = client.IfVersion(key, relation, *c.Version)
+		out = client.IfVersion(key, relation, uint64(*c.Version))
 		targets++
 	}
 	if c.CreateRevision != nil {
-		out = client.IfCreateRevision(key, relation, *c.CreateRevision)
+		out = client.IfCreateRevision(key, relation, uint64(*c.CreateRevision))
 		targets++
 	}
 	if c.ModRevision != nil {
-		out = client.IfModRevision(key, relation, *c.ModRevision)
+		out = client.IfModRevision(key, relation, uint64(*c.ModRevision))
 		targets++
 	}
 	lease, err := parseOptionalLease(c.Lease)
@@ -344,9 +345,9 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 		return out, errors.New("none_newer can only be combined with prefix, start, end and count")
 	}
 
-	out = client.IfNoneNewer(*c.NoneNewer, keys...)
+	out = client.IfNoneNewer(uint64(*c.NoneNewer), keys...)
 	if c.Count != nil {
-		out = out.Exactly(*c.Count)
+		out = out.Exactly(uint64(*c.Count))
 	}
 	return out, nil
 }
@@ -430,6 +431,8 @@ func (d *Delete) toClient() (op client.Op, err error) {
 	keys := d.toSelectOptions()
 	singleKey := d.Key != nil || d.KeyBase64 != nil
 	switch {
+	case d.All && (singleKey || len(keys) > 0):
+		return op, errors.New("all cannot be combined with key, prefix, start or end")
 	case singleKey && len(keys) > 0:
 		return op, errors.New("key cannot be combined with prefix, start or end")
 	case singleKey:
@@ -441,10 +444,25 @@ func (d *Delete) toClient() (op client.Op, err error) {
 		return client.OpDelete(key, opts...), err
 	case d.Prev:
 		return op, errors.New("prev is only supported when deleting a single key")
+	case d.All:
+		return client.OpDeleteAll(), nil
 	case len(keys) == 0:
-		return op, errNoKeys
+		return op, errors.New("no keys are selected: use key, prefix, or start and end; all deletes all keys")
 	}
-	return client.OpDeleteRange(keys...), nil
+	return client.OpDeleteRange(keys...), d.checkNoneEmpty()
+}
+
+// checkNoneEmpty rejects an empty field, which usually comes from an unset variable, and would select far more than was meant.
+func (s *Keys) checkNoneEmpty() error {
+	switch {
+	case s.Prefix != nil && *s.Prefix == "":
+		return errors.New("the prefix of a delete is empty: to delete all keys, use all instead")
+	case s.Start != nil && *s.Start == "":
+		return errors.New("the start of a delete is empty: omit it to delete from the first key")
+	case s.End != nil && *s.End == "":
+		return errors.New("the end of a delete is empty: omit it to delete through the last key")
+	}
+	return nil
 }
 
 func (r *Range) toClient() (op client.Op, err error) {
@@ -459,7 +477,7 @@ func (r *Range) toClient() (op client.Op, err error) {
 		return client.OpCount(keys...), nil
 	}
 
-	opts := []client.RangeOption{client.Limit(r.Limit)}
+	opts := []client.RangeOption{client.Limit(int(r.Limit))}
 	for _, k := range keys {
 		opts = append(opts, k)
 	}

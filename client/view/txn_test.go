@@ -1,8 +1,12 @@
 package view
 
 import (
+	"fmt"
+	"reflect"
 	"strings"
 	"testing"
+
+	"go.yaml.in/yaml/v3"
 )
 
 // TestParseTxn: transactions are read in all encodings that editors write. A field that comes twice is an error,
@@ -55,6 +59,62 @@ func TestParseTxnWrongTypes(t *testing.T) {
 			t.Errorf("%q: got %v, want %s", text, err, want)
 		}
 	}
+}
+
+// TestEmptyFields: an unset variable in a transaction is an error, and never selects more keys or drops a bound.
+func TestEmptyFields(t *testing.T) {
+	for text, want := range map[string]string{
+		"then:\n- increment:\n    key: a\n    add: -1\n    min: \n": `line 5: "min" has no value`,
+		"then:\n- push: {queue: q, text: a, at: }":                  `"at" has no value`,
+		"then:\n- put: {key: a, text: a, ttl: ~}":                   `"ttl" has no value`,
+		"if:\nthen:\n- get: {key: a}":                               `"if" has no value`,
+		"if:\n-\nthen:\n- get: {key: a}":                            `line 2 has an empty item`,
+		"---\n":                                                     `is empty`,
+		"then:\n- get: {key: a}\nelse:\n":                           ``,
+		`{"then":[{"increment":{"key":"a","add":1,"min":null}}]}`:   `line 1: "min" is null`,
+		`{"then":[{"get":{"key":"a"}},null]}`:                       `null in a list`,
+		`{"if":null,"then":[{"get":{"key":"null"}}],"else":null}`:   ``,
+		`{"then":[{"delete":{"prefix":""}}]}`:                       `prefix of a delete is empty`,
+		`{"else":[{"delete":{"start":"","end":"b"}}]}`:              `start of a delete is empty`,
+		`{"then":[{"delete":{"start":"a","end":""}}]}`:              `end of a delete is empty`,
+		`{"then":[{"delete":{}}]}`:                                  `no keys are selected`,
+		`{"then":[{"delete":{"all":false}}]}`:                       `no keys are selected`,
+		`{"then":[{"delete":{"all":true,"prefix":"a"}}]}`:           `all cannot be combined`,
+		`{"then":[{"delete":{"all":true}}]}`:                        ``,
+		`{"then":[{"range":{"prefix":""}}]}`:                        ``,
+	} {
+		txn, err := ParseTxn([]byte(text))
+		if err == nil {
+			_, err = txn.ToClient()
+		}
+		if (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%q: got %v, want %q", text, err, want)
+		}
+	}
+}
+
+// TestYAMLIntegersAreDecimal: no field of a transaction has an integer type that the YAML library would read as octal, or truncate.
+func TestYAMLIntegersAreDecimal(t *testing.T) {
+	var check func(path string, typ reflect.Type)
+	check = func(path string, typ reflect.Type) {
+		value := reflect.New(typ)
+		switch kind := typ.Kind(); {
+		case kind == reflect.Pointer || kind == reflect.Slice:
+			check(path, typ.Elem())
+		case kind == reflect.Struct:
+			for field := range typ.Fields() {
+				check(path+"."+field.Name, field.Type)
+			}
+		case value.Elem().CanInt() || value.Elem().CanUint():
+			if err := yaml.Unmarshal([]byte("010"), value.Interface()); err != nil || fmt.Sprint(value.Elem()) != "10" {
+				t.Errorf("%s: got %v and %v for 010, want 10", path, value.Elem(), err)
+			}
+			if yaml.Unmarshal([]byte("1.9"), value.Interface()) == nil {
+				t.Errorf("%s: got %v for 1.9, want an error", path, value.Elem())
+			}
+		}
+	}
+	check("Txn", reflect.TypeFor[Txn]())
 }
 
 func utf16(ascii string) string {

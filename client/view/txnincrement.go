@@ -3,9 +3,6 @@ package view
 import (
 	"errors"
 	"fmt"
-	"strconv"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/counter"
@@ -21,19 +18,6 @@ type Increment struct {
 	Max       *Integer `json:"max"        yaml:"max"`
 	TTL       *string  `json:"ttl"        yaml:"ttl"`
 	EnsureTTL *string  `json:"ensure_ttl" yaml:"ensure_ttl"`
-}
-
-// Integer is a decimal number. As a plain int64, the YAML library would truncate 1.5 to 1, and read 010 as 8.
-type Integer int64
-
-// UnmarshalYAML implements yaml.Unmarshaler.
-func (n *Integer) UnmarshalYAML(node *yaml.Node) error {
-	parsed, err := strconv.ParseInt(node.Value, 10, 64)
-	if err != nil {
-		return fmt.Errorf("line %d has %q where a 64-bit integer is expected", node.Line, node.Value)
-	}
-	*n = Integer(parsed)
-	return nil
 }
 
 func (inc *Increment) toClient() (op client.Op, err error) {

@@ -65,7 +65,7 @@ func NewTxnResult(res client.TxnResult, ops []ExecutedOp) TxnResult {
 		case op.Put != nil:
 			converted.Put = &PutResult{Prev: PrevKeyValue(result.KV)}
 		case op.Increment != nil:
-			converted.Increment = &IncrementResponse{Number: result.Sum}
+			converted.Increment = new(NewIncrementResponse(result.Sum))
 		case op.Get != nil:
 			converted.Get = &GetResult{KV: OptionalKeyValue(result.KV)}
 		case op.Delete != nil:

@@ -21,10 +21,79 @@ func decodeYAML(data []byte, into *Txn) error {
 	if typeErr, ok := errors.AsType[*yaml.TypeError](err); ok {
 		return errors.New(explainYAMLError(typeErr.Errors[0]))
 	}
-	if err == nil && !errors.Is(dec.Decode(new(any)), io.EOF) {
+	if err != nil {
+		return err
+	}
+	if !errors.Is(dec.Decode(new(any)), io.EOF) {
 		return errors.New("it contains more than one YAML document")
 	}
-	return err
+
+	var document yaml.Node
+	if err := yaml.Unmarshal(data, &document); err != nil {
+		return err
+	}
+	return rejectYAMLNulls(&document)
+}
+
+// rejectYAMLNulls rejects fields and list items without a value, which the library treats as absent. An unset shell variable
+// leaves such a field. Only a branch may be empty.
+func rejectYAMLNulls(parent *yaml.Node) error {
+	for i, node := range parent.Content {
+		if node.ShortTag() != "!!null" {
+			if err := rejectYAMLNulls(node); err != nil {
+				return err
+			}
+			continue
+		}
+
+		switch {
+		case parent.Kind == yaml.DocumentNode:
+			return io.EOF
+		case parent.Kind == yaml.SequenceNode || i%2 == 0:
+			return fmt.Errorf("line %d has an empty item", node.Line)
+		}
+		if field := parent.Content[i-1]; field.Value != "then" && field.Value != "else" {
+			return fmt.Errorf("line %d: %q has no value: set one, or omit the field", field.Line, field.Value)
+		}
+	}
+	return nil
+}
+
+// Integer and Unsigned are decimal numbers. As plain integers, the YAML library would truncate 1.5 to 1, and read 010 as 8.
+type (
+	Integer  int64
+	Unsigned uint64
+)
+
+// UnmarshalYAML implements yaml.Unmarshaler.
+func (n *Integer) UnmarshalYAML(node *yaml.Node) error {
+	parsed, err := strconv.ParseInt(node.Value, 10, 64)
+	if err != nil {
+		return fmt.Errorf("line %d has %s where a 64-bit integer is expected", node.Line, describeYAML(node.ShortTag(), node.Value))
+	}
+	*n = Integer(parsed)
+	return nil
+}
+
+// UnmarshalYAML implements yaml.Unmarshaler.
+func (n *Unsigned) UnmarshalYAML(node *yaml.Node) error {
+	parsed, err := strconv.ParseUint(strings.TrimPrefix(node.Value, "+"), 10, 64)
+	if err != nil {
+		return fmt.Errorf("line %d has %s where a non-negative 64-bit integer is expected", node.Line, describeYAML(node.ShortTag(), node.Value))
+	}
+	*n = Unsigned(parsed)
+	return nil
+}
+
+// describeYAML describes a value for an error message.
+func describeYAML(tag, value string) string {
+	switch tag {
+	case "!!seq":
+		return "a list"
+	case "!!map":
+		return "an object"
+	}
+	return strconv.Quote(value)
 }
 
 // The YAML library reports type mismatches only as messages, which refer to Go types. These patterns parse them.
@@ -37,8 +106,6 @@ var (
 var yamlExpected = map[string]string{
 	"string": "a string",
 	"bool":   "true or false",
-	"int":    "an integer",
-	"uint64": "a non-negative 64-bit integer",
 }
 
 // explainYAMLError rewrites a yaml.TypeError message in terms of the user's input rather than Go types.
@@ -60,14 +127,7 @@ func explainYAMLError(message string) string {
 	value := m[3]
 	goType := m[4]
 
-	got := strconv.Quote(strings.Trim(value, " `"))
-	switch tag {
-	case "!!seq":
-		got = "a list"
-	case "!!map":
-		got = "an object"
-	}
-
+	got := describeYAML(tag, strings.Trim(value, " `"))
 	want := cmp.Or(yamlExpected[goType], "an object")
 	if strings.HasPrefix(goType, "[]") {
 		want = "a list"

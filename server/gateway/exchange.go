@@ -90,6 +90,17 @@ func (x *Exchange) Collect(ctx context.Context, read func() error) error {
 	})
 }
 
+// Reserve waits until the response has this much memory, and then for a slot. It is for a write that reads values first.
+func (x *Exchange) Reserve(ctx context.Context, bytes int) error {
+	if x.Response.Set(bytes) != nil {
+		x.releaseSlot()
+		if err := x.Response.reservation.Resize(ctx, bytes); err != nil {
+			return err
+		}
+	}
+	return x.AcquireSlot(ctx)
+}
+
 // ReadBody waits for memory, and then reads the request body within timeout. The caller acquires a slot afterwards. It
 // fails with memory.ErrOverloaded, with *http.MaxBytesError if the body exceeds limit, or with a connection error.
 func (x *Exchange) ReadBody(ctx context.Context, limit int, timeout time.Duration) ([]byte, error) {

@@ -65,6 +65,17 @@ func SizeOfEvents(events []*client.Event) (bytes int) {
 	return bytes
 }
 
+// SizeOfResults returns the memory of the keys that a transaction has returned.
+func SizeOfResults(results []client.OpResult) (bytes int) {
+	for _, result := range results {
+		bytes += SizeOf(result.KV)
+		for i := range result.KVs {
+			bytes += SizeOf(&result.KVs[i])
+		}
+	}
+	return bytes
+}
+
 // errMustWait makes Response.Collect wait for memory.
 var errMustWait = fmt.Errorf("%w", memory.ErrOverloaded)
 

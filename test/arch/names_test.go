@@ -49,7 +49,10 @@ func describedAPI(t *testing.T, file string) map[string]string {
 	}
 	var api struct {
 		Paths      map[string]map[string]any
-		Components struct{ Schemas map[string]any }
+		Components struct {
+			Schemas    map[string]any
+			Parameters map[string]struct{ Name string }
+		}
 	}
 	if err := yaml.Unmarshal(text, &api); err != nil {
 		t.Fatal(err)
@@ -68,7 +71,7 @@ func describedAPI(t *testing.T, file string) map[string]string {
 				p, _ := p.(map[string]any)
 				name, ok := p["name"].(string)
 				if ref, isRef := p["$ref"].(string); !ok && isRef {
-					name = path.Base(ref) // a shared parameter has the same name as its definition
+					name = sharedParameterName(path.Base(ref), api.Components.Parameters[path.Base(ref)].Name)
 				}
 				names[call+" ?"+name] = "parameter"
 			}
@@ -79,6 +82,14 @@ func describedAPI(t *testing.T, file string) map[string]string {
 		addFields(names, name, schema)
 	}
 	return names
+}
+
+// sharedParameterName returns the key of a parameter's definition, unless its name on the wire differs by more than the spelling.
+func sharedParameterName(key, name string) string {
+	if strings.EqualFold(key, strings.ReplaceAll(name, "_", "")) {
+		return key
+	}
+	return name
 }
 
 // addFields adds the fields of a schema, and of the schemas within it.

@@ -91,7 +91,8 @@ const eventStreamType = "text/event-stream"
 func writeError(w http.ResponseWriter, r *http.Request, err error) {
 	apiErr := toAPIError(err)
 	if apiErr.HTTPStatus == http.StatusServiceUnavailable {
-		if strings.Contains(r.Header.Get("Accept"), eventStreamType) {
+		isWatch := r.Method == http.MethodGet && strings.TrimSuffix(r.URL.Path, "/") == "/v1/watch"
+		if isWatch && strings.Contains(r.Header.Get("Accept"), eventStreamType) {
 			// Browsers reconnect only if the response was an event stream.
 			w.Header().Set("Content-Type", eventStreamType)
 			// The retry delay is in milliseconds. The write fails only if the client has disconnected.

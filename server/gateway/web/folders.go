@@ -26,7 +26,7 @@ func (c *call) nameListCursor(param string) (after string, err error) {
 
 	name, err := base64.RawURLEncoding.DecodeString(c.textParam("token"))
 	if err != nil {
-		return "", badRequest("invalid page token: use the next_token from the previous response")
+		return "", errInvalidPageToken
 	}
 	return string(name), nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // The ETag of a key is its mod revision, so HTTP's conditional headers provide compare-and-swap for writes:
@@ -51,6 +52,10 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 		if revision != 0 {
 			return nil, badRequest("revision and as-of are mutually exclusive")
 		}
+		// An age refers to the time of the first page, whose revision is in the token.
+		if isAge := err != nil; isAge && c.textParam("token") != "" && !stale {
+			return nil, nil
+		}
 		revision = client.RevisionAt(asOf)
 	}
 
@@ -88,13 +93,16 @@ func getKey(ctx context.Context, c *call) error {
 	}
 
 	c.Header().Set("ETag", formatETag(res.KV.ModRevision))
-	if matchesETag(c.request.Header.Get("If-None-Match"), res.KV.ModRevision) {
+	if matchesETag(c.request.Header.Get(ifNoneMatch), res.KV.ModRevision) {
 		c.statusSent = true
 		c.WriteHeader(http.StatusNotModified)
 		return nil
 	}
 
 	if strings.Contains(c.request.Header.Get("Accept"), "application/json") {
+		if err := c.chargeValues(len(res.KV.Value)); err != nil {
+			return err
+		}
 		out := view.NewKeyValue(res.KV, true /* withValue */)
 		if c.hasParam("stale") {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
@@ -171,8 +179,8 @@ func mayBeWrongGuess(err error) bool {
 // revisionCondition returns the revision that the If-Match and If-None-Match headers require for a write. If conditional
 // is set, revision 0 means that the key must not exist.
 func (c *call) revisionCondition() (revision uint64, conditional bool, err error) {
-	match := c.request.Header.Get("If-Match")
-	none := c.request.Header.Get("If-None-Match")
+	match := c.request.Header.Get(ifMatch)
+	none := c.request.Header.Get(ifNoneMatch)
 	switch {
 	case match != "" && none != "":
 		return 0, false, badRequest("If-Match and If-None-Match are mutually exclusive")
@@ -253,8 +261,6 @@ func changeTTL(ctx context.Context, c *call) error {
 	switch {
 	case !c.hasParam("ttl"):
 		return badRequest("ttl is missing: use a duration such as 30s, or none to remove the TTL")
-	case c.request.Header.Get("If-None-Match") != "":
-		return badRequest("If-None-Match is not supported for changing a TTL")
 	case c.textParam("ttl") == "none":
 		return c.put(func(opts ...client.PutOption) (client.PutResult, error) {
 			return c.client.RemoveTTL(c.once(ctx), c.resourceName, opts...)
@@ -286,7 +292,7 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 		res, err = write(append(opts, more...)...)
 		return err
 	}
-	if c.request.Header.Get("If-Match") == anyETag {
+	if c.request.Header.Get(ifMatch) == anyETag {
 		err = writeIfExists(func(condition client.WriteOption) error { return put(condition) })
 	} else {
 		err = put()
@@ -299,6 +305,9 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 		res = client.PutResult{Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 
+	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
+		return err
+	}
 	c.Header().Set("ETag", formatETag(res.Revision))
 	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
 }
@@ -317,7 +326,7 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), resolveOutcomeTimeout)
 	defer cancel()
 	outcome, settleErr := unknown.Settle(ctx)
-	wasGuess := c.request.Header.Get("If-Match") == anyETag && mayBeWrongGuess(outcome.Err)
+	wasGuess := c.request.Header.Get(ifMatch) == anyETag && mayBeWrongGuess(outcome.Err)
 	switch {
 	case settleErr != nil:
 		return outcome, err
@@ -330,10 +339,6 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 
 // deleteKey deletes one key. A missing key is not an error.
 func deleteKey(ctx context.Context, c *call) error {
-	if c.request.Header.Get("If-None-Match") != "" {
-		return badRequest("If-None-Match is not supported for deletes")
-	}
-
 	writeOpts, err := c.writeOptions()
 	if err != nil {
 		return err
@@ -348,7 +353,7 @@ func deleteKey(ctx context.Context, c *call) error {
 		res, err = c.client.Delete(c.once(ctx), c.resourceName, append(opts, more...)...)
 		return err
 	}
-	if c.request.Header.Get("If-Match") == anyETag {
+	if c.request.Header.Get(ifMatch) == anyETag {
 		err = writeIfExists(func(condition client.WriteOption) error { return del(condition) })
 	} else {
 		err = del()
@@ -361,6 +366,9 @@ func deleteKey(ctx context.Context, c *call) error {
 		res = client.DeleteResult{Deleted: outcome.Deleted, Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 
+	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
+		return err
+	}
 	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
 }
 
@@ -435,35 +443,5 @@ func addToKey(ctx context.Context, c *call) error {
 		}
 		sum = outcome.Sum
 	}
-	return c.respond(view.IncrementResponse{Number: sum})
-}
-
-// showHistory responds with the versions of a key, newest first.
-func showHistory(ctx context.Context, c *call) error {
-	limit, err := c.uintParam("limit", maxPageSize)
-	if err != nil {
-		return err
-	}
-	if limit == 0 {
-		limit = defaultPageSize
-	}
-
-	out := view.History{Versions: []view.Version{}}
-	size := 0
-	for v, err := range c.client.History(ctx, c.resourceName) {
-		if err != nil {
-			return err
-		}
-		out.More = uint64(len(out.Versions)) == limit || size >= maxPageBytes
-		if out.More {
-			break
-		}
-
-		if err := c.Response.Add(viewCopies * len(v.Value)); err != nil {
-			return err
-		}
-		out.Versions = append(out.Versions, view.NewVersion(v))
-		size += len(v.Value)
-	}
-	return c.respond(out)
+	return c.respond(view.NewIncrementResponse(sum))
 }

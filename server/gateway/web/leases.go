@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
@@ -24,12 +25,12 @@ func listLeases(ctx context.Context, c *call) error {
 		return badRequest("%v", err)
 	}
 	isPaged := c.hasParam("limit") || c.hasParam("token")
-	pageSize := cmp.Or(int(limit), defaultPageSize)
+	count := cmp.Or(int(limit), defaultPageSize)
 
-	if err := c.Response.Set(pageSize * listedLeaseBytes); err != nil {
+	if err := c.Response.Set(count * listedLeaseBytes); err != nil {
 		return err
 	}
-	page, err := c.client.LeasePage(ctx, after, pageSize)
+	page, err := c.client.LeasePage(ctx, after, count)
 	if err != nil {
 		return err
 	}
@@ -81,7 +82,11 @@ func grantLease(ctx context.Context, c *call) error {
 	}
 
 	var opts []client.GrantOption
-	if lock := c.textParam("lock"); lock != "" {
+	if c.hasParam("lock") {
+		lock := c.textParam("lock")
+		if lock == "" {
+			return badRequest("lock is empty: pass the name of a lock, or omit it")
+		}
 		opts = append(opts, client.ForLock(lock))
 	}
 	id, err := c.client.Grant(c.once(ctx), ttl, opts...)
@@ -107,10 +112,18 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 	if err != nil {
 		return err
 	}
+	bytes := 0
+	for _, name := range slices.Concat(info.Keys, info.Locks) {
+		bytes += len(name)
+	}
+	if err := c.chargeValues(bytes); err != nil {
+		return err
+	}
 	return c.respond(view.LeaseDetails{
 		LeaseState: view.NewLeaseState(&info),
 		Keys:       view.PrintableNames(info.Keys),
 		Locks:      view.PrintableNames(info.Locks),
+		More:       info.MoreKeys,
 	})
 }
 

@@ -8,6 +8,8 @@ info:
     Authenticate with a client certificate, a bearer token ("Authorization: Bearer TOKEN"), or a token as the basic auth
     password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys that
     cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
+    A parameter, condition or body that an operation does not support is rejected with 400. The query parameter "job" can
+    also be spelled "name".
 
     Every write accepts an Idempotency-Key header, which makes it safe to retry on any node for up to 10 minutes. The
     manual's page "Other languages" lists the exceptions.
@@ -104,6 +106,7 @@ paths:
     get:
       operationId: listKeys
       summary: List keys in order
+      description: Reserved keys, such as queue messages, are listed only by a range inside their prefix.
       parameters:
         - {$ref: "#/components/parameters/prefix"}
         - {$ref: "#/components/parameters/start"}
@@ -126,7 +129,9 @@ paths:
     delete:
       operationId: deleteKeys
       summary: Delete a range of keys
-      description: Also deletes any internal keys in the range, such as queue messages.
+      description: |
+        Up to 10,000 keys per shard are deleted atomically. Reserved keys, such as queue messages, are deleted only by a range
+        inside their prefix, or by all. An empty prefix, start or end is rejected.
       parameters:
         - {$ref: "#/components/parameters/prefix"}
         - {$ref: "#/components/parameters/start"}
@@ -156,7 +161,7 @@ paths:
     get:
       operationId: getHistory
       summary: List the versions of a key, newest first
-      parameters: [{$ref: "#/components/parameters/limit"}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
       responses:
         "200": {description: The versions that have not been compacted, content: {application/json: {schema: {$ref: "#/components/schemas/History"}}}}
         default: {$ref: "#/components/responses/error"}
@@ -316,7 +321,10 @@ paths:
     get:
       operationId: listQueues
       summary: List non-empty queues
-      parameters: [{name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}]
+      description: A page can be short or empty, and still have a next_token.
+      parameters:
+        - {name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}
+        - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
       responses: {"200": {description: Queues and their message counts, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -333,7 +341,7 @@ paths:
         - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}
         - {$ref: "#/components/parameters/delay"}
         - {name: at, in: query, schema: {type: string}, description: "When the message is due (RFC 3339), instead of a delay. A past time means now"}
-        - {name: name, in: query, schema: {type: string}, description: "A name for the job. While a job of that name is waiting, delayed or taken, the push does nothing"}
+        - {name: job, in: query, schema: {type: string}, description: "A name for the job. While a job of that name is waiting, delayed or taken, the push does nothing"}
         - {name: replace, in: query, schema: {type: boolean}, description: "Replace the job that has the name, unless a consumer has it"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: Whether the message was enqueued, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -513,7 +521,7 @@ components:
     key: {name: key, in: path, required: true, schema: {type: string}, example: visits}
     queue: {name: name, in: path, required: true, schema: {type: string}, description: "The queue name, with slashes encoded as %2F", example: jobs%2Fresize}
     id: {name: id, in: path, required: true, schema: {type: string}, description: The ID from an earlier response}
-    job: {name: name, in: query, required: true, schema: {type: string}, description: The name of the job, example: order-17}
+    job: {name: job, in: query, required: true, schema: {type: string}, description: The name of the job, example: order-17}
     delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
     maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
     visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
@@ -594,6 +602,7 @@ components:
       required: [versions, more]
       properties:
         more: {type: boolean, description: Older versions exist}
+        next_token: {type: string}
         versions:
           type: array
           items:
@@ -604,7 +613,12 @@ components:
       type: object
       required: [revision]
       properties: {revision: {type: integer, format: int64}, deleted: {type: integer, format: int64}, prev: {$ref: "#/components/schemas/KeyValue"}}
-    Number: {type: object, required: [number], properties: {number: {type: integer, format: int64}}}
+    Number:
+      type: object
+      required: [number]
+      properties:
+        number: {type: integer, format: int64}
+        decimal: {type: string, description: "The same number as a string, for JSON parsers that round above 2^53"}
     Page:
       type: object
       required: [kvs, count, revision]
@@ -642,7 +656,7 @@ components:
         next_token: {type: string, description: Set if there are more keys to search}
     Txn:
       type: object
-      description: Runs "then" if all comparisons hold, and otherwise "else"
+      description: Runs "then" if all comparisons hold, and otherwise "else". Omit unused fields, because null is rejected inside these lists
       properties:
         fences: {type: array, items: {$ref: "#/components/schemas/Fence"}}
         if: {type: array, items: {$ref: "#/components/schemas/Compare"}}
@@ -728,13 +742,14 @@ components:
         key_base64: {type: string}
     DeleteOp:
       type: object
-      description: Deletes a key or a range
+      description: Deletes a key, a range or all keys. An empty prefix, start or end is rejected
       properties:
         key: {type: string}
         key_base64: {type: string}
         prefix: {type: string}
         start: {type: string}
         end: {type: string, description: Exclusive}
+        all: {type: boolean, description: Deletes all keys}
         prev: {type: boolean, description: Returns the previous value}
     RangeOp:
       type: object
@@ -809,6 +824,7 @@ components:
         ending: {type: boolean}
         keys: {type: array, items: {type: string}}
         locks: {type: array, items: {type: string}}
+        more: {type: boolean, description: "The keys are incomplete, because a shard has over 10,000"}
     Leases:
       type: object
       required: [leases]
@@ -823,6 +839,7 @@ components:
         lock: {type: string}
         waiting: {type: integer, format: int64}
         delayed: {type: boolean, description: "The lock cannot be acquired yet, because its holder's lease has just expired"}
+        more: {type: boolean, description: "The queue is cut after 1,000 tickets or 4 MiB"}
         queue:
           type: array
           items:
@@ -846,6 +863,7 @@ components:
       required: [queues, more]
       properties:
         more: {type: boolean}
+        next_token: {type: string}
         queues:
           type: array
           items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}

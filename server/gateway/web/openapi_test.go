@@ -117,8 +117,15 @@ func TestOpenAPIIsValid(t *testing.T) {
 			}
 			ids[o.ID] = location
 
+			names := map[string]bool{}
 			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
 				p = d.resolve(p)
+				// OpenAPI allows one name in two locations, but many client libraries pass arguments by name alone.
+				if names[strings.ToLower(p.Name)] {
+					t.Errorf("%s has two parameters called %s", location, p.Name)
+				}
+				names[strings.ToLower(p.Name)] = true
+
 				if p.Name == "" || (p.In != "query" && p.In != "path" && p.In != "header") || (p.In == "path" && !p.Required) || p.Schema == nil {
 					t.Errorf("%s has an incomplete parameter: %+v", location, p)
 					continue
@@ -190,18 +197,10 @@ func (d *document) checkSchema(t *testing.T, location string, s schema) {
 	}
 }
 
-// describeRoute returns the method and the path of a route.
-func describeRoute(r *route) string {
-	if r.hasName {
-		return r.String() + "/NAME"
-	}
-	return r.String()
-}
-
-// TestOpenAPIDescribesAllRoutes: openapi.yaml describes each route with its parameters, and nothing else.
+// TestOpenAPIDescribesAllRoutes: openapi.yaml describes each route with its parameters, headers and body, and nothing else.
 func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 	d := describedAPI(t)
-	paramsByRoute := map[string][]string{}
+	described := map[*route]bool{}
 	for path := range d.Paths {
 		for method, o := range d.operations(path) {
 			r, _, err := findRoute(method, strings.TrimPrefix(path, "/"), false)
@@ -209,36 +208,37 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 				t.Errorf("%s %s is described, and there is none: %v", method, path, err)
 				continue
 			}
+			described[r] = true
 
-			name := describeRoute(r)
-			paramsByRoute[name] = append(paramsByRoute[name], "")
-			declared := map[string]bool{}
+			var got []string
 			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
+				// These headers are described only where they make a difference.
 				p = d.resolve(p)
-				declared[p.Name] = true
-				if p.In == "query" && p.Name != "timeout" {
-					paramsByRoute[name] = append(paramsByRoute[name], p.Name)
+				isOptional := p.Name == retryHeader || (p.Name == ifNoneMatch && method == http.MethodGet)
+				if p.In != "path" && !isOptional {
+					got = append(got, p.Name)
 				}
 			}
-			if !declared["timeout"] || declared[idempotencyHeader] == (method == http.MethodGet) {
-				t.Errorf("%s %s declares %v, want timeout, and %s if it is a write", method, path, declared, idempotencyHeader)
+			want := slices.Concat(r.params, r.headers, []string{"timeout"})
+			want = slices.DeleteFunc(want, func(p string) bool { return r.hasName && p == "key" })
+			if method != http.MethodGet {
+				want = append(want, idempotencyHeader)
+			}
+
+			slices.Sort(got)
+			slices.Sort(want)
+			if !slices.Equal(got, want) {
+				t.Errorf("%s takes %v, and is described with %v", r.pattern(), want, got)
+			}
+			if (o.RequestBody != nil) != (r.maxBody > 0) {
+				t.Errorf("%s takes a body of %d bytes, and is described with %v", r.pattern(), r.maxBody, o.RequestBody)
 			}
 		}
 	}
 
-	for _, r := range routes {
-		name := describeRoute(&r)
-		params := slices.DeleteFunc(slices.Clone(r.params), func(p string) bool { return r.hasName && p == "key" })
-		documented := map[string]bool{}
-		for _, p := range paramsByRoute[name] {
-			documented[p] = true
-		}
-		if len(documented) == 0 {
-			t.Errorf("%s is not described", name)
-		}
-		delete(documented, "")
-		if got := slices.Sorted(maps.Keys(documented)); !slices.Equal(got, slices.Sorted(slices.Values(params))) {
-			t.Errorf("%s takes %v, and is described with %v", name, params, got)
+	for i := range routes {
+		if !described[&routes[i]] {
+			t.Errorf("%s is not described", routes[i].pattern())
 		}
 	}
 

@@ -36,7 +36,11 @@ func dashboardHandler() http.Handler {
 //go:embed openapi.yaml
 var openAPI []byte
 
-func serveOpenAPI(w http.ResponseWriter) {
+func serveOpenAPI(w http.ResponseWriter, r *http.Request) {
+	if r.Method != http.MethodGet && r.Method != http.MethodHead {
+		writeError(w, r, newMethodError("openapi.yaml", "GET, HEAD"))
+		return
+	}
 	w.Header().Set("Content-Type", "application/yaml")
 	_, _ = w.Write(openAPI) // the client may have disconnected
 }

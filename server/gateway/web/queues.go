@@ -8,29 +8,18 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 )
 
 // A queue name is a single path segment, so a '/' in it must be sent as %2F. The queue routes therefore parse the escaped
 // path.
-//
-// The paths below /v1/queues/ are:
-//
-//	GET    NAME                          depth of the queue
-//	GET    NAME/STATE                    list the waiting, delayed, taken or dead messages
-//	POST   NAME                          push
-//	POST   NAME/pop                      take a message for the visibility timeout
-//	POST   NAME/ID/renew, NAME/ID/nack   extend that timeout, or return the message
-//	POST   NAME/ID/release               return it without using up an attempt
-//	DELETE NAME/ID                       acknowledge
-//	POST   NAME/dead/ID/retry            requeue a dead letter
-//	DELETE NAME/dead/ID                  drop a dead letter
-//	POST   NAME/ID/cancel, NAME/purge    delete one message, or all
-//	GET    NAME/job                      state of a named job
-//	POST   NAME/cancel                   delete a named job
 
-const renewAction = "renew"
+const (
+	queuesPath  = "queues"
+	renewAction = "renew"
+)
 
 // splitQueuePath returns the escaped queue name in the request's path, and the part after it.
 func (c *call) splitQueuePath() (escapedName, rest string) {
@@ -39,13 +28,27 @@ func (c *call) splitQueuePath() (escapedName, rest string) {
 	return escapedName, rest
 }
 
-// queueHandler handles a request for a queue. rest is the part of the path after the queue name.
-type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error
+// queueHandler handles a request for a queue. id is the message ID in the path, if the route has one.
+type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error
 
-// withQueue wraps a handler, passing it the queue that the request path names.
-func withQueue(handler queueHandler) func(context.Context, *call) error {
+// queueRoute returns the route for a subpath of /v1/queues/NAME.
+func queueRoute(method, subpath string, handler queueHandler, params ...string) route {
+	return route{
+		method:       method,
+		path:         queuesPath,
+		hasName:      true,
+		subpath:      subpath,
+		accessesData: true,
+		params:       params,
+		serve:        withQueue(subpath, handler),
+	}
+}
+
+// withQueue wraps a handler, passing it the queue and the message that the request path names.
+func withQueue(subpath string, handler queueHandler) func(context.Context, *call) error {
 	return func(ctx context.Context, c *call) error {
 		escaped, rest := c.splitQueuePath()
+		id, _ := matchSubpath(subpath, rest)
 		name, err := url.PathUnescape(escaped)
 		if err != nil || name == "" {
 			return badRequest("missing queue name: use /v1/queues/NAME")
@@ -55,7 +58,7 @@ func withQueue(handler queueHandler) func(context.Context, *call) error {
 		if err != nil {
 			return err
 		}
-		if visibility != 0 && visibility < concurrency.MinVisibility {
+		if c.hasParam("visibility") && visibility < concurrency.MinVisibility {
 			return badRequest("visibility is %v: must be at least %v", visibility, concurrency.MinVisibility)
 		}
 		maxAttempts, err := c.uintParam("max_attempts", math.MaxInt32)
@@ -77,7 +80,7 @@ func withQueue(handler queueHandler) func(context.Context, *call) error {
 		if visibility != 0 {
 			opts = append(opts, concurrency.Visibility(visibility))
 		}
-		return handler(ctx, c, session.PriorityQueue(name, opts...), rest)
+		return handler(ctx, c, session.PriorityQueue(name, opts...), id)
 	}
 }
 
@@ -85,55 +88,62 @@ var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
 	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, " +
-		"NAME/job, NAME/cancel, NAME/pop, NAME/purge or NAME/ID (see /v1/openapi.yaml)",
+		"NAME/job, NAME/cancel, NAME/pop, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
+		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }
 
-// postQueue performs the action that the rest of the path names.
-func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
-	id, action, _ := strings.Cut(rest, "/")
-	isPushOrNack := rest == "" || action == "nack"
-	if c.hasParam("delay") && !isPushOrNack {
-		return badRequest("delay applies only to push and nack")
-	}
-	isPopOrNack := rest == "pop" || action == "nack"
-	if c.hasParam("max_attempts") && !isPopOrNack {
-		return badRequest("max_attempts applies only to pop and nack")
-	}
-	if err := c.checkJobParams(rest); err != nil {
-		return err
-	}
-	delay, err := c.durationParam("delay")
-	if err != nil {
-		return err
-	}
-
-	switch {
-	case rest == "":
-		return pushMessage(ctx, c, q, concurrency.PushDelay(delay))
-	case rest == "pop":
-		return popMessage(ctx, c, q)
-	case rest == "purge":
-		return purgeQueue(ctx, c, q)
-	case rest == "cancel":
-		return cancelJob(ctx, c, q)
-	case action == "cancel":
-		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id) })
-	case id == "dead" && strings.HasSuffix(action, "/retry"):
-		id = strings.TrimSuffix(action, "/retry")
-		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) })
-	case action == "nack":
-		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Fail(ctx, id, delay, string(c.body)) })
-	case action == "release":
-		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Release(ctx, id) })
-	case action == renewAction:
-		err = q.Renew(ctx, id)
-	default:
-		return errUnknownQueuePath
-	}
+// respondWithID responds with the ID of the message that a request has changed, unless it has failed.
+func (c *call) respondWithID(id string, err error) error {
 	if err != nil {
 		return err
 	}
 	return c.respond(view.MessageID{ID: id})
+}
+
+// rewriteBytes is the memory for moving the largest message: as it was read, and encoded for its write.
+const rewriteBytes = 2 * client.MaxValueSize
+
+// rewriteMessage calls move, which reads a message and keeps it until it has been written to another key.
+func (c *call) rewriteMessage(ctx context.Context, q concurrency.PriorityQueue, move func(context.Context) error) error {
+	if err := c.Reserve(ctx, rewriteBytes); err != nil {
+		return err
+	}
+	return c.moveMessageOnce(ctx, q, move)
+}
+
+func ackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	if id == "" {
+		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
+	}
+	return c.respondWithID(id, q.Ack(c.once(ctx), id))
+}
+
+func nackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	delay, err := c.durationParam("delay")
+	if err != nil {
+		return err
+	}
+	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return q.Fail(ctx, id, delay, string(c.body)) }))
+}
+
+func releaseMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return q.Release(ctx, id) }))
+}
+
+func renewMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	return c.respondWithID(id, q.Renew(ctx, id))
+}
+
+func cancelMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	return c.respondWithID(id, c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id) }))
+}
+
+func retryDeadLetter(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) }))
+}
+
+func dropDeadLetter(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	return c.respondWithID(id, endDeadLetter(c.once(ctx), id, q.DropDead))
 }
 
 // endDeadLetter retries or drops a dead letter.
@@ -152,12 +162,16 @@ func endDeadLetter(ctx context.Context, id string, end func(context.Context, ...
 	return nil
 }
 
-func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, delay concurrency.PushOption) error {
+func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+	delay, err := c.durationParam("delay")
+	if err != nil {
+		return err
+	}
 	priority, err := c.uintParam("priority", concurrency.MaxPriority)
 	if err != nil {
 		return err
 	}
-	opts := []concurrency.PushOption{concurrency.Priority(int(priority)), delay}
+	opts := []concurrency.PushOption{concurrency.Priority(int(priority)), concurrency.PushDelay(delay)}
 	if c.hasParam("at") {
 		due, err := c.dueParam()
 		if err != nil {
@@ -165,7 +179,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 		}
 		opts = append(opts, concurrency.PushAt(due))
 	}
-	if c.hasParam("name") {
+	if c.hasParam(jobParamAlias) || c.hasParam("replace") {
 		return pushJob(ctx, c, q, opts)
 	}
 
@@ -177,7 +191,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, dela
 }
 
 // popMessage responds with the next message, or with status 204 if none arrives before the wait expires.
-func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error {
+func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
 	wait, err := c.waitParam()
 	if err != nil {
 		return err
@@ -198,23 +212,8 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	if c.request.Context().Err() != nil && c.idempotent == nil {
 		_ = q.Release(context.WithoutCancel(ctx), msg.ID)
 	}
-	return c.respond(view.NewMessage(&msg))
-}
-
-// deleteMessage acknowledges a message, or drops a dead letter.
-func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
-	if deadID, ok := strings.CutPrefix(id, "dead/"); ok {
-		if err := endDeadLetter(c.once(ctx), deadID, q.DropDead); err != nil {
-			return err
-		}
-		return c.respond(view.MessageID{ID: deadID})
-	}
-
-	if id == "" {
-		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
-	}
-	if err := q.Ack(c.once(ctx), id); err != nil {
+	if err := c.chargeValues(len(msg.Value)); err != nil {
 		return err
 	}
-	return c.respond(view.MessageID{ID: id})
+	return c.respond(view.NewMessage(&msg))
 }

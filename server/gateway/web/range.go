@@ -3,7 +3,6 @@ package web
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
@@ -138,36 +137,16 @@ func (c *call) scanQuota(limit int) client.RangeOption {
 
 // streamPage sends a view.Page, and encodes one key at a time.
 func (c *call) streamPage(page client.Page, withValues bool) error {
-	total, largest := 0, 0
+	var size pageSize
 	for i := range page.KVs {
-		size := gateway.SizeOf(&page.KVs[i])
-		total += size
-		largest = max(largest, size)
+		size.add(gateway.SizeOf(&page.KVs[i]))
 	}
-	if err := c.Response.Set(total + viewCopies*largest); err != nil {
-		return err
-	}
-
 	summary := view.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
 	if c.hasParam("stale") {
 		summary.StalenessMS = view.MillisecondsPtr(page.Staleness)
 	}
-
-	c.statusSent = true
-	c.Header().Set("Content-Type", "application/json")
-	if _, err := io.WriteString(c, `{"kvs":`); err != nil {
-		return err
-	}
-	array := gateway.NewJSONArray(c, "" /* indent */, false /* escapeHTML */)
-	for _, kv := range page.KVs {
-		if err := array.Add(view.NewKeyValue(kv, withValues)); err != nil {
-			return err
-		}
-	}
-
-	// Splice the summary's fields into the object that is already open.
-	summaryFields := encodeJSON(summary)[len("{"):]
-	return array.End("," + string(summaryFields))
+	convert := func(kv client.KeyValue) view.KeyValue { return view.NewKeyValue(kv, withValues) }
+	return streamList(c, "kvs", page.KVs, size, convert, summary)
 }
 
 func (c *call) rangeOptions() (opts []client.RangeOption, err error) {

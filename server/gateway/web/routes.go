@@ -5,9 +5,10 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// routes are the methods of the API. openapi.yaml describes them.
+// routes are the methods of the API, with all the input that each honors. Any other input is rejected. openapi.yaml describes them.
 var routes = []route{
 	{
 		method:       http.MethodGet,
@@ -38,6 +39,7 @@ var routes = []route{
 		accessesData: true,
 		params:       []string{"key", "ttl", "keep_ttl", "lease", "fence", "prev"},
 		maxBody:      client.MaxSpaceValueSize,
+		headers:      []string{ifMatch, ifNoneMatch},
 		serve:        putKey,
 	},
 	{
@@ -46,6 +48,7 @@ var routes = []route{
 		hasName:      true,
 		accessesData: true,
 		params:       []string{"key", "ttl", "prev"},
+		headers:      []string{ifMatch},
 		serve:        changeTTL,
 	},
 	{
@@ -54,6 +57,7 @@ var routes = []route{
 		hasName:      true,
 		accessesData: true,
 		params:       []string{"key", "fence", "prev"},
+		headers:      []string{ifMatch},
 		serve:        deleteKey,
 	},
 	{
@@ -76,7 +80,7 @@ var routes = []route{
 		path:         "history",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"key", "limit"},
+		params:       []string{"key", "limit", "token"},
 		serve:        showHistory,
 	},
 	{
@@ -85,6 +89,7 @@ var routes = []route{
 		accessesData: true,
 		isLongLived:  true,
 		params:       watchParams,
+		headers:      []string{lastEventID},
 		serve:        streamChanges,
 	},
 	{
@@ -173,7 +178,6 @@ var routes = []route{
 		hasName:      true,
 		accessesData: true,
 		params:       []string{"lease", "ttl", "wait", "owner", "shared"},
-		maxBody:      maxIgnoredBody,
 		serve:        takeLock,
 	},
 	{
@@ -189,33 +193,26 @@ var routes = []route{
 		method:       http.MethodGet,
 		path:         "queues",
 		accessesData: true,
-		params:       []string{"limit"},
+		params:       []string{"limit", "token"},
 		serve:        listQueues,
 	},
-	{
-		method:       http.MethodGet,
-		path:         "queues",
-		hasName:      true,
-		accessesData: true,
-		params:       []string{"limit", "token", "name"},
-		serve:        withQueue(showQueue),
-	},
-	{
-		method:       http.MethodPost,
-		path:         "queues",
-		hasName:      true,
-		accessesData: true,
-		params:       []string{"priority", "visibility", "wait", "delay", "max_attempts", "name", "replace", "at"},
-		maxBody:      client.MaxValueSize,
-		serve:        withQueue(postQueue),
-	},
-	{
-		method:       http.MethodDelete,
-		path:         "queues",
-		hasName:      true,
-		accessesData: true,
-		serve:        withQueue(deleteMessage),
-	},
+	queueRoute(http.MethodGet, "", showDepth),
+	queueRoute(http.MethodGet, "waiting", listMessages(concurrency.StateWaiting), "limit", "token"),
+	queueRoute(http.MethodGet, "delayed", listMessages(concurrency.StateDelayed), "limit", "token"),
+	queueRoute(http.MethodGet, "taken", listMessages(concurrency.StateTaken), "limit", "token"),
+	queueRoute(http.MethodGet, "dead", listMessages(concurrency.StateDead), "limit", "token"),
+	queueRoute(http.MethodGet, "job", showJob, jobParam),
+	queueRoute(http.MethodPost, "", pushMessage, "priority", "delay", "at", jobParam, "replace").withBody(client.MaxValueSize),
+	queueRoute(http.MethodPost, "pop", popMessage, "wait", "visibility", "max_attempts"),
+	queueRoute(http.MethodPost, "purge", purgeQueue),
+	queueRoute(http.MethodPost, "cancel", cancelJob, jobParam),
+	queueRoute(http.MethodPost, "{id}/cancel", cancelMessage),
+	queueRoute(http.MethodPost, "{id}/nack", nackMessage, "delay", "max_attempts").withBody(client.MaxValueSize),
+	queueRoute(http.MethodPost, "{id}/release", releaseMessage),
+	queueRoute(http.MethodPost, "{id}/"+renewAction, renewMessage, "visibility"),
+	queueRoute(http.MethodPost, "dead/{id}/retry", retryDeadLetter),
+	queueRoute(http.MethodDelete, "{id}", ackMessage),
+	queueRoute(http.MethodDelete, "dead/{id}", dropDeadLetter),
 
 	{method: http.MethodGet, path: "cluster", serve: showCluster},
 	{method: http.MethodGet, path: "plan", serve: showPlan},

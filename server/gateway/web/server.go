@@ -32,9 +32,6 @@ const (
 	// defaultTimeout is for calls without ?timeout=, and maxTimeout bounds all others.
 	defaultTimeout = 10 * time.Second
 	maxTimeout     = 5 * time.Minute
-	// maxIgnoredBody is the body limit for blocking requests that take no body. If the client sends one anyway it must be
-	// read, because net/http does not detect a disconnect until then.
-	maxIgnoredBody = memory.SmallBytes
 )
 
 // Config configures a Server.
@@ -111,7 +108,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if rest == "openapi.yaml" {
-		serveOpenAPI(w)
+		serveOpenAPI(w, r)
 		return
 	}
 
@@ -150,6 +147,9 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	}
 	defer c.Release()
 	if err := c.parseParams(route); err != nil {
+		return err
+	}
+	if err := c.checkHeaders(route); err != nil {
 		return err
 	}
 
@@ -222,10 +222,8 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 	if err := s.verifyLogin(ctx, c, login); err != nil {
 		return err
 	}
-	if route.maxBody > 0 {
-		if err := c.readBody(ctx, route.maxBody); err != nil {
-			return err
-		}
+	if err := c.receiveBody(ctx, route); err != nil {
+		return err
 	}
 
 	if c.IsRead() && !route.isLongLived {
@@ -275,6 +273,13 @@ func credentialsOf(r *http.Request) gateway.Credentials {
 		creds.Certificate = grpctls.Info{Peer: identity, IssuedAt: cert.NotBefore}
 	}
 	return creds
+}
+
+func (c *call) receiveBody(ctx context.Context, route *route) error {
+	if route.maxBody == 0 {
+		return c.checkNoBody(ctx, route)
+	}
+	return c.readBody(ctx, route.maxBody)
 }
 
 // readBody reads at most limit bytes into c.body, within the request's timeout.

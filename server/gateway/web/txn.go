@@ -11,10 +11,15 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
 const maxTxnBody = 2 * client.MaxTxnBytes
+
+// maxReservedValues bounds the reservation for the results of a transaction. Reserving for the largest response would leave room
+// for only one on a small node.
+const maxReservedValues = 4
 
 // parseTxn parses the body, which has the format of 'kvctl txn -f'.
 func (c *call) parseTxn(ctx context.Context) (parsed *view.Txn, txn concurrency.JobTxn, err error) {
@@ -54,11 +59,28 @@ func executeTxn(ctx context.Context, c *call) error {
 	if c.hasParam("latch") && txn.Latch == "" {
 		return badRequest("malformed latch: pass the value that was returned when it was acquired")
 	}
-	res, err := txn.Commit(c.once(ctx), c.client)
-	if err != nil {
-		return err
+
+	// A transaction that only reads can drop its results, and run again once there is memory for them. One that writes cannot.
+	if values := parsed.MaxValues(); values > 1 && !parsed.IsReadOnly() {
+		if err := c.Reserve(ctx, min(values, maxReservedValues)*client.MaxValueSize); err != nil {
+			return err
+		}
 	}
-	return c.respond(view.NewTxnResult(res.TxnResult, parsed.Executed(res)))
+	return c.Collect(ctx, func() error {
+		res, err := txn.Commit(c.once(ctx), c.client)
+		if err != nil {
+			return err
+		}
+
+		charge := c.Response.Overdraw
+		if parsed.IsReadOnly() {
+			charge = c.Response.Set
+		}
+		if err := charge(c.encodingBytes(gateway.SizeOfResults(res.Results))); err != nil {
+			return err
+		}
+		return c.respond(view.NewTxnResult(res.TxnResult, parsed.Executed(res)))
+	})
 }
 
 type latchResponse struct {

@@ -245,7 +245,7 @@ func TestNamedJobsOverHTTP(t *testing.T) {
 			send("POST queues/jobs?name=job duplicate", `{"pushed":0}`)
 			for _, key := range check.KeyPerShard(shards, "n") {
 				send(`POST txn {"then":[`+push+`,{"increment":{"key":"`+key+`","add":1}}],"else":[{"put":{"key":"x","text":""}}]}`,
-					`[{"push":{"pushed":0}},{"increment":{"number":1}}]`)
+					`[{"push":{"pushed":0}},{"increment":{"number":1,"decimal":"1"}}]`)
 			}
 			send(pay, `[{"cancel":{"canceled":true,"found":"pending"}},{"get":{"kv":null}}]`)
 			send(pay, `[{"push":{"pushed":1}}]`)

@@ -51,7 +51,11 @@ func call(t *testing.T, method, addr, path, body string, headers ...string) resp
 			req.Host = headers[i+1]
 		}
 	}
+	return send(t, req)
+}
 
+func send(t *testing.T, req *http.Request) response {
+	t.Helper()
 	resp, err := http.DefaultTransport.RoundTrip(req) // does not follow redirects
 	if err != nil {
 		t.Fatal(err)

@@ -290,9 +290,9 @@ POST /queues/{name}/pop
 GET /queues/{name}/taken
 GET /queues/{name}/delayed
 POST /queues/{name}/{id}/cancel
-POST /queues/{name} name=order-17
-POST /queues/{name} name=order-17
-POST /queues/{name} name=order-17 replace=true
+POST /queues/{name} job=order-17
+POST /queues/{name} job=order-17
+POST /queues/{name} job=order-17 replace=true
 GET /queues/{name}/waiting
 GET /queues/{name}/job
 POST /queues/{name}/cancel

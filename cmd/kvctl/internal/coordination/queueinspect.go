@@ -58,7 +58,7 @@ type messageListing struct {
 
 func (l *messageListing) addPageFlags(cmd *cobra.Command, items string) {
 	cmd.Flags().IntVar(&l.limit, "limit", defaultMessages, "list at most `N` "+items)
-	cmd.Flags().StringVar(&l.token, "token", "", "continuation `token` from the previous page of messages")
+	cmd.Flags().StringVar(&l.token, "token", "", "continuation `token` from the previous page")
 }
 
 func newQueueList(a *cli.App) *cobra.Command {
@@ -80,10 +80,10 @@ func newQueueList(a *cli.App) *cobra.Command {
 				return cli.Usagef("invalid --state %q: must be waiting, delayed, taken or dead", l.state)
 			case dead && hasState:
 				return cli.Usagef("specify either --dead or --state")
-			case len(args) == 0 && (dead || hasState || l.token != ""):
-				return cli.Usagef("--dead, --state and --token require a queue name")
+			case len(args) == 0 && (dead || hasState):
+				return cli.Usagef("--dead and --state require a queue name")
 			case len(args) == 0:
-				return listQueueNames(a, cmd, l.limit)
+				return listQueueNames(a, cmd, l.limit, l.token)
 			case dead:
 				l.state = concurrency.StateDead
 			}

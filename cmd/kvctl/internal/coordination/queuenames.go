@@ -15,11 +15,20 @@ import (
 )
 
 // listQueueNames prints the name and depth of each non-empty queue.
-func listQueueNames(a *cli.App, cmd *cobra.Command, limit int) error {
+func listQueueNames(a *cli.App, cmd *cobra.Command, limit int, token string) error {
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-		names, more, err := concurrency.Queues(ctx, c, limit)
-		if err != nil {
-			return err
+		// Unrelated keys can end a page before the limit does.
+		var names []string
+		for {
+			page, next, err := concurrency.QueuePage(ctx, c, limit-len(names), token)
+			if err != nil {
+				return err
+			}
+			names = append(names, page...)
+			token = next
+			if token == "" || len(names) == limit {
+				break
+			}
 		}
 
 		session, err := concurrency.NewSession(c)
@@ -29,7 +38,7 @@ func listQueueNames(a *cli.App, cmd *cobra.Command, limit int) error {
 		// The session never acquires a lease, so a failed Close leaks nothing.
 		defer func() { _ = session.Close(ctx) }()
 
-		list := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
+		list := view.Queues{Queues: make([]view.Queue, len(names)), More: token != "", NextToken: token}
 		for i, name := range names {
 			stats, err := session.Queue(name).Stats(ctx)
 			if err != nil {
@@ -52,7 +61,7 @@ func printQueues(a *cli.App, list view.Queues) error {
 	}
 	err := errors.Join(t.Flush(), a.Stdout.Flush())
 	if list.More {
-		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d queues: increase --limit to see more\n", len(list.Queues))
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d queues: increase --limit, or continue with --token %s\n", len(list.Queues), list.NextToken)
 	}
 	return err
 }

@@ -81,7 +81,7 @@ func newIncr(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.IncrementResponse{Number: sum}, []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
+				return a.PrintRow(view.NewIncrementResponse(sum), []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
 			})
 		},
 	}

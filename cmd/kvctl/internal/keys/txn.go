@@ -27,8 +27,8 @@ func newTxn(a *cli.App) *cobra.Command {
 			"              mod_revision or lease. To check that no key in a range has a newer mod revision, use prefix (or start\n" +
 			"              and end) with none_newer; add count to also check the number of keys.\n" +
 			"  then, else  Operations: put (key, value, prev; one of lease, ttl and keep_ttl), get (key),\n" +
-			"              delete (key, prev; or prefix; or start, end) and range (prefix or start, end; limit, reverse, keys_only,\n" +
-			"              count_only).\n" +
+			"              delete (key, prev; or prefix; or start, end; or all) and range (prefix or start, end; limit, reverse,\n" +
+			"              keys_only, count_only).\n" +
 			"  fences      Pairs of lock and token. If any of these locks is not held, neither branch runs and the command exits\n" +
 			"              with status 3.\n\n" +
 			"The operation increment (key, add, min, max; ttl or ensure_ttl) works like 'kvctl incr'. If it is rejected, nothing is\n" +
@@ -39,8 +39,8 @@ func newTxn(a *cli.App) *cobra.Command {
 			"For binary keys and values, use key_base64 and value_base64. The field text is an alias for value.\n\n" +
 			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
-			"number. The operations are put K V, get K and del K; get and del also accept --prefix P. Quote arguments that\n" +
-			"contain spaces.",
+			"number. The operations are put K V, get K and del K; get and del also accept --prefix P, and del accepts --all.\n" +
+			"Quote arguments that contain spaces.",
 		Example: `  kvctl txn -f - <<< '{"if":[{"key":"{a}x","version":0}],` + "\n" +
 			`    "then":[{"put":{"key":"{a}x","value":"1"}}],"else":[{"get":{"key":"{a}x"}}]}'` + "\n" +
 			`  printf 'version("{a}x") = "0"\n\nput {a}x 1\n\nget {a}x\n' | kvctl txn`,

@@ -144,12 +144,12 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	}
 
 	compare.Key = &key
-	parseNumber := func(to **uint64) error {
+	parseNumber := func(to **view.Unsigned) error {
 		n, err := strconv.ParseUint(want, 10, 64)
 		if err != nil {
 			return fmt.Errorf("%q is not a number", want)
 		}
-		*to = &n
+		*to = new(view.Unsigned(n))
 		return nil
 	}
 
@@ -170,7 +170,7 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	return compare, err
 }
 
-var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY or del --prefix P")
+var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY, del --prefix P or del --all")
 
 // parseOp parses an operation such as put key value.
 func parseOp(line string) (op view.Op, err error) {
@@ -203,6 +203,9 @@ func parseOp(line string) (op view.Op, err error) {
 		}
 
 	case "del", "delete":
+		if len(words) == 2 && words[1] == "--all" {
+			return view.Op{Delete: &view.Delete{All: true}}, nil
+		}
 		k, err := parseKeyOrPrefix(words[1:])
 		if err != nil {
 			return op, err

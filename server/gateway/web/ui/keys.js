@@ -43,11 +43,11 @@ function path(name) {
 
 async function key(name, signal) {
   const kv = decoded(name, await get("keys", { key: name }, signal))
-  const { versions } = await get("history", { key: name, limit: 50 }, signal)
+  const { versions, more } = await get("history", { key: name, limit: 50 }, signal)
   return [
     card("major", "Value", `modified ${ago(kv.mod_revision)}, version ${whole(kv.version)}, revision ${kv.mod_revision}`,
       expiry(kv), value(kv), editor(name, kv)),
-    card("minor", "History", "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(decoded(name, v), kv, i === 0)))),
+    card("minor", "History", more ? `newest ${versions.length}; kvctl history lists all` : "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(decoded(name, v), kv, i === 0)))),
   ]
 }
 

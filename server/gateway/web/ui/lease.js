@@ -4,7 +4,7 @@ import { get } from "./api.js"
 import { card, fact, h, hint, link, totals } from "./dom.js"
 import { plainName } from "./keyspaces.js"
 import { tableCard, text } from "./table.js"
-import { span } from "./units.js"
+import { span, whole } from "./units.js"
 
 export const refreshes = true
 export const section = "waits"
@@ -18,5 +18,5 @@ export async function draw(id, signal) {
   const path = h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Leases"), " › ", h("b", {}, id))
   const lease = await get("leases/" + encodeURIComponent(id), {}, signal).catch(err => err.status === 404 ? null : Promise.reject(err))
   if (!lease?.keys) return [path, card("all", "Lease not found", null, hint("It has expired or was revoked."))]
-  return [path, totals(fact("Expires in", span(1000 * lease.left_s)), fact("TTL", span(1000 * lease.ttl_s))), keyTable(lease.keys), lockTable(lease.locks)]
+  return [path, totals(fact("Expires in", span(1000 * lease.left_s)), fact("TTL", span(1000 * lease.ttl_s))), keyTable(lease.keys, "", lease.more && hint(`The first ${whole(lease.keys.length)} keys. The lease has more.`)), lockTable(lease.locks)]
 }

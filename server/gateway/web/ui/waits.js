@@ -22,9 +22,9 @@ function describeLease(id) {
   usesByLease.set(id, uses)
   if (Date.now() - uses.loadedAt > maxUsesAge) {
     uses.loadedAt = Date.now()
-    get("leases/" + id).then(({ locks, keys }) => {
+    get("leases/" + id).then(({ locks, keys, more }) => {
       const [first = "unused", ...others] = [...locks.map(lock => "lock " + lock), ...keys.map(key => "key " + plainName(key))]
-      uses.text = others.length > 0 ? `${first} and ${whole(others.length)} more` : first
+      uses.text = others.length > 0 ? `${first} and ${more ? "over " : ""}${whole(others.length)} more` : first
     }).catch(() => { uses.text = null })
   }
   return h("div", {}, leaseLink(id), h("div", { class: "soft name" }, uses.text?.slice(0, 100)))
@@ -77,19 +77,28 @@ const queueTable = tableCard({ kind: "all", title: "Queues", empty: "No queued m
 // Each listed queue costs the cluster a transaction, so the long list is loaded only on request, and less often.
 const maxQueues = 1000
 let wantsAllQueues = false
+// queueTokens leads from the first batch to the displayed one.
+let queueTokens = []
 
-const getQueues = () => wantsAllQueues ? cachedGet("queues?limit=" + maxQueues, 30_000) : cachedGet("queues", 5000)
+const getQueues = () => wantsAllQueues
+  ? cachedGet(`queues?limit=${maxQueues}&token=${queueTokens.at(-1) ?? ""}`, 30_000)
+  : cachedGet("queues", 5000)
 
 function queueCard(request) {
   if (!request.data) return card("all", "Queues", null, pending(request))
-  const { queues, more } = request.data
-  const loadAll = async () => {
+  const { queues, next_token: next } = request.data
+  const go = tokens => async () => {
     wantsAllQueues = true
+    queueTokens = tokens
     queueCard(await getQueues())
   }
-  return queueTable(queues, "", more && h("p", { class: "pager" },
-    h("span", { class: "soft" }, `The table and its filter cover the first ${whole(queues.length)} queues by name.`),
-    !wantsAllQueues && button("Load up to " + whole(maxQueues), loadAll)))
+  const covered = queueTokens.length > 0 ? `batch ${queueTokens.length + 1} of the` : `the first ${whole(queues.length)}`
+  return queueTable(queues, "", (next || queueTokens.length > 0) && h("p", { class: "pager" },
+    h("span", { class: "soft" }, `The table and its filter cover ${covered} queues by name.`),
+    wantsAllQueues ? [
+      h("button", { disabled: queueTokens.length === 0, onclick: go(queueTokens.slice(0, -1)) }, "Previous " + whole(maxQueues)),
+      h("button", { disabled: !next, onclick: go([...queueTokens, next]) }, "Next " + whole(maxQueues)),
+    ] : button("Load up to " + whole(maxQueues), go([]))))
 }
 
 export async function draw(query, signal) {
@@ -98,7 +107,7 @@ export async function draw(query, signal) {
   for (const [id, uses] of usesByLease) if (Date.now() - uses.loadedAt > 2 * maxUsesAge) usesByLease.delete(id)
   return [
     totals(fact("Locks", whole(locks.length)), fact("Waiters", whole(sum(locks.map(l => l.waiting)))),
-      fact("Waiting messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", leaseCount(leases))),
+      fact("Waiting messages", queues && (more || queueTokens.length > 0 ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", leaseCount(leases))),
     lockTable(locks.toSorted((a, b) => b.waiting - a.waiting), query),
     queueCard(request),
     leaseCard(leases),
