@@ -131,16 +131,48 @@ func (s *leaseServer) LeaseTimeToLive(
 	}
 
 	if req.Keys {
-		clientPrefix := s.keyspace.storedKey(nil)
-		for _, key := range info.Keys {
-			if strings.HasPrefix(key, clientPrefix) {
-				resp.Keys = append(resp.Keys, s.keyspace.clientKey(key))
-			}
+		resp.Keys, err = s.keysOfLease(ctx, c, &info)
+		if err != nil {
+			return nil, toEtcdError(err)
 		}
 	}
 
 	resp.Header, err = s.currentHeader(ctx, c)
 	return resp, err
+}
+
+// keysOfLease returns all of the keyspace's keys that are attached to a lease. If info has only some, it scans the keyspace,
+// because the response cannot say that it is incomplete.
+func (s *Server) keysOfLease(ctx context.Context, c *client.Client, info *client.LeaseInfo) (keys [][]byte, err error) {
+	clientPrefix := s.keyspace.storedKey(nil)
+	if !info.MoreKeys {
+		for _, key := range info.Keys {
+			if strings.HasPrefix(key, clientPrefix) {
+				keys = append(keys, s.keyspace.clientKey(key))
+			}
+		}
+		return keys, nil
+	}
+
+	response := responseOf(ctx)
+	err = response.Collect(ctx, func() error {
+		var found [][]byte
+		for kv, err := range c.Range(ctx, client.Prefix(clientPrefix), client.KeysOnly()) {
+			if err != nil {
+				return err
+			}
+			if kv.Lease != info.ID {
+				continue
+			}
+			if err := response.addKey(&kv); err != nil {
+				return err
+			}
+			found = append(found, s.keyspace.clientKey(kv.Key))
+		}
+		keys = found
+		return nil
+	})
+	return keys, err
 }
 
 // LeaseLeases returns the leases of the keyspace.

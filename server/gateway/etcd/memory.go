@@ -77,13 +77,7 @@ func (r *responseMemory) addKey(kv *client.KeyValue) error {
 // addResults charges the results of a transaction. A transaction that has written cannot be retried, so its results may
 // overdraw the budget.
 func (r *responseMemory) addResults(results []client.OpResult, hasWritten bool) error {
-	bytes := 0
-	for _, result := range results {
-		bytes += gateway.SizeOf(result.KV)
-		for i := range result.KVs {
-			bytes += gateway.SizeOf(&result.KVs[i])
-		}
-	}
+	bytes := gateway.SizeOfResults(results)
 	if hasWritten {
 		return r.Overdraw(r.copies * bytes)
 	}

@@ -14,8 +14,11 @@ const (
 	maxPrevVersionBytes = 1 << 30  // keeps a message below gRPC's 2 GiB
 )
 
-// maxPrevVersionsPerRead bounds the previous versions that are read at a time.
-const maxPrevVersionsPerRead = 64
+// These bound the previous versions that are read at a time. They are charged only afterwards, so the number follows their size.
+const (
+	minPrevVersionsPerRead = 2
+	maxPrevVersionsPerRead = 64
+)
 
 // replacedVersion identifies a version of a key by the revision that replaced it.
 type replacedVersion struct {
@@ -55,8 +58,9 @@ func (w *watch) readMissingPrev(
 ) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
 	budget := w.prevVersionBudget(events)
+	perRead, largest := minPrevVersionsPerRead, 1
 	for len(events) > 0 && budget > 0 {
-		keys, revision, n := w.nextKeysWithoutPrev(events)
+		keys, revision, n := w.nextKeysWithoutPrev(events, perRead)
 		events = events[n:]
 		if len(keys) == 0 {
 			continue
@@ -79,15 +83,17 @@ func (w *watch) readMissingPrev(
 			}
 			found[replacedVersion{key, revision}] = kv
 			budget -= gateway.SizeOf(&kv)
+			largest = max(largest, gateway.SizeOf(&kv))
 		}
+		perRead = max(minPrevVersionsPerRead, min(2*perRead, gateway.PageBytes/largest, maxPrevVersionsPerRead))
 	}
 	return found, nil
 }
 
 // nextKeysWithoutPrev returns the next batch of keys whose events lack their previous version, and the number of events that
 // it has consumed. All of the keys changed at the returned revision, so one read just before it finds their previous versions.
-func (w *watch) nextKeysWithoutPrev(events []*client.Event) (keys []string, revision uint64, n int) {
-	for ; n < len(events) && len(keys) < maxPrevVersionsPerRead; n++ {
+func (w *watch) nextKeysWithoutPrev(events []*client.Event, limit int) (keys []string, revision uint64, n int) {
+	for ; n < len(events) && len(keys) < limit; n++ {
 		e := events[n]
 		isCreate := !e.Deleted && e.KV.Version <= 1
 		lacksPrev := e.Prev == nil && !isCreate
