@@ -55,9 +55,10 @@ type multiShardRead struct {
 
 // readSet describes what a cross-shard read covers: either a span or individual keys.
 type readSet struct {
-	groups      []slotGroup
-	span        span
-	keysByShard map[*cluster.Shard][][]byte // keyed by the shards of the groups' routing table; nil for a span
+	groups       []slotGroup
+	span         span
+	keysByShard  map[*cluster.Shard][][]byte // keyed by the shards of the groups' routing table; nil for a span
+	awaitsShards bool                        // the confirmation outlasts an outage
 }
 
 // isSpan reports whether the set covers a span rather than individual keys.
@@ -304,7 +305,7 @@ func (c *Client) queryIfChanged(
 		}
 		req.Revision = rev
 		req.Hold = latchID
-		resp, rejection, err := c.confirmGroup(ctx, g, req)
+		resp, rejection, err := c.confirmGroup(ctx, g, req, set.awaitsShards)
 		if cluster.IsErrSlotsMoved(err) {
 			replacements := c.splitGroup(g, rejection)
 			if len(replacements) == 0 {
@@ -335,13 +336,17 @@ func (c *Client) queryIfChanged(
 
 // confirmGroup sends a request to the leader of a group's shard. rejection is the node's error at the last attempt.
 func (c *Client) confirmGroup(
-	ctx context.Context, g slotGroup, req *kvdpb.ConfirmRequest,
+	ctx context.Context, g slotGroup, req *kvdpb.ConfirmRequest, awaitsShard bool,
 ) (resp *kvdpb.ConfirmResponse, rejection *kvdpb.Error, err error) {
 	if err := c.awaitGroup(ctx, g); err != nil {
 		return nil, nil, err
 	}
 
-	err = c.cluster.QueryLeader(ctx, g.shard, func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+	query := c.cluster.QueryLeader
+	if awaitsShard {
+		query = c.cluster.AwaitLeader
+	}
+	err = query(ctx, g.shard, func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		req.Header = t.Header
 		resp, err = t.KV.Confirm(ctx, req)
 		if err != nil {

@@ -66,8 +66,10 @@ func (c *Client) closePresent(ctx context.Context, sp span) (present uint64, err
 		if err != nil {
 			return err
 		}
+
 		// No change is above this revision, so the shards need not search for one.
-		_, present, err = c.queryIfChanged(ctx, &readSet{groups: groups, span: sp}, math.MaxUint64, 0 /* latchID */)
+		set := readSet{groups: groups, span: sp, awaitsShards: true}
+		_, present, err = c.queryIfChanged(ctx, &set, math.MaxUint64, 0 /* latchID */)
 		return err
 	})
 	if err != nil {

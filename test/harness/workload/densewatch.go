@@ -131,9 +131,8 @@ func (d *Dense) addUpdate(w *denseWatch, u client.Update) {
 	if !u.AsOf.IsZero() {
 		w.claims = append(w.claims, asOfClaim{u.AsOf, u.Revision})
 	}
-	if w.from == 0 && w.after == 0 { // such a watch is complete only after its first update
-		w.after, w.upTo = u.Revision, u.Revision
-		return
+	if w.from == 0 && w.after == 0 {
+		w.after, w.upTo = revisionBefore(u), revisionBefore(u)
 	}
 
 	if u.Revision < w.upTo {

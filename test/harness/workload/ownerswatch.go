@@ -109,10 +109,11 @@ func (o *owner) follow(ctx context.Context, cl *client.Client, w ownedWatch, fro
 			if update.Revision != 0 {
 				o.endRead(initialRead)
 			}
-		}
-		if w.upTo == 0 {
 			w.after, w.upTo = update.Revision, update.Revision
 			continue
+		}
+		if w.upTo == 0 {
+			w.after, w.upTo = revisionBefore(update), revisionBefore(update)
 		}
 
 		o.firstErr.set(w.add(update))

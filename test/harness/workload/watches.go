@@ -40,6 +40,17 @@ type watchedSpan struct {
 	afterRevision, upToRevision uint64
 	initialKeys                 map[string]client.KeyValue // keys at afterRevision; nil: not known
 	events                      []*client.Event
+
+	// For a watch that starts at its call: when Watch was called and has returned, on the recorder's clock. Otherwise 0.
+	calledAt, returnedAt time.Duration
+}
+
+// revisionBefore returns a revision after which a watch that starts at its call must be complete, given its first update.
+func revisionBefore(first client.Update) uint64 {
+	if len(first.Events) == 0 {
+		return first.Revision
+	}
+	return first.Events[0].KV.ModRevision - 1
 }
 
 func (s *watchedSpan) String() string {
@@ -98,6 +109,7 @@ func (w *Watches) Run(ctx context.Context, cl *client.Client, number int, rng *r
 		case err == nil:
 		case ctx.Err() != nil:
 			return fmt.Errorf("%v does not reach revision %d: %w", s, w.endRevision.Load(), err)
+		case errors.As(err, &slow) && s.upToRevision == 0: // it has no start yet
 		case errors.As(err, &slow) && slow.Revision >= s.upToRevision:
 			s.upToRevision = slow.Revision
 		case errors.As(err, &compacted) && compacted.Oldest > s.upToRevision+1:
@@ -127,16 +139,33 @@ func (w *Watches) isComplete(s *watchedSpan) bool {
 // follow watches for a random time.
 func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan, rng *rand.Rand) error {
 	opts := []client.WatchOption{client.Prefix(s.prefix), client.IncludeReserved(), client.Progress(w.ProgressInterval)}
-	if s.upToRevision == 0 {
+	startsAtCall := s.upToRevision == 0 && rng.IntN(2) == 0
+	switch {
+	case s.upToRevision != 0:
+		opts = append(opts, client.FromRevision(s.upToRevision+1))
+	case !startsAtCall:
 		opts = append(opts, client.Initial())
 		s.initialKeys = make(map[string]client.KeyValue)
-	} else {
-		opts = append(opts, client.FromRevision(s.upToRevision+1))
+	default:
+		pauseRandomly(ctx, rng, maxStartPause) // until the writers are busy
 	}
 
-	for u, err := range cl.Watch(ctx, opts...) {
+	calledAt := w.Recorder.Elapsed()
+	updates := cl.Watch(ctx, opts...)
+	returnedAt := w.Recorder.Elapsed()
+	if startsAtCall {
+		pauseRandomly(ctx, rng, maxStartPause) // the watch must not miss these writes
+	}
+
+	for u, err := range updates {
 		if err != nil {
 			return err
+		}
+		if startsAtCall && s.upToRevision == 0 {
+			if err := s.beginAfter(ctx, cl, revisionBefore(u)); err != nil {
+				return err
+			}
+			s.calledAt, s.returnedAt = calledAt, returnedAt
 		}
 		for _, e := range u.Events {
 			switch last := len(s.events) - 1; {
@@ -158,6 +187,42 @@ func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan,
 		}
 		if w.isComplete(s) || (u.Revision > 0 && rng.IntN(200) == 0) {
 			break
+		}
+	}
+	return nil
+}
+
+// maxStartPause bounds the pauses before and after the call of a watch that starts there.
+const maxStartPause = 2 * time.Second
+
+// beginAfter lets the span begin after a revision, and reads the keys at that revision.
+func (s *watchedSpan) beginAfter(ctx context.Context, cl *client.Client, revision uint64) error {
+	keys := make(map[string]client.KeyValue)
+	for kv, err := range cl.Range(ctx, client.Prefix(s.prefix), client.IncludeReserved(), client.AtRevision(revision)) {
+		if err != nil {
+			return err
+		}
+		keys[kv.Key] = kv
+	}
+	s.initialKeys = keys
+	s.afterRevision, s.upToRevision = revision, revision
+	return nil
+}
+
+// checkStart fails unless a watch that starts at its call has begun after all earlier writes, and before all later ones.
+func (s *watchedSpan) checkStart(written map[uint64][]history.Op) error {
+	if s.returnedAt == 0 {
+		return nil
+	}
+	for rev, ops := range written {
+		for _, op := range ops {
+			switch {
+			case !s.covers(op.Key):
+			case op.ReturnedAt < s.calledAt && rev > s.afterRevision:
+				return fmt.Errorf("the watch was called at %v, but starts before %v", s.calledAt, op)
+			case op.CalledAt > s.returnedAt && rev <= s.afterRevision:
+				return fmt.Errorf("the call of the watch returned at %v, but it misses %v", s.returnedAt, op)
+			}
 		}
 	}
 	return nil
@@ -186,7 +251,8 @@ func (w *Watches) Check() error {
 		violations = fmt.Errorf("%d of %d resumed watches returned nothing", w.failedResumes, w.resumes)
 	}
 	for _, s := range w.spans {
-		if err := errors.Join(s.checkVersions(), s.checkRegisters(written, unknown), check.WriteOrder(ops, s.positions(), w.RevisionTies)); err != nil {
+		orderErr := check.WriteOrder(ops, s.positions(), w.RevisionTies)
+		if err := errors.Join(s.checkStart(written), s.checkVersions(), s.checkRegisters(written, unknown), orderErr); err != nil {
 			violations = errors.Join(violations, fmt.Errorf("%v: %w", s, err))
 		}
 	}

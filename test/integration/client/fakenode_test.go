@@ -306,3 +306,13 @@ func (n *fakeNode) Confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (*kvd
 	}
 	return n.onConfirm(req)
 }
+
+// servePresent lets a watch that starts at its call begin after a revision.
+func (n *fakeNode) servePresent(revision uint64) {
+	n.onConfirm = func(*kvdpb.ConfirmRequest) (*kvdpb.ConfirmResponse, error) {
+		return &kvdpb.ConfirmResponse{Present: revision}, nil
+	}
+	n.onRange = func(_ *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
+		return stream.Send(&kvdpb.RangeResponse{Header: &kvdpb.ResponseHeader{}, Revision: revision})
+	}
+}

@@ -18,6 +18,7 @@ func TestTooManyWatches(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		accept := false // the next watch, for a single event
 		n := &fakeNode{clusterMap: newClusterMap("c", 1, 1, "n1")}
+		n.servePresent(5)
 		n.onWatch = func(req *kvdpb.WatchRequest) (responses []*kvdpb.WatchResponse) {
 			create := req.GetCreate()
 			if create == nil {

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -18,6 +20,17 @@ func TestWatchesTakeTurnsInOutage(t *testing.T) {
 		var available bool
 		var rejected, joined int
 		n := &fakeNode{clusterMap: newClusterMap("c", 1, 1, "n1")}
+		n.servePresent(5)
+		n.onConfirm = func(*kvdpb.ConfirmRequest) (resp *kvdpb.ConfirmResponse, err error) {
+			n.withLock(func() {
+				resp = &kvdpb.ConfirmResponse{Present: 5}
+				if !available {
+					rejected++
+					err = rpcError(codes.Unavailable, &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER})
+				}
+			})
+			return resp, err
+		}
 		n.onWatch = func(req *kvdpb.WatchRequest) []*kvdpb.WatchResponse {
 			ids := []uint64{req.GetCreate().GetWatch()}
 			switch {
@@ -39,8 +52,9 @@ func TestWatchesTakeTurnsInOutage(t *testing.T) {
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		defer cancel()
-		for range watches {
-			wg.Go(func() { _ = firstError(cl.Watch(ctx)) })
+		for i := range uint64(watches) {
+			// Half of them start at their call.
+			wg.Go(func() { _ = firstError(cl.Watch(ctx, client.FromRevision(i%2*6))) })
 		}
 
 		time.Sleep(2 * time.Second)

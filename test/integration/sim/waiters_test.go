@@ -14,6 +14,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // This file has progress tests for the table of waiters in docs/internals/transactions.md.
@@ -104,6 +106,29 @@ func (b *busyKeys) untilDeleted(key string) func(context.Context) error {
 	return untilGone(client.ErrNotFound, func(ctx context.Context) error { return errorOf(b.cl.Get(ctx, key)) })
 }
 
+// awaitEventFromNow watches the hot keys without a start revision, as released clients do.
+func awaitEventFromNow(ctx context.Context, b *busyKeys) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	create := &kvdpb.WatchCreate{Start: []byte(b.hotPrefix()), End: slot.EndOfPrefix([]byte(b.hotPrefix()))}
+	for _, node := range b.Names() {
+		stream, err := b.KV(node).Watch(ctx)
+		if err != nil {
+			return err
+		}
+		err = stream.Send(&kvdpb.WatchRequest{Header: &kvdpb.Header{Shard: 2}, Request: &kvdpb.WatchRequest_Create{Create: create}})
+
+		var resp *kvdpb.WatchResponse
+		for err == nil && len(resp.GetEvents())+len(resp.GetEnded()) == 0 {
+			resp, err = stream.Recv()
+		}
+		if err != nil || len(resp.Events) > 0 {
+			return err
+		}
+	}
+	return errors.New("no node leads shard 2")
+}
+
 func errorOf[T any](_ T, err error) error { return err }
 
 // keyWaiter is something that takes a latch or waits for an intent.
@@ -165,6 +190,7 @@ var keyWaiters = map[string]keyWaiter{
 		}
 		return ctx.Err()
 	}),
+	"watch that lets the node choose its start": request(false, awaitEventFromNow),
 	"compaction": request(false, func(ctx context.Context, b *busyKeys) error {
 		return errorOf(b.cl.Admin().Compact(ctx, client.Compaction{Keep: time.Second}))
 	}),

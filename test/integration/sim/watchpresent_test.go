@@ -14,8 +14,8 @@ import (
 )
 
 // TestWatchFromPresent begins watches while clients write. A watch must return no event that was acknowledged before
-// the call. The keys at the revision of its first update, together with all later updates, must give the keys at the
-// revision of its last update.
+// the call. The keys before its first event, together with all updates, must give the keys at the revision of its last
+// update, so not even the first transaction is torn.
 func TestWatchFromPresent(t *testing.T) {
 	const keys = 30
 	seed := seeded.Seed(t)
@@ -70,6 +70,13 @@ func TestWatchFromPresent(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+				if state == nil {
+					first = u.Revision
+					if len(u.Events) > 0 {
+						first = u.Events[0].KV.ModRevision - 1
+					}
+					state = keysAt(first)
+				}
 				for _, e := range u.Events {
 					mu.Lock()
 					before, known := acknowledged[e.KV.ModRevision]
@@ -77,13 +84,11 @@ func TestWatchFromPresent(t *testing.T) {
 					if known && before.Before(called) {
 						t.Errorf("the watch returned %s at %d, which was acknowledged %v before the call", e.KV.Key, e.KV.ModRevision, called.Sub(before))
 					}
-					if state != nil {
-						state[e.KV.Key] = e.KV.ModRevision
-					}
+					state[e.KV.Key] = e.KV.ModRevision
 				}
 
-				if state == nil {
-					first, state = u.Revision, keysAt(u.Revision)
+				if want := keysAt(u.Revision); last == 0 && !maps.Equal(state, want) {
+					t.Errorf("the first update gives %v, want %v", state, want)
 				}
 				last = u.Revision
 				if time.Since(called) > 100*time.Millisecond {
