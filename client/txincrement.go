@@ -17,6 +17,7 @@ import (
 //	increment       increment      one increment, with the bounds of both
 //	put or delete   increment      a put of the sum
 //	increment       put or delete  the key is read to check the increment, which is then replaced
+//	put or delete   KeepTTL        a put with the TTL or lease that the first write leaves
 //	increment       get or range   the key is read to compute the sum
 
 type sumOption struct{ sum *int64 }
@@ -56,8 +57,15 @@ func (tx *Tx) combineWrites(key string, first, second Op) (Op, error) {
 		return tx.incrementOwnWrite(key, first, second)
 	case first.isIncrement():
 		return tx.overwriteIncrement(key, first, second)
+	case second.pb.GetPut().GetKeepTtl():
+		copyExpiry(second.pb.GetPut(), first.pb.GetPut())
 	}
 	return second, nil
+}
+
+// copyExpiry gives a put the TTL options of an earlier one, which is nil for a delete.
+func copyExpiry(put, earlier *kvdpb.PutOp) {
+	put.Lease, put.TtlMs, put.KeepTtl = earlier.GetLease(), earlier.GetTtlMs(), earlier.GetKeepTtl()
 }
 
 // mergeIncrements returns one increment that succeeds if both would succeed in this order.
@@ -95,7 +103,7 @@ func (tx *Tx) incrementOwnWrite(key string, write, increment Op) (Op, error) {
 
 	op := OpPut(key, counter.Format(sum))
 	put := op.pb.GetPut()
-	put.Lease, put.TtlMs, put.KeepTtl = earlier.GetLease(), earlier.GetTtlMs(), earlier.GetKeepTtl()
+	copyExpiry(put, earlier)
 	expires := put.Lease != 0 || put.TtlMs != 0
 	if put.KeepTtl && inc.KeepTtl {
 		stored, err := tx.storedKey(key)

@@ -562,7 +562,7 @@ var bugs = append([]bug{
 }, slices.Concat(
 	selectionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
-	counterBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
+	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, jobBugs, pipelineBugs,
 )...)

@@ -1,0 +1,17 @@
+package main
+
+// wholeBugs deliver or commit only a part of what a client has requested.
+var wholeBugs = []bug{
+	{"watch-starts-late", "A default watch starts a second after its call, and misses the writes in between.",
+		narrowSwarm("registers,watches,no-faults", "but it misses"), []edit{{"client", `
+			  o.fromRevision = present + 1
+			+ if BUG { o.fromRevision = RevisionAt(TimeOf(present).Add(time.Second)) }`}}},
+	{"watch-start-not-closed", "A shard whose clock is behind writes below the start of a default watch.",
+		testRun{pkg: "test/integration/client", pattern: "^TestWatchStartWithSkewedClocks$", wantMessage: "want the put after the call"}, []edit{{"client", `
+			+ if BUG { return present, nil }
+			  read := rangeOptions{limit: 1, keysOnly: true}`}}},
+	{"rejection-forgotten", "A transaction commits its other writes if its function ignores a rejected one.",
+		testRun{pkg: "test/integration/client", pattern: "^TestRejectedCallFailsTransaction$", wantMessage: "Put: TTL: got 2 committed keys"}, []edit{{"client", `
+			- if err == nil && tx.rejection != nil {
+			+ if err == nil && tx.rejection != nil && !BUG {`}}},
+}
