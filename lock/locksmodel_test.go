@@ -68,7 +68,9 @@ func (m *locksModel) requireEqual(t *testing.T, l *Locks, names []string) {
 				Value:        x.op.Value,
 				AcquireCount: uint32(x.count),
 			})
-			if !x.held {
+			if x.held {
+				want.HolderCount++
+			} else {
 				want.WaitingCount++
 			}
 		}

@@ -15,6 +15,7 @@ type Ticket struct {
 type State struct {
 	Name         string
 	Tickets      []Ticket // holders first, then waiters in queue order
+	HolderCount  int      // number of all holders, including those that are not in Tickets
 	WaitingCount int      // number of all waiting tickets, including those that are not in Tickets
 	Delayed      bool     // a Delay keeps the lock from being granted
 }
@@ -132,6 +133,7 @@ func (l *Locks) state(name string, limit int) State {
 func (q *lockQueue) state(limit int) State {
 	s := State{
 		Name:         q.name,
+		HolderCount:  q.holderCount,
 		WaitingCount: len(q.tickets) - q.holderCount,
 		Delayed:      q.delay.SinceRevision != 0,
 	}

@@ -179,5 +179,10 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 	keysCell := cli.FormatCell(strings.Join(keys, " "))
 	locksCell := cli.FormatCell(strings.Join(locks, " "))
 	cells := []any{view.LeaseID(l.ID), l.TTL, l.Left, keysCell, locksCell}
-	return a.PrintRow(details, []string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"}, cells, text.String())
+	err := a.PrintRow(details, []string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"}, cells, text.String())
+	if l.MoreKeys {
+		err = errors.Join(err, a.Stdout.Flush())
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d keys: the lease has more\n", len(keys))
+	}
+	return err
 }

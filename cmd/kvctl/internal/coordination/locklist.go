@@ -31,7 +31,11 @@ func newLockList(a *cli.App) *cobra.Command {
 					_, err := fmt.Fprintln(a.Stdout, "no lock is held")
 					return err
 				}
-				return printLocks(a, view.NewLocks(locks), locks)
+				err = printLocks(a, view.NewLocks(locks), locks)
+				for _, l := range locks {
+					err = errors.Join(err, noteTruncation(a, l, l.Holding))
+				}
+				return err
 			})
 		},
 	}
@@ -72,10 +76,20 @@ func newLockShow(a *cli.App) *cobra.Command {
 				if len(state.Queue) == 0 {
 					return errLockFree
 				}
-				return nil
+				return noteTruncation(a, state, state.Holding+state.Waiting)
 			})
 		},
 	}
+}
+
+// noteTruncation says so if fewer tickets of a lock were printed than it has.
+func noteTruncation(a *cli.App, state client.LockState, tickets int) error {
+	if len(state.Queue) >= tickets {
+		return nil
+	}
+	err := a.Stdout.Flush()
+	fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d of the %d tickets of lock %s\n", len(state.Queue), tickets, cli.KeyField(state.Name))
+	return err
 }
 
 // printLocks prints a table of the locks, or asJSON with -o json.

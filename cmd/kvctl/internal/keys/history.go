@@ -2,6 +2,7 @@ package keys
 
 import (
 	"context"
+	"fmt"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -61,6 +62,12 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 
 	if err := endHistory(a, versions, more); err != nil {
 		return err
+	}
+	if more && a.Output != cli.OutputJSON {
+		if err := a.Stdout.Flush(); err != nil {
+			return err
+		}
+		fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d versions: increase --limit to see more\n", limit)
 	}
 	if len(versions) == 0 {
 		return errNoVersions
