@@ -60,6 +60,8 @@ func newElect(a *cli.App) *cobra.Command {
 			switch {
 			case !f.isCandidate && !f.observe:
 				return cli.Usagef("specify a VALUE to campaign with, or use --observe")
+			case !f.isCandidate && cmd.Flags().Changed("ttl"):
+				return cli.Usagef("--ttl requires a VALUE to campaign with")
 			case f.observe && a.Output == cli.OutputTable:
 				return cli.Usagef("--observe does not support table output: use -o text or json")
 			}

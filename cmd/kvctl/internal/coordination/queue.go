@@ -131,6 +131,8 @@ func (f *popFlags) check(cmd *cobra.Command, args []string) error {
 		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
 	case f.maxAttempts < 0:
 		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
+	case len(command) == 0 && (cmd.Flags().Changed("backoff") || cmd.Flags().Changed("max-backoff")):
+		return cli.Usagef("--backoff and --max-backoff require COMMAND: without one, use 'kvctl queue nack --delay'")
 	case f.backoff > f.maxBackoff:
 		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
 	}

@@ -92,7 +92,9 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 	case f.snapshot && hasReadMode:
 		return cli.Usagef("--snapshot cannot be used with --stale, --revision or --as-of")
 	}
-	return f.Check(cmd)
+	err := f.Check(cmd)
+	f.HasAsOf = f.HasAsOf && f.token == "" // the token has the revision that --as-of meant for the first page
+	return err
 }
 
 func (f *rangeFlags) options() []client.RangeOption {

@@ -42,9 +42,8 @@ func newWatch(a *cli.App) *cobra.Command {
 			"keys are watched. Events arrive in revision order across all shards. Each line contains the revision, event type\n" +
 			"(put or delete), key and value, separated by tabs and quoted as in 'kvctl range'. With -o json, each line is an\n" +
 			"object, in which \"expired\" marks the deletion of a key whose TTL or lease has expired. \"last\" marks the last\n" +
-			"event of a revision and the last initial key: to see only whole transactions, start with --initial or\n" +
-			"--from-revision, and buffer events until then. If there are no initial keys, only --progress shows that, with an\n" +
-			"immediate notification.\n\n" +
+			"event of a revision and the last initial key: to see only whole transactions, buffer events until then. If there\n" +
+			"are no initial keys, only --progress shows that, with an immediate notification.\n\n" +
 			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
@@ -111,6 +110,8 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 		return cli.Usagef("the range is empty: no key can match --prefix %q, --start %q and --end %q", f.prefix, f.start, f.end)
 	case output == cli.OutputTable:
 		return cli.Usagef("watch does not support table output: use -o text or json")
+	case f.progressInterval > 0 && len(f.command) > 0:
+		return cli.Usagef("--progress cannot be used with COMMAND, which runs only for events")
 	case needsJSON && !emitsJSON:
 		return cli.Usagef("--prev and --progress require -o json")
 	}
@@ -185,14 +186,14 @@ type watchWriter struct {
 	*cli.App
 	flags       *watchFlags
 	count       int
-	started     bool   // all leaders have accepted the watch, and returned the initial keys
+	started     bool   // the watch has its start revision, and has returned the initial keys
 	printedUpTo uint64 // all events up to this revision have been printed
 }
 
 // printAll prints events until the watch ends or --limit is reached.
 func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 	var requester client.ProgressRequester
-	// Request an update as soon as all leaders have accepted the watch, even if no key changes.
+	// Request an update as soon as the watch has started, even if no key changes.
 	requester.UpTo(max(w.flags.fromRevision, 1))
 	opts := append(w.flags.options(), client.WithProgressRequester(&requester))
 
