@@ -39,6 +39,7 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 	if err != nil {
 		return Page{}, &Error{Op: "range", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
 	}
+	o.reportInfo(page.RangeInfo)
 	return page, nil
 }
 
@@ -63,8 +64,10 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		if err != nil {
 			return Page{}, err
 		}
+		if err := o.checkForToken(tok); err != nil {
+			return Page{}, err
+		}
 		revisions = tok.revisions
-		o.AtRevision = 0
 		o.scope = o.span().scope
 		if o.reverse {
 			o.to = tok.lastKey

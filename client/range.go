@@ -34,8 +34,8 @@ func (c *Client) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyVa
 }
 
 func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(KeyValue) bool) error {
-	if o.pageToken != "" {
-		return &explainedError{Kind: ErrInvalid, Message: "a page token is only valid with RangePage"}
+	if err := o.checkForRange(); err != nil {
+		return err
 	}
 
 	s, err := c.scan(ctx, o, nil /* revisions */)
@@ -73,16 +73,17 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 // large cluster. After this time the client reads and counts the keys itself, which can resume after the last key.
 const maxServerCountTime = time.Second
 
-// Count returns the number of keys that the options select. Limit, Reverse and PageToken have no effect. It returns
+// Count returns the number of keys that the options select. Limit and PageToken fail with ErrInvalid. It returns
 // the same errors as Range.
 func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, error) {
 	o := applyRangeOptions(opts)
 	o.countOnly = true
-	o.limit = 0
-	o.pageToken = ""
 
 	wrap := func(err error) error {
 		return &Error{Op: "count", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
+	}
+	if err := o.checkForCount(); err != nil {
+		return CountResult{}, wrap(err)
 	}
 	s, err := c.scan(ctx, &o, nil /* revisions */)
 	if err != nil {
@@ -105,6 +106,7 @@ func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, e
 	for _, src := range s.sources {
 		res.Count += src.count
 	}
+	o.reportInfo(res.RangeInfo)
 	return res, nil
 }
 

@@ -117,12 +117,15 @@ func withBounds(opts []RangeOption, s span) []RangeOption {
 	return append(slices.Clip(opts), From(string(s.start)), To(string(s.end)), withScope(s.scope))
 }
 
-// Range is like Client.Range. Limit and Info apply to each part.
+// Range is like Client.Range. Info describes the last part that was read.
 func (r *Readable) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyValue, error] {
+	limit := applyRangeOptions(opts).limit
 	return func(yield func(KeyValue, error) bool) {
+		keys := 0
 		for _, part := range r.parts(opts...) {
 			for kv, err := range r.client.Range(ctx, withBounds(opts, part)...) {
-				if !yield(kv, err) || err != nil {
+				keys++
+				if !yield(kv, err) || err != nil || keys == limit {
 					return
 				}
 			}

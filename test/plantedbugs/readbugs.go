@@ -21,10 +21,9 @@ var readBugs = []bug{
 			+ if rev := s.revisions[g.shard.ID]; BUG && rev != 0 { return rev }
 			  wholeShard := g.table != nil && g.slots == nil`}}},
 	{"pages-mix-snapshots", "AtRevision overrides a page token on shards that the token does not name.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestPageTokenOverridesAtRevision$"}, []edit{{"client", `
-			  revisions = tok.revisions
-			- o.AtRevision = 0
-			+ if !BUG { o.AtRevision = 0 }`}}},
+		testRun{pkg: "test/integration/sim", pattern: "^TestPageTokenKeepsItsRevision$"}, []edit{{"client", `
+			- if err := o.checkForToken(tok); err != nil {
+			+ if err := o.checkForToken(tok); err != nil && !BUG {`}}},
 	{"stale-range-torn", "A stale range reads at a revision below which a prepared transaction may still commit.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStalePagesShowWholeTransactions$"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { return rev }

@@ -158,8 +158,8 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 			return
 		}
 		options = append(options, client.PageToken(token), client.Limit(1+rng.IntN(len(o.keys))))
-		if past {
-			options = append(options, client.AtRevision(o.LastRevision())) // has no effect with a token
+		if past && rng.IntN(2) == 0 {
+			options = append(options, client.AtRevision(0)) // the token has the revision
 		}
 	}
 }

@@ -59,7 +59,6 @@ func TestReadAtRevision(t *testing.T) {
 				seen++
 			}
 			opts = []client.RangeOption{client.PageToken(page.NextToken)}
-			oldRev++ // now a wrong revision, but the page token's takes precedence
 		}
 
 		// A snapshot has everything that the same client has written before.

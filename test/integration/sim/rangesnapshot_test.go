@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -120,8 +121,8 @@ func TestStalePagesEndInOneSlot(t *testing.T) {
 	})
 }
 
-// TestPageTokenOverridesAtRevision: AtRevision has no effect with a token, even on a shard that is newer than the token.
-func TestPageTokenOverridesAtRevision(t *testing.T) {
+// TestPageTokenKeepsItsRevision: a token continues at its revision, even on a shard that is newer than the token, and rejects another.
+func TestPageTokenKeepsItsRevision(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		const keys = 20
 		for i := range keys {
@@ -138,7 +139,10 @@ func TestPageTokenOverridesAtRevision(t *testing.T) {
 			latest = put(t, cl, fmt.Sprint(i), "new")
 		}
 
-		got := valuesOfPages(t, c.Connect("reader", client.Config{}), first, client.AtRevision(latest))
+		if _, err := cl.RangePage(t.Context(), client.PageToken(first.NextToken), client.AtRevision(latest)); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("with another revision: got %v, want ErrInvalid", err)
+		}
+		got := valuesOfPages(t, c.Connect("reader", client.Config{}), first, client.AtRevision(first.Revision))
 		if want := slices.Repeat([]string{"old"}, keys); !slices.Equal(got, want) {
 			t.Errorf("got %q, want %q", got, want)
 		}
