@@ -12,7 +12,7 @@ import (
 var layout = map[string][]string{
 	".":               {"client", "cmd", "docs", "examples", "fsm", "internal", "lock", "proto", "server", "shard", "store", "test"},
 	"cmd":             {"kvctl", "kvd"},
-	"proto":           {"etcdpb", "keykind", "kvdpb", "level", "limits", "logpb", "peerpb", "queue", "relaypb", "revision", "secure", "slot", "wire"},
+	"proto":           {"etcdpb", "keykind", "kvdpb", "level", "limits", "logpb", "peerpb", "queue", "relaypb", "reserved", "revision", "secure", "slot", "wire"},
 	"server":          {"audit", "embed", "gateway", "internal", "keys", "kvdtest", "samples", "watch"},
 	"server/internal": {"apierr", "authz", "connlimit", "grpcapi", "usersfile"},
 	"test":            {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},

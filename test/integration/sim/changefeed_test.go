@@ -45,7 +45,7 @@ func writeRandomTxn(t *testing.T, cl *client.Client, rng *rand.Rand, before keys
 
 // checkStandbyAtCursor checks that a standby has exactly the keys that its source had at the revision of the cursor.
 func checkStandbyAtCursor(t *testing.T, to *client.Client, states []keysAtRevision) {
-	page, err := to.RangePage(timeoutContext(t, time.Minute), client.To("{")) // without the cursors of other APIs
+	page, err := to.RangePage(timeoutContext(t, time.Minute), client.To("{"), client.IncludeReserved()) // without the cursors of other APIs
 	noError(t, err)
 	got := make(map[string]string)
 	for _, kv := range page.KVs {

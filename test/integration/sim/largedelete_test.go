@@ -178,7 +178,7 @@ func TestLargeDeleteEvents(t *testing.T) {
 		}
 
 		from := client.FromRevision(uint64(deleted.Header.Revision))
-		for update, err := range d.app.Watch(timeoutContext(t, recoverTimeout), from, client.WithPrev(), client.Buffer(1<<20)) {
+		for update, err := range d.app.Watch(timeoutContext(t, recoverTimeout), from, client.IncludeReserved(), client.WithPrev(), client.Buffer(1<<20)) {
 			noError(t, err)
 			if len(update.Events) != keys {
 				t.Errorf("a native watch got %d events, want %d", len(update.Events), keys)
