@@ -60,11 +60,12 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		}
 
 		for _, prefix := range []string{"public/", "public/", "secret/", "public/{web}/"} {
-			if _, err := listKeys(ctx, admin, prefix, client.AtRevision(put(t, admin, "k", ""))); err != nil {
+			revision := put(t, admin, "k", "")
+			if _, err := listKeys(ctx, admin, prefix, client.AtRevision(revision)); err != nil {
 				t.Fatal(err)
 			}
 			watching.Go(func() {
-				for _, err := range admin.Watch(ctx, client.Prefix(prefix)) {
+				for _, err := range admin.Watch(ctx, client.Prefix(prefix), client.FromRevision(revision+1)) {
 					if ctx.Err() == nil {
 						t.Errorf("the watch of %s returned an update, or %v", prefix, err)
 					}
