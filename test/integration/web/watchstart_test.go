@@ -29,7 +29,8 @@ func TestDefaultWatchStart(t *testing.T) {
 
 	for range 30 {
 		reader := watch(t, addr, "prefix=w/")
-		if reader.Scan(); !strings.HasPrefix(reader.Text(), "id: ") || !strings.Contains(reader.Text(), "event: progress") {
+		reader.Scan()
+		if !strings.HasPrefix(reader.Text(), "id: ") || !strings.Contains(reader.Text(), "event: progress") {
 			t.Fatalf("got the first event %q, want progress with an ID", reader.Text())
 		}
 		changes := 1
