@@ -2,6 +2,7 @@ package view
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -128,7 +129,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 		return nil, errors.New("the transaction is empty")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot parse the transaction: %w", err)
+		return nil, fmt.Errorf("cannot parse the transaction: %w", cmp.Or(textfile.PasteError(data), err))
 	}
 	return t, nil
 }
