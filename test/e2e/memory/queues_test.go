@@ -15,14 +15,15 @@ const (
 	// A list of these jobs needs more than the smallest node's limit for a response, unless it is streamed.
 	listedJobs     = 30
 	listedJobBytes = 400_000
+	largeJobBytes  = 1_000_000
 	// concurrentJobs is close to the limit of concurrent requests.
 	concurrentJobs = 200
 )
 
 var queueCases = []loadCase{
 	{name: "http-queue-list", short: true, fill: fillQueue(listedJobs, listedJobBytes), load: httpQueueList, probe: probeHTTP},
-	{name: "http-queue-nack", fill: fillQueue(concurrentJobs, mib), load: httpPopAndNack, probe: probeHTTP},
-	{name: "http-txn-jobs", fill: fillQueue(8, mib), load: httpTxnJobs, probe: probeHTTP},
+	{name: "http-queue-nack", fill: fillQueue(concurrentJobs, largeJobBytes), load: httpPopAndNack, probe: probeHTTP},
+	{name: "http-txn-jobs", fill: fillQueue(8, largeJobBytes), load: httpTxnJobs, probe: probeHTTP},
 	{name: "http-txn-reads", fill: fillNative(4, mib), load: httpTxnReads, probe: probeHTTP},
 }
 

@@ -219,6 +219,29 @@ func TestLeaseTTL(t *testing.T) {
 	wantError(t, "the call", err, codes.OutOfRange, "etcdserver: too large lease TTL")
 }
 
+// TestLeaseWithManyKeys: the keys of a lease are complete, even if there are more than a shard lists.
+func TestLeaseWithManyKeys(t *testing.T) {
+	const batches, perBatch = 101, 100
+	n := Start(t, Options{})
+	id := grant(t, n, 0, 3600).ID
+	putWithLease(t, n, "other", 0)
+	for batch := range batches {
+		var txn etcdpb.TxnRequest
+		for i := range perBatch {
+			put := &etcdpb.PutRequest{Key: fmt.Appendf(nil, "%d-%d", batch, i), Lease: id}
+			txn.Success = append(txn.Success, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: put}})
+		}
+		if _, err := n.KV.Txn(timeoutContext(t), &txn); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	resp, err := n.Lease.LeaseTimeToLive(timeoutContext(t), &etcdpb.LeaseTimeToLiveRequest{ID: id, Keys: true})
+	if got := len(resp.GetKeys()); got != batches*perBatch {
+		t.Errorf("got %d keys and %v, want %d", got, err, batches*perBatch)
+	}
+}
+
 // TestLeasesOfKeyspace: a keyspace does not list the leases of kvd's own clients.
 func TestLeasesOfKeyspace(t *testing.T) {
 	n := Start(t, Options{})
