@@ -85,13 +85,16 @@ func startSelections(s *swarm) {
 
 const largeDeletePrefix = "{large-deletes}/"
 
-// startLargeDeletes runs one large delete, and then keeps writing, as the progress check expects of every client.
+// startLargeDeletes runs one large delete. Another client keeps writing to the same slot, and must make progress.
 func startLargeDeletes(s *swarm) {
 	deleter := s.connect("large-deleter")
-	s.runClients(largeDeletes, 1, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
-		s.checkLargeDelete(ctx, cl, deleter, rng)
+	s.runClients(largeDeletes, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
+		if number == 0 {
+			s.checkLargeDelete(ctx, cl, deleter, rng)
+			return
+		}
 		for sleepFor(ctx, time.Second) {
-			s.recorder.RecordCall(largeDeletes, number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), largeDeletePrefix, nil)))
+			s.recorder.RecordCall(largeDeletes, number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), "{large-deletes}other", nil)))
 		}
 	})
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error { return errorOf(cl.DeletePrefix(ctx, largeDeletePrefix)) })
@@ -107,7 +110,6 @@ func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client
 			fill.Then = append(fill.Then, client.OpPut(key(i), nil))
 		}
 		_, err := cl.Txn(s.deadline(10*time.Second), fill)
-		s.recorder.RecordCall(largeDeletes, 0 /* client */, history.CallPut, err)
 		if err == nil {
 			next += len(fill.Then)
 		}
