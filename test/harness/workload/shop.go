@@ -36,6 +36,9 @@ type Shop struct {
 	current *shopRound // nil while the shop is closed
 }
 
+// ShopReceipts is the prefix of the keys that some orders add. Each round deletes its own, so a small quota keeps filling and emptying.
+const ShopReceipts = "shop-receipts/"
+
 // ShopWorkName is the name under which Shop records its calls.
 const ShopWorkName = "shop"
 
@@ -92,6 +95,8 @@ type shopPop struct {
 func (r *shopRound) key(name string) string { return r.prefixes[0] + name }
 
 func (r *shopRound) markerKey(id string) string { return r.key("marker/" + id) }
+
+func (r *shopRound) receiptKey(id string) string { return ShopReceipts + r.queue + "/" + id }
 
 // Manage runs and checks rounds until ctx ends. The callers must stop at the same time.
 func (s *Shop) Manage(ctx context.Context, session *concurrency.Session, rng *rand.Rand) {
@@ -232,6 +237,7 @@ func (s *Shop) closeRound(ctx context.Context, session *concurrency.Session, r *
 	return persist(func(ctx context.Context) error {
 		_, keysErr := cl.DeletePrefix(ctx, r.prefixes[0])
 		_, queueErr := cl.DeletePrefix(ctx, r.prefixes[1])
-		return errors.Join(keysErr, queueErr)
+		_, receiptsErr := cl.DeletePrefix(ctx, r.receiptKey(""))
+		return errors.Join(keysErr, queueErr, receiptsErr)
 	})
 }

@@ -57,6 +57,7 @@ type shopOp struct {
 
 	isTxn      bool // it writes a marker, whose value is the branch
 	increments []shopIncrement
+	hasReceipt bool
 	ack        string // a delivery of the job with the name
 	action     jobAction
 	name       string
@@ -125,7 +126,7 @@ func (s *Shop) Run(ctx context.Context, caller ShopCaller) {
 // order buys from a stock or refills it. The hot counter is not the first, so a gateway has to redirect the transaction to its shard.
 func (v shopVisit) order(ctx context.Context) {
 	rng, hot, cold := v.Rand, v.round.key("hot"), v.round.key("cold")
-	o := &shopOp{isTxn: true}
+	o := &shopOp{isTxn: true, hasReceipt: rng.IntN(4) == 0}
 	stock := drawFrom(rng, hot, hot, hot, cold)
 	o.increments = []shopIncrement{{v.round.key(fmt.Sprint("orders", rng.IntN(20))), 1}, {stock, drawFrom[int64](rng, -1, -1, -1, -2, 5)}}
 	if stock == hot && rng.IntN(8) == 0 {
@@ -229,7 +230,7 @@ func (v shopVisit) execute(ctx context.Context, o *shopOp) {
 // record records a call in Go. The results of races count as service.
 func (v shopVisit) record(err error) {
 	isBelowLevel := v.shop.Upgrades && errors.Is(err, client.ErrRefused)
-	if isBelowLevel || errors.Is(err, client.ErrOutOfBounds) || errors.Is(err, concurrency.ErrNotTaken) {
+	if isBelowLevel || errors.Is(err, client.ErrOutOfBounds) || errors.Is(err, client.ErrQuota) || errors.Is(err, concurrency.ErrNotTaken) {
 		err = nil
 	}
 	// All requests count as writes, because a caller can make many before it reads.

@@ -88,6 +88,9 @@ func (v shopVisit) transact(ctx context.Context, o *shopOp) error {
 		for i, increment := range o.increments {
 			err = errors.Join(err, tx.Increment(increment.key, increment.add, client.Min(0), client.SumInto(&o.sums[i])))
 		}
+		if o.hasReceipt {
+			err = errors.Join(err, tx.Put(v.round.receiptKey(o.id), nil))
+		}
 		if o.ack != "" {
 			err = errors.Join(err, v.queue.AckTx(tx, o.ack))
 		}
@@ -117,6 +120,9 @@ func (v shopVisit) commitJobTxn(ctx context.Context, o *shopOp) error {
 	for _, increment := range o.increments {
 		txn.Then = append(txn.Then, client.OpIncrement(increment.key, increment.add, client.Min(0)))
 	}
+	if o.hasReceipt {
+		txn.Then = append(txn.Then, client.OpPut(v.round.receiptKey(o.id), nil))
+	}
 	if o.ifState != "" {
 		txn.IfJobs = append(txn.IfJobs, v.queue.IfJob(o.name, o.ifState))
 	}
@@ -138,7 +144,7 @@ func (v shopVisit) commitJobTxn(ctx context.Context, o *shopOp) error {
 	if err != nil || o.ranElse {
 		return err
 	}
-	for _, result := range res.Results[1:] {
+	for _, result := range res.Results[1 : 1+len(o.increments)] {
 		o.sums = append(o.sums, result.Sum)
 		err = cmp.Or(err, result.Err)
 	}

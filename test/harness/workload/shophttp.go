@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -43,7 +44,7 @@ func (v shopVisit) exchange(ctx context.Context, line string) (resp shopResponse
 		return resp, shopExecuted
 	case resp.Error.Reason == "out_of_bounds":
 		return resp, shopSoldOut
-	case resp.Error.Reason == "not_taken", resp.Error.Reason == "refused" && v.shop.Upgrades:
+	case slices.Contains([]string{"not_taken", "over_quota", "attempt_void"}, resp.Error.Reason), resp.Error.Reason == "refused" && v.shop.Upgrades:
 		return resp, shopRejected
 	}
 	v.shop.failure.set(fmt.Errorf("%s: %s: got the unexpected response %d %s", v.round.queue, line, status, body))
@@ -117,6 +118,9 @@ func (v shopVisit) txnRequest(o *shopOp) string {
 	then := []string{mark(thenBranch)}
 	for _, increment := range o.increments {
 		then = append(then, fmt.Sprintf(`{"increment":{"key":%q,"add":%d,"min":0}}`, increment.key, increment.add))
+	}
+	if o.hasReceipt {
+		then = append(then, fmt.Sprintf(`{"put":{"key":%q,"text":""}}`, v.round.receiptKey(o.id)))
 	}
 	if o.ack != "" {
 		then = append(then, fmt.Sprintf(`{"ack":{"queue":%q,"id":%q}}`, queue, o.ack))

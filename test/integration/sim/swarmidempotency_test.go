@@ -167,6 +167,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case !ok:
 				first, ok = resp, true
 			case resp.isWithdrawn() && first.isWithdrawn():
+			case resp.isOverQuota() && first.isOverQuota():
+				s.reached(pathFinalRejection)
 			case mayUpgrade && resp.needsUpgrade() != first.needsUpgrade(): // a rejected request runs again
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
@@ -187,6 +189,11 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 // isWithdrawn reports whether a lock request has left the queue. The reason depends on whether the lock is free by now.
 func (r keyedResponse) isWithdrawn() bool {
 	return strings.Contains(r.body, `"locked"`) || strings.Contains(r.body, "has left its queue")
+}
+
+// isOverQuota reports whether a quota has rejected this attempt or another one.
+func (r keyedResponse) isOverQuota() bool {
+	return strings.Contains(r.body, `"over_quota"`) || strings.Contains(r.body, `"attempt_void"`)
 }
 
 // hasLostResult reports whether a replay lacks the result of its write, or of an operation in its transaction.

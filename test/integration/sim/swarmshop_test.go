@@ -14,10 +14,22 @@ import (
 const (
 	shop        = workload.ShopWorkName
 	shopManager = "shop-manager"
+	shopQuota   = "shop-quota"
 	shopCallers = 9
+
+	pathFinalRejection = "duplicate of a rejected HTTP request"
 )
 
-var _ = registerFeatures(feature{name: shop, percent: 40, paths: workload.ShopPaths, start: startShop})
+var _ = registerFeatures(
+	feature{name: shop, percent: 40, paths: workload.ShopPaths, start: startShop},
+	feature{name: shopQuota, percent: 50, background: true, constant: true, needs: []string{shop}, paths: []string{pathFinalRejection}, start: limitReceipts},
+)
+
+// limitReceipts makes some orders exceed a quota, while their duplicates may still be admitted.
+func limitReceipts(s *swarm) {
+	_, err := s.admin.Admin().SetQuota(s.deadline(recoverTimeout), client.QuotaChange{Prefix: workload.ShopReceipts, Keys: new(uint64(8))})
+	s.report(err)
+}
 
 // startShop starts callers of which the first two are workers. Those with odd numbers, and the last one, use HTTP.
 func startShop(s *swarm) {
