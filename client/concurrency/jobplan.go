@@ -100,10 +100,23 @@ func (r *jobReads) read(key string) (e queue.Entry, err error) {
 	case !r.assumeFree:
 		e, err = entryOf(r.client.Get(r.ctx, key))
 	}
+	e = withoutPayload(e)
 	r.keys = append(r.keys, key)
 	r.entries[key] = e
 	return e, err
 }
+
+// withoutPayload drops the payload of a message. A plan needs none, and would otherwise hold one for each of its jobs.
+func withoutPayload(e queue.Entry) queue.Entry {
+	_, _, isMessage := queue.StateOf(e.Key)
+	if attempts, _, err := queue.Decode(e.Value); isMessage && err == nil {
+		e.Value = queue.Encode(attempts, nil /* payload */)
+	}
+	return e
+}
+
+// maxRereadKeys bounds the messages that scan holds at a time.
+const maxRereadKeys = 8
 
 func (r *jobReads) AssumeMissing(key string) error {
 	r.missing = append(r.missing, key)
@@ -116,13 +129,15 @@ func (r *jobReads) scan(q *Queue, use func(queue.Reader) error) error {
 	}
 
 	// A message that has only moved between two reads needs no scan.
-	current, err := r.client.GetMany(r.ctx, r.keys)
-	if err != nil {
-		return err
-	}
-	for key, e := range r.entries {
-		if current.KVs[key].ModRevision != e.ModRevision {
-			return errJobChanged
+	for keys := range slices.Chunk(r.keys, maxRereadKeys) {
+		current, err := r.client.GetMany(r.ctx, keys)
+		if err != nil {
+			return err
+		}
+		for _, key := range keys {
+			if current.KVs[key].ModRevision != r.entries[key].ModRevision {
+				return errJobChanged
+			}
 		}
 	}
 	return q.withSnapshot(r.ctx, use)
