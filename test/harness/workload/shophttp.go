@@ -97,9 +97,9 @@ func (v shopVisit) queueRequest(o *shopOp) string {
 	switch o.action {
 	case pushJob, replaceJob:
 		param, value := o.timing()
-		return fmt.Sprintf("POST %s?name=%s&replace=%v&%s=%s %s", path, o.name, o.action == replaceJob, param, value, o.payload())
+		return fmt.Sprintf("POST %s?job=%s&replace=%v&%s=%s %s", path, o.name, o.action == replaceJob, param, value, o.payload())
 	case cancelJob:
-		return "POST " + path + "/cancel?name=" + o.name
+		return "POST " + path + "/cancel?job=" + o.name
 	default:
 		return "DELETE " + path + "/" + o.ack
 	}

@@ -88,7 +88,7 @@ func TestRejectedWriteStaysRejected(t *testing.T) {
 			"POST keys/orders/count?add=1",
 			`POST txn {"then":[{"put":{"key":"orders/a","text":""}},{"put":{"key":"orders/b","text":""}}]}`,
 			"POST queues/jobs job",
-			"POST queues/jobs?name=job job",
+			"POST queues/jobs?job=job job",
 		} {
 			req := newRequest(line)
 			req.wantReason(t, c, http.StatusInsufficientStorage, "over_quota")

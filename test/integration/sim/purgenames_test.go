@@ -160,7 +160,7 @@ func TestNamesWithoutJobs(t *testing.T) {
 		pushNamed(t, q, syncJobName(0), true)
 		pushNamed(t, q, syncJobName(0), false)
 		for key, want := range []string{"1", "0"} {
-			push := keyedRequest{key: fmt.Sprint(key), line: "POST queues/jobs?name=" + syncJobName(1)}
+			push := keyedRequest{key: fmt.Sprint(key), line: "POST queues/jobs?job=" + syncJobName(1)}
 			for range 2 {
 				if got := push.want(t, c, "n1", http.StatusOK).field("pushed"); got != want {
 					t.Errorf("pushed %s jobs over HTTP, want %s", got, want)
