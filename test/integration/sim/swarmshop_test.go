@@ -48,7 +48,9 @@ func startShop(s *swarm) {
 	s.runClients(shop, shopCallers, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		caller := workload.ShopCaller{Number: number, Rand: rng, Session: openSession(s.t, cl), IsWorker: number < 2}
 		defer caller.Session.Close(s.t.Context())
-		if isLast := number == shopCallers-1; number%2 == 1 || isLast {
+		isLast := number == shopCallers-1
+		mayTakeAtOldLevel := caller.IsWorker && work.Upgrades // a gateway may not have seen the end of the upgrade
+		if (number%2 == 1 || isLast) && !mayTakeAtOldLevel {
 			// A late attempt with a key of the caller's own may be applied again once that key has expired.
 			caller.Send = s.newShopSender(number, !isLast || s.has("short-dedupe"))
 		}
