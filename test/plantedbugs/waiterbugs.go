@@ -72,7 +72,7 @@ var waiterBugs = []bug{
 			+ if BUG && h.GoesFirst { h.GoesFirst, h.Age = false, fsm.Age{Revision: r.cfg.Clock.Now()} }
 			  id := latch.ID{ClientLatch: h.ID}`}}},
 	{"watch-waits-for-newer-intents", "A new watch starts its wait again, and never finds its keys without an intent.",
-		servedInTime("TestEveryWaiterIsServed/^slow_disks$/^watch"), []edit{{"server/watch", `
+		servedInTime("TestEveryWaiterIsServed/^slow_disks$/^watch_that_lets_the_node_choose_its_start"), []edit{{"server/watch", `
 			  w.startBounds[wait] = cmp.Or(w.startBounds[wait], present)
 			+ if BUG { w.startBounds[wait] = present }`}}},
 }
