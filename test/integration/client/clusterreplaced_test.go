@@ -62,7 +62,9 @@ func TestReplacedCluster(t *testing.T) {
 		})
 		synctest.Wait()
 
+		// A write into a connection whose end the client has not noticed yet would rightly have an unknown outcome.
 		end()
+		time.Sleep(100 * time.Millisecond)
 		waiting.Go(func() {
 			if _, err := cl.Put(ctx, "not sent", nil); !errors.Is(err, client.ErrClusterReplaced) || errors.Is(err, client.ErrOutcomeUnknown) {
 				t.Errorf("a write that began in the old cluster, and was not sent: %v", err)
