@@ -12,7 +12,7 @@ type Lock struct {
 	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' includes only the holders
 	Waiting int      `json:"waiting"`
 	Delayed bool     `json:"delayed"`        // the last holder's lease expired, and the lock delay is in effect
-	More    bool     `json:"more,omitempty"` // Queue lacks some waiters, or may lack some holders
+	More    bool     `json:"more,omitempty"` // Queue is incomplete
 }
 
 // Ticket is an entry in a lock's queue.
@@ -27,9 +27,6 @@ type Ticket struct {
 	Text        *string `json:"text,omitempty"`
 }
 
-// maxListedTickets is the length at which client.LockState.Queue is truncated.
-const maxListedTickets = 1000
-
 // NewLock converts the state of a lock.
 func NewLock(l *client.LockState) Lock {
 	out := Lock{
@@ -37,10 +34,8 @@ func NewLock(l *client.LockState) Lock {
 		Queue:   make([]Ticket, len(l.Queue)),
 		Waiting: l.Waiting,
 		Delayed: l.Delayed,
+		More:    len(l.Queue) < l.Holding+l.Waiting,
 	}
-
-	waiters := len(l.Queue) - len(l.Holders())
-	out.More = waiters < l.Waiting || (waiters == 0 && len(l.Queue) == maxListedTickets)
 
 	for i, h := range l.Queue {
 		out.Queue[i] = Ticket{
@@ -57,10 +52,10 @@ func NewLock(l *client.LockState) Lock {
 	return out
 }
 
-// NewListedLock converts a lock in a list, which has all of its holders and none of its waiters.
+// NewListedLock converts a lock in a list, which omits its waiters.
 func NewListedLock(l client.LockState) Lock {
 	out := NewLock(&l)
-	out.More = false
+	out.More = len(l.Queue) < l.Holding
 	return out
 }
 

@@ -97,7 +97,9 @@ func startLargeDeletes(s *swarm) {
 			s.recorder.RecordCall(largeDeletes, number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), "{large-deletes}other", nil)))
 		}
 	})
-	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error { return errorOf(cl.DeletePrefix(ctx, largeDeletePrefix)) })
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
+		return errorOf(cl.DeletePrefix(ctx, largeDeletePrefix))
+	})
 }
 
 // checkLargeDelete deletes a range that needs batches, and rewrites its last key after the first batch. That key must survive.

@@ -70,9 +70,6 @@ func newLockShow(a *cli.App) *cobra.Command {
 						return err
 					}
 				}
-				if view.NewLock(&state).More && a.Output != cli.OutputJSON {
-					fmt.Fprintf(a.Stderr, "kvctl: output truncated to %d tickets: %d requests are waiting\n", len(state.Queue), state.Waiting)
-				}
 				if len(state.Queue) == 0 {
 					return errLockFree
 				}
