@@ -8,6 +8,7 @@ from multiprocessing.pool import AsyncResult
 from typing import Any
 
 _NEEDS_ASYNC_CLIENT = "Client needs a plain function: use AsyncClient for async functions"
+_COLLECTIONS = (list, tuple, set)
 
 
 def _to_completion(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], Awaitable[Any]]:
@@ -27,12 +28,12 @@ def _to_completion(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], 
 
 async def _complete(result: Any, is_async: bool) -> Any:
     """Returns the result once its work is done. A coroutine cannot be awaited again, so its result takes its place."""
-    if not isinstance(result, (list, tuple, set)):
+    if not isinstance(result, _COLLECTIONS):
         return await _complete_one(result, is_async)
 
     # Even after a failure it waits for the rest, which would otherwise overlap with a retry.
     failures = []
-    for item in list(result):
+    for item in _flatten(result):
         try:
             await _complete_one(item, is_async)
         except Exception as error:
@@ -40,6 +41,17 @@ async def _complete(result: Any, is_async: bool) -> Any:
     if failures:
         raise failures[0]
     return result
+
+
+def _flatten(result: Any) -> list[Any]:
+    """Returns each item of nested collections once, even if they contain themselves."""
+    items, seen = [result], {id(result)}
+    for item in items:
+        for inner in item if isinstance(item, _COLLECTIONS) else ():
+            if id(inner) not in seen:
+                seen.add(id(inner))
+                items.append(inner)
+    return [item for item in items if not isinstance(item, _COLLECTIONS)]
 
 
 async def _complete_one(result: Any, is_async: bool) -> Any:

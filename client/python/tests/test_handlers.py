@@ -69,6 +69,7 @@ class TestBlocking(Case):
             (lambda x: self.threads.submit(fail_later, x), "late failure"),
             (lambda x: self.threads.submit(generator, x), "lazy generator"),
             (lambda x: [self.threads.submit(id, x), self.threads.submit(fail_later, x)], "late failure"),
+            (lambda x: [[self.threads.submit(id, x)], [self.threads.submit(fail_later, x)]], "late failure"),
             (lambda x: self.pool.apply_async(fail_later, [x]), "late failure"),
             (lambda x: fail_async(x), not_awaited),
             (lambda x: Awaitable(), not_awaited),

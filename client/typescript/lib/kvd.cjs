@@ -406,13 +406,13 @@ function checkCallback(name, fn) {
 }
 /** Reports whether a function's awaited result needs completeWork. */
 function hasWork(result) {
-    return itemsOf(result).some((item) => node_util_1.types.isPromise(item) || isGenerator(item));
+    return itemsOf(result).some((item) => isPromise(item) || isGenerator(item));
 }
 /** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
 async function completeWork(result) {
     const items = itemsOf(result);
     // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
-    const outcomes = await Promise.allSettled(items.map((item) => (node_util_1.types.isPromise(item) ? item.then(completeWork) : undefined)));
+    const outcomes = await Promise.allSettled(items.map((item) => (isPromise(item) ? Promise.resolve(item).then(completeWork) : undefined)));
     for (const outcome of outcomes) {
         if (outcome.status === "rejected")
             throw outcome.reason;
@@ -420,8 +420,20 @@ async function completeWork(result) {
     if (items.some(isGenerator))
         throw new TypeError("the function has returned a generator without running it");
 }
+/** Flattens nested arrays, even ones that contain themselves. */
 function itemsOf(result) {
-    return Array.isArray(result) ? result : [result];
+    const items = new Set([result]);
+    for (const item of items) {
+        if (Array.isArray(item))
+            for (const inner of item)
+                items.add(inner);
+    }
+    return [...items];
+}
+/** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
+function isPromise(value) {
+    const awaitsCommit = value instanceof CommitResult || value instanceof PushResult;
+    return !awaitsCommit && typeof Object(value).then === "function";
 }
 /** It also recognizes what a compiler emits for a generator, which has the same methods. */
 function isGenerator(value) {

@@ -2,6 +2,7 @@
 
 import { types } from "node:util";
 import { checkFunction, invalid } from "./arguments.js";
+import { CommitResult, PushResult } from "./deferred.js";
 
 export function checkCallback(name: string, fn: unknown): void {
   checkFunction(name, fn);
@@ -10,7 +11,7 @@ export function checkCallback(name: string, fn: unknown): void {
 
 /** Reports whether a function's awaited result needs completeWork. */
 export function hasWork(result: unknown): boolean {
-  return itemsOf(result).some((item) => types.isPromise(item) || isGenerator(item));
+  return itemsOf(result).some((item) => isPromise(item) || isGenerator(item));
 }
 
 /** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
@@ -18,7 +19,7 @@ export async function completeWork(result: unknown): Promise<void> {
   const items = itemsOf(result);
   // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
   const outcomes = await Promise.allSettled(
-    items.map((item) => (types.isPromise(item) ? item.then(completeWork) : undefined)),
+    items.map((item) => (isPromise(item) ? Promise.resolve(item).then(completeWork) : undefined)),
   );
   for (const outcome of outcomes) {
     if (outcome.status === "rejected") throw outcome.reason;
@@ -26,8 +27,19 @@ export async function completeWork(result: unknown): Promise<void> {
   if (items.some(isGenerator)) throw new TypeError("the function has returned a generator without running it");
 }
 
+/** Flattens nested arrays, even ones that contain themselves. */
 function itemsOf(result: unknown): unknown[] {
-  return Array.isArray(result) ? result : [result];
+  const items = new Set([result]);
+  for (const item of items) {
+    if (Array.isArray(item)) for (const inner of item) items.add(inner);
+  }
+  return [...items];
+}
+
+/** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
+function isPromise(value: unknown): boolean {
+  const awaitsCommit = value instanceof CommitResult || value instanceof PushResult;
+  return !awaitsCommit && typeof Object(value).then === "function";
 }
 
 /** It also recognizes what a compiler emits for a generator, which has the same methods. */

@@ -20,6 +20,8 @@ const UNFINISHED: [() => unknown, RegExp][] = [
   [() => [sleep(1), failLater()], /late failure/],
   [async () => [sleep(1).then(generator)], /returned a generator/],
   [() => ({ then: (_: unknown, reject: () => void) => failLater().catch(reject) }), /late failure/],
+  [() => [{ then: (_: unknown, reject: () => void) => failLater().catch(reject) }], /late failure/],
+  [() => [[sleep(1)], [failLater()]], /late failure/],
 ];
 
 describe("results before the commit", { concurrency: 4, timeout: 240_000 }, () => {
