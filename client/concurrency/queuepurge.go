@@ -18,6 +18,9 @@ import (
 const (
 	// maxPurgeBatch limits the messages that one transaction deletes.
 	maxPurgeBatch = 1000
+	// keysPerMessage bounds what a message adds to that transaction, in keys as long as the queue's prefix: six deletes, one
+	// condition, and the rest of their keys.
+	keysPerMessage = 8
 	// maxMovedMessages limits the IDs that a purge remembers for its next pass.
 	maxMovedMessages = 100_000
 )
@@ -67,7 +70,7 @@ func lastingID(m *queue.Message) string { return queue.WithRevision(queue.Positi
 
 func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
 	p.moved = make(map[string]bool)
-	batchSize := min(maxPurgeBatch, queue.MaxBatchBytes/len(p.queue.prefix))
+	batchSize := min(maxPurgeBatch, client.MaxTxnBytes/(keysPerMessage*len(p.queue.prefix)))
 	var batch []queue.Message
 	var deleteErr error
 	scanErr := p.queue.scanKeys(read, func(m queue.Message) bool {

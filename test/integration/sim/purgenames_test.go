@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -172,5 +173,19 @@ func TestNamesWithoutJobs(t *testing.T) {
 			t.Errorf("purged %d jobs with the error %v, want 2", n, err)
 		}
 		wantNoQueueKeys(t, cl)
+	})
+}
+
+// TestPurgeWithLongQueueName: the records of the jobs count toward the size of a purge's transactions.
+func TestPurgeWithLongQueueName(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		const jobs = 800
+		ctx, s := t.Context(), openSession(t, cl)
+		defer s.Close(ctx)
+		q := s.Queue(strings.Repeat("x", 3000))
+		pushSyncJobs(t, cl, q, jobs)
+		if n, err := q.Purge(ctx); n != jobs || err != nil {
+			t.Fatalf("purged %d jobs with the error %v, want %d", n, err, jobs)
+		}
 	})
 }
