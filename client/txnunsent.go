@@ -42,3 +42,15 @@ func (c *Client) ConfirmUnsent(ctx context.Context, t Txn, cause error) error {
 	}
 	return nameCounter(sequence.ConfirmUnsent(ctx, c.cluster, slot.Of(anchors[0]), cause), increments)
 }
+
+// confirmRefused is ConfirmUnsent for a valid transaction, which has an anchor even if it writes only ranges.
+func (c *Client) confirmRefused(ctx context.Context, t Txn, operation *cluster.Operation, cause error) error {
+	sequence := cluster.SharedSequenceOf(ctx)
+	if sequence == nil || operation.ReadOnly {
+		return cause
+	}
+	if slices.ContainsFunc(slices.Concat(t.Then, t.Else), Op.isIncrement) {
+		return c.ConfirmUnsent(ctx, t, cause)
+	}
+	return sequence.ConfirmUnsent(ctx, c.cluster, operation.Slot, cause)
+}
