@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
-// maxUnrelated bounds how many keys Queues skips because they begin with queue/, but belong to no queue.
+// maxUnrelated bounds how many reads a page of queues spends on keys that begin with queue/, but belong to no listed queue.
 const maxUnrelated = 100
 
 // Queues returns the names of up to limit non-empty queues in order, and whether there are more. Its cost does not depend
