@@ -90,6 +90,8 @@ type identity struct {
 	Predecessor *identity `json:"predecessor,omitempty"`
 	// Successors are the incarnations with which this directory has begun a rebuild, up to the last maxSuccessors.
 	Successors []uint64 `json:"successors,omitempty"`
+	// MarksLog is set if the log directory has a mark of this incarnation; see logmark.go.
+	MarksLog bool `json:"marks_log,omitempty"`
 	// RebuiltAt is when this incarnation replaced one with a corrupt log, if it did.
 	RebuiltAt time.Time `json:"rebuilt_at,omitzero"`
 	// LogRepairs has the times at which the running node has repaired its log, up to the last repeatedRepairs.

@@ -73,7 +73,7 @@ func (d *directory) setAside(old *identity) error {
 // setLogAside empties the log directory, which stays in place. Segments on another disk are not copied, because they may be
 // unreadable.
 func (d *directory) setLogAside(aside string) error {
-	logDir := filepath.Join(d.path, raftlog.NodeLogDir)
+	logDir := d.logPath()
 	if _, err := d.fs.Stat(logDir); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

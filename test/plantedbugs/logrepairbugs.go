@@ -46,4 +46,8 @@ var logRepairBugs = []bug{
 		testRun{pkg: "shard/nodelog", pattern: "^TestScrubOfFailedLog$", wantMessage: "unreadable entry"}, []edit{{"shard/nodelog", `
 			- err = l.clean()
 			+ err = l.clean() } else if BUG { err = l.clean()`}}},
+	{"predecessors-log-accepted", "A node uses the log of an earlier incarnation, which returns with a disk that was not mounted.",
+		jobTest("TestLogOfPredecessorReturns", "has not finished a rebuild"), []edit{{"shard", `
+			- if err != nil || slices.Equal(marks, id.logMarks()) {
+			+ if err != nil || slices.Equal(marks, id.logMarks()) || BUG {`}}},
 }

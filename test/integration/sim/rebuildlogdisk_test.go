@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -69,9 +70,39 @@ func TestRebuildWithLogOnOwnDisk(t *testing.T) {
 		entries, err := os.ReadDir(logDisk)
 		noError(rt.t, err)
 		for _, e := range entries {
-			if e.IsDir() && e.Name() != "lost+found" {
+			if e.IsDir() && e.Name() != "lost+found" && !strings.HasPrefix(e.Name(), "incarnation-") {
 				rt.t.Errorf("%s is left on the log's disk", e.Name())
 			}
 		}
+	})
+}
+
+// A node rebuilds itself while its log's disk is not mounted. Whenever the disk comes or goes afterwards, the node finds the log of
+// an earlier incarnation, which lacks entries that it has acknowledged, and must rebuild itself again instead of using it.
+func TestLogOfPredecessorReturns(t *testing.T) {
+	withRepairTest(t, Config{LogStore: raftlog.Node}, func(rt *repairTest) {
+		logDir := filepath.Join(rt.dataDir("n1"), raftlog.NodeLogDir)
+		hidden, swap := filepath.Join(t.TempDir(), "hidden"), filepath.Join(t.TempDir(), "swap")
+		noError(rt.t, os.Mkdir(hidden, 0o700))
+
+		for range 4 {
+			rt.writeOldEntry()
+			rt.StopNode("n1")
+			noError(rt.t, errors.Join(os.Rename(logDir, swap), os.Rename(hidden, logDir), os.Rename(swap, hidden)))
+			rt.StartNode("n1")
+			rt.awaitRebuild("n1")
+			if marks, _ := filepath.Glob(filepath.Join(logDir, "incarnation-*")); len(marks) != 1 {
+				rt.t.Fatalf("the log has the marks %q, want one", marks)
+			}
+		}
+
+		// Even a log that passes every other check must be the node's own.
+		rt.restartIntact("n1", rt.StopNode)
+		rt.StopNode("n1")
+		marks, _ := filepath.Glob(filepath.Join(logDir, "incarnation-*"))
+		noError(rt.t, os.Remove(marks[0]))
+		rt.StartNode("n1")
+		rt.awaitRebuild("n1")
+		rt.checkAllKeys()
 	})
 }
