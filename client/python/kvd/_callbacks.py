@@ -2,13 +2,13 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, ValuesView
 from concurrent.futures import Future
 from multiprocessing.pool import AsyncResult
 from typing import Any
 
 _NEEDS_ASYNC_CLIENT = "Client needs a plain function: use AsyncClient for async functions"
-_COLLECTIONS = (list, tuple, set)
+_COLLECTIONS = (list, tuple, set, dict, ValuesView)
 
 
 def _to_completion(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], Awaitable[Any]]:
@@ -47,7 +47,8 @@ def _flatten(result: Any) -> list[Any]:
     """Returns each item of nested collections once, even if they contain themselves."""
     items, seen = [result], {id(result)}
     for item in items:
-        for inner in item if isinstance(item, _COLLECTIONS) else ():
+        contents = item.values() if isinstance(item, dict) else ()
+        for inner in (*item, *contents) if isinstance(item, _COLLECTIONS) else ():
             if id(inner) not in seen:
                 seen.add(id(inner))
                 items.append(inner)

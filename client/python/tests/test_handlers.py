@@ -70,6 +70,8 @@ class TestBlocking(Case):
             (lambda x: self.threads.submit(generator, x), "lazy generator"),
             (lambda x: [self.threads.submit(id, x), self.threads.submit(fail_later, x)], "late failure"),
             (lambda x: [[self.threads.submit(id, x)], [self.threads.submit(fail_later, x)]], "late failure"),
+            (lambda x: {"a": self.threads.submit(fail_later, x)}, "late failure"),
+            (lambda x: {"a": self.threads.submit(fail_later, x)}.values(), "late failure"),
             (lambda x: self.pool.apply_async(fail_later, [x]), "late failure"),
             (lambda x: fail_async(x), not_awaited),
             (lambda x: Awaitable(), not_awaited),
