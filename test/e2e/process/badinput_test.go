@@ -374,9 +374,9 @@ func TestLogStore(t *testing.T) {
 			t.Fatalf("migrate to %s: %s, %v", kind, out, err)
 		}
 		_, boltErr := os.Stat(filepath.Join(dir, "shard-1", "log.db"))
-		_, nodeErr := os.Stat(filepath.Join(dir, "log"))
-		if (boltErr == nil) != (kind == "boltdb") || (nodeErr == nil) != (kind == "node") {
-			t.Errorf("after the migration to %s: log.db: %v, log: %v", kind, boltErr, nodeErr)
+		segments, _ := os.ReadDir(filepath.Join(dir, "log")) // the directory stays, because it may be a mount point
+		if (boltErr == nil) != (kind == "boltdb") || (len(segments) > 0) != (kind == "node") {
+			t.Errorf("after the migration to %s: log.db: %v, log: %v", kind, boltErr, segments)
 		}
 
 		c.StartNode(0)

@@ -24,7 +24,7 @@ func TestReservedKeysWithReleasedKvctl(t *testing.T) {
 	current.runOK(t, "queue", "push", "mail", "job")
 	current.runOK(t, "put", "queued-at", "1")
 
-	if got := released.runOK(t, "export", "-"); !strings.Contains(got, "queue/{mail}/") {
+	if got := released.runOK(t, "export", "-", "--format", "jsonl"); !strings.Contains(got, "queue/{mail}/") {
 		t.Errorf("the export lacks the queue: %s", got)
 	}
 

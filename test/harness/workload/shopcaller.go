@@ -177,14 +177,14 @@ func (v shopVisit) work(ctx context.Context) {
 
 	call, cancel := context.WithTimeout(ctx, v.shop.CallTimeout)
 	defer cancel()
-	switch choice := v.Rand.IntN(12); {
-	case choice == 0:
+	switch choice := v.Rand.IntN(12); choice {
+	case 0:
 		v.record(v.queue.Release(call, pop.id))
-	case choice == 1:
+	case 1:
 		v.record(v.queue.Fail(call, pop.id, drawFrom(v.Rand, 0, time.Second), "reason"))
-	case choice == 2:
+	case 2:
 		v.record(v.Session.Queue(v.round.queue, concurrency.MaxAttempts(1)).Fail(call, pop.id, 0 /* delay */, "reason"))
-	case choice == 3:
+	case 3:
 		v.record(errors.Join(v.retryDeadLetter(call), v.queue.Renew(call, pop.id)))
 	default:
 		o := &shopOp{ack: pop.id, isTxn: choice < 8}

@@ -27,7 +27,7 @@ func must[T any](result T, err error) T {
 // optionScene is the fresh state for one call of TestEveryOptionCounts. Its directory has the permanent keys "a" and "c", and
 // "b" with a TTL. At firstRevision, it had only an older "a", and "0".
 type optionScene struct {
-	ctx           context.Context //nolint:containedctx // ends with the scene
+	ctx           context.Context // ends with the scene
 	cluster       *sim.Cluster
 	cl, other     *client.Client
 	session       *concurrency.Session
