@@ -124,8 +124,8 @@ func (p *ClientPool) Acquire(login Login) (c *client.Client, release func(reject
 	host := login.Host
 	pooled := p.clients[login]
 	crowded := len(p.clients) >= maxSeparateHosts
-	if pooled == nil && crowded && p.hostCounts[login.withoutHost()] > 0 {
-		login = login.withoutHost()
+	if pooled == nil && crowded && p.hostCounts[login.WithoutHost()] > 0 {
+		login = login.WithoutHost()
 		pooled = p.clients[login]
 	}
 	if pooled == nil {
@@ -162,7 +162,7 @@ func (p *ClientPool) add(login Login, host string) (*pooledClient, error) {
 		return nil, ErrInvalidToken
 	}
 	p.clients[login] = pooled
-	p.hostCounts[login.withoutHost()]++
+	p.hostCounts[login.WithoutHost()]++
 	return pooled, nil
 }
 
@@ -214,7 +214,7 @@ func (p *ClientPool) unmarkIdle(pooled *pooledClient) {
 func (p *ClientPool) remove(pooled *pooledClient) {
 	p.unmarkIdle(pooled)
 	delete(p.clients, pooled.login)
-	credentials := pooled.login.withoutHost()
+	credentials := pooled.login.WithoutHost()
 	p.hostCounts[credentials]--
 	if p.hostCounts[credentials] == 0 {
 		delete(p.hostCounts, credentials)

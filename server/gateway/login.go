@@ -24,7 +24,8 @@ type Login struct {
 	Host string
 }
 
-func (l Login) withoutHost() Login { return Login{Token: l.Token, User: l.User} }
+// WithoutHost returns the credentials of the login.
+func (l Login) WithoutHost() Login { return Login{Token: l.Token, User: l.User} }
 
 // ResolveLogin returns the login for a caller's credentials: its token, or else the user of its certificate. The nodes
 // check tokens, not this function.

@@ -152,7 +152,7 @@ func (c *call) yieldToRetry(disconnectedAt time.Time) error {
 
 // lostPlaceError returns the error for a ticket that was removed before its wait ended.
 func (c *call) lostPlaceError(ctx context.Context) error {
-	state, err := c.client.LockState(ctx, c.resourceName)
+	state, err := c.lockState(ctx)
 	switch {
 	case err != nil:
 		return err

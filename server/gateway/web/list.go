@@ -18,10 +18,13 @@ func (s *pageSize) add(bytes int) int {
 	return bytes
 }
 
+// streamingBytes returns the memory for the items while one of them is encoded.
+func (s *pageSize) streamingBytes() int { return s.total + viewCopies*s.largest }
+
 // streamList sends an object with a list, followed by the fields of summary. It encodes one item at a time, so that only one
 // needs viewCopies.
 func streamList[T, V any](c *call, field string, items []T, size pageSize, convert func(T) V, summary any) error {
-	if err := c.Response.Set(size.total + viewCopies*size.largest); err != nil {
+	if err := c.Response.Set(size.streamingBytes()); err != nil {
 		return err
 	}
 

@@ -62,7 +62,8 @@ type Server struct {
 	callSlots  *share.Pool
 	memory     *gateway.Memory
 	metrics    gateway.Recorder
-	consumers  consumerLines
+	consumers  sharedValues[string, *consumerLine] // by queue prefix
+	lockReads  lockReads
 	inProgress notify.ActiveCount // in-flight requests, excluding watches
 
 	stopCtx context.Context //nolint:containedctx // canceled to terminate watches and blocking requests
@@ -140,6 +141,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		Exchange:     s.memory.NewExchange(w, r, slots),
 		memory:       s.memory,
 		consumers:    &s.consumers,
+		lockReads:    &s.lockReads,
 		node:         s.cfg.Node,
 		issuer:       s.cfg.KeyIssuer,
 		request:      r,
@@ -181,6 +183,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	if err != nil {
 		return err
 	}
+	c.credentials = login.WithoutHost()
 	c.recheckLogin = func() error { return login.Recheck(r.Context(), s.cfg.Node, caller) }
 
 	ctx, cancel := context.WithCancel(r.Context())

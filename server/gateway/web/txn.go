@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/server/gateway"
+	"github.com/kvd-io/kvd/internal/memory"
 )
 
 // maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
@@ -76,7 +76,15 @@ func executeTxn(ctx context.Context, c *call) error {
 		if parsed.IsReadOnly() {
 			charge = c.Response.Set
 		}
-		if err := charge(c.encodingBytes(gateway.SizeOfResults(res.Results))); err != nil {
+		size := sizeOfResults(res.Results)
+		if size.total > memory.SmallBytes {
+			if err := charge(size.streamingBytes()); err != nil {
+				return err
+			}
+			c.streamTxnResult(res.TxnResult, parsed.Executed(res))
+			return nil
+		}
+		if err := charge(c.encodingBytes(size.total)); err != nil {
 			return err
 		}
 		return c.respond(view.NewTxnResult(res.TxnResult, parsed.Executed(res)))

@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"syscall"
 )
 
@@ -24,6 +25,8 @@ var httpCases = []loadCase{
 	{name: "http-watchers-unread", load: httpWatchersUnread, probe: probeHTTP},
 	{name: "http-idle", load: idleConnections(openHTTP), probe: probeHTTP},
 }
+
+var errOutcomeUnknown = errors.New("outcome unknown")
 
 // httpClient is a client of the HTTP or the Consul port.
 type httpClient struct {
@@ -56,6 +59,8 @@ func (c httpClient) do(ctx context.Context, method, path string, body []byte) ([
 	case http.StatusServiceUnavailable, http.StatusInternalServerError:
 		// Clients of the HTTP API retry after 503, and Consul clients after 500.
 		return nil, nil, fmt.Errorf("%w: %s: %s", errOverloaded, resp.Status, data)
+	case http.StatusGatewayTimeout:
+		return nil, nil, fmt.Errorf("%w: %s", errOutcomeUnknown, data)
 	}
 	return nil, nil, fmt.Errorf("%s %s: %s: %s", method, path, resp.Status, data)
 }
@@ -87,6 +92,29 @@ func (c httpClient) probe(path string) func(context.Context) error {
 		_, _, err := c.do(ctx, http.MethodGet, path, nil)
 		return err
 	}
+}
+
+// burstFromHosts sends a request once on each of many connections, from eight hosts. At least one must succeed, and each
+// response must contain a text count times. The others may be rejected or time out.
+func (n *node) burstFromHosts(ctx context.Context, method, path string, body []byte, text string, count int) error {
+	clients := make([]httpClient, 8)
+	for i := range clients {
+		clients[i] = n.dialHTTP(n.HTTPAddr, fmt.Sprint("127.0.0.", 10+i))
+	}
+	var served atomic.Int64
+	err := burst(400, func(i int) error {
+		data, _, err := clients[i%len(clients)].do(ctx, method, path, body)
+		if isOverloaded(err) || errors.Is(err, errOutcomeUnknown) {
+			return nil
+		}
+		served.Add(1)
+		return wantCount(text, bytes.Count(data, []byte(text)), count, err)
+	})
+	n.t.Logf("%d requests were served", served.Load())
+	if served.Load() == 0 {
+		return errors.New("no request was served")
+	}
+	return err
 }
 
 // getUnread opens connections, pipelines requests on each, and never reads a response.

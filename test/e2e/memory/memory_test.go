@@ -46,7 +46,7 @@ type step func(context.Context, *node) error
 // TestMemory: a node stays within --max-memory and serves well-behaved clients, whatever a careless client does.
 func TestMemory(t *testing.T) {
 	limits := []int64{512, 2048, 256}
-	cases := slices.Concat(nativeCases, leaseCases, etcdCases, httpCases, queueCases, consulCases, zooKeeperCases)
+	cases := slices.Concat(nativeCases, leaseCases, etcdCases, httpCases, queueCases, lockCases, consulCases, zooKeeperCases)
 	if testing.Short() {
 		limits = limits[:1]
 		cases = slices.DeleteFunc(cases, func(c loadCase) bool { return !c.short })

@@ -18,6 +18,8 @@ const (
 	largeJobBytes  = 1_000_000
 	// concurrentJobs is close to the limit of concurrent requests.
 	concurrentJobs = 200
+	// txnValues is the number of largest values that fit into the response to a transaction.
+	txnValues = 7
 )
 
 var queueCases = []loadCase{
@@ -25,6 +27,7 @@ var queueCases = []loadCase{
 	{name: "http-queue-nack", fill: fillQueue(concurrentJobs, largeJobBytes), load: httpPopAndNack, probe: probeHTTP},
 	{name: "http-txn-jobs", fill: fillQueue(8, largeJobBytes), load: httpTxnJobs, probe: probeHTTP},
 	{name: "http-txn-reads", fill: fillNative(4, mib), load: httpTxnReads, probe: probeHTTP},
+	{name: "http-txn-write-reads", fill: fillNative(txnValues, mib), load: httpTxnWriteReads, probe: probeHTTP},
 }
 
 // post retries while the node is overloaded.
@@ -95,6 +98,17 @@ func httpTxnJobs(ctx context.Context, n *node) error {
 
 func httpTxnReads(ctx context.Context, n *node) error {
 	return n.burstOfTxns(ctx, "then", 4, func(i int) string { return fmt.Sprintf(`{"get":{"key":%q}}`, key(i)) })
+}
+
+// httpTxnWriteReads sends transactions that write and have the largest results, from several hosts. The node may reject them or
+// lose their responses, but has to answer some.
+func httpTxnWriteReads(ctx context.Context, n *node) error {
+	ops := []string{`{"put":{"key":"written","text":"1"}}`}
+	for i := range txnValues {
+		ops = append(ops, fmt.Sprintf(`{"get":{"key":%q}}`, key(i)))
+	}
+	txn := fmt.Appendf(nil, `{"then":[%s]}`, strings.Join(ops, ","))
+	return n.burstFromHosts(ctx, http.MethodPost, "/v1/txn?timeout=10s", txn, `"mod_revision":`, txnValues)
 }
 
 // burstOfTxns sends a transaction with one list of items on many connections.

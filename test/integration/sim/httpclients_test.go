@@ -91,6 +91,29 @@ func TestObserveHolderOverHTTP(t *testing.T) {
 	})
 }
 
+// TestConcurrentHolderPolls: polls that share an observer each keep their own wait, and all see a handover, also after the poll
+// that began to observe has ended.
+func TestConcurrentHolderPolls(t *testing.T) {
+	withHeldLock(t, "handover", func(t *testing.T, l heldLock) {
+		const handover = 20 * time.Second
+		began := time.Now()
+		time.AfterFunc(handover, l.release)
+
+		var polls sync.WaitGroup
+		for _, wait := range []time.Duration{10 * time.Second, 5 * time.Second, time.Minute, time.Minute, time.Minute} {
+			polls.Go(func() {
+				resp := keyedRequest{line: fmt.Sprintf("GET locks/job?wait=%v&holder=%d", wait, l.token)}.want(t, l.cluster, "n2", http.StatusOK)
+				took, isHeld := time.Since(began).Truncate(time.Second), strings.Contains(resp.body, fmt.Sprint(l.token))
+				if took != min(wait, handover) || isHeld != (wait < handover) {
+					t.Errorf("a poll for %v got %v after %v, and the lock is released after %v", wait, resp, took, handover)
+				}
+			})
+			time.Sleep(50 * time.Millisecond)
+		}
+		polls.Wait()
+	})
+}
+
 // TestLatchOverHTTP: a slow cross-shard transaction commits next to busy writers if it has a latch, which any node can use
 // or release.
 func TestLatchOverHTTP(t *testing.T) {
