@@ -297,6 +297,10 @@ func (s *sender) receiveLoop(st *stream) {
 			}
 			s.cluster.deliver(m, &resp)
 		}
+		// A result that stays in a reused slice would keep its whole message in memory.
+		clear(resp.Writes)
+		clear(resp.Gets)
+		clear(resp.Kept)
 	}
 }
 

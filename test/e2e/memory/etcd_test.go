@@ -4,9 +4,14 @@ package memory
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
@@ -19,6 +24,7 @@ var etcdCases = []loadCase{
 	{name: "etcd-get-burst", short: true, fill: fillEtcd(hotKeys), load: etcdGetBurst, probe: probeEtcd},
 	{name: "etcd-range", fill: fillEtcd(etcdListKeys), load: etcdRange, probe: probeEtcd},
 	{name: "etcd-range-burst", fill: fillEtcd(hotKeys), load: etcdRangeBurst, probe: probeEtcd},
+	{name: "etcd-txn-write-reads", fill: fillEtcd(txnValues), load: etcdTxnWriteReads, probe: probeEtcd},
 	{name: "etcd-put", load: etcdPutBurst, probe: probeEtcd},
 	{name: "etcd-watchers-unread", load: etcdWatchersUnread, probe: probeEtcd},
 	{name: "etcd-watcher-behind", load: etcdWatcherBehind, probe: probeEtcd},
@@ -106,6 +112,35 @@ func etcdRangeBurst(ctx context.Context, n *node) error {
 		conn := n.dialGRPC(n.EtcdAddr, loadHost)
 		return retry(ctx, func() error { return etcdList(ctx, conn, 10, hotKeys) })
 	})
+}
+
+// etcdTxnWriteReads sends transactions that write and have the largest results, from several hosts. The node may reject them or
+// lose their responses, but has to answer some.
+func etcdTxnWriteReads(ctx context.Context, n *node) error {
+	txn := &etcdpb.TxnRequest{}
+	for i := range txnValues {
+		get := &etcdpb.RangeRequest{Key: []byte(key(i))}
+		txn.Success = append(txn.Success, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestRange{RequestRange: get}})
+	}
+	put := &etcdpb.PutRequest{Key: []byte("written")}
+	txn.Success = append(txn.Success, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: put}})
+
+	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
+	defer cancel()
+	var served atomic.Int64
+	err := burst(1000, func(i int) error {
+		resp, err := n.dialGRPC(n.EtcdAddr, fmt.Sprint("127.0.0.", 10+i%8)).KV.Txn(ctx, txn)
+		if code := status.Code(err); isOverloaded(err) || code == codes.Unavailable || code == codes.DeadlineExceeded {
+			return nil
+		}
+		served.Add(1)
+		return wantCount("responses", len(resp.GetResponses()), len(txn.Success), err)
+	})
+	n.t.Logf("%d requests were served", served.Load())
+	if served.Load() == 0 {
+		return errors.New("no request was served")
+	}
+	return err
 }
 
 func etcdPutBurst(ctx context.Context, n *node) error {
