@@ -47,7 +47,7 @@ var logRepairBugs = []bug{
 			- err = l.clean()
 			+ err = l.clean() } else if BUG { err = l.clean()`}}},
 	{"predecessors-log-accepted", "A node uses the log of an earlier incarnation, which returns with a disk that was not mounted.",
-		jobTest("TestLogOfPredecessorReturns", "has not finished a rebuild"), []edit{{"shard", `
+		jobTest("TestLogOfPredecessorReturns", "a log that is not its own"), []edit{{"shard", `
 			- if err != nil || slices.Equal(marks, id.logMarks()) {
 			+ if err != nil || slices.Equal(marks, id.logMarks()) || BUG {`}}},
 }

@@ -84,13 +84,19 @@ func TestLogOfPredecessorReturns(t *testing.T) {
 		logDir := filepath.Join(rt.dataDir("n1"), raftlog.NodeLogDir)
 		hidden, swap := filepath.Join(t.TempDir(), "hidden"), filepath.Join(t.TempDir(), "swap")
 		noError(rt.t, os.Mkdir(hidden, 0o700))
+		startAndRebuild := func() {
+			rt.StartNode("n1")
+			if !shardNodeOf(rt.Node("n1")).IsRemoved() {
+				rt.t.Fatal("the node has accepted a log that is not its own")
+			}
+			rt.awaitRebuild("n1")
+		}
 
 		for range 4 {
 			rt.writeOldEntry()
 			rt.StopNode("n1")
 			noError(rt.t, errors.Join(os.Rename(logDir, swap), os.Rename(hidden, logDir), os.Rename(swap, hidden)))
-			rt.StartNode("n1")
-			rt.awaitRebuild("n1")
+			startAndRebuild()
 			if marks, _ := filepath.Glob(filepath.Join(logDir, "incarnation-*")); len(marks) != 1 {
 				rt.t.Fatalf("the log has the marks %q, want one", marks)
 			}
@@ -101,8 +107,7 @@ func TestLogOfPredecessorReturns(t *testing.T) {
 		rt.StopNode("n1")
 		marks, _ := filepath.Glob(filepath.Join(logDir, "incarnation-*"))
 		noError(rt.t, os.Remove(marks[0]))
-		rt.StartNode("n1")
-		rt.awaitRebuild("n1")
+		startAndRebuild()
 		rt.checkAllKeys()
 	})
 }
