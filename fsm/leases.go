@@ -223,9 +223,10 @@ func (r *applier) endLeases(leases []uint64, expired bool, o *Outcome) {
 
 // endLease ends a lease, which must exist.
 func (r *applier) endLease(id uint64, expired bool) {
-	r.fsm.leases.End(id)
 	if expired && r.clockMs != 0 {
-		r.fsm.leases.MarkExpired(id)
+		r.fsm.leases.Expire(id)
+	} else {
+		r.fsm.leases.End(id)
 	}
 	for _, d := range r.fsm.locks.EndLease(id, expired, r.rev) {
 		r.fsm.cfg.OnLockDelay(d)

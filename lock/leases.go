@@ -282,7 +282,13 @@ func leaseRecordKey(id uint64) string {
 
 // End ends a lease. It returns false if the lease has ended already or does not exist. A lease without slots in its
 // record is removed immediately.
-func (l *Leases) End(id uint64) bool {
+func (l *Leases) End(id uint64) bool { return l.end(id, false /* expired */) }
+
+// Expire is End, and records that the lease has expired, so that the deletions of its keys can say so. It does both in one step,
+// because the leader begins to delete the keys as soon as it sees that the lease is ending.
+func (l *Leases) Expire(id uint64) bool { return l.end(id, true /* expired */) }
+
+func (l *Leases) end(id uint64, expired bool) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -296,19 +302,10 @@ func (l *Leases) End(id uint64) bool {
 	}
 
 	lease.pb.Ending = true
+	lease.pb.Expired = expired
 	l.ending.Insert(id)
 	l.save(id, lease)
 	return true
-}
-
-// MarkExpired records that an ending lease has expired, so that the deletions of its keys can say so.
-func (l *Leases) MarkExpired(id uint64) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if lease, ok := l.leasesByID.Get(id); ok {
-		lease.pb.Expired = true
-		l.save(id, lease)
-	}
 }
 
 // remove deletes a lease. The next Publish wakes its waiters. The caller holds mu.
