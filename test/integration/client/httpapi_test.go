@@ -141,6 +141,9 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 	})
 }
 
+// bodyOf returns the value of a put. A delete must have no body.
+func bodyOf(method string) string { return map[string]string{http.MethodPut: "2"}[method] }
+
 // TestHTTPWriteIfExistsAfterLostResponse: If-Match: * fails with 412 only if the key does not exist, even if responses are
 // lost.
 func TestHTTPWriteIfExistsAfterLostResponse(t *testing.T) {
@@ -150,7 +153,7 @@ func TestHTTPWriteIfExistsAfterLostResponse(t *testing.T) {
 		}
 		for _, method := range []string{http.MethodPut, http.MethodDelete} {
 			for key, want := range map[string]int{"there": http.StatusServiceUnavailable, "missing": http.StatusPreconditionFailed} {
-				if w := api.call(t, 1000, method, "/v1/keys/"+key, "2", "If-Match", "*"); w.Code != want {
+				if w := api.call(t, 1000, method, "/v1/keys/"+key, bodyOf(method), "If-Match", "*"); w.Code != want {
 					t.Errorf("%s %s: status %d, want %d: %s", method, key, w.Code, want, w.Body)
 				}
 			}
@@ -186,7 +189,7 @@ func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 
 		for _, method := range []string{http.MethodPut, http.MethodDelete} {
 			for key, want := range map[string]int{"there": http.StatusForbidden, "missing": http.StatusPreconditionFailed} {
-				req := httptest.NewRequestWithContext(t.Context(), method, "/v1/keys/"+key+"?timeout=1s", strings.NewReader("2"))
+				req := httptest.NewRequestWithContext(t.Context(), method, "/v1/keys/"+key+"?timeout=1s", strings.NewReader(bodyOf(method)))
 				req.Header.Set("If-Match", "*")
 				req.Header.Set("Authorization", "Bearer "+user.Token)
 				w := httptest.NewRecorder()

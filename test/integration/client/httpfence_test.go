@@ -32,7 +32,7 @@ func TestHTTPFencedWriteIfExists(t *testing.T) {
 			{http.MethodDelete, 0, http.StatusOK},
 			{http.MethodPut, 0, http.StatusPreconditionFailed},
 		} {
-			if w := api.call(t, step.lost, step.method, path, "2", "If-Match", "*"); w.Code != step.want {
+			if w := api.call(t, step.lost, step.method, path, bodyOf(step.method), "If-Match", "*"); w.Code != step.want {
 				t.Errorf("%s, %d of 1000 responses lost: got %d %s, want %d", step.method, step.lost, w.Code, w.Body, step.want)
 			}
 		}
