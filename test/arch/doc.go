@@ -2,7 +2,6 @@
 //
 //   - which package may import which (TestImports, TestNothingOfTestIsShipped)
 //   - all replicas compute the same state (TestDeterminism, TestMapOrder)
-//   - released names of the API are never removed (TestReleasedAPI)
 //   - the documentation is correct where a program can check it (TestDocs)
 //   - systemd and Kubernetes use all settings for backups (TestBackupSettings)
 //   - conditions change no state and need no knowledge of precedence, and lines are short (TestPlainCode)

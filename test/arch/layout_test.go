@@ -57,6 +57,9 @@ func TestCommandGroupsAreIndependent(t *testing.T) {
 	}
 }
 
+// releasedPackages has the packages that users' programs import.
+var releasedPackages = []string{"client", "client/concurrency", "server", "server/embed", "server/kvdtest"}
+
 // unstableNotice is in the package comment of each importable package that a release may change.
 const unstableNotice = "This package is not a stable API"
 

@@ -55,9 +55,9 @@ func TestManualUsesStandardTerms(t *testing.T) {
 // TestAllMetricsAreDocumented: the reference lists every metric name in the source.
 func TestAllMetricsAreDocumented(t *testing.T) {
 	text := readRepository(t).manualText("docs/reference/metrics.md")
-	for name, kind := range metricsAndPages(sources(t)) {
+	for name := range metricNames(sources(t)) {
 		// kvd_conflicts is a field of ZooKeeper's mntr command, not a Prometheus metric.
-		if kind != "metric" || name == "kvd_conflicts" {
+		if name == "kvd_conflicts" {
 			continue
 		}
 		// The dashboard also names the _sum and _count series of histograms.
@@ -66,6 +66,24 @@ func TestAllMetricsAreDocumented(t *testing.T) {
 			t.Errorf("docs/reference/metrics.md lacks %s: enable it in TestReferenceMetrics if necessary, and run 'make docs'", name)
 		}
 	}
+}
+
+var metricName = regexp.MustCompile(`^kvd_[a-z_]+[a-z]$`)
+
+func metricNames(files []file) map[string]bool {
+	names := map[string]bool{}
+	for _, f := range files {
+		// Samples and the client read the nodes' metrics, and define none.
+		if f.isTest || isUnderAny(f.dir, "test", "client", "server/samples") {
+			continue
+		}
+		for n := range ast.Preorder(f.ast) {
+			if lit, ok := n.(*ast.BasicLit); ok && metricName.MatchString(textOf(lit)) {
+				names[textOf(lit)] = true
+			}
+		}
+	}
+	return names
 }
 
 // productTexts returns the text that users may see outside the manual: the string literals of shipped Go code, the

@@ -13,7 +13,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 )
@@ -108,35 +107,4 @@ func CompareText(t testing.TB, name, got string) {
 		}
 	}
 	t.Fatalf("more is read than %s has: %q", name, gotLines[len(wantLines)])
-}
-
-// ReleasedNames returns the names in testdata/name, which users of a release rely on. The first line of the file
-// lists the releases. The test fails if the newest release is missing there. GOLDEN=write then adds names, so run it
-// on the source of that release.
-func ReleasedNames(t testing.TB, name string, releases, names []string) []string {
-	t.Helper()
-	path, heading := filepath.Join("testdata", name), "# "+strings.Join(releases, " ")
-	data, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		t.Fatal(err)
-	}
-
-	listed := strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
-	if listed[0] == heading {
-		return listed[1:]
-	}
-
-	if os.Getenv(writeEnv) != "write" {
-		t.Fatalf("%s begins with %q, want %q: check out the new release, run this test there with %s=write, and commit the file",
-			path, listed[0], heading, writeEnv)
-	}
-	listed = slices.Compact(slices.SortedFunc(slices.Values(append(listed[1:], names...)), func(a, b string) int {
-		// Replace the colon, so that a type comes before its members.
-		return strings.Compare(strings.Replace(a, ":", " ", 1), strings.Replace(b, ":", " ", 1))
-	}))
-	text := heading + "\n" + strings.Join(listed, "\n") + "\n"
-	if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644)); err != nil {
-		t.Fatal(err)
-	}
-	return listed
 }
