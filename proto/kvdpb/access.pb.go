@@ -170,7 +170,7 @@ func (x SwitchoverChange_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SwitchoverChange_Step.Descriptor instead.
 func (SwitchoverChange_Step) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{2, 0}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{4, 0}
 }
 
 type Grant_Kind int32
@@ -240,7 +240,7 @@ func (x Grant_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Grant_Kind.Descriptor instead.
 func (Grant_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{8, 0}
 }
 
 // AccessState is stored in the meta shard as "sec/state".
@@ -257,6 +257,7 @@ type AccessState struct {
 	AwaitingRestore bool                   `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
 	UsersRestored   bool                   `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // While awaiting_restore is set, whether the users of the backup have been added.
 	Switchover      *Switchover            `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared. Requires feature level 6.
+	Deleted         *DeletedNames          `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -368,6 +369,122 @@ func (x *AccessState) GetSwitchover() *Switchover {
 	return nil
 }
 
+func (x *AccessState) GetDeleted() *DeletedNames {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
+// DeletedNames keeps the certificates of deleted users from identifying a user who gets one of their names.
+type DeletedNames struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sorted by name. The oldest deletions are dropped once the list reaches its size limit.
+	Names []*DeletedName `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	// The latest certificates_since_ms of the dropped entries. It applies to every name that is not in the list.
+	DroppedSinceMs uint64 `protobuf:"varint,2,opt,name=dropped_since_ms,json=droppedSinceMs,proto3" json:"dropped_since_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *DeletedNames) Reset() {
+	*x = DeletedNames{}
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletedNames) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletedNames) ProtoMessage() {}
+
+func (x *DeletedNames) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletedNames.ProtoReflect.Descriptor instead.
+func (*DeletedNames) Descriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *DeletedNames) GetNames() []*DeletedName {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *DeletedNames) GetDroppedSinceMs() uint64 {
+	if x != nil {
+		return x.DroppedSinceMs
+	}
+	return 0
+}
+
+type DeletedName struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// user:NAME, or an entry of User.certificates.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The lowest User.certificates_since_ms of a user who gets this name.
+	CertificatesSinceMs uint64 `protobuf:"varint,2,opt,name=certificates_since_ms,json=certificatesSinceMs,proto3" json:"certificates_since_ms,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *DeletedName) Reset() {
+	*x = DeletedName{}
+	mi := &file_kvdpb_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletedName) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletedName) ProtoMessage() {}
+
+func (x *DeletedName) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletedName.ProtoReflect.Descriptor instead.
+func (*DeletedName) Descriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DeletedName) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DeletedName) GetCertificatesSinceMs() uint64 {
+	if x != nil {
+		return x.CertificatesSinceMs
+	}
+	return 0
+}
+
 // Switchover records which standby is taking over from this cluster, so that at most one does.
 type Switchover struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -382,7 +499,7 @@ type Switchover struct {
 
 func (x *Switchover) Reset() {
 	*x = Switchover{}
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -394,7 +511,7 @@ func (x *Switchover) String() string {
 func (*Switchover) ProtoMessage() {}
 
 func (x *Switchover) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -407,7 +524,7 @@ func (x *Switchover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Switchover.ProtoReflect.Descriptor instead.
 func (*Switchover) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Switchover) GetSuccessor() string {
@@ -457,7 +574,7 @@ type SwitchoverChange struct {
 
 func (x *SwitchoverChange) Reset() {
 	*x = SwitchoverChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +586,7 @@ func (x *SwitchoverChange) String() string {
 func (*SwitchoverChange) ProtoMessage() {}
 
 func (x *SwitchoverChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +599,7 @@ func (x *SwitchoverChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchoverChange.ProtoReflect.Descriptor instead.
 func (*SwitchoverChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SwitchoverChange) GetStep() SwitchoverChange_Step {
@@ -518,7 +635,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -530,7 +647,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -543,7 +660,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -581,7 +698,7 @@ type QuotaUse struct {
 
 func (x *QuotaUse) Reset() {
 	*x = QuotaUse{}
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -593,7 +710,7 @@ func (x *QuotaUse) String() string {
 func (*QuotaUse) ProtoMessage() {}
 
 func (x *QuotaUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -606,7 +723,7 @@ func (x *QuotaUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
 func (*QuotaUse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *QuotaUse) GetQuota() *Quota {
@@ -656,7 +773,7 @@ type Role struct {
 
 func (x *Role) Reset() {
 	*x = Role{}
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +785,7 @@ func (x *Role) String() string {
 func (*Role) ProtoMessage() {}
 
 func (x *Role) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +798,7 @@ func (x *Role) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Role.ProtoReflect.Descriptor instead.
 func (*Role) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Role) GetName() string {
@@ -709,7 +826,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -721,7 +838,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -734,7 +851,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Grant) GetKind() Grant_Kind {
@@ -776,7 +893,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +905,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +918,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *User) GetName() string {
@@ -862,7 +979,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +991,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1004,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Token) GetId() string {
@@ -969,7 +1086,7 @@ type AccessChange struct {
 
 func (x *AccessChange) Reset() {
 	*x = AccessChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -981,7 +1098,7 @@ func (x *AccessChange) String() string {
 func (*AccessChange) ProtoMessage() {}
 
 func (x *AccessChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -994,7 +1111,7 @@ func (x *AccessChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessChange.ProtoReflect.Descriptor instead.
 func (*AccessChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *AccessChange) GetWhat() isAccessChange_What {
@@ -1257,7 +1374,7 @@ type AccessRecords struct {
 
 func (x *AccessRecords) Reset() {
 	*x = AccessRecords{}
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1269,7 +1386,7 @@ func (x *AccessRecords) String() string {
 func (*AccessRecords) ProtoMessage() {}
 
 func (x *AccessRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1282,7 +1399,7 @@ func (x *AccessRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecords.ProtoReflect.Descriptor instead.
 func (*AccessRecords) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AccessRecords) GetState() *AccessState {
@@ -1336,7 +1453,7 @@ type GetAccessRecordsRequest struct {
 
 func (x *GetAccessRecordsRequest) Reset() {
 	*x = GetAccessRecordsRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1465,7 @@ func (x *GetAccessRecordsRequest) String() string {
 func (*GetAccessRecordsRequest) ProtoMessage() {}
 
 func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1478,7 @@ func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRecordsRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetAccessRecordsRequest) GetHeader() *Header {
@@ -1383,7 +1500,7 @@ type RoleChange struct {
 
 func (x *RoleChange) Reset() {
 	*x = RoleChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1512,7 @@ func (x *RoleChange) String() string {
 func (*RoleChange) ProtoMessage() {}
 
 func (x *RoleChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1525,7 @@ func (x *RoleChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoleChange.ProtoReflect.Descriptor instead.
 func (*RoleChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RoleChange) GetName() string {
@@ -1445,7 +1562,7 @@ type QuotaChange struct {
 
 func (x *QuotaChange) Reset() {
 	*x = QuotaChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1574,7 @@ func (x *QuotaChange) String() string {
 func (*QuotaChange) ProtoMessage() {}
 
 func (x *QuotaChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1587,7 @@ func (x *QuotaChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaChange.ProtoReflect.Descriptor instead.
 func (*QuotaChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *QuotaChange) GetPrefix() []byte {
@@ -1518,7 +1635,7 @@ type UserChange struct {
 
 func (x *UserChange) Reset() {
 	*x = UserChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1647,7 @@ func (x *UserChange) String() string {
 func (*UserChange) ProtoMessage() {}
 
 func (x *UserChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1660,7 @@ func (x *UserChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserChange.ProtoReflect.Descriptor instead.
 func (*UserChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UserChange) GetName() string {
@@ -1618,7 +1735,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1747,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1760,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WhoAmIRequest) GetHeader() *Header {
@@ -1672,7 +1789,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1801,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1814,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WhoAmIResponse) GetHeader() *ResponseHeader {
@@ -1786,7 +1903,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1798,7 +1915,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1811,7 +1928,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetAccessRequest) GetHeader() *Header {
@@ -1834,7 +1951,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1846,7 +1963,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1859,7 +1976,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetAccessResponse) GetHeader() *ResponseHeader {
@@ -1907,7 +2024,7 @@ type ChangeAccessRequest struct {
 
 func (x *ChangeAccessRequest) Reset() {
 	*x = ChangeAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1919,7 +2036,7 @@ func (x *ChangeAccessRequest) String() string {
 func (*ChangeAccessRequest) ProtoMessage() {}
 
 func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1932,7 +2049,7 @@ func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ChangeAccessRequest) GetHeader() *Header {
@@ -1963,7 +2080,7 @@ type ChangeAccessResponse struct {
 
 func (x *ChangeAccessResponse) Reset() {
 	*x = ChangeAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1975,7 +2092,7 @@ func (x *ChangeAccessResponse) String() string {
 func (*ChangeAccessResponse) ProtoMessage() {}
 
 func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1988,7 +2105,7 @@ func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeAccessResponse) GetHeader() *ResponseHeader {
@@ -2046,7 +2163,7 @@ type LateNode struct {
 
 func (x *LateNode) Reset() {
 	*x = LateNode{}
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2058,7 +2175,7 @@ func (x *LateNode) String() string {
 func (*LateNode) ProtoMessage() {}
 
 func (x *LateNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2071,7 +2188,7 @@ func (x *LateNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LateNode.ProtoReflect.Descriptor instead.
 func (*LateNode) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LateNode) GetNode() string {
@@ -2104,7 +2221,7 @@ type GetCallersRequest struct {
 
 func (x *GetCallersRequest) Reset() {
 	*x = GetCallersRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2116,7 +2233,7 @@ func (x *GetCallersRequest) String() string {
 func (*GetCallersRequest) ProtoMessage() {}
 
 func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2129,7 +2246,7 @@ func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersRequest.ProtoReflect.Descriptor instead.
 func (*GetCallersRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetCallersRequest) GetHeader() *Header {
@@ -2151,7 +2268,7 @@ type GetCallersResponse struct {
 
 func (x *GetCallersResponse) Reset() {
 	*x = GetCallersResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2163,7 +2280,7 @@ func (x *GetCallersResponse) String() string {
 func (*GetCallersResponse) ProtoMessage() {}
 
 func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2176,7 +2293,7 @@ func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersResponse.ProtoReflect.Descriptor instead.
 func (*GetCallersResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetCallersResponse) GetHeader() *ResponseHeader {
@@ -2222,7 +2339,7 @@ type Caller struct {
 
 func (x *Caller) Reset() {
 	*x = Caller{}
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2234,7 +2351,7 @@ func (x *Caller) String() string {
 func (*Caller) ProtoMessage() {}
 
 func (x *Caller) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2247,7 +2364,7 @@ func (x *Caller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Caller.ProtoReflect.Descriptor instead.
 func (*Caller) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Caller) GetUser() string {
@@ -2308,7 +2425,7 @@ type GetQuotasRequest struct {
 
 func (x *GetQuotasRequest) Reset() {
 	*x = GetQuotasRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[25]
+	mi := &file_kvdpb_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2320,7 +2437,7 @@ func (x *GetQuotasRequest) String() string {
 func (*GetQuotasRequest) ProtoMessage() {}
 
 func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[25]
+	mi := &file_kvdpb_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2333,7 +2450,7 @@ func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasRequest.ProtoReflect.Descriptor instead.
 func (*GetQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{25}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetQuotasRequest) GetHeader() *Header {
@@ -2353,7 +2470,7 @@ type GetQuotasResponse struct {
 
 func (x *GetQuotasResponse) Reset() {
 	*x = GetQuotasResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[26]
+	mi := &file_kvdpb_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2482,7 @@ func (x *GetQuotasResponse) String() string {
 func (*GetQuotasResponse) ProtoMessage() {}
 
 func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[26]
+	mi := &file_kvdpb_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2495,7 @@ func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasResponse.ProtoReflect.Descriptor instead.
 func (*GetQuotasResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{26}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetQuotasResponse) GetHeader() *ResponseHeader {
@@ -2399,7 +2516,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\x83\x04\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xb3\x04\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2414,7 +2531,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	" \x01(\bR\rusersRestored\x122\n" +
 	"\n" +
 	"switchover\x18\v \x01(\v2\x12.kvd.v1.SwitchoverR\n" +
-	"switchover\";\n" +
+	"switchover\x12.\n" +
+	"\adeleted\x18\x14 \x01(\v2\x14.kvd.v1.DeletedNamesR\adeleted\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
 	"RIGHTS_OFF\x10\x00\x12\x12\n" +
@@ -2422,7 +2540,13 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\tRIGHTS_ON\x10\x02\"%\n" +
 	"\x03TLS\x12\r\n" +
 	"\tTLS_ALLOW\x10\x00\x12\x0f\n" +
-	"\vTLS_REQUIRE\x10\x01\"\xa9\x01\n" +
+	"\vTLS_REQUIRE\x10\x01\"c\n" +
+	"\fDeletedNames\x12)\n" +
+	"\x05names\x18\x01 \x03(\v2\x13.kvd.v1.DeletedNameR\x05names\x12(\n" +
+	"\x10dropped_since_ms\x18\x02 \x01(\x04R\x0edroppedSinceMs\"U\n" +
+	"\vDeletedName\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
+	"\x15certificates_since_ms\x18\x02 \x01(\x04R\x13certificatesSinceMs\"\xa9\x01\n" +
 	"\n" +
 	"Switchover\x12\x1c\n" +
 	"\tsuccessor\x18\x01 \x01(\tR\tsuccessor\x12\x1a\n" +
@@ -2627,109 +2751,113 @@ func file_kvdpb_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_access_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_kvdpb_access_proto_goTypes = []any{
 	(AccessState_Rights)(0),         // 0: kvd.v1.AccessState.Rights
 	(AccessState_TLS)(0),            // 1: kvd.v1.AccessState.TLS
 	(SwitchoverChange_Step)(0),      // 2: kvd.v1.SwitchoverChange.Step
 	(Grant_Kind)(0),                 // 3: kvd.v1.Grant.Kind
 	(*AccessState)(nil),             // 4: kvd.v1.AccessState
-	(*Switchover)(nil),              // 5: kvd.v1.Switchover
-	(*SwitchoverChange)(nil),        // 6: kvd.v1.SwitchoverChange
-	(*Quota)(nil),                   // 7: kvd.v1.Quota
-	(*QuotaUse)(nil),                // 8: kvd.v1.QuotaUse
-	(*Role)(nil),                    // 9: kvd.v1.Role
-	(*Grant)(nil),                   // 10: kvd.v1.Grant
-	(*User)(nil),                    // 11: kvd.v1.User
-	(*Token)(nil),                   // 12: kvd.v1.Token
-	(*AccessChange)(nil),            // 13: kvd.v1.AccessChange
-	(*AccessRecords)(nil),           // 14: kvd.v1.AccessRecords
-	(*GetAccessRecordsRequest)(nil), // 15: kvd.v1.GetAccessRecordsRequest
-	(*RoleChange)(nil),              // 16: kvd.v1.RoleChange
-	(*QuotaChange)(nil),             // 17: kvd.v1.QuotaChange
-	(*UserChange)(nil),              // 18: kvd.v1.UserChange
-	(*WhoAmIRequest)(nil),           // 19: kvd.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 20: kvd.v1.WhoAmIResponse
-	(*GetAccessRequest)(nil),        // 21: kvd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),       // 22: kvd.v1.GetAccessResponse
-	(*ChangeAccessRequest)(nil),     // 23: kvd.v1.ChangeAccessRequest
-	(*ChangeAccessResponse)(nil),    // 24: kvd.v1.ChangeAccessResponse
-	(*LateNode)(nil),                // 25: kvd.v1.LateNode
-	(*GetCallersRequest)(nil),       // 26: kvd.v1.GetCallersRequest
-	(*GetCallersResponse)(nil),      // 27: kvd.v1.GetCallersResponse
-	(*Caller)(nil),                  // 28: kvd.v1.Caller
-	(*GetQuotasRequest)(nil),        // 29: kvd.v1.GetQuotasRequest
-	(*GetQuotasResponse)(nil),       // 30: kvd.v1.GetQuotasResponse
-	(*Policy)(nil),                  // 31: kvd.v1.Policy
-	(*Space)(nil),                   // 32: kvd.v1.Space
-	(*Header)(nil),                  // 33: kvd.v1.Header
-	(*ResponseHeader)(nil),          // 34: kvd.v1.ResponseHeader
+	(*DeletedNames)(nil),            // 5: kvd.v1.DeletedNames
+	(*DeletedName)(nil),             // 6: kvd.v1.DeletedName
+	(*Switchover)(nil),              // 7: kvd.v1.Switchover
+	(*SwitchoverChange)(nil),        // 8: kvd.v1.SwitchoverChange
+	(*Quota)(nil),                   // 9: kvd.v1.Quota
+	(*QuotaUse)(nil),                // 10: kvd.v1.QuotaUse
+	(*Role)(nil),                    // 11: kvd.v1.Role
+	(*Grant)(nil),                   // 12: kvd.v1.Grant
+	(*User)(nil),                    // 13: kvd.v1.User
+	(*Token)(nil),                   // 14: kvd.v1.Token
+	(*AccessChange)(nil),            // 15: kvd.v1.AccessChange
+	(*AccessRecords)(nil),           // 16: kvd.v1.AccessRecords
+	(*GetAccessRecordsRequest)(nil), // 17: kvd.v1.GetAccessRecordsRequest
+	(*RoleChange)(nil),              // 18: kvd.v1.RoleChange
+	(*QuotaChange)(nil),             // 19: kvd.v1.QuotaChange
+	(*UserChange)(nil),              // 20: kvd.v1.UserChange
+	(*WhoAmIRequest)(nil),           // 21: kvd.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),          // 22: kvd.v1.WhoAmIResponse
+	(*GetAccessRequest)(nil),        // 23: kvd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),       // 24: kvd.v1.GetAccessResponse
+	(*ChangeAccessRequest)(nil),     // 25: kvd.v1.ChangeAccessRequest
+	(*ChangeAccessResponse)(nil),    // 26: kvd.v1.ChangeAccessResponse
+	(*LateNode)(nil),                // 27: kvd.v1.LateNode
+	(*GetCallersRequest)(nil),       // 28: kvd.v1.GetCallersRequest
+	(*GetCallersResponse)(nil),      // 29: kvd.v1.GetCallersResponse
+	(*Caller)(nil),                  // 30: kvd.v1.Caller
+	(*GetQuotasRequest)(nil),        // 31: kvd.v1.GetQuotasRequest
+	(*GetQuotasResponse)(nil),       // 32: kvd.v1.GetQuotasResponse
+	(*Policy)(nil),                  // 33: kvd.v1.Policy
+	(*Space)(nil),                   // 34: kvd.v1.Space
+	(*Header)(nil),                  // 35: kvd.v1.Header
+	(*ResponseHeader)(nil),          // 36: kvd.v1.ResponseHeader
 }
 var file_kvdpb_access_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.AccessState.rights:type_name -> kvd.v1.AccessState.Rights
 	1,  // 1: kvd.v1.AccessState.tls:type_name -> kvd.v1.AccessState.TLS
-	7,  // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
-	5,  // 3: kvd.v1.AccessState.switchover:type_name -> kvd.v1.Switchover
-	2,  // 4: kvd.v1.SwitchoverChange.step:type_name -> kvd.v1.SwitchoverChange.Step
-	7,  // 5: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
-	10, // 6: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
-	3,  // 7: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
-	16, // 8: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
-	18, // 9: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
-	12, // 10: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
-	0,  // 11: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
-	1,  // 12: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
-	14, // 13: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
-	17, // 14: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
-	14, // 15: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
-	6,  // 16: kvd.v1.AccessChange.switchover:type_name -> kvd.v1.SwitchoverChange
-	4,  // 17: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	9,  // 18: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	11, // 19: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
-	12, // 20: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	31, // 21: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
-	32, // 22: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
-	33, // 23: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
-	10, // 24: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
-	10, // 25: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
-	12, // 26: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
-	33, // 27: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
-	34, // 28: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
-	10, // 29: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
-	0,  // 30: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
-	33, // 31: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
-	34, // 32: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	4,  // 33: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
-	9,  // 34: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
-	11, // 35: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
-	12, // 36: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
-	33, // 37: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
-	13, // 38: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
-	34, // 39: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	25, // 40: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
-	33, // 41: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
-	34, // 42: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
-	28, // 43: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
-	33, // 44: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
-	34, // 45: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
-	8,  // 46: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
-	19, // 47: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
-	21, // 48: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
-	23, // 49: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
-	15, // 50: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
-	26, // 51: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
-	29, // 52: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
-	20, // 53: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
-	22, // 54: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
-	24, // 55: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
-	14, // 56: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
-	27, // 57: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
-	30, // 58: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
-	53, // [53:59] is the sub-list for method output_type
-	47, // [47:53] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	9,  // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
+	7,  // 3: kvd.v1.AccessState.switchover:type_name -> kvd.v1.Switchover
+	5,  // 4: kvd.v1.AccessState.deleted:type_name -> kvd.v1.DeletedNames
+	6,  // 5: kvd.v1.DeletedNames.names:type_name -> kvd.v1.DeletedName
+	2,  // 6: kvd.v1.SwitchoverChange.step:type_name -> kvd.v1.SwitchoverChange.Step
+	9,  // 7: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
+	12, // 8: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
+	3,  // 9: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
+	18, // 10: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
+	20, // 11: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
+	14, // 12: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
+	0,  // 13: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
+	1,  // 14: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
+	16, // 15: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
+	19, // 16: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
+	16, // 17: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
+	8,  // 18: kvd.v1.AccessChange.switchover:type_name -> kvd.v1.SwitchoverChange
+	4,  // 19: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	11, // 20: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	13, // 21: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
+	14, // 22: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	33, // 23: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
+	34, // 24: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
+	35, // 25: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
+	12, // 26: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
+	12, // 27: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
+	14, // 28: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
+	35, // 29: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
+	36, // 30: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
+	12, // 31: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
+	0,  // 32: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
+	35, // 33: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
+	36, // 34: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	4,  // 35: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
+	11, // 36: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
+	13, // 37: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
+	14, // 38: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
+	35, // 39: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
+	15, // 40: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
+	36, // 41: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	27, // 42: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
+	35, // 43: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
+	36, // 44: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
+	30, // 45: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
+	35, // 46: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
+	36, // 47: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
+	10, // 48: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
+	21, // 49: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
+	23, // 50: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
+	25, // 51: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
+	17, // 52: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
+	28, // 53: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
+	31, // 54: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
+	22, // 55: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
+	24, // 56: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
+	26, // 57: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
+	16, // 58: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
+	29, // 59: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
+	32, // 60: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
+	55, // [55:61] is the sub-list for method output_type
+	49, // [49:55] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_access_proto_init() }
@@ -2738,7 +2866,7 @@ func file_kvdpb_access_proto_init() {
 		return
 	}
 	file_kvdpb_kvd_proto_init()
-	file_kvdpb_access_proto_msgTypes[9].OneofWrappers = []any{
+	file_kvdpb_access_proto_msgTypes[11].OneofWrappers = []any{
 		(*AccessChange_Role)(nil),
 		(*AccessChange_DeleteRole)(nil),
 		(*AccessChange_User)(nil),
@@ -2755,15 +2883,15 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_CompleteRestore)(nil),
 		(*AccessChange_Switchover)(nil),
 	}
-	file_kvdpb_access_proto_msgTypes[13].OneofWrappers = []any{}
-	file_kvdpb_access_proto_msgTypes[14].OneofWrappers = []any{}
+	file_kvdpb_access_proto_msgTypes[15].OneofWrappers = []any{}
+	file_kvdpb_access_proto_msgTypes[16].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_access_proto_rawDesc), len(file_kvdpb_access_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   27,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
