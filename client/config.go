@@ -22,9 +22,9 @@ import (
 const (
 	DefaultTimeout         = timing.ClientRequest
 	DefaultAttemptTimeout  = timing.ClientAttempt
-	DefaultMaxPending      = 65_536
-	DefaultMaxPendingBytes = 64 << 20
-	DefaultCloseTimeout    = 5 * time.Second
+	defaultMaxPending      = 65_536
+	defaultMaxPendingBytes = 64 << 20
+	defaultCloseTimeout    = 5 * time.Second
 )
 
 // Limits enforced by the cluster. The client checks them before it sends a request.
@@ -98,12 +98,12 @@ type Config struct {
 	ConnectTimeout time.Duration
 
 	// MaxPending and MaxPendingBytes limit the in-flight operations across all goroutines. Further operations block
-	// until their deadline and then fail with ErrOverloaded. KeepAlive is exempt. The defaults are DefaultMaxPending
-	// and DefaultMaxPendingBytes.
+	// until their deadline and then fail with ErrOverloaded. KeepAlive is exempt. The defaults are 65,536
+	// and 64 MiB.
 	MaxPending      int
 	MaxPendingBytes int
 
-	// CloseTimeout is how long Close waits for running operations. The default is DefaultCloseTimeout.
+	// CloseTimeout is how long Close waits for running operations. The default is 5 s.
 	CloseTimeout time.Duration
 
 	// ReadFrom selects the replica that serves Stale reads. Unless it is AnyReplica, it also applies to reads with
@@ -192,13 +192,13 @@ func (c Config) withDefaults() Config {
 		c.AttemptTimeout = DefaultAttemptTimeout
 	}
 	if c.MaxPending == 0 {
-		c.MaxPending = DefaultMaxPending
+		c.MaxPending = defaultMaxPending
 	}
 	if c.MaxPendingBytes == 0 {
-		c.MaxPendingBytes = DefaultMaxPendingBytes
+		c.MaxPendingBytes = defaultMaxPendingBytes
 	}
 	if c.CloseTimeout == 0 {
-		c.CloseTimeout = DefaultCloseTimeout
+		c.CloseTimeout = defaultCloseTimeout
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

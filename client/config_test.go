@@ -59,7 +59,7 @@ func TestConfigValidate(t *testing.T) {
 func TestConfigDefaults(t *testing.T) {
 	cfg := Config{Endpoints: []string{"a:1"}}.withDefaults()
 	if cfg.Dial == nil || cfg.Logger == nil || cfg.Timeout != DefaultTimeout || cfg.AttemptTimeout != DefaultAttemptTimeout ||
-		cfg.MaxPending != DefaultMaxPending || cfg.MaxPendingBytes != DefaultMaxPendingBytes || cfg.CloseTimeout != DefaultCloseTimeout {
+		cfg.MaxPending != defaultMaxPending || cfg.MaxPendingBytes != defaultMaxPendingBytes || cfg.CloseTimeout != defaultCloseTimeout {
 		t.Errorf("defaults are %+v", cfg)
 	}
 	cfg = Config{Timeout: 1, AttemptTimeout: 2, MaxPending: 3, MaxPendingBytes: 4, CloseTimeout: 5}.withDefaults()

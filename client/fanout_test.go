@@ -26,7 +26,7 @@ func BenchmarkFanOut(b *testing.B) {
 
 	var wg, returned sync.WaitGroup
 	for i := range uint64(watches) {
-		w := &watcher{client: c, ctx: ctx, opts: &watchOptions{fromRevision: 1}, maxPendingBytes: DefaultWatchBuffer, wake: make(chan struct{}, 1)}
+		w := &watcher{client: c, ctx: ctx, opts: &watchOptions{fromRevision: 1}, maxPendingBytes: defaultWatchBuffer, wake: make(chan struct{}, 1)}
 		w.startTimers()
 		for k, s := range streams {
 			p := &watchPart{watcher: w, slotGroup: slotGroup{shard: &cluster.Shard{ID: uint32(k)}}, state: partJoined}

@@ -27,16 +27,14 @@ func (v KeyVersion) Time() time.Time { return revision.Time(v.ModRevision) }
 // History returns the retained versions of a key, newest first (see Compact). It yields nothing for a key that never
 // existed. An error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) History(ctx context.Context, key string) iter.Seq2[KeyVersion, error] {
-	return c.HistoryBefore(ctx, key, 0 /* before */)
+	return c.Internal().HistoryBefore(ctx, key, 0 /* before */)
 }
 
 // HistoryBefore is History for the versions with a ModRevision below before, or for all if before is 0.
-//
-// Experimental: intended for the kvd gateways. It may change or be removed in any release.
-func (c *Client) HistoryBefore(ctx context.Context, key string, before uint64) iter.Seq2[KeyVersion, error] {
+func (in Internal) HistoryBefore(ctx context.Context, key string, before uint64) iter.Seq2[KeyVersion, error] {
 	return func(yield func(KeyVersion, error) bool) {
 		yieldVersion := func(v KeyVersion) bool { return yield(v, nil) }
-		if err := c.forEachVersion(ctx, key, before, yieldVersion); err != nil {
+		if err := in.client.forEachVersion(ctx, key, before, yieldVersion); err != nil {
 			yield(KeyVersion{}, &Error{Op: "history", Key: key, Err: err})
 		}
 	}

@@ -20,10 +20,8 @@ type Readable struct {
 }
 
 // Readable looks up the keys that the user may currently read. Errors: ErrUnavailable, ErrClosed.
-//
-// Experimental: see the type Readable.
-func (c *Client) Readable(ctx context.Context) (*Readable, error) {
-	me, err := c.Admin().WhoAmI(ctx)
+func (in Internal) Readable(ctx context.Context) (*Readable, error) {
+	me, err := in.client.Admin().WhoAmI(ctx)
 	// Nodes of early releases know no users, and an invalid token is harmless while authentication is disabled.
 	if err != nil && !errors.Is(err, ErrRefused) && !errors.Is(err, ErrUnauthenticated) {
 		return nil, err
@@ -39,7 +37,7 @@ func (c *Client) Readable(ctx context.Context) (*Readable, error) {
 	if me.Mode != AccessOn || needsLogin {
 		spans = []span{{}} // the nodes decide
 	}
-	return &Readable{client: c, spans: spans, granted: granted}, nil
+	return &Readable{client: in.client, spans: spans, granted: granted}, nil
 }
 
 func readableSpans(permissions []Permission) []span {

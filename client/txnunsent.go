@@ -11,9 +11,7 @@ import (
 
 // ConfirmUnsent returns the error for a transaction that could not be sent. That is cause, unless ctx comes from IdempotentRequest.Bind
 // and an earlier run may have an outcome. t need not be valid or complete, but must have the anchor that those runs have used.
-//
-// Experimental: see [IdempotentRequest].
-func (c *Client) ConfirmUnsent(ctx context.Context, t Txn, cause error) error {
+func (in Internal) ConfirmUnsent(ctx context.Context, t Txn, cause error) error {
 	sequence := cluster.SharedSequenceOf(ctx)
 	if sequence == nil {
 		return cause
@@ -40,7 +38,7 @@ func (c *Client) ConfirmUnsent(ctx context.Context, t Txn, cause error) error {
 	if len(anchors) == 0 {
 		return cause
 	}
-	return nameCounter(sequence.ConfirmUnsent(ctx, c.cluster, slot.Of(anchors[0]), cause), increments)
+	return nameCounter(sequence.ConfirmUnsent(ctx, in.client.cluster, slot.Of(anchors[0]), cause), increments)
 }
 
 // confirmRefused is ConfirmUnsent for a valid transaction, which has an anchor even if it writes only ranges.
@@ -50,7 +48,7 @@ func (c *Client) confirmRefused(ctx context.Context, t Txn, operation *cluster.O
 		return cause
 	}
 	if slices.ContainsFunc(slices.Concat(t.Then, t.Else), Op.isIncrement) {
-		return c.ConfirmUnsent(ctx, t, cause)
+		return c.Internal().ConfirmUnsent(ctx, t, cause)
 	}
 	return sequence.ConfirmUnsent(ctx, c.cluster, operation.Slot, cause)
 }

@@ -104,7 +104,7 @@ func Progress(every time.Duration) WatchOption {
 }
 
 // Buffer is the size of the events that the watch buffers for a slow consumer, and while it waits for shards that are
-// behind. The default is DefaultWatchBuffer.
+// behind. The default is 16 MiB.
 func Buffer(bytes int) WatchOption {
 	return watchOption(func(o *watchOptions) { o.bufferBytes = bytes })
 }
@@ -145,8 +145,8 @@ func (p *ProgressRequester) attach(w *watcher) {
 	}
 }
 
-// DefaultWatchBuffer is the default for Buffer.
-const DefaultWatchBuffer = 16 << 20
+// defaultWatchBuffer is the default for Buffer.
+const defaultWatchBuffer = 16 << 20
 
 // defaultProgressInterval is how often a watch without the Progress option advances its position. This lets an idle watch
 // resume at a recent revision that has not been compacted.

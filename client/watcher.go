@@ -82,7 +82,7 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	w := &watcher{
 		client:           c,
 		opts:             o,
-		maxPendingBytes:  cmp.Or(o.bufferBytes, DefaultWatchBuffer),
+		maxPendingBytes:  cmp.Or(o.bufferBytes, defaultWatchBuffer),
 		returnedUpTo:     after,
 		reportedRevision: after,
 		began:            time.Now(),

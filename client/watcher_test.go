@@ -317,7 +317,7 @@ func TestLargeRevision(t *testing.T) {
 
 // TestBufferQuota: a watch whose backlog exceeds the quota pauses without failing, and frees the quota when it catches up.
 func TestBufferQuota(t *testing.T) {
-	w := newTestWatcher(t, 1, DefaultWatchBuffer, 500)
+	w := newTestWatcher(t, 1, defaultWatchBuffer, 500)
 	charged := 0
 	w.opts.resizeQuota = func(bytes int) bool {
 		if bytes > 2500 {

@@ -14,9 +14,8 @@ type PolledWatch struct{ watcher *watcher }
 // PollWatch is like Watch, but calls ready whenever Poll has work to do, starting with one call before PollWatch returns.
 // ready must not block or use the watch, and is not called when ctx is canceled. The Initial option is not supported. The
 // caller must close the watch.
-//
-// Experimental: intended for the kvd gateways. It may change or be removed in any release.
-func (c *Client) PollWatch(ctx context.Context, ready func(), opts ...WatchOption) (*PolledWatch, error) {
+func (in Internal) PollWatch(ctx context.Context, ready func(), opts ...WatchOption) (*PolledWatch, error) {
+	c := in.client
 	o := applyWatchOptions(opts)
 	o.onReady = ready
 	if o.includeInitial {

@@ -97,7 +97,7 @@ func (t JobTxn) awaitTurn(ctx context.Context, c *client.Client, took time.Durat
 		// The attempt has mostly waited for other latches, and a lost client must not hold a long one.
 		took = 0
 	}
-	latch, err := c.LatchTxn(ctx, txn, took)
+	latch, err := c.Internal().LatchTxn(ctx, txn, took)
 	if err != nil {
 		return "", ctx.Err()
 	}
@@ -107,7 +107,7 @@ func (t JobTxn) awaitTurn(ctx context.Context, c *client.Client, took time.Durat
 // releaseLatch releases the latch of an attempt that sends nothing.
 func (t JobTxn) releaseLatch(ctx context.Context, c *client.Client) {
 	if t.Latch != "" {
-		_ = c.ReleaseHandle(ctx, t.Latch) // it expires anyway
+		_ = c.Internal().ReleaseLatch(ctx, t.Latch) // it expires anyway
 	}
 }
 
@@ -120,7 +120,7 @@ func (r *jobReads) giveUp(cause error) error {
 	return fmt.Errorf("%w: %s (retry with the same idempotency key)", client.ErrOutcomeUnknown, cause.Error())
 }
 
-// ConfirmUnsent is [client.Client.ConfirmUnsent] for a transaction with jobs.
+// ConfirmUnsent is [client.Internal.ConfirmUnsent] for a transaction with jobs.
 //
 // Experimental: see [client.IdempotentRequest].
 func (t JobTxn) ConfirmUnsent(ctx context.Context, c *client.Client, cause error) error {
@@ -134,7 +134,7 @@ func (t JobTxn) ConfirmUnsent(ctx context.Context, c *client.Client, cause error
 	if len(ops) > 0 && ops[0].queue != nil {
 		txn.If = append(slices.Clip(txn.If), client.Guard(string(ops[0].queue.prefix), 0 /* modRevision */))
 	}
-	return c.ConfirmUnsent(ctx, txn, cause)
+	return c.Internal().ConfirmUnsent(ctx, txn, cause)
 }
 
 func (t JobTxn) attempt(reads jobReads) (res JobTxnResult, err error) {
@@ -149,11 +149,7 @@ func (t JobTxn) attempt(reads jobReads) (res JobTxnResult, err error) {
 		return res, t.ConfirmUnsent(reads.ctx, reads.client, err)
 	}
 
-	if t.Latch != "" {
-		res.TxnResult, err = reads.client.TxnWithHandle(reads.ctx, plan.txn, t.Latch)
-	} else {
-		res.TxnResult, err = reads.client.Txn(reads.ctx, plan.txn)
-	}
+	res.TxnResult, err = reads.client.Internal().TxnWithLatch(reads.ctx, plan.txn, t.Latch)
 	if errors.Is(err, client.ErrOutcomeUnknown) {
 		res.Jobs = plan.thenResults
 	} else if errors.Is(err, client.ErrInvalid) || errors.Is(err, client.ErrMessageTooLarge) {

@@ -104,7 +104,7 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 // lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, adds nothing
 // to the transaction, and needs no more permissions than a push.
 func (q *Queue) lacksMessage(ctx context.Context, s jobStore, location queue.Entry) (bool, error) {
-	readable, err := q.session.client.Readable(ctx)
+	readable, err := q.session.client.Internal().Readable(ctx)
 	if err != nil || !readable.IsGranted(string(q.prefix)) {
 		return false, err
 	}

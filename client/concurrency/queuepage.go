@@ -35,7 +35,7 @@ func QueuePage(ctx context.Context, c *client.Client, limit int, token string) (
 	if err != nil {
 		return nil, "", err
 	}
-	readable, err := c.Readable(ctx)
+	readable, err := c.Internal().Readable(ctx)
 	if err != nil || !readable.Overlaps(queue.Root) {
 		return nil, "", err
 	}

@@ -138,7 +138,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	s.suspendedTime.Store(int64(suspended()))
 
 	// In the new cluster, the same IDs may identify other clients' leases, so they must not be renewed.
-	s.stopOnReplaced = c.OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })
+	s.stopOnReplaced = c.Internal().OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })
 	s.renewing.Go(s.renewLoop)
 	return s, nil
 }

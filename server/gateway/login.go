@@ -49,7 +49,7 @@ func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, err
 	if node.Vouches() {
 		login.Host = share.HostOf(creds.Addr)
 	}
-	if login.Token != "" || creds.Certificate.NotBefore().IsZero() {
+	if login.Token != "" || creds.Certificate.IssuedAt.IsZero() {
 		return login, nil
 	}
 

@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/transport"
-	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
 )
@@ -135,15 +134,3 @@ type Retention struct {
 
 // TxnStep is one of twophase.Steps, a MemberStep, or StepCopied.
 type TxnStep string
-
-// OfAnchor reports whether the coordinator of a transaction takes the step, and not a participant.
-//
-// Deprecated: Compare the step with the constants of package twophase.
-func (s TxnStep) OfAnchor() bool {
-	switch s {
-	case twophase.StepBegun, twophase.StepDecide, twophase.StepDecided,
-		twophase.StepSendDecision, twophase.StepForget, twophase.StepForgotten:
-		return true
-	}
-	return false
-}

@@ -15,7 +15,7 @@ var issuedKeyBugs = []bug{
 			  key := run.Key
 			+ if BUG { run.Fingerprint = 0 }`}}},
 	{"key-works-in-successor", "A retry is applied again in a restored cluster.",
-		issuedKeyTest("TestIssuedKeyInSuccessor"), []edit{{"client", `
+		issuedKeyTest("TestIssuedKeyInSuccessor"), []edit{{"internal/issuedkey", `
 			  func keyChecksum(fields []byte, clusterID string) []byte {
 			+ if BUG { clusterID = "" }`}}},
 	{"key-from-the-future", "A made-up key leaves a record that never expires.",

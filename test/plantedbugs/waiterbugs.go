@@ -5,8 +5,8 @@ var waiterBugs = []bug{
 	// Latches over HTTP
 	{"http-latch-misses-writes", "An HTTP caller reads the value from before the write that its latch has waited for.",
 		servedInTime("TestFirstAttemptUnderHTTPLatch"), []edit{{"client", `
-			- c.awaitEarlierWrites(ctx, spans, &held)
-			+ if !BUG { c.awaitEarlierWrites(ctx, spans, &held) }`}}},
+			- in.client.awaitEarlierWrites(ctx, spans, &held)
+			+ if !BUG { in.client.awaitEarlierWrites(ctx, spans, &held) }`}}},
 	{"http-latch-expired", "An HTTP caller gets a latch that has expired on its first shard.",
 		servedInTime("TestHTTPLatchOnTwoQueues"), []edit{{"client", `
 			- if isUsable || (isRetry && o.duration >= timing.MaxLatch) {
@@ -43,12 +43,8 @@ var waiterBugs = []bug{
 			+ if BUG { return false }`}}},
 	{"redirect-loses-age", "An HTTP caller that is dismissed joins the end of the queue.",
 		servedInTime("TestDismissedCallerKeepsItsPlace"), []edit{{"client", `
-			  func (d *dismissedAges) claim(spans []span, since uint64) uint64 {
-			+ if BUG { return 0 }`}}},
-	{"released-caller-loses-age", "An HTTP caller that follows no redirect starves among latches that expire.",
-		servedInTime("TestDismissalsStarveNoCaller"), []edit{{"client", `
-			  func (d *dismissedAges) remember(spans []span, since uint64) {
-			+ if BUG { return }`}}},
+			  func (in Internal) LatchTxnSince(ctx context.Context, t Txn, expected time.Duration, since uint64) (LatchHandle, error) {
+			+ if BUG { since = 0 }`}}},
 	{"latch-grows-with-queue", "The latch of a lost client lasts the longer, the more clients have waited.",
 		servedInTime("TestQueueDoesNotLengthenLatch"), []edit{{"client", `
 			- took = fnTook

@@ -19,19 +19,6 @@ type Info struct {
 	credentials.CommonAuthInfo
 	Peer     secure.Identity // empty without a certificate
 	IssuedAt time.Time       // NotBefore of the peer's certificate
-
-	// Issued is the same as IssuedAt. It applies if IssuedAt is zero.
-	//
-	// Deprecated: Use IssuedAt.
-	Issued time.Time
-}
-
-// NotBefore returns when the peer's certificate became valid: IssuedAt, or else the deprecated Issued.
-func (i Info) NotBefore() time.Time {
-	if i.IssuedAt.IsZero() {
-		return i.Issued
-	}
-	return i.IssuedAt
 }
 
 // AuthType implements credentials.AuthInfo.
@@ -39,11 +26,6 @@ func (i Info) AuthType() string { return protocol(i.SecurityLevel == credentials
 
 // HasTLS reports whether the connection has TLS.
 func (i Info) HasTLS() bool { return i.SecurityLevel == credentials.PrivacyAndIntegrity }
-
-// Secure reports whether the connection has TLS.
-//
-// Deprecated: Use HasTLS.
-func (i Info) Secure() bool { return i.HasTLS() }
 
 // protocol returns the name of the security protocol, which gRPC compares.
 func protocol(secured bool) string {
@@ -142,7 +124,6 @@ func InfoOf(conn net.Conn) Info {
 		info.SecurityLevel = credentials.PrivacyAndIntegrity
 		if chain := secured.ConnectionState().PeerCertificates; len(chain) > 0 {
 			info.IssuedAt = chain[0].NotBefore
-			info.Issued = info.IssuedAt
 		}
 	}
 	return info

@@ -69,9 +69,6 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 				p, _ := peer.FromContext(ctx)
 				info := p.AuthInfo.(grpctls.Info)
-				if !info.Issued.Equal(info.IssuedAt) || info.Secure() != info.HasTLS() {
-					t.Errorf("Issued and Secure are %v and %v, want %v and %v", info.Issued, info.Secure(), info.IssuedAt, info.HasTLS())
-				}
 				callers <- info.AuthType() + " " + info.Peer.String()
 				return next(ctx, req)
 			}))

@@ -182,7 +182,7 @@ func (s *leaseServer) LeaseLeases(ctx context.Context, _ *etcdpb.LeaseLeasesRequ
 		return nil, err
 	}
 
-	leases, err := c.LeasesForLock(ctx, s.keyspace.tag)
+	leases, err := c.Internal().LeasesForLock(ctx, s.keyspace.tag)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}

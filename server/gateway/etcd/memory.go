@@ -54,7 +54,7 @@ func (s *Server) authenticate(ctx context.Context) error {
 	// Only a client that has a token should try to renew it.
 	if errors.Is(err, client.ErrUnauthenticated) && creds.Token == "" {
 		err = errUserEmpty
-		hasCertificate := !creds.Certificate.NotBefore().IsZero()
+		hasCertificate := !creds.Certificate.IssuedAt.IsZero()
 		if hasCertificate {
 			err = gateway.ErrUnknownCertificate
 		}

@@ -146,7 +146,7 @@ func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 		opts = append(opts, client.WithPrev())
 	}
 
-	w.source, err = s.client.PollWatch(ctx, w.schedule, opts...)
+	w.source, err = s.client.Internal().PollWatch(ctx, w.schedule, opts...)
 	return err
 }
 

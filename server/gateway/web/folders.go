@@ -49,7 +49,7 @@ type directoryEntry struct {
 
 // listFolder responds with the names under a prefix, each truncated after the next '/'.
 func (c *call) listFolder(ctx context.Context, limit int) error {
-	keys, err := c.client.Readable(ctx)
+	keys, err := c.client.Internal().Readable(ctx)
 	if err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		return err
 	}
 
-	keys, err := c.client.Readable(ctx)
+	keys, err := c.client.Internal().Readable(ctx)
 	if err != nil {
 		return err
 	}

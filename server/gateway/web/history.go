@@ -24,7 +24,7 @@ func showHistory(ctx context.Context, c *call) error {
 		if err != nil || before == 0 {
 			return errInvalidPageToken
 		}
-		history = c.client.HistoryBefore(ctx, c.resourceName, before)
+		history = c.client.Internal().HistoryBefore(ctx, c.resourceName, before)
 	}
 
 	if err := c.Response.Add(historyReadBytes); err != nil {

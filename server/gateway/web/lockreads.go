@@ -65,7 +65,7 @@ func listLocks(ctx context.Context, c *call) error {
 		var size pageSize
 		var locks []client.LockState
 		err := known.reserveAndRead(ctx, &c.Response, func() (_ int, err error) {
-			locks, err = c.client.LocksWithQuota(ctx, func(l *client.LockState) error { return c.Response.Add(size.add(sizeOfLock(l))) })
+			locks, err = c.client.Internal().LocksWithQuota(ctx, func(l *client.LockState) error { return c.Response.Add(size.add(sizeOfLock(l))) })
 			return min(size.streamingBytes(), c.memory.Responses.Max()), err
 		})
 		if err != nil {

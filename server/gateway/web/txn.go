@@ -121,7 +121,7 @@ func acquireLatch(ctx context.Context, c *call) error {
 		return err
 	}
 	defer endWait()
-	handle, err := c.client.LatchTxnSince(ctx, txn, expected, since)
+	handle, err := c.client.Internal().LatchTxnSince(ctx, txn, expected, since)
 	if dismissed, ok := errors.AsType[*client.DismissedError](err); ok {
 		return c.redirectWaiter(dismissed)
 	}
@@ -145,7 +145,7 @@ const latchBodyCopies = 8
 
 func releaseLatch(ctx context.Context, c *call) error {
 	handle := client.LatchHandle(c.resourceName)
-	if err := c.client.ReleaseHandle(ctx, handle); err != nil {
+	if err := c.client.Internal().ReleaseLatch(ctx, handle); err != nil {
 		return err
 	}
 	return c.respond(latchResponse{handle})

@@ -51,7 +51,7 @@ func showUsage(ctx context.Context, c *call) error {
 	if err := c.Response.Add(scanBytes); err != nil {
 		return err
 	}
-	keys, err := c.client.Readable(ctx)
+	keys, err := c.client.Internal().Readable(ctx)
 	if err != nil {
 		return err
 	}

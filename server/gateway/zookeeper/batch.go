@@ -56,7 +56,7 @@ func (t *tree) runWrites() {
 			continue
 		}
 
-		var turn *client.Latch
+		var turn client.LatchHandle
 		executed := t.forward(queue)
 		rejected := 0
 		if executed == 0 {
@@ -78,7 +78,7 @@ func (t *tree) runWrites() {
 		oneByOne = max(oneByOne-executed, rejected)
 
 		// Waiting for a turn already delays the commit, and a batch that was cut short cannot grow.
-		delayHelps := turn == nil && len(queue) == 0
+		delayHelps := turn == "" && len(queue) == 0
 		if delayHelps && completed >= minRequestsForDelay {
 			queue = t.delayCommit(queue, completed)
 		}
@@ -141,7 +141,7 @@ func (t *tree) refill(queue []*writeRequest) []*writeRequest {
 
 // runBatch executes the first writes of a queue in one transaction, and returns how many. If the cluster rejects a
 // transaction with several writes, none is executed, and rejected is their number.
-func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, rejected int) {
+func (t *tree) runBatch(queue []*writeRequest, turn client.LatchHandle) (executed, rejected int) {
 	var lastRead map[string]uint64
 	// Every retry first waits for a new turn. stuck counts consecutive conflicts with an unchanged read set.
 	for stuck := 0; stuck < maxUnexplainedConflicts; turn = t.awaitTurn(lastRead) {
@@ -152,7 +152,7 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 		// only that one fails, the batch can never succeed.
 		conflicted := err == nil && !res.Succeeded
 		if conflicted && maps.Equal(o.readRevisions, lastRead) {
-			probe, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil /* turn */)
+			probe, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, "" /* turn */)
 			if checkErr == nil && probe.Succeeded {
 				err = client.ErrDenied
 			}
@@ -206,13 +206,13 @@ func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, re
 		return len(batch), 0
 	}
 
-	turn.Release(t.ctx)
+	t.endTurn(turn)
 	t.fail(errTreeDiverged)
 	return 0, 0
 }
 
-// commit executes the transaction of a batch, and ends the node's turn, which may be nil.
-func (t *tree) commit(batch []*writeRequest, o *overlay, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
+// commit executes the transaction of a batch, and ends the node's turn, which may be empty.
+func (t *tree) commit(batch []*writeRequest, o *overlay, txn client.Txn, turn client.LatchHandle) (client.TxnResult, error) {
 	mixed := &mixedBatch{key: o.changedKey, value: o.changedValue, decided: make(chan struct{})}
 	defer close(mixed.decided)
 	if slices.ContainsFunc(batch, (*writeRequest).isRead) {
@@ -237,16 +237,16 @@ func (t *tree) filledDisks(o *overlay, err error) bool {
 }
 
 // executeTxn executes a transaction with the writers' credentials.
-func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latch) (client.TxnResult, error) {
-	defer turn.Release(t.ctx)
+func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn client.LatchHandle) (client.TxnResult, error) {
 	userClient, release, err := t.server.clients.Acquire(login)
 	if err != nil {
+		t.endTurn(turn)
 		return client.TxnResult{}, err
 	}
 
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
-	res, err := userClient.TxnWithLatch(ctx, txn, turn)
+	res, err := userClient.Internal().TxnWithLatch(ctx, txn, turn)
 	release(errors.Is(err, client.ErrUnauthenticated))
 	return res, err
 }

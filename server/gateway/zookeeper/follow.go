@@ -194,7 +194,7 @@ func (t *tree) confirmTTLs(writes []*writeRequest) []*writeRequest {
 
 	// The revision of an idle shard advances only with a write, so delete a key that never exists.
 	txn := client.Txn{Then: []client.Op{client.OpDelete(t.server.prefix + clockKey)}}
-	res, err := t.executeTxn(t.server.nodeLogin(), txn, nil /* turn */)
+	res, err := t.executeTxn(t.server.nodeLogin(), txn, "" /* turn */)
 	if err != nil {
 		return slices.DeleteFunc(writes, hasTTL) // try again later
 	}

@@ -24,16 +24,16 @@ const (
 // write to the tree. It uses the session prefix, which all writers may read.
 const exclusiveKey = sessionKind + "exclusive"
 
-// awaitTurn waits until this node may prepare a batch. It returns nil if the node needs no latch or cannot get one.
+// awaitTurn waits until this node may prepare a batch. It returns "" if the node needs no latch or cannot get one.
 //
 // lastRead is the read set of a failed attempt. Its keys are latched too, which blocks nodes that have won all their
 // conflicts and are therefore not taking turns yet.
-func (t *tree) awaitTurn(lastRead map[string]uint64) *client.Latch {
+func (t *tree) awaitTurn(lastRead map[string]uint64) client.LatchHandle {
 	if err := t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }); err != nil {
-		return nil
+		return ""
 	}
 	if time.Since(t.lastConflict) > contentionPeriod {
-		return nil
+		return ""
 	}
 
 	keys := []string{t.server.prefix + turnKey}
@@ -45,13 +45,16 @@ func (t *tree) awaitTurn(lastRead map[string]uint64) *client.Latch {
 
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
-	turn, err := t.client.Latch(ctx, t.lastCommitTime, keys...)
+	turn, revision, err := t.client.Internal().LatchKeys(ctx, t.lastCommitTime, keys...)
 	if err != nil {
-		return nil
+		return ""
 	}
-	if t.catchUp(ctx, turn.Revision()) != nil {
-		turn.Release(ctx)
-		return nil
+	if t.catchUp(ctx, revision) != nil {
+		t.endTurn(turn)
+		return ""
 	}
 	return turn
 }
+
+// endTurn ends a turn without a commit. If that fails, the latch expires.
+func (t *tree) endTurn(turn client.LatchHandle) { _ = t.client.Internal().ReleaseLatch(t.ctx, turn) }

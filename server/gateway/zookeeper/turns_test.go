@@ -53,12 +53,11 @@ func TestTurnStartsAtLastWrite(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		turn, err := kv.Latch(t.Context(), 0, "a")
+		_, got, err := kv.Internal().LatchKeys(t.Context(), 0, "a")
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer turn.Release(t.Context())
-		if got := turn.Revision(); got != written.Revision {
+		if got != written.Revision {
 			t.Errorf("got revision %d, want %d", got, written.Revision)
 		}
 	})
@@ -73,12 +72,12 @@ func TestAbandonedTurn(t *testing.T) {
 		kv := g.cluster.Connect("dead", client.Config{})
 		prefix := g.servers["n1"].prefix
 		for _, keys := range [][]string{nil, {prefix + turnKey, "other"}} {
-			if _, err := kv.Latch(t.Context(), 0, keys...); !errors.Is(err, client.ErrInvalid) {
+			if _, _, err := kv.Internal().LatchKeys(t.Context(), 0, keys...); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("latch %q: got %v, want ErrInvalid", keys, err)
 			}
 		}
 
-		if _, err := kv.Latch(t.Context(), 0, prefix+turnKey, prefix+childrenKey("/")); err != nil {
+		if _, _, err := kv.Internal().LatchKeys(t.Context(), 0, prefix+turnKey, prefix+childrenKey("/")); err != nil {
 			t.Fatal(err)
 		}
 		began := time.Now()

@@ -89,7 +89,7 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 		}
 		if info, ok := p.AuthInfo.(grpctls.Info); ok {
 			l.certificateIdentity = info.Peer
-			l.certificateIssued = info.NotBefore()
+			l.certificateIssued = info.IssuedAt
 			l.overTLS = info.HasTLS()
 			if from := MetadataValue(ctx, onBehalfOfAddrKey); from != "" && l.certificateIdentity.Node != "" {
 				l.addr = from
@@ -133,7 +133,7 @@ func (a *Authenticator) GatewayLogin(token, addr string, certificate grpctls.Inf
 		auth:                a,
 		token:               token,
 		certificateIdentity: certificate.Peer,
-		certificateIssued:   certificate.NotBefore(),
+		certificateIssued:   certificate.IssuedAt,
 		addr:                addr,
 		overTLS:             certificate.HasTLS(),
 	}

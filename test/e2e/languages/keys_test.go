@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/issuedkey"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
@@ -122,7 +123,7 @@ func (w *writer) keys() (issued, other int) {
 	w.proxies.mu.Lock()
 	defer w.proxies.mu.Unlock()
 	for key := range w.proxies.dropped {
-		if strings.HasPrefix(key, client.IssuedKeyPrefix) {
+		if strings.HasPrefix(key, issuedkey.Prefix) {
 			issued++
 		} else if key != "" {
 			other++

@@ -154,9 +154,6 @@ func (s *Shop) openRound(ctx context.Context, cl *client.Client, number int) *sh
 
 	var start client.CountResult
 	err := waitUntil(ctx, func() (err error) {
-		if err := cl.RequireJobs(ctx); err != nil {
-			return err
-		}
 		start, err = cl.Count(ctx, client.Prefix(r.prefixes[0]))
 		return err
 	})

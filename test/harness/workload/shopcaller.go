@@ -102,10 +102,6 @@ type shopVisit struct {
 // Run is the work of a caller until ctx ends.
 func (s *Shop) Run(ctx context.Context, caller ShopCaller) {
 	for s.awaitBurst(ctx) {
-		// A client that has not seen the end of an upgrade takes jobs like a released consumer, which updates no records.
-		if caller.Session.Client().RequireJobs(ctx) != nil {
-			continue
-		}
 		round := s.enter()
 		if round == nil {
 			continue

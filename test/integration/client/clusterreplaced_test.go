@@ -44,7 +44,7 @@ func TestReplacedCluster(t *testing.T) {
 			t.Fatal(err)
 		}
 		replaced := 0
-		defer cl.OnReplaced(func() { replaced++ })()
+		defer cl.Internal().OnReplaced(func() { replaced++ })()
 
 		old.withLock(func() { old.onBatch = func(*kvdpb.BatchRequest) *kvdpb.BatchResponse { return nil } })
 		var waiting sync.WaitGroup

@@ -17,7 +17,7 @@ func TestIdempotencyKeyBeforeUpgrade(t *testing.T) {
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
 
-		if _, err := cl.ClaimIdempotencyKey(t.Context(), "k", 1); !errors.Is(err, client.ErrRefused) {
+		if _, err := cl.Internal().ClaimIdempotencyKey(t.Context(), "k", 1); !errors.Is(err, client.ErrRefused) {
 			t.Errorf("got %v, want ErrRefused", err)
 		}
 	})

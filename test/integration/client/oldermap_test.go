@@ -39,7 +39,7 @@ func TestOlderMap(t *testing.T) {
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
 				var replaced atomic.Int64
-				cl.OnReplaced(func() { replaced.Add(1) })
+				cl.Internal().OnReplaced(func() { replaced.Add(1) })
 				time.Sleep(time.Second)
 
 				if test.otherDown {
@@ -66,7 +66,7 @@ func TestOlderMapOfEarlierRelease(t *testing.T) {
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
-		cl.OnReplaced(func() { t.Error("OnReplaced was called") })
+		cl.Internal().OnReplaced(func() { t.Error("OnReplaced was called") })
 		time.Sleep(time.Second)
 		n.withLock(func() { n.clusterMap = newClusterMap("c", 4, 2, "n1") })
 		time.Sleep(5 * time.Minute)

@@ -149,7 +149,7 @@ var optionCalls = map[string]optionCall{
 	"Client.Watch": selectionCall(func(s *optionScene, opts []client.WatchOption) {
 		s.noteChanges(func(ctx context.Context) iter.Seq2[client.Update, error] { return s.cl.Watch(ctx, opts...) })
 	}),
-	"Client.PollWatch": selectionCall(func(s *optionScene, opts []client.WatchOption) {
+	"Internal.PollWatch": selectionCall(func(s *optionScene, opts []client.WatchOption) {
 		s.noteChanges(func(ctx context.Context) iter.Seq2[client.Update, error] { return polledUpdates(ctx, s.cl, opts...) })
 	}),
 

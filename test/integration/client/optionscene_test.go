@@ -83,7 +83,7 @@ func (f *optionScenes) with(use func(*optionScene)) {
 	f.count++
 	s := &optionScene{ctx: ctx, cluster: f.cluster, cl: f.cl, other: f.other, dir: fmt.Sprintf("scene%06d/", f.count)}
 	s.selection, s.watchedKey = s.dir, s.dir+"a"
-	s.readable = must(s.cl.Readable(ctx))
+	s.readable = must(s.cl.Internal().Readable(ctx))
 	s.session = must(concurrency.NewSession(s.cl))
 	defer s.session.Close(ctx)
 

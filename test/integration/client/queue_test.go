@@ -233,7 +233,7 @@ func TestConcurrentConsumers(t *testing.T) {
 			}
 		}
 		wantLeases := 0
-		if consumer, _ := observer.QueueConsumer(t.Context(), "q"); consumer == nil {
+		if consumer, _ := observer.Internal().QueueConsumer(t.Context(), "q"); consumer == nil {
 			wantLeases = sessions
 		}
 		expectLeases(t, observer, wantLeases)

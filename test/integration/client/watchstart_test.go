@@ -38,7 +38,7 @@ func putRevision(t *testing.T, cl *client.Client, key string) uint64 {
 
 // polledUpdates starts a PolledWatch, and returns its updates.
 func polledUpdates(ctx context.Context, cl *client.Client, opts ...client.WatchOption) iter.Seq2[client.Update, error] {
-	w, err := cl.PollWatch(ctx, func() {}, opts...)
+	w, err := cl.Internal().PollWatch(ctx, func() {}, opts...)
 	return func(yield func(client.Update, error) bool) {
 		if err != nil {
 			yield(client.Update{}, err)

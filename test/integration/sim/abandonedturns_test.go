@@ -27,7 +27,7 @@ func TestCanceledTurnsLeaveQueue(t *testing.T) {
 				}
 				hot := f.keyOn(2, "hot")
 				f.wantServed(time.Second, putBlindly(f.keyOn(1, "own"), hot))
-				held, err := f.clients[1].Latch(f.ctx, time.Second, hot)
+				held, _, err := f.clients[1].Internal().LatchKeys(f.ctx, time.Second, hot)
 				noError(t, err)
 
 				ctx, cancel := context.WithCancel(f.ctx)
@@ -41,7 +41,7 @@ func TestCanceledTurnsLeaveQueue(t *testing.T) {
 				cancel()
 				waiters.Wait()
 				time.Sleep(100 * time.Millisecond)
-				held.Release(f.ctx)
+				_ = f.clients[1].Internal().ReleaseLatch(f.ctx, held)
 
 				put(t, f.clients[0], "other", "") // its age is now
 				f.wantServed(time.Second, putBlindly(f.keyOn(1, "own"), hot))

@@ -275,9 +275,9 @@ func (l *limitLab) latchAfterTimeSlice() {
 }
 
 func (l *limitLab) putLatchedKey() {
-	latch, err := l.app.Latch(l.t.Context(), limitDelay, "k0")
+	latch, _, err := l.app.Internal().LatchKeys(l.t.Context(), limitDelay, "k0")
 	noError(l.t, err)
-	time.AfterFunc(limitDelay, func() { latch.Release(context.Background()) })
+	time.AfterFunc(limitDelay, func() { _ = l.app.Internal().ReleaseLatch(context.Background(), latch) })
 	l.putConcurrently(1, 1)
 }
 

@@ -25,7 +25,7 @@ func TestJobTxnRetryOutOfTime(t *testing.T) {
 			ThenJobs: []concurrency.JobOp{s.Queue("jobs").PushJobOp("job", nil)},
 		}
 		run := func(timeout time.Duration) error {
-			request, err := cl.ClaimIdempotencyKey(t.Context(), "key", 1 /* fingerprint */)
+			request, err := cl.Internal().ClaimIdempotencyKey(t.Context(), "key", 1 /* fingerprint */)
 			noError(t, err)
 			return errorOf(txn.Commit(request.Bind(timeoutContext(t, timeout)), cl))
 		}

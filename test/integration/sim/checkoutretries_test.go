@@ -52,7 +52,7 @@ func TestRetryThatCannotRead(t *testing.T) {
 // commitWithKey makes one run of an idempotent request.
 func commitWithKey(t *testing.T, cl *client.Client, key string, txn concurrency.JobTxn) error {
 	t.Helper()
-	request, err := cl.ClaimIdempotencyKey(t.Context(), key, 1 /* fingerprint */)
+	request, err := cl.Internal().ClaimIdempotencyKey(t.Context(), key, 1 /* fingerprint */)
 	noError(t, err)
 	return errorOf(txn.Commit(request.Bind(t.Context()), cl))
 }

@@ -104,7 +104,7 @@ func TestNewClientIDNeedsNoShare(t *testing.T) {
 		flood := f.Connect("flood", client.Config{Token: user.Token})
 		for i := 0; err == nil && i < 1000; i++ {
 			claimCtx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
-			_, err = flood.ClaimIdempotencyKey(claimCtx, fmt.Sprint("key", i), 1)
+			_, err = flood.Internal().ClaimIdempotencyKey(claimCtx, fmt.Sprint("key", i), 1)
 			cancel()
 		}
 		if err == nil {

@@ -19,8 +19,6 @@ import (
 type httpCaller struct {
 	send func(ctx context.Context, line string) (keyedResponse, error)
 	work time.Duration // between the reads and the commit
-	// isReleased behaves like the clients of 1.3, which count the commit's wait in expected and follow no redirect.
-	isReleased bool
 	// omitsExpected requests latches as the manual's example does.
 	omitsExpected bool
 }
@@ -82,7 +80,7 @@ func (h httpCaller) increment(ctx context.Context, keys ...string) (u httpUpdate
 			return u, nil
 		}
 
-		if latch != "" || h.isReleased {
+		if latch != "" {
 			took = time.Since(began)
 		}
 		latch = h.awaitLatch(ctx, txn, took, &u)
@@ -115,7 +113,7 @@ func (h httpCaller) awaitLatch(ctx context.Context, txn string, took time.Durati
 	}
 	for since := uint64(0); ; u.dismissals++ {
 		resp, _ := h.send(ctx, fmt.Sprintf("POST latches?expected=%dms&since=%d %s", took.Milliseconds()+1, since, txn))
-		if resp.status != http.StatusTemporaryRedirect || h.isReleased {
+		if resp.status != http.StatusTemporaryRedirect {
 			return resp.field("latch")
 		}
 		var dismissal struct{ Error struct{ Revision uint64 } }

@@ -74,7 +74,6 @@ func TestHTTPLatchOnTwoQueues(t *testing.T) {
 		h := f.httpCaller("caller", "n3")
 		h.work = work
 		h.omitsExpected = true
-		h.isReleased = true
 		f.wantFirstLatchCommits(t, h, low, high)
 	})
 }
@@ -85,13 +84,13 @@ func TestLatchTxnOutlastsDismissals(t *testing.T) {
 		txn := client.Txn{Then: []client.Op{client.OpDelete("stock")}}
 		for i := range 3 { // no latch is used, so each expires and dismisses the next caller
 			put(t, f.clients[0], "other", "")
-			if _, err := f.clients[0].LatchTxn(f.ctx, txn, 0 /* expected */); err != nil {
+			if _, err := f.clients[0].Internal().LatchTxn(f.ctx, txn, 0 /* expected */); err != nil {
 				t.Fatalf("latch %d: %v", i, err)
 			}
 		}
 
 		put(t, f.clients[0], "other", "")
-		_, err := f.clients[0].LatchTxnSince(f.ctx, txn, 0 /* expected */, 0 /* since */)
+		_, err := f.clients[0].Internal().LatchTxnSince(f.ctx, txn, 0 /* expected */, 0 /* since */)
 		if _, ok := errors.AsType[*client.DismissedError](err); !ok {
 			t.Errorf("LatchTxnSince: got %v, want a dismissal", err)
 		}

@@ -126,7 +126,7 @@ func TestIdempotencyKeysAfterClockJump(t *testing.T) {
 		// The first entry after the pause expires all records.
 		time.Sleep(cfg.Retention.Dedupe + time.Second)
 		for i := range 3 {
-			if _, err := cl.ClaimIdempotencyKey(t.Context(), fmt.Sprint(i), 0 /* fingerprint */); err != nil {
+			if _, err := cl.Internal().ClaimIdempotencyKey(t.Context(), fmt.Sprint(i), 0 /* fingerprint */); err != nil {
 				t.Fatalf("a new key was rejected: %v", err)
 			}
 		}

@@ -436,7 +436,7 @@ func TestNewClientsDuringKeyFlood(t *testing.T) {
 		keys := check.KeyPerShard(m, "key")
 		for i := range records {
 			ctx := timeoutContext(t, 50*time.Millisecond)
-			if req, err := flooder.ClaimIdempotencyKey(ctx, fmt.Sprint(i), 0 /* fingerprint */); err == nil {
+			if req, err := flooder.Internal().ClaimIdempotencyKey(ctx, fmt.Sprint(i), 0 /* fingerprint */); err == nil {
 				_, _ = flooder.Put(req.Bind(ctx), keys[uint32(1+i%2)], nil) // the last ones are throttled
 			}
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/issuedkey"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/secure/ca"
@@ -98,15 +99,15 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 		keyedRequest{key: offers[0], line: incrementLine}.wantNumber(t, c, "13")
 		keyedRequest{key: offers[1], line: incrementLine}.wantNumber(t, c, "14")
 
-		forged := []string{client.IssuedKeyPrefix, key + "A", key[:len(key)-1]}
-		for i := len(client.IssuedKeyPrefix); i < len(key); i++ {
+		forged := []string{issuedkey.Prefix, key + "A", key[:len(key)-1]}
+		for i := len(issuedkey.Prefix); i < len(key); i++ {
 			forged = append(forged, key[:i]+map[bool]string{true: "B", false: "A"}[key[i] == 'A']+key[i+1:])
 		}
 		for _, text := range forged {
 			keyedRequest{key: text, line: incrementLine}.wantReason(t, c, http.StatusUnprocessableEntity, "idempotency_key_invalid")
 		}
 
-		farAhead := client.NewIssuedKey(0, math.MaxInt64).Encode(m.ClusterID)
+		farAhead := issuedkey.New(0, math.MaxInt64).Encode(m.ClusterID)
 		keyedRequest{key: farAhead, line: incrementLine}.wantReason(t, c, http.StatusServiceUnavailable, "idempotency_key_ahead")
 
 		// An expired key is rejected, whether or not it was used.
@@ -130,7 +131,7 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 func TestIssuedKeyAheadOfClock(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 3, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		const skew = hlc.MaxAhead + 10*time.Second
-		key, _ := client.ParseIssuedKey(issueKey(t, c, ""), m.ClusterID)
+		key, _ := issuedkey.Parse(issueKey(t, c, ""), m.ClusterID)
 		key.Revision += revision.FromDuration(skew)
 		req := keyedRequest{key: key.Encode(m.ClusterID), line: incrementLine}
 		req.wantReason(t, c, http.StatusServiceUnavailable, "idempotency_key_ahead")
@@ -220,14 +221,14 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 		}
 
 		// With another owner, the key has other records.
-		stolen, _ := client.ParseIssuedKey(next, m.ClusterID)
+		stolen, _ := issuedkey.Parse(next, m.ClusterID)
 		edited := stolen
 		edited.Owner = 0
 		keyedRequest{token: ben, key: edited.Encode(m.ClusterID), line: incrementLine}.wantNumber(t, c, "2")
 
 		// It is the leader that checks the owner.
 		direct := c.Connect("ben", client.Config{Token: ben})
-		req, err := direct.ResumeIssuedKey(t.Context(), client.IssuedRun{Key: stolen})
+		req, err := direct.Internal().ResumeIssuedKey(t.Context(), client.IssuedRun{Key: stolen})
 		noError(t, err)
 		if _, err := direct.Increment(req.Bind(t.Context()), "n", 1); !strings.Contains(fmt.Sprint(err), "not issued to") {
 			t.Errorf("a write over gRPC: got %v, want a denial", err)
@@ -295,14 +296,14 @@ func TestIssuedKeyWhileAuthenticationChanges(t *testing.T) {
 // TestIssuedKeyShares: a user cannot escape its share of records with issued keys, and a busy client needs next to none of it.
 func TestIssuedKeyShares(t *testing.T) {
 	const records = 192
-	for name, keyFor := range map[string]func(issue func() client.IssuedKey, previous client.IssuedKey) client.IssuedKey{
-		"new keys": func(issue func() client.IssuedKey, _ client.IssuedKey) client.IssuedKey { return issue() },
-		"made-up request numbers": func(issue func() client.IssuedKey, _ client.IssuedKey) client.IssuedKey {
+	for name, keyFor := range map[string]func(issue func() issuedkey.Key, previous issuedkey.Key) issuedkey.Key{
+		"new keys": func(issue func() issuedkey.Key, _ issuedkey.Key) issuedkey.Key { return issue() },
+		"made-up request numbers": func(issue func() issuedkey.Key, _ issuedkey.Key) issuedkey.Key {
 			key := issue()
 			key.Request = 7
 			return key
 		},
-		"one key for all": func(_ func() client.IssuedKey, previous client.IssuedKey) client.IssuedKey {
+		"one key for all": func(_ func() issuedkey.Key, previous issuedkey.Key) issuedkey.Key {
 			previous.Request = 7
 			return previous
 		},
@@ -316,8 +317,8 @@ func TestIssuedKeyShares(t *testing.T) {
 				first := keyedRequest{token: app, key: issueKey(t, c, app), line: incrementLine}
 				first.wantNumber(t, c, "1")
 
-				issue := func() client.IssuedKey {
-					key, _ := client.ParseIssuedKey(issueKey(t, c, flooder), m.ClusterID)
+				issue := func() issuedkey.Key {
+					key, _ := issuedkey.Parse(issueKey(t, c, flooder), m.ClusterID)
 					return key
 				}
 				throttled := false
@@ -379,7 +380,7 @@ func TestIssuedKeysNeedLevel8(t *testing.T) {
 	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.IssuedKeys - 1))}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		keyedRequest{line: "POST idempotency-keys"}.wantReason(t, c, http.StatusConflict, "refused")
-		madeUp := client.NewIssuedKey(0, put(t, cl, "other", "")).Encode(m.ClusterID)
+		madeUp := issuedkey.New(0, put(t, cl, "other", "")).Encode(m.ClusterID)
 		keyedRequest{key: madeUp, line: incrementLine}.wantReason(t, c, http.StatusConflict, "refused")
 		arbitrary := keyedRequest{key: "k", line: incrementLine}
 		arbitrary.wantNumber(t, c, "1")

@@ -38,10 +38,9 @@ func TestLostWaitersCostNothing(t *testing.T) {
 			return lost
 		}
 	}
-	overHTTP := func(count int, isReleased bool, lost string) callers {
+	overHTTP := func(count int, lost string) callers {
 		return func(ctx context.Context, f *txnFleet, keys []string) []string {
 			h := f.httpCaller("callers", "n2")
-			h.isReleased = isReleased
 			f.repeat(ctx, count, func(int) { _, _ = h.increment(ctx, keys[0]) })
 			return []string{lost}
 		}
@@ -52,10 +51,10 @@ func TestLostWaitersCostNothing(t *testing.T) {
 		"host with many callers":      inGo(1, 320),
 		"hosts with many callers":     inGo(50, 6),
 		"many hosts":                  inGo(50, 1),
-		"gateway":                     overHTTP(32, true /* isReleased */, "n2"),
-		"gateway with many callers":   overHTTP(200, false /* isReleased */, "n2"),
-		"HTTP host":                   overHTTP(32, true /* isReleased */, "callers"),
-		"HTTP host with many callers": overHTTP(200, false /* isReleased */, "callers"),
+		"gateway":                     overHTTP(32, "n2"),
+		"gateway with many callers":   overHTTP(200, "n2"),
+		"HTTP host":                   overHTTP(32, "callers"),
+		"HTTP host with many callers": overHTTP(200, "callers"),
 		"chain of keys": func(ctx context.Context, f *txnFleet, keys []string) []string {
 			cl := f.Connect("lost", client.Config{})
 			f.repeat(ctx, 64, func(i int) { _ = addOne(ctx, cl, 0, keys[i%32], keys[(i+1)%32]) })
@@ -110,9 +109,9 @@ func TestQueueDoesNotLengthenLatch(t *testing.T) {
 			switch attempts {
 			case 1: // the commit will wait, and then conflict
 				put(t, other, "stock", "changed")
-				held, err := other.Latch(f.ctx, queued, "stock")
+				held, _, err := other.Internal().LatchKeys(f.ctx, queued, "stock")
 				noError(t, err)
-				time.AfterFunc(queued, func() { held.Release(f.ctx) })
+				time.AfterFunc(queued, func() { _ = other.Internal().ReleaseLatch(f.ctx, held) })
 			case 2: // this attempt hangs until its latch has expired: after the minimum of 0.5 s, and not four times the wait
 				if waited := time.Since(began); waited < queued {
 					t.Errorf("the first attempt took %v, want at least %v", waited, queued)
@@ -131,14 +130,14 @@ func TestQueueDoesNotLengthenLatch(t *testing.T) {
 func TestDismissedClientLosesNoAttempt(t *testing.T) {
 	withZonedFleet(t, 2, func(t *testing.T, f *txnFleet) {
 		put(t, f.clients[0], "other", "")
-		_, err := f.clients[0].Latch(f.ctx, 0, "stock") // and never used
+		_, _, err := f.clients[0].Internal().LatchKeys(f.ctx, 0, "stock") // and never used
 		noError(t, err)
 
 		put(t, f.clients[1], "other", "")
 		f.clients[0] = f.clients[1]
 		f.wantServed(time.Second, func(f *txnFleet, cl *client.Client) error {
-			held, err := cl.Latch(f.ctx, 0, "stock")
-			held.Release(f.ctx)
+			held, _, err := cl.Internal().LatchKeys(f.ctx, 0, "stock")
+			_ = cl.Internal().ReleaseLatch(f.ctx, held)
 			return err
 		})
 	})
@@ -146,20 +145,17 @@ func TestDismissedClientLosesNoAttempt(t *testing.T) {
 
 // TestDismissalsStarveNoCaller: an HTTP caller commits although others keep letting their latches expire.
 func TestDismissalsStarveNoCaller(t *testing.T) {
-	for _, isReleased := range []bool{false, true} {
-		withZonedFleet(t, 1, func(t *testing.T, f *txnFleet) {
-			f.repeat(f.ctx, 2, func(int) { _ = addOne(f.ctx, f.clients[0], 0, "stock") })
-			quitter := f.httpCaller("quitters", "n3")
-			f.repeat(f.ctx, 2, func(int) { quitter.awaitLatch(f.ctx, `{"then":[{"delete":{"key":"stock"}}]}`, 0, new(httpUpdate)) })
-			time.Sleep(2 * time.Second)
+	withZonedFleet(t, 1, func(t *testing.T, f *txnFleet) {
+		f.repeat(f.ctx, 2, func(int) { _ = addOne(f.ctx, f.clients[0], 0, "stock") })
+		quitter := f.httpCaller("quitters", "n3")
+		f.repeat(f.ctx, 2, func(int) { quitter.awaitLatch(f.ctx, `{"then":[{"delete":{"key":"stock"}}]}`, 0, new(httpUpdate)) })
+		time.Sleep(2 * time.Second)
 
-			h := f.httpCaller("callers", "n2")
-			h.isReleased = isReleased
-			for range 3 {
-				if u, err := h.increment(timeoutContext(t, 10*time.Second), "stock"); err != nil {
-					t.Fatalf("the request was not served in time: got %+v and error %v (released client: %t)", u, err, isReleased)
-				}
+		h := f.httpCaller("callers", "n2")
+		for range 3 {
+			if u, err := h.increment(timeoutContext(t, 10*time.Second), "stock"); err != nil {
+				t.Fatalf("the request was not served in time: got %+v and error %v", u, err)
 			}
-		})
-	}
+		}
+	})
 }

@@ -27,7 +27,7 @@ func withRollbackTest(t *testing.T, test func(*rollbackTest)) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		rt := &rollbackTest{T: t, cluster: c, app: c.Connect("app", client.Config{})}
-		rt.app.OnReplaced(func() { rt.replaced.Add(1) })
+		rt.app.Internal().OnReplaced(func() { rt.replaced.Add(1) })
 		test(rt)
 	})
 }

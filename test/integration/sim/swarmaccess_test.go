@@ -99,7 +99,7 @@ func (s *swarm) checkVisitorListing(ctx context.Context, token string) error {
 	}
 	defer visitor.Close()
 
-	keys, err := visitor.Readable(ctx)
+	keys, err := visitor.Internal().Readable(ctx)
 	if err != nil {
 		return err
 	}

@@ -32,10 +32,6 @@ func startNamedJobs(s *swarm) {
 		session := openSession(s.t, cl)
 		defer session.Close(s.t.Context())
 		for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(time.Second))); i++ {
-			if cl.RequireJobs(ctx) != nil { // the upgrade is not finished
-				s.active(namedJobs)
-				continue
-			}
 			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i), concurrency.Visibility(outlastingTTL), concurrency.MaxAttempts(2))
 			round := &jobRound{swarm: s, client: cl, number: number, rng: rng, queue: q}
 			round.run(ctx)

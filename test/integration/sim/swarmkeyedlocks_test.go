@@ -128,7 +128,7 @@ func startKeyFlood(s *swarm) {
 	write := func(cl *client.Client, key, idempotencyKey string) error {
 		ctx, cancel := context.WithTimeout(s.t.Context(), s.callTimeout())
 		defer cancel()
-		req, err := cl.ClaimIdempotencyKey(ctx, idempotencyKey, 0 /* fingerprint */)
+		req, err := cl.Internal().ClaimIdempotencyKey(ctx, idempotencyKey, 0 /* fingerprint */)
 		if err == nil {
 			_, err = cl.Put(req.Bind(ctx), key, nil)
 		}

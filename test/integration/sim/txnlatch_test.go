@@ -33,9 +33,9 @@ func testTxnWithOldMap(t *testing.T, featureLevel uint32) {
 			other := c.Connect(host, client.Config{})
 			holders.Go(func() {
 				for ctx.Err() == nil {
-					latch, _ := other.Latch(ctx, time.Millisecond, moved) // nil after an error
+					latch, _, _ := other.Internal().LatchKeys(ctx, time.Millisecond, moved) // empty after an error
 					time.Sleep(50 * time.Millisecond)
-					latch.Release(ctx)
+					_ = other.Internal().ReleaseLatch(ctx, latch)
 				}
 			})
 		}

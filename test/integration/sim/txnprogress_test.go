@@ -212,9 +212,9 @@ func TestLatchFollowsHandover(t *testing.T) {
 		put(t, cl, "key", "")
 
 		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the handover", func() bool { return lastStep.Load() == twophase.StepDecide }))
-		held, err := cl.Latch(f.ctx, time.Second, "key")
+		held, _, err := cl.Internal().LatchKeys(f.ctx, time.Second, "key")
 		noError(t, err)
-		defer held.Release(f.ctx)
+		defer func() { _ = cl.Internal().ReleaseLatch(f.ctx, held) }()
 		time.Sleep(time.Second)
 		if got := f.Metric(f.leaderOfShard(2), "kvd_txn_latches", "2"); got != 1 {
 			t.Errorf("got %v latches on the destination, want 1", got)

@@ -54,7 +54,7 @@ func newLs(a *cli.App) *cobra.Command {
 }
 
 func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, showInternal bool) error {
-	keys, err := c.Readable(ctx)
+	keys, err := c.Internal().Readable(ctx)
 	if err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-package client
+package issuedkey
 
 import (
 	"math"
@@ -11,7 +11,7 @@ import (
 // TestIssuedKeyFormat: a retry may reach a node of another release.
 func TestIssuedKeyFormat(t *testing.T) {
 	const want = "kvd-issued-AAAAAAAAAAEAAAAAAAAAAgAAAAAAAAADAAAAAAAAAAQABY1olD7YkFOg"
-	if got := (IssuedKey{ClientID: 1, Owner: 2, Revision: 3, Nonce: 4, Request: 5}).Encode("cluster"); got != want {
+	if got := (Key{ClientID: 1, Owner: 2, Revision: 3, Nonce: 4, Request: 5}).Encode("cluster"); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
@@ -20,11 +20,11 @@ func TestIssuedKeyFormat(t *testing.T) {
 func TestIssuedKeyRoundTrip(t *testing.T) {
 	rng := seeded.Rand(t)
 	for range 1000 {
-		key := IssuedKey{ClientID: rng.Uint64() | 1, Owner: rng.Uint64(), Revision: rng.Uint64() | 1, Nonce: rng.Uint64(), Request: uint16(rng.Uint32())}
-		if got, ok := ParseIssuedKey(key.Encode("a"), "a"); !ok || got != key {
+		key := Key{ClientID: rng.Uint64() | 1, Owner: rng.Uint64(), Revision: rng.Uint64() | 1, Nonce: rng.Uint64(), Request: uint16(rng.Uint32())}
+		if got, ok := Parse(key.Encode("a"), "a"); !ok || got != key {
 			t.Fatalf("got %+v and %t, want %+v", got, ok, key)
 		}
-		if _, ok := ParseIssuedKey(key.Encode("a"), "b"); ok {
+		if _, ok := Parse(key.Encode("a"), "b"); ok {
 			t.Fatalf("another cluster has accepted %+v", key)
 		}
 	}
@@ -32,13 +32,13 @@ func TestIssuedKeyRoundTrip(t *testing.T) {
 
 // TestNextIssuedKey: a client ID ends with its request numbers, and with its owner.
 func TestNextIssuedKey(t *testing.T) {
-	key := NewIssuedKey(1, 10)
+	key := New(1, 10)
 	if next := key.Next(1, 20); next.ClientID != key.ClientID || next.Request != 1 || next.Revision != 20 {
 		t.Errorf("got %+v after %+v, want the next request", next, key)
 	}
 	last := key
 	last.Request = math.MaxUint16
-	for _, next := range []IssuedKey{key.Next(2, 20), last.Next(1, 20)} {
+	for _, next := range []Key{key.Next(2, 20), last.Next(1, 20)} {
 		if next.ClientID == key.ClientID || next.Request != 0 {
 			t.Errorf("got %+v, want a new client ID", next)
 		}
@@ -46,11 +46,11 @@ func TestNextIssuedKey(t *testing.T) {
 }
 
 func FuzzParseIssuedKey(f *testing.F) {
-	f.Add(NewIssuedKey(1, 2).Encode("cluster"))
-	f.Add(IssuedKeyPrefix)
+	f.Add(New(1, 2).Encode("cluster"))
+	f.Add(Prefix)
 	f.Fuzz(func(t *testing.T, text string) {
 		// The decoder skips line breaks, which a header cannot contain.
-		key, ok := ParseIssuedKey(text, "cluster")
+		key, ok := Parse(text, "cluster")
 		if ok && !strings.ContainsAny(text, "\r\n") && key.Encode("cluster") != text {
 			t.Errorf("got %s, want %s", key.Encode("cluster"), text)
 		}
