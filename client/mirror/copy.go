@@ -112,7 +112,7 @@ func (m *mirror) copyKeys(
 		State:        StateCopying,
 		Lease:        formatLease(m.lease.Load()),
 		Access:       m.mirrorsAccess(),
-		Versions:     m.copiesVersions(),
+		Versions:     true,
 		RenewalsUpTo: rev,
 		StoredTTLs:   true,
 	}

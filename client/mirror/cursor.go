@@ -57,7 +57,7 @@ const (
 type Cursor struct {
 	SourceID   string `json:"from"` // follow.HistoryID
 	SourceName string `json:"name"` // Options.SourceName
-	// TargetName is Options.TargetName, under which the source monitors the target. Earlier releases do not store it.
+	// TargetName is Options.TargetName, under which the source monitors the target.
 	TargetName string `json:"target,omitempty"`
 	// Revision is the source's revision up to which the target has all changes.
 	Revision     uint64 `json:"revision"`
@@ -75,7 +75,7 @@ type Cursor struct {
 	// LostWrites is set by a promotion without the source. ZooKeeper trees then skip sequence numbers.
 	LostWrites bool `json:"lost_writes,omitempty"`
 
-	// The remaining fields are valid only under CursorKey. A mirror of an earlier release clears them.
+	// The remaining fields are valid only under CursorKey.
 
 	// Opening is set from a promotion until the target has been made writable, which a promotion does only once.
 	Opening bool `json:"opening,omitempty"`
@@ -85,7 +85,7 @@ type Cursor struct {
 	Versions bool `json:"versions,omitempty"`
 	// RenewalsUpTo is the source's revision up to which TTLs include all renewals. If it is 0, TTLs are not mirrored.
 	RenewalsUpTo uint64 `json:"renewals,omitempty"`
-	// StoredTTLs is true if the mirror knows the TTLs of feature level 6. A mirror of 1.1.0 copies them, but may miss renewals.
+	// StoredTTLs is true if RenewalsUpTo also covers the TTLs that are stored with their keys.
 	StoredTTLs bool `json:"stored_ttls,omitempty"`
 	// Access is true if users, roles, tokens and quotas are mirrored.
 	Access bool `json:"access,omitempty"`

@@ -18,7 +18,7 @@ import (
 //     may also have expired in the target while the mirror was down.
 //   - The source renewed a lease whose copy cannot be extended to match, so that its keys must move to a new copy.
 //   - A stored TTL has become a lease, or its deadline has moved (see ttl.go).
-//   - The target was upgraded to a feature level at which it can store the source's key versions or TTLs.
+//   - The stored cursor says that the target's keys lack their versions.
 
 const (
 	// repairBatchKeys is how many keys a repair reads from both clusters at a time.
@@ -53,12 +53,12 @@ func (m *mirror) repairOnResume(ctx context.Context, sessionsExpired bool) error
 		}
 	}
 	m.leases.complete = true
-	first.cursor.Versions = m.copiesVersions()
+	first.cursor.Versions = true
 	return nil
 }
 
-// lacksVersions reports whether the target's keys were written without their versions, which it now supports.
-func (m *mirror) lacksVersions() bool { return m.copiesVersions() && !m.partitions[0].cursor.Versions }
+// lacksVersions reports whether the target's keys were written without their versions.
+func (m *mirror) lacksVersions() bool { return !m.partitions[0].cursor.Versions }
 
 // repairAll scans the source and repairs all keys that need a lease, or every key if the target lacks versions. Stored TTLs
 // may be too many to wait for, and are left to scanTTLs.
@@ -183,7 +183,7 @@ func (m *mirror) needsRepair(want, have *client.KeyValue, exists bool) bool {
 	hasCopy := have.Lease != 0 && have.Expiry == nil && have.Lease != m.lease.Load()
 	switch {
 	case m.storesTTL(want) && hasCopy:
-		// The copy is from before an upgrade of the target or the mirror.
+		// The target has stored this TTL as a lease.
 		t.unclaimed[have.Lease] = follow.Lease{ID: have.Lease}
 	case leaseGone && !m.storesTTL(want) && t.unclaimed[have.Lease].ID != 0:
 		// The lease expired after the cursor's revision. Keep its copy until the mirror catches up.

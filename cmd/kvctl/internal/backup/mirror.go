@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,7 +12,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/internal/shell"
 )
 
 func newMirror(a *cli.App) *cobra.Command {
@@ -248,15 +246,7 @@ func forgetPromoted(ctx context.Context, a *cli.App, source *client.Client, sour
 		err = mirror.ForgetTarget(ctx, source, name)
 	}
 
-	if e, ok := errors.AsType[*notMonitoredError](err); ok {
-		// A mirror from an earlier release may have registered this cluster under a different name.
-		if len(e.monitored) > 0 {
-			a.PrintNotice(fmt.Sprintf("%s is monitoring these mirrors: %s. If this cluster is one of them, run `%s`",
-				sourceName, strings.Join(e.monitored, ", "), "kvctl --context "+shell.Quote(sourceName)+" mirror forget NAME"))
-		}
-		return
-	}
-	if err != nil {
+	if err != nil && !cli.IsErrorType[*notMonitoredError](err) {
 		a.PrintNotice("promoted this cluster, but failed to remove it from monitoring on " + sourceName + ": " + err.Error())
 	}
 }
