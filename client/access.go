@@ -66,8 +66,9 @@ type Identity struct {
 	Mode       AccessMode
 	Node       string // the node that responded
 	TLS        bool   // whether the connection uses TLS
-	ReadOnly   bool   // only administrators may write
+	ReadOnly   bool   // only administrators may write, or only mirrors unless Mode is AccessOn
 	Demoted    bool   // ReadOnly applies to administrators too, except for mirrors
+	Standby    bool   // the cluster follows another one, and only mirrors may write
 
 	AwaitingRestore bool // the cluster is closed to clients until it has been restored
 }
@@ -169,6 +170,7 @@ func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 		TLS:             resp.Tls,
 		ReadOnly:        resp.ReadOnly,
 		Demoted:         resp.Demoted,
+		Standby:         resp.Standby,
 		AwaitingRestore: resp.AwaitingRestore,
 	}, nil
 }

@@ -131,8 +131,8 @@ func (a *Admin) RequireTLS(ctx context.Context, require bool) (AccessChanged, er
 	return a.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Tls{Tls: tls}})
 }
 
-// SetReadOnly sets whether only administrators may write and acquire locks. It requires AccessOn. If the result lists
-// no late nodes, all in-flight writes by other users have completed.
+// SetReadOnly sets whether only administrators may write and acquire locks. Without AccessOn, that denies all clients except
+// mirrors. If the result lists no late nodes, all in-flight writes by other users have completed.
 func (a *Admin) SetReadOnly(ctx context.Context, readOnly bool) (AccessChanged, error) {
 	op := "make the cluster writable"
 	if readOnly {

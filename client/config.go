@@ -74,6 +74,8 @@ type Config struct {
 	// Experimental: intended for restores. It may change or be removed in any release.
 	Restorer bool
 
+	maintainsStandby bool // see Admin.ConnectAsMirror
+
 	// Unary disables batching and sends each operation as a separate RPC, which is slower. Writes are still executed at
 	// most once.
 	Unary bool
@@ -217,6 +219,7 @@ func (c Config) clusterConfig() cluster.Config {
 		TokenFile:          c.TokenFile,
 		TokenFileOptional:  c.TokenFileOptional,
 		Restorer:           c.Restorer,
+		MaintainsStandby:   c.maintainsStandby,
 		Unary:              c.Unary,
 		DisableRawSyscalls: c.DisableRawSyscalls,
 		Timeout:            c.Timeout,

@@ -34,14 +34,14 @@ func NewProxy(node cluster.ProxyNode, cfg Config) (*Proxy, error) {
 }
 
 // Client is like [NewFor] with a token, which may be empty. It fails if the token is malformed. Closing the client leaves the
-// connections open.
-func (p *Proxy) Client(user, from, token string) (*Client, error) {
+// connections open. With maintainsStandby, the client may keep ZooKeeper sessions in a standby.
+func (p *Proxy) Client(user, from, token string, maintainsStandby bool) (*Client, error) {
 	cfg := p.cfg
 	cfg.Token = token
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	return newClient(cfg, p.cluster.ForUser(user, from, token), &p.waits), nil
+	return newClient(cfg, p.cluster.ForUser(user, from, token, maintainsStandby), &p.waits), nil
 }
 
 // Close waits up to Config.CloseTimeout for the operations of all clients, and closes the connections.

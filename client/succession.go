@@ -85,6 +85,23 @@ func (a *Admin) Demote(ctx context.Context) (AccessChanged, error) {
 	return a.changeAccess(ctx, "demote the cluster", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Demote{Demote: true}})
 }
 
+// MakeStandby denies all writes except those of mirrors, until SetReadOnly(false) undoes it. It requires feature level 9.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) MakeStandby(ctx context.Context) (AccessChanged, error) {
+	return a.changeAccess(ctx, "make the cluster a standby", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Standby{Standby: true}})
+}
+
+// ConnectAsMirror returns a new client with the same configuration, whose requests may change the leases of a standby. The caller
+// must close it.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) ConnectAsMirror() (*Client, error) {
+	cfg := a.client.cfg
+	cfg.maintainsStandby = true
+	return New(cfg)
+}
+
 // ChangeSwitchover takes a step in handing this cluster's role to a standby. It requires feature level 6, and fails with
 // ErrRefused if the step conflicts with another promotion.
 //
@@ -105,7 +122,7 @@ func (a *Admin) ReplaceUsers(ctx context.Context, backup []byte) (AccessChanged,
 	return a.changeAccess(ctx, "replace users", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Replace{Replace: records}})
 }
 
-// CompleteRestore opens a cluster that was started with --await-restore to its clients.
+// CompleteRestore records the end of a restore, which opens a cluster that was started with --await-restore to its clients.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) CompleteRestore(ctx context.Context) (AccessChanged, error) {

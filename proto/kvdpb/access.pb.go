@@ -245,19 +245,22 @@ func (Grant_Kind) EnumDescriptor() ([]byte, []int) {
 
 // AccessState is stored in the meta shard as "sec/state".
 type AccessState struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Rights          AccessState_Rights     `protobuf:"varint,1,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
-	Tls             AccessState_TLS        `protobuf:"varint,2,opt,name=tls,proto3,enum=kvd.v1.AccessState_TLS" json:"tls,omitempty"`
-	LastUser        uint64                 `protobuf:"varint,3,opt,name=last_user,json=lastUser,proto3" json:"last_user,omitempty"`                      // The highest user ID assigned so far.
-	Changes         uint64                 `protobuf:"varint,4,opt,name=changes,proto3" json:"changes,omitempty"`                                        // Incremented on every permission change.
-	Recent          []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`                                  // The IDs of recent changes, oldest first.
-	ReadOnly        bool                   `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`                      // Only administrators can write or acquire locks. Requires feature level 2.
-	Quotas          []*Quota               `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix. Requires feature level 2.
-	Demoted         bool                   `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors. Requires feature level 5.
-	AwaitingRestore bool                   `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
-	UsersRestored   bool                   `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // While awaiting_restore is set, whether the users of the backup have been added.
-	Switchover      *Switchover            `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared. Requires feature level 6.
-	Deleted         *DeletedNames          `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Rights   AccessState_Rights     `protobuf:"varint,1,opt,name=rights,proto3,enum=kvd.v1.AccessState_Rights" json:"rights,omitempty"`
+	Tls      AccessState_TLS        `protobuf:"varint,2,opt,name=tls,proto3,enum=kvd.v1.AccessState_TLS" json:"tls,omitempty"`
+	LastUser uint64                 `protobuf:"varint,3,opt,name=last_user,json=lastUser,proto3" json:"last_user,omitempty"` // The highest user ID assigned so far.
+	Changes  uint64                 `protobuf:"varint,4,opt,name=changes,proto3" json:"changes,omitempty"`                   // Incremented on every permission change.
+	Recent   []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`             // The IDs of recent changes, oldest first.
+	// Only administrators can write or acquire locks. Unless authentication is enabled, only mirrors can, which requires
+	// feature level 9.
+	ReadOnly        bool          `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	Quotas          []*Quota      `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix. Requires feature level 2.
+	Demoted         bool          `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors. Requires feature level 5.
+	AwaitingRestore bool          `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
+	UsersRestored   bool          `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // The users of a backup have been added, and the restore of its keys is not complete.
+	Switchover      *Switchover   `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared. Requires feature level 6.
+	Standby         bool          `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                       // Extends read_only to administrators and leases, except for mirrors. Requires feature level 9.
+	Deleted         *DeletedNames `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -367,6 +370,13 @@ func (x *AccessState) GetSwitchover() *Switchover {
 		return x.Switchover
 	}
 	return nil
+}
+
+func (x *AccessState) GetStandby() bool {
+	if x != nil {
+		return x.Standby
+	}
+	return false
 }
 
 func (x *AccessState) GetDeleted() *DeletedNames {
@@ -1076,6 +1086,7 @@ type AccessChange struct {
 	//	*AccessChange_Replace
 	//	*AccessChange_CompleteRestore
 	//	*AccessChange_Switchover
+	//	*AccessChange_Standby
 	What isAccessChange_What `protobuf_oneof:"what"`
 	// A random ID, assigned by the receiving node, that deduplicates retries between nodes. If 0, the change is not
 	// deduplicated.
@@ -1256,6 +1267,15 @@ func (x *AccessChange) GetSwitchover() *SwitchoverChange {
 	return nil
 }
 
+func (x *AccessChange) GetStandby() bool {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_Standby); ok {
+			return x.Standby
+		}
+	}
+	return false
+}
+
 func (x *AccessChange) GetId() uint64 {
 	if x != nil {
 		return x.Id
@@ -1300,7 +1320,9 @@ type AccessChange_Tls struct {
 }
 
 type AccessChange_Restore struct {
-	Restore *AccessRecords `protobuf:"bytes,10,opt,name=restore,proto3,oneof"` // Restores a backup into a cluster with no users, leaving the TLS mode unchanged.
+	// Restores a backup. It never weakens the authentication mode, and leaves the TLS mode unchanged. If the backup has
+	// users, the cluster must have none, unless merge is set.
+	Restore *AccessRecords `protobuf:"bytes,10,opt,name=restore,proto3,oneof"`
 }
 
 type AccessChange_ReadOnly struct {
@@ -1322,11 +1344,15 @@ type AccessChange_Replace struct {
 }
 
 type AccessChange_CompleteRestore struct {
-	CompleteRestore bool `protobuf:"varint,15,opt,name=complete_restore,json=completeRestore,proto3,oneof"` // Clears AccessState.awaiting_restore. Until then, restore adds to the existing users.
+	CompleteRestore bool `protobuf:"varint,15,opt,name=complete_restore,json=completeRestore,proto3,oneof"` // Clears AccessState.awaiting_restore and users_restored.
 }
 
 type AccessChange_Switchover struct {
 	Switchover *SwitchoverChange `protobuf:"bytes,16,opt,name=switchover,proto3,oneof"` // Requires feature level 6.
+}
+
+type AccessChange_Standby struct {
+	Standby bool `protobuf:"varint,17,opt,name=standby,proto3,oneof"` // Sets AccessState.read_only and standby. Setting read_only to false clears both.
 }
 
 func (*AccessChange_Role) isAccessChange_What() {}
@@ -1359,6 +1385,8 @@ func (*AccessChange_CompleteRestore) isAccessChange_What() {}
 
 func (*AccessChange_Switchover) isAccessChange_What() {}
 
+func (*AccessChange_Standby) isAccessChange_What() {}
+
 // AccessRecords contains all access control records.
 type AccessRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1368,6 +1396,7 @@ type AccessRecords struct {
 	Tokens        []*Token               `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Policy        *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"` // The placement policy. Set only in backups.
 	Spaces        []*Space               `protobuf:"bytes,6,rep,name=spaces,proto3" json:"spaces,omitempty"` // The named etcd keyspaces. Set only in backups.
+	Merge         bool                   `protobuf:"varint,7,opt,name=merge,proto3" json:"merge,omitempty"`  // Makes a restore keep the cluster's own users and roles. Requires feature level 9.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1442,6 +1471,13 @@ func (x *AccessRecords) GetSpaces() []*Space {
 		return x.Spaces
 	}
 	return nil
+}
+
+func (x *AccessRecords) GetMerge() bool {
+	if x != nil {
+		return x.Merge
+	}
+	return false
 }
 
 type GetAccessRecordsRequest struct {
@@ -1783,6 +1819,7 @@ type WhoAmIResponse struct {
 	ReadOnly        bool                   `protobuf:"varint,9,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`                       // Only administrators can write.
 	Demoted         bool                   `protobuf:"varint,10,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Only mirrors can write.
 	AwaitingRestore bool                   `protobuf:"varint,11,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data.
+	Standby         bool                   `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                        // The cluster follows another one, and only mirrors can write.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1890,6 +1927,13 @@ func (x *WhoAmIResponse) GetDemoted() bool {
 func (x *WhoAmIResponse) GetAwaitingRestore() bool {
 	if x != nil {
 		return x.AwaitingRestore
+	}
+	return false
+}
+
+func (x *WhoAmIResponse) GetStandby() bool {
+	if x != nil {
+		return x.Standby
 	}
 	return false
 }
@@ -2516,7 +2560,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xb3\x04\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xcd\x04\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2531,7 +2575,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	" \x01(\bR\rusersRestored\x122\n" +
 	"\n" +
 	"switchover\x18\v \x01(\v2\x12.kvd.v1.SwitchoverR\n" +
-	"switchover\x12.\n" +
+	"switchover\x12\x18\n" +
+	"\astandby\x18\f \x01(\bR\astandby\x12.\n" +
 	"\adeleted\x18\x14 \x01(\v2\x14.kvd.v1.DeletedNamesR\adeleted\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
@@ -2613,7 +2658,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\aends_ms\x18\x05 \x01(\x04R\x06endsMs\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xab\x05\n" +
+	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xc7\x05\n" +
 	"\fAccessChange\x12(\n" +
 	"\x04role\x18\x01 \x01(\v2\x12.kvd.v1.RoleChangeH\x00R\x04role\x12!\n" +
 	"\vdelete_role\x18\x02 \x01(\tH\x00R\n" +
@@ -2634,16 +2679,18 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x10complete_restore\x18\x0f \x01(\bH\x00R\x0fcompleteRestore\x12:\n" +
 	"\n" +
 	"switchover\x18\x10 \x01(\v2\x18.kvd.v1.SwitchoverChangeH\x00R\n" +
-	"switchover\x12\x0e\n" +
+	"switchover\x12\x1a\n" +
+	"\astandby\x18\x11 \x01(\bH\x00R\astandby\x12\x0e\n" +
 	"\x02id\x18\t \x01(\x06R\x02idB\x06\n" +
-	"\x04what\"\xf8\x01\n" +
+	"\x04what\"\x8e\x02\n" +
 	"\rAccessRecords\x12)\n" +
 	"\x05state\x18\x01 \x01(\v2\x13.kvd.v1.AccessStateR\x05state\x12\"\n" +
 	"\x05roles\x18\x02 \x03(\v2\f.kvd.v1.RoleR\x05roles\x12\"\n" +
 	"\x05users\x18\x03 \x03(\v2\f.kvd.v1.UserR\x05users\x12%\n" +
 	"\x06tokens\x18\x04 \x03(\v2\r.kvd.v1.TokenR\x06tokens\x12&\n" +
 	"\x06policy\x18\x05 \x01(\v2\x0e.kvd.v1.PolicyR\x06policy\x12%\n" +
-	"\x06spaces\x18\x06 \x03(\v2\r.kvd.v1.SpaceR\x06spaces\"A\n" +
+	"\x06spaces\x18\x06 \x03(\v2\r.kvd.v1.SpaceR\x06spaces\x12\x14\n" +
+	"\x05merge\x18\a \x01(\bR\x05merge\"A\n" +
 	"\x17GetAccessRecordsRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"l\n" +
 	"\n" +
@@ -2671,7 +2718,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x05token\x18\t \x01(\v2\r.kvd.v1.TokenR\x05tokenB\v\n" +
 	"\t_disabled\"7\n" +
 	"\rWhoAmIRequest\x12&\n" +
-	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xed\x02\n" +
+	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\x87\x03\n" +
 	"\x0eWhoAmIResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1e\n" +
@@ -2686,7 +2733,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\tread_only\x18\t \x01(\bR\breadOnly\x12\x18\n" +
 	"\ademoted\x18\n" +
 	" \x01(\bR\ademoted\x12)\n" +
-	"\x10awaiting_restore\x18\v \x01(\bR\x0fawaitingRestore\":\n" +
+	"\x10awaiting_restore\x18\v \x01(\bR\x0fawaitingRestore\x12\x18\n" +
+	"\astandby\x18\f \x01(\bR\astandby\":\n" +
 	"\x10GetAccessRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\"\xdd\x01\n" +
 	"\x11GetAccessResponse\x12.\n" +
@@ -2882,6 +2930,7 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_Replace)(nil),
 		(*AccessChange_CompleteRestore)(nil),
 		(*AccessChange_Switchover)(nil),
+		(*AccessChange_Standby)(nil),
 	}
 	file_kvdpb_access_proto_msgTypes[15].OneofWrappers = []any{}
 	file_kvdpb_access_proto_msgTypes[16].OneofWrappers = []any{}

@@ -37,3 +37,9 @@ func (x *TxnRequest) MovesMirrorCursor() bool {
 	isCursor := string(key) == MainMirrorCursorKey || bytes.HasSuffix(key, []byte("}"+MirrorCursorKey))
 	return isCursor && bytes.Equal(key, x.Compares[0].GetKey())
 }
+
+// AffectsUsers reports whether restoring the records can change who has access to a cluster. Quotas, keyspaces and the policy cannot.
+func (x *AccessRecords) AffectsUsers() bool {
+	hasRecords := len(x.GetUsers())+len(x.GetRoles())+len(x.GetTokens()) > 0
+	return hasRecords || x.GetState().GetRights() != AccessState_RIGHTS_OFF || x.GetState().GetDeleted() != nil
+}

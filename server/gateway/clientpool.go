@@ -177,7 +177,7 @@ func (p *ClientPool) newClient(l Login) (_ *client.Client, err error) {
 			return nil, err
 		}
 	}
-	return p.proxy.Client(l.User, l.Host, l.Token)
+	return p.proxy.Client(l.User, l.Host, l.Token, l.MaintainsStandby)
 }
 
 func (p *ClientPool) release(pooled *pooledClient, rejected bool) {

@@ -22,6 +22,8 @@ type Login struct {
 	// Host is the caller's host, used for the audit log and for per-host fair shares. It is empty if the other nodes would not
 	// trust this node to forward it.
 	Host string
+	// MaintainsStandby is set for the node's own requests that keep ZooKeeper sessions, which a standby has to accept.
+	MaintainsStandby bool
 }
 
 // WithoutHost returns the credentials of the login.

@@ -98,8 +98,10 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		if kvdpb.AccessState_Rights_name[int32(change.Rights)] == "" {
 			return fmt.Errorf("this release does not support authentication mode %d", change.Rights)
 		}
-		if d.updated.State.ReadOnly && change.Rights != kvdpb.AccessState_RIGHTS_ON {
-			return errors.New("the cluster is read-only, which requires authentication: run `kvctl auth read-only off` first")
+		// A standby would then serve the keys of its source without credentials.
+		disables := d.updated.State.Rights == kvdpb.AccessState_RIGHTS_ON && change.Rights != kvdpb.AccessState_RIGHTS_ON
+		if d.updated.State.ReadOnly && disables {
+			return errors.New("authentication cannot be disabled while the cluster is read-only: run `kvctl auth read-only off` first")
 		}
 		d.updated.State.Rights = change.Rights
 		return nil
@@ -112,9 +114,16 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		return nil
 
 	case *kvdpb.AccessChange_ReadOnly:
-		return d.setReadOnly(change.ReadOnly, false /* demote */)
+		d.setReadOnly(change.ReadOnly, false /* demote */)
+		return nil
 	case *kvdpb.AccessChange_Demote:
-		return d.setReadOnly(change.Demote, change.Demote)
+		d.setReadOnly(change.Demote, change.Demote)
+		return nil
+	case *kvdpb.AccessChange_Standby:
+		d.setReadOnly(change.Standby, false /* demote */)
+		d.updated.State.Standby = change.Standby
+		d.updated.State.UsersRestored = false // the mirror brings the keys
+		return nil
 	case *kvdpb.AccessChange_Switchover:
 		return d.changeSwitchover(change.Switchover)
 
@@ -137,16 +146,13 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 	}
 }
 
-// setReadOnly sets the mode. A demotion lasts until the cluster becomes writable.
-func (d *draft) setReadOnly(readOnly, demote bool) error {
+// setReadOnly sets the mode. A cluster remains demoted, or a standby, until it becomes writable.
+func (d *draft) setReadOnly(readOnly, demote bool) {
 	state := d.updated.State
-	if readOnly && state.Rights != kvdpb.AccessState_RIGHTS_ON {
-		return errors.New("read-only mode requires authentication to be enabled: see `kvctl auth`")
-	}
-
 	state.ReadOnly = readOnly
 	state.Demoted = readOnly && (state.Demoted || demote)
 	if !readOnly {
+		state.Standby = false
 		state.Switchover = nil
 	}
 
@@ -155,7 +161,6 @@ func (d *draft) setReadOnly(readOnly, demote bool) error {
 		s.WasReadOnly = true
 		s.WasDemoted = s.WasDemoted || demote
 	}
-	return nil
 }
 
 // check rejects a change that exceeds a limit, or that leaves no administrator while authentication is enabled.

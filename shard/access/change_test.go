@@ -262,7 +262,6 @@ func TestReadOnly(t *testing.T) {
 	}
 	create, lock := kvdpb.Grant_KIND_CREATE, kvdpb.Grant_KIND_LOCK
 
-	s.expectRejected(readOnly(true), "requires authentication")
 	s.mustChange(grantToRole("shop", grant(kindRead, ""), grant(kindWrite, "shop/"), grant(create, "new/"), grant(lock, "")))
 	s.mustChange(addUser("shop", "shop", "operate"))
 	s.mustChange(addUser("root", "admin"))

@@ -14,18 +14,19 @@ import (
 
 // Users, roles and tokens are adopted from another cluster in three situations:
 //
-//   - A backup is restored into a cluster without users or roles, which also adopts its authentication mode and quotas.
-//   - A backup is restored into a cluster that was bootstrapped with initial users to await it. These users are merged
-//     into the backup's, so that their credentials stay valid during the restore.
+//   - A backup is restored into a cluster without users or roles, which also adopts its authentication mode.
+//   - A backup is restored into a cluster that has its own users. These are merged into the backup's, so that their
+//     credentials stay valid during the restore.
 //   - A mirror replaces the records of its standby cluster with those of its source.
 
 // Backup returns the records in the form in which backups store them.
 func (r Records) Backup() *kvdpb.AccessRecords {
 	state := r.State
 	// A restore ignores these fields, and earlier releases would reject them.
-	if state.GetDemoted() || state.GetSwitchover() != nil {
+	if state.GetDemoted() || state.GetStandby() || state.GetSwitchover() != nil {
 		state = proto.CloneOf(state)
 		state.Demoted = false
+		state.Standby = false
 		state.Switchover = nil
 	}
 	return &kvdpb.AccessRecords{
@@ -36,7 +37,7 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 	}
 }
 
-// restore adopts the records of a backup. It fails if the cluster already has users or roles, unless it awaits a restore.
+// restore adopts the records of a backup. It never weakens the authentication mode.
 func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	if d.updated.State.AwaitingRestore {
 		if d.updated.State.UsersRestored { // an interrupted attempt already restored them
@@ -47,12 +48,43 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 		return d.adoptUsers(withInitialUsers(from, d.updated, d.now))
 	}
 
-	if d.updated.users.Len()+d.updated.roles.Len() > 0 {
-		return errors.New("the cluster already has users or roles, and a restore does not replace them")
+	if err := d.restoreQuotas(from.GetState().GetQuotas()); err != nil || !from.AffectsUsers() {
+		return err
 	}
-	d.updated.State.Rights = from.GetState().GetRights()
-	d.updated.State.Quotas = from.GetState().GetQuotas()
+
+	if d.updated.users.Len()+d.updated.roles.Len() > 0 {
+		if !from.Merge {
+			return errors.New("the cluster already has users or roles, and a restore does not replace them")
+		}
+		from = withOwnUsers(from, d.updated, d.now)
+	}
+	d.updated.State.Rights = max(d.updated.State.Rights, min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON))
+	d.updated.State.UsersRestored = true
 	return d.adoptUsers(from)
+}
+
+// restoreQuotas sets the quotas of a backup, and keeps those on other prefixes.
+func (d *draft) restoreQuotas(quotas []*kvdpb.Quota) error {
+	for _, q := range quotas {
+		if err := d.changeQuota(&kvdpb.QuotaChange{Prefix: q.GetPrefix(), Keys: new(q.GetKeys()), Bytes: new(q.GetBytes())}); err != nil {
+			return fmt.Errorf("restore the quota on %s: %w", kvdpb.KeyText(q.GetPrefix()), err)
+		}
+	}
+	d.notes = nil // they advise on the choice of prefixes
+	return nil
+}
+
+// withOwnUsers is withInitialUsers for a cluster that was not prepared for the backup. Callers without credentials get the roles
+// that they have in a backup with authentication, whose keys they could otherwise read, and else those that they have in the cluster.
+func withOwnUsers(backup *kvdpb.AccessRecords, own Records, now time.Time) *kvdpb.AccessRecords {
+	backup = proto.CloneOf(backup)
+	own = own.clone()
+	if backup.GetState().GetRights() == kvdpb.AccessState_RIGHTS_ON {
+		own.delete(userKeyPrefix + Anonymous)
+	} else if own.State.GetRights() == kvdpb.AccessState_RIGHTS_ON {
+		backup.Users = slices.DeleteFunc(backup.Users, func(u *kvdpb.User) bool { return u.GetName() == Anonymous })
+	}
+	return withInitialUsers(backup, own, now)
 }
 
 // withInitialUsers merges a new cluster's records into a backup's. A user that exists in both gets the union of the roles
@@ -108,8 +140,7 @@ func union(names, more []string) []string {
 	return names
 }
 
-// replace adopts the users, roles and tokens of a mirror's source. It never weakens the authentication mode, on which the
-// standby's read-only mode depends.
+// replace adopts the users, roles and tokens of a mirror's source. It never weakens the authentication mode.
 func (d *draft) replace(from *kvdpb.AccessRecords) error {
 	if from.GetState().GetChanges() != d.updated.State.Changes {
 		return errors.New("permissions were changed concurrently: retry the request")

@@ -96,6 +96,9 @@ func (r *Rules) ReadOnly() bool { return r.records.State.GetReadOnly() }
 // Demoted reports whether read-only mode applies to administrators, too.
 func (r *Rules) Demoted() bool { return r.records.State.GetDemoted() }
 
+// Standby reports whether the cluster follows another one, so that only mirrors may write.
+func (r *Rules) Standby() bool { return r.records.State.GetStandby() }
+
 // AwaitingRestore reports whether only a restore may access data.
 func (r *Rules) AwaitingRestore() bool { return r.records.State.GetAwaitingRestore() }
 

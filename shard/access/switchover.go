@@ -44,7 +44,8 @@ func (d *draft) changeSwitchover(change *kvdpb.SwitchoverChange) error {
 
 	switch change.Step {
 	case kvdpb.SwitchoverChange_STEP_BEGIN:
-		return d.beginSwitchover(change)
+		d.beginSwitchover(change)
+		return nil
 
 	case kvdpb.SwitchoverChange_STEP_COMMIT:
 		if !slices.Contains(current.GetAttempts(), change.Attempt) {
@@ -70,13 +71,11 @@ func (d *draft) changeSwitchover(change *kvdpb.SwitchoverChange) error {
 	return fmt.Errorf("this release does not support switchover step %d", change.Step)
 }
 
-func (d *draft) beginSwitchover(change *kvdpb.SwitchoverChange) error {
+func (d *draft) beginSwitchover(change *kvdpb.SwitchoverChange) {
 	state := d.updated.State
 	if state.Switchover == nil {
 		begun := &kvdpb.Switchover{Successor: change.Successor, WasReadOnly: state.ReadOnly, WasDemoted: state.Demoted}
-		if err := d.setReadOnly(true, true /* demote */); err != nil {
-			return err
-		}
+		d.setReadOnly(true, true /* demote */)
 		state.Switchover = begun
 	}
 	state.Demoted = true // a confirmed switchover may have found the cluster only read-only
@@ -86,7 +85,6 @@ func (d *draft) beginSwitchover(change *kvdpb.SwitchoverChange) error {
 		s.Attempts = slices.Delete(s.Attempts, 1, 2)
 	}
 	s.Attempts = append(s.Attempts, change.Attempt)
-	return nil
 }
 
 func (d *draft) abortSwitchover(attempt uint64) error {

@@ -18,6 +18,7 @@ type Config struct {
 	TokenFile          string
 	TokenFileOptional  bool
 	Restorer           bool
+	MaintainsStandby   bool
 	Unary              bool
 	DisableRawSyscalls bool
 	Timeout            time.Duration

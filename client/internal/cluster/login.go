@@ -30,6 +30,8 @@ const (
 	gatewayKey = "kvd-gateway"
 	// restorerKey marks the requests of a client with Config.Restorer.
 	restorerKey = "kvd-restorer"
+	// maintainsStandbyKey marks the requests of a client that may change the leases of a standby.
+	maintainsStandbyKey = "kvd-maintains-standby"
 	// tokenFileInterval is how often Config.TokenFile is read.
 	tokenFileInterval = 10 * time.Second
 )
@@ -214,6 +216,9 @@ func (l *link) addLogin(ctx context.Context) (context.Context, error) {
 	}
 	if l.node().cluster.cfg.Restorer {
 		ctx = metadata.AppendToOutgoingContext(ctx, restorerKey, "true")
+	}
+	if l.node().cluster.cfg.MaintainsStandby {
+		ctx = metadata.AppendToOutgoingContext(ctx, maintainsStandbyKey, "true")
 	}
 	return metadata.AppendToOutgoingContext(ctx, current.metadata...), nil
 }

@@ -54,9 +54,12 @@ func NewProxy(node ProxyNode, cfg Config, errs ErrorConstructors) (*Cluster, err
 
 // ForUser returns a view of the proxy for a user, identified by name or token. from is the user's address. The view has
 // its own streams and admission limits.
-func (c *Cluster) ForUser(user, from, token string) *Cluster {
+func (c *Cluster) ForUser(user, from, token string, maintainsStandby bool) *Cluster {
 	l := newLoginFor(user, cmp.Or(from, proxyAddr), token)
 	l.metadata = append(l.metadata, gatewayKey, "true")
+	if maintainsStandby {
+		l.metadata = append(l.metadata, maintainsStandbyKey, "true")
+	}
 
 	view := &Cluster{
 		sharedState: c.sharedState,

@@ -34,6 +34,7 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 		Tls:             l.overTLS,
 		ReadOnly:        rules.ReadOnly(),
 		Demoted:         rules.Demoted(),
+		Standby:         rules.Standby(),
 		AwaitingRestore: rules.AwaitingRestore(),
 	}
 	if c.user != nil {
@@ -51,8 +52,12 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 // AuthorizeAccessChange authorizes a change to access control. actor describes the caller, for the log.
 //
 // Only administrators change users and permissions, even while authentication is disabled: otherwise the first caller could
-// take over the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
-// any caller may require TLS, and callers with a certificate of the cluster may allow plaintext again.
+// take over the cluster. The exceptions are:
+//
+//   - Operators may change quotas.
+//   - Unless authentication is enabled, any caller may make a change that grants no access.
+//   - As long as there is no administrator, any caller may require TLS, and callers with a certificate of the cluster may
+//     allow plaintext again.
 func (a *Authenticator) AuthorizeAccessChange(ctx context.Context, change *kvdpb.AccessChange) (actor string, perm Permission) {
 	actor, err := a.authorizeChange(ctx, change)
 	return actor, Permission{granted: err == nil, denial: err}
@@ -70,7 +75,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	}
 	if change.GetQuota() != nil { // a quota grants no access
 		caller := a.Caller(ctx)
-		return caller.Name(), cmp.Or(caller.RequireOperate().Err(), caller.CheckNotDemoted())
+		return caller.Name(), cmp.Or(caller.RequireOperate().Err(), caller.checkNotDemoted())
 	}
 
 	rules, err := a.rules.CurrentRules(ctx)
@@ -84,6 +89,8 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 		if err := caller.RequireAdmin().Err(); err != nil {
 			return "", err
 		}
+	case grantsNoAccess(change, rules):
+		return cmp.Or(caller.Name(), access.Anonymous), nil
 	case isTLS && !rules.HasAdministrator(): // there may be no users yet
 		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !login.hasCertificate() {
 			return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED,
@@ -99,7 +106,7 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			caller.user.Name)
 	}
 
-	if err := checkChangeIsSafe(change, caller, rules); err != nil {
+	if err := a.checkChangeIsSafe(change, caller, rules); err != nil {
 		return "", err
 	}
 
@@ -109,9 +116,22 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 	return caller.Name() + " by " + caller.Credential(), nil
 }
 
+// grantsNoAccess reports whether a change leaves the users of a cluster without authentication alone.
+func grantsNoAccess(change *kvdpb.AccessChange, rules *access.Rules) bool {
+	switch c := change.What.(type) {
+	case *kvdpb.AccessChange_ReadOnly, *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Standby, *kvdpb.AccessChange_Switchover:
+		return true
+	case *kvdpb.AccessChange_Restore:
+		return !rules.AwaitingRestore() && !c.Restore.AffectsUsers()
+	case *kvdpb.AccessChange_CompleteRestore:
+		return !rules.AwaitingRestore()
+	}
+	return false
+}
+
 // checkChangeIsSafe rejects an administrator's change if it would lock the caller out, or if it edits the users of a
 // demoted cluster, that is, one whose standby has taken over.
-func checkChangeIsSafe(change *kvdpb.AccessChange, caller *Caller, rules *access.Rules) error {
+func (a *Authenticator) checkChangeIsSafe(change *kvdpb.AccessChange, caller *Caller, rules *access.Rules) error {
 	if rules.Demoted() && changesUsers(change) {
 		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"%s, or change this one alone through a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", demotedReason)
@@ -125,11 +145,27 @@ func checkChangeIsSafe(change *kvdpb.AccessChange, caller *Caller, rules *access
 		}
 	}
 
+	if change.GetRestore().GetMerge() && !a.remainsAdministrator(caller, change, rules) {
+		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+			"the users and roles of the backup would lock out %s: use the token of a user with the built-in role admin", caller.Name())
+	}
+
 	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && caller.Credential() == "" {
 		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
 	}
 	return nil
+}
+
+// remainsAdministrator reports whether a change leaves the caller an administrator. An invalid change does, because the meta shard
+// rejects it.
+func (a *Authenticator) remainsAdministrator(caller *Caller, change *kvdpb.AccessChange, rules *access.Rules) bool {
+	writes, _, err := access.PrepareChange(rules.Records(), change, a.now())
+	if err != nil {
+		return true
+	}
+	next, err := rules.Records().Apply(rules.Revision()+1, writes)
+	return err != nil || caller.login.identify(access.NewRules(next)).HasClusterGrant(kvdpb.Grant_KIND_ADMIN)
 }
 
 // changesUsers reports whether a change edits a single user, role or token. A mirror replaces them all instead.

@@ -60,10 +60,12 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 		}
 		// The admin socket is the last resort, so it works even without the newest rules.
 		return a.Login(ctx).callerByRules(a.rules.CachedRules())
-	case rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF:
-		return unrestrictedCaller
-	default:
+	case rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF:
 		return a.Login(ctx).enforcedCaller(rules)
+	case rules.ReadOnly():
+		return a.Login(ctx).bannedCaller(rules)
+	default:
+		return unrestrictedCaller
 	}
 }
 
@@ -112,7 +114,7 @@ func (a *Authenticator) authenticate(ctx context.Context, method string) (contex
 	if a.mustAwaitRestore(ctx, c, method) {
 		return ctx, c, apierr.StatusOf(ErrAwaitingRestore.Proto)
 	}
-	if c == unrestrictedCaller {
+	if c.login == nil { // authentication is disabled
 		return ctx, c, nil
 	}
 

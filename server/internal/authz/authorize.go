@@ -38,6 +38,9 @@ const (
 // If a put names another user's lease, AuthorizeWrite replaces the lease (see leaseowner.go). If the shard does not
 // know the lease's owner, the handler does that later. An operation on a lock also needs AuthorizeLockOwner.
 func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
+	if err := c.ban.checkKey(op.GetPut().GetKey()); err != nil {
+		return err
+	}
 	if c.unrestricted {
 		return nil
 	}
@@ -150,7 +153,7 @@ func (c *Caller) writeDenial(key []byte, prev bool) *apierr.Error {
 	return c.keyDenial(ReadGrant, key)
 }
 
-// IsMirror reports whether a transaction comes from a mirror, which may write to a demoted cluster and exceed quotas. The
+// IsMirror reports whether a transaction comes from a mirror, which may write to a standby and exceed quotas. The
 // caller could lift both restrictions anyway.
 func (c *Caller) IsMirror(req *kvdpb.TxnRequest) bool {
 	return req.MovesMirrorCursor() && (c.onlyCountsDenials || c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN))
@@ -159,6 +162,9 @@ func (c *Caller) IsMirror(req *kvdpb.TxnRequest) bool {
 // AuthorizeTxn returns an error if the caller may not execute a transaction. It checks both branches, because the compares
 // reveal something about keys whichever branch is executed.
 func (c *Caller) AuthorizeTxn(req *kvdpb.TxnRequest) error {
+	if err := c.ban.checkTxn(req); err != nil && !c.IsMirror(req) {
+		return err
+	}
 	if c.unrestricted || (!c.onlyCountsDenials && c.IsMirror(req)) {
 		return nil
 	}

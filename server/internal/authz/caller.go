@@ -21,9 +21,10 @@ type Caller struct {
 	loginErr          *apierr.Error // why the login failed
 	unrestricted      bool          // every permission is granted
 	onlyCountsDenials bool          // observe mode: denials are counted but not enforced
+	ban               writeBan      // applies even if unrestricted or onlyCountsDenials is set
 }
 
-// unrestrictedCaller is the caller of every request while authentication is disabled.
+// unrestrictedCaller is the caller of every request while authentication is disabled and the cluster is writable.
 var unrestrictedCaller = &Caller{unrestricted: true}
 
 // User returns the caller's user, or nil if the caller is unidentified or unrestricted.
@@ -112,6 +113,9 @@ func (c *Caller) RequireReadRange(start, end []byte) Permission {
 
 // RequireWriteRange requires permission to write all keys of a range.
 func (c *Caller) RequireWriteRange(start, end []byte) Permission {
+	if err := c.ban.check(); err != nil {
+		return Permission{denial: err}
+	}
 	return c.permissionUnless(c.rangeDenial(kvdpb.Grant_KIND_WRITE, start, end))
 }
 

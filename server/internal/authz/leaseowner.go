@@ -30,7 +30,7 @@ const MaxUserLeases = lock.MaxLeases / 4
 
 // RequireLeases allows callers who may write or lock something. No other caller has a use for leases.
 func (c *Caller) RequireLeases() Permission {
-	if err := c.CheckNotDemoted(); err != nil {
+	if err := c.CheckLeasesWritable(); err != nil {
 		return Permission{denial: err}
 	}
 	if !c.HasLogin() || c.unrestricted || c.user.MayUseLeases() {
@@ -42,9 +42,9 @@ func (c *Caller) RequireLeases() Permission {
 
 const demotedReason = "the cluster is demoted because its standby was promoted: make the change in that cluster"
 
-// CheckNotDemoted denies changes to leases and quotas in a demoted cluster, whose successor would never see them.
+// checkNotDemoted denies changes to leases and quotas in a demoted cluster, whose successor would never see them.
 // Administrators are exempt because a mirror is one, and so are ZooKeeper sessions, without which clients could not read.
-func (c *Caller) CheckNotDemoted() error {
+func (c *Caller) checkNotDemoted() error {
 	isRestrictedUser := !c.unrestricted && c.HasLogin()
 	if !isRestrictedUser || !c.rules.Demoted() {
 		return nil

@@ -54,6 +54,7 @@ type Login struct {
 	certificateIssued   time.Time // when the certificate became valid
 	onBehalfOfUser      string    // value of onBehalfOfUserKey
 	socketUser          string    // OS user on the admin socket; empty for network connections
+	maintainsStandby    bool      // the request has maintainsStandbyKey
 
 	addr          string // address of the connection, or value of onBehalfOfAddrKey
 	forwarded     bool   // by a node, on behalf of a client
@@ -98,6 +99,7 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 		}
 	}
 
+	l.maintainsStandby = MetadataValue(ctx, maintainsStandbyKey) != ""
 	l.fromGateway = MetadataValue(ctx, gatewayKey) != ""
 	isPlaintextGateway := l.fromGateway && !l.overTLS
 	if isPlaintextGateway && !l.forwarded {
@@ -214,12 +216,15 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 	default:
 		c.user = rules.Anonymous()
 	}
+	// In observe mode, the ban also has to stop callers whose login has failed.
+	c.ban = newWriteBan(rules, l.maintainsStandby && c.onlyCountsDenials)
 	if err != nil {
 		c.user = nil
 		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
 		return c
 	}
 
+	c.ban = newWriteBan(rules, l.maintainsStandby && c.mayMaintainStandby())
 	l.lastValidCaller.Store(c)
 	return c
 }

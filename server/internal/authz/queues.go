@@ -17,6 +17,9 @@ func (c *Caller) MayAccessQueuePart(kind kvdpb.Grant_Kind, prefix queue.Prefix, 
 
 // RequireQueueParts requires permission to read or write parts of a queue.
 func (c *Caller) RequireQueueParts(kind kvdpb.Grant_Kind, prefix queue.Prefix, parts ...string) Permission {
+	if err := c.ban.check(); err != nil && kind != ReadGrant {
+		return Permission{denial: err}
+	}
 	for _, part := range parts {
 		if !c.MayAccessQueuePart(kind, prefix, part) {
 			from, to := prefix.Range(part)

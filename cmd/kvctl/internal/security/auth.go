@@ -44,7 +44,7 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 		Short: "Make the cluster read-only for non-administrators",
 		Long: "Turn read-only mode on or off, for example during maintenance. In read-only mode, only administrators can write or\n" +
 			"acquire locks; reads and lease renewals are not affected. The command returns once other users' in-flight writes\n" +
-			"have completed. Authentication must be enabled.",
+			"have completed. Unless authentication is enabled, all clients except mirrors are denied writes and changes to leases.",
 		Example:   "  kvctl auth read-only on",
 		Args:      cli.UsageArgs(cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs)),
 		ValidArgs: []string{"on", "off"},
@@ -57,7 +57,7 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 			case demote:
 				summary = "only a mirror can write"
 			case readOnly:
-				summary = "only administrators can write"
+				summary = "read-only mode is enabled"
 			}
 
 			change := cli.AccessChange{ReadOnly: &readOnly}
@@ -123,18 +123,24 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 	verb := "were"
 	switch mode {
 	case client.AccessOff:
-		_, err := fmt.Fprintln(a.Stdout, "authentication is disabled: all clients have full access")
-		return err
+		fmt.Fprintln(a.Stdout, "authentication is disabled: all clients have full access")
 	case client.AccessObserve:
 		verb = "would have been"
 		fmt.Fprintln(a.Stdout, "authentication is in observe mode: all clients have full access, and nodes count the requests that would be denied")
 	default:
 		fmt.Fprintln(a.Stdout, "authentication is enabled")
-		if identity.Demoted {
-			fmt.Fprintln(a.Stdout, "the cluster is read-only: only a mirror can write")
-		} else if identity.ReadOnly {
-			fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators can write")
-		}
+	}
+
+	switch {
+	case identity.Standby:
+		fmt.Fprintln(a.Stdout, "the cluster is a read-only standby: only a mirror can write")
+	case identity.Demoted, identity.ReadOnly && mode != client.AccessOn:
+		fmt.Fprintln(a.Stdout, "the cluster is read-only: only a mirror can write")
+	case identity.ReadOnly:
+		fmt.Fprintln(a.Stdout, "the cluster is read-only: only administrators can write")
+	}
+	if mode == client.AccessOff {
+		return nil
 	}
 
 	if len(denied) == 0 {
