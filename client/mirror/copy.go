@@ -96,6 +96,9 @@ func (m *mirror) copyKeys(
 		return 0, nil, err
 	}
 
+	if err := m.checkCanAuthenticate(ctx); err != nil {
+		return 0, nil, err
+	}
 	if checkLoss {
 		if err := m.checkLoss(ctx, rev); err != nil {
 			return 0, nil, err
@@ -130,6 +133,9 @@ func (m *mirror) copyKeys(
 	// Users come first, because leases have owners.
 	m.accessPolledAt = time.Time{}
 	if err := m.pollAccess(ctx); err != nil {
+		return 0, nil, err
+	}
+	if err := m.ensureAuthentication(ctx); err != nil {
 		return 0, nil, err
 	}
 

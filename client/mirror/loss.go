@@ -57,6 +57,9 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	}
 	keys := diff.Deleted + diff.Changed + diff.Same
 	switch {
+	case cursor.State == StateFollowing && !historyChanged && m.targetMode.isLeftWritable() && diff.reverted > 0:
+		return fmt.Errorf("%w: the target has accepted writes of its own, and a copy would delete %d keys and overwrite %d; %s",
+			ErrWouldReplace, diff.Deleted, diff.overwritten, refillAdvice)
 	case diff.reverted > 0, historyChanged && diff.Deleted+diff.overwritten > 0:
 		return fmt.Errorf("%w: the source's history has changed, and a copy would delete %d keys and overwrite %d; %s",
 			ErrWouldReplace, diff.Deleted, diff.overwritten, refillAdvice)

@@ -4,64 +4,155 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
-// protectTarget makes the target read-only when Follow starts. If that is impossible, it only warns.
+// A target is protected in two ways, and Follow fails with ErrUnprotected where it cannot establish them:
+//
+//   - It denies the writes of other clients. If it has accepted writes since the last copy, all keys are compared again.
+//   - It requires authentication before it receives a key that its source serves only with authentication.
+//
+// Below level.Standby, a cluster can be read-only only with authentication, and not for administrators. A standby that already
+// exists keeps following until its upgrade is finalized: stopping would not protect it, and would only leave it behind.
+
+var (
+	// ErrUnprotected means that the target would accept writes, or serve the keys of its source without credentials.
+	ErrUnprotected = errors.New("the standby would not be protected")
+
+	errTargetOpen = fmt.Errorf("%w: the source requires authentication, but the standby does not: give it the source's users with "+
+		"'kvctl backup restore --access', and use credentials of an administrator in both clusters", ErrUnprotected)
+	// errNotStandby makes Follow start over.
+	errNotStandby = errors.New("the target has to be made read-only")
+)
+
+// targetMode is how the target treats its other clients.
+type targetMode struct {
+	client.Identity
+	featureLevel int
+}
+
+func readTargetMode(ctx context.Context, target *client.Client) (targetMode, error) {
+	me, err := target.Admin().WhoAmI(ctx)
+	if err != nil || me.Standby {
+		return targetMode{me, level.Standby}, err
+	}
+	clusterMap, err := target.Admin().LatestClusterMap(ctx)
+	if err != nil {
+		return targetMode{}, err
+	}
+	return targetMode{me, clusterMap.FeatureLevel}, nil
+}
+
+// canBeReadOnly reports whether a cluster is able to deny writes.
+func canBeReadOnly(mode client.AccessMode, featureLevel int) bool {
+	return mode == client.AccessOn || featureLevel >= level.Standby
+}
+
+// isLeftWritable reports whether the target accepts writes although it could deny them.
+func (t targetMode) isLeftWritable() bool {
+	return !t.ReadOnly && canBeReadOnly(t.Mode, t.featureLevel)
+}
+
+// needsChange reports whether the target could deny more writes than it does.
+func (t targetMode) needsChange() bool {
+	return t.isLeftWritable() || (!t.Standby && t.featureLevel >= level.Standby)
+}
+
+// protectTarget makes the target read-only.
 func (m *mirror) protectTarget(ctx context.Context) error {
-	if m.phase != phaseStarting {
+	const cause = "without authentication, the target accepts writes until you run 'kvctl upgrade finish' on it"
+	state := m.partitions[0].cursor.State
+	switch {
+	case m.targetMode.needsChange():
+		return m.makeReadOnly(ctx)
+	case m.targetMode.ReadOnly:
+		return nil
+	case state == "" || state == StatePromoted:
+		return fmt.Errorf("%w: %s", ErrUnprotected, cause)
+	case m.phase == phaseStarting:
+		m.opts.reportf(cause)
+	}
+	return nil
+}
+
+// pollTargetMode returns an error if the target needs protectTarget again, because it has been upgraded or made writable. Failed
+// requests are ignored, because they must not hold up the keys.
+func (m *mirror) pollTargetMode(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, accessTimeout)
+	defer cancel()
+
+	mode, err := readTargetMode(ctx, m.target)
+	if err != nil || !mode.needsChange() {
+		return nil //nolint:nilerr // the next poll tries again
+	}
+	if cursor, _, _ := readCursor(ctx, m.target, CursorKey); cursor.State == StatePromoted {
+		return ErrPromoted
+	}
+	return errNotStandby
+}
+
+// lacksAuthentication reports whether only the source requires authentication. A read-only target cannot disable it.
+func (m *mirror) lacksAuthentication(ctx context.Context) (bool, error) {
+	if m.targetMode.Mode == client.AccessOn {
+		return false, nil
+	}
+	required, err := follow.RequiresAuthentication(ctx, m.source)
+	if err != nil {
+		return false, fmt.Errorf("query the source: %w", err)
+	}
+	return required, nil
+}
+
+// checkCanAuthenticate returns ErrUnprotected if ensureAuthentication is bound to fail. It changes nothing.
+func (m *mirror) checkCanAuthenticate(ctx context.Context) error {
+	if m.mirrorsAccess() && follow.IsAdministrator(m.targetMode.Identity) {
 		return nil
 	}
-	m.unprotected = true
-	mode, err := m.protectIfPossible(ctx)
-	if err == nil && mode != client.AccessOn {
-		m.opts.reportf("authentication is disabled on the target, so any client can write to it; such writes will be lost")
+	lacks, err := m.lacksAuthentication(ctx)
+	if lacks {
+		return errTargetOpen
 	}
 	return err
 }
 
-// protectOnceAuthenticated makes the target read-only if its authentication has been enabled since the last call. Failures are
-// only reported, because they must not hold up the keys.
-func (m *mirror) protectOnceAuthenticated(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, accessTimeout)
-	defer cancel()
-
-	_, err := m.protectIfPossible(ctx)
-	newFailure := err != nil && !follow.SameFailure(err, m.protectFailure, context.DeadlineExceeded)
-	if newFailure && m.unprotected {
-		m.opts.reportf("cannot make the target read-only; retrying: %v", err)
+// ensureAuthentication enables authentication in the target if the source has it. Keys may be written only if it has succeeded
+// after they were written in the source.
+func (m *mirror) ensureAuthentication(ctx context.Context) error {
+	if lacks, err := m.lacksAuthentication(ctx); !lacks {
+		return err
 	}
-	m.protectFailure = err
-}
 
-// protectIfPossible makes an unprotected target read-only, which requires authentication. It returns the authentication mode.
-func (m *mirror) protectIfPossible(ctx context.Context) (client.AccessMode, error) {
+	m.accessPolledAt = time.Time{}
+	if err := m.pollAccess(ctx); err != nil {
+		return err
+	}
 	me, err := m.target.Admin().WhoAmI(ctx)
-	if err != nil {
-		return "", err
+	switch {
+	case err != nil:
+		return fmt.Errorf("query the target: %w", err)
+	case me.Mode == client.AccessOn:
+		m.targetMode.Mode = me.Mode
+		return nil
+	case m.partitions[0].cursor.Access && !isRejection(m.accessFailure):
+		// A request has failed, or has reached a node that lags behind.
+		return errors.Join(errors.New("authentication is not enabled in the target yet"), m.accessFailure)
 	}
-	if me.Mode != client.AccessOn {
-		m.unprotected = true
-		return me.Mode, nil
-	}
-
-	if m.unprotected && !me.ReadOnly {
-		err = m.makeReadOnly(ctx)
-	}
-	if errors.Is(err, client.ErrRefused) {
-		m.opts.reportf("other clients can write to the target, and such writes will be lost: %v", err)
-		err = nil
-	}
-	m.unprotected = err != nil
-	return me.Mode, err
+	return errTargetOpen
 }
 
 // makeReadOnly makes the target read-only, and undoes that if the target has been promoted meanwhile. A promotion writes the
 // cursor before it reads the mode, so at least one of the two notices the other.
 func (m *mirror) makeReadOnly(ctx context.Context) error {
-	_, changeErr := m.target.Admin().SetReadOnly(ctx, true)
+	var changeErr error
+	if m.targetMode.featureLevel >= level.Standby {
+		_, changeErr = m.target.Admin().MakeStandby(ctx)
+	} else {
+		_, changeErr = m.target.Admin().SetReadOnly(ctx, true)
+	}
 	if isRejection(changeErr) {
 		return changeErr
 	}

@@ -74,9 +74,10 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			"a second instance, which takes over if the first fails.\n\n" +
 			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
 			"keys are compared again.\n\n" +
-			"Requires the backup role on the source and the admin role on the standby. If authentication is enabled, the standby\n" +
-			"becomes read-only for other users. To replicate users, the standby's credentials must also be those of an administrator\n" +
-			"on the source; seed the standby with 'kvctl backup restore --access'.",
+			"The standby becomes read-only for all other clients. If the source requires authentication, the standby must require\n" +
+			"it too: give it the source's users with 'kvctl backup restore --access'.\n\n" +
+			"Requires the backup role on the source and the admin role on the standby. To replicate users, the standby's\n" +
+			"credentials must also be those of an administrator on the source.",
 		Example: "  kvctl --context west mirror follow east --dry-run\n  kvctl --context west mirror follow east",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -234,7 +235,7 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&sourceName, "source", "",
 		"`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
 	cmd.Flags().BoolVar(&opts.WritersStopped, "writers-stopped", false,
-		"confirm that writes to the source have stopped, instead of making it read-only (for clusters without authentication)")
+		"confirm that writes to the source have stopped; needed only if it has no authentication and its upgrade is not finalized")
 	cmd.Flags().BoolVar(&opts.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
 	return cmd
 }
