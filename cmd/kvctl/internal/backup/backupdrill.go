@@ -37,7 +37,7 @@ const (
 )
 
 func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
-	f := &restoreFlags{backupFlags: b}
+	f := &restoreFlags{backupFlags: b, keysOnly: true}
 	var targetContext string
 	cmd := b.addClusterFlag(&cobra.Command{
 		Use:     "drill DIR",
@@ -49,7 +49,8 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 			"session, and reports their number. It requires enough disk space for the data, and the kvd binary next to kvctl or\n" +
 			"in PATH.\n\n" +
 			"With --in, the drill uses a dedicated empty cluster instead of a temporary node, and deletes the restored keys\n" +
-			"afterward. Subsequent revisions in that cluster will be higher than any in the backup.\n\n" +
+			"afterward. Subsequent revisions in that cluster will be higher than any in the backup. It must require authentication\n" +
+			"if the backed-up cluster does.\n\n" +
 			"If the source cluster is reachable at --endpoints, its nodes export the time since the last drill as a metric. Run a\n" +
 			"drill weekly to confirm that your backups are usable.",
 		Example: "  kvctl backup drill /backups/kvd\n  kvctl backup drill s3://backups/kvd --in spare",
@@ -100,6 +101,9 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 	}
 
 	restore := func(ctx context.Context, c *client.Client, onGrant func(uint64)) (archive.RestoreResult, error) {
+		if err := source.CheckProtection(ctx, c, manifest, opts); err != nil {
+			return archive.RestoreResult{}, err
+		}
 		opts.OnGrant = onGrant
 		return restoreCluster(ctx, a, c, source, manifest, opts)
 	}

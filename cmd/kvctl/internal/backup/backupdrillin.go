@@ -40,7 +40,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, sourceCluster strin
 	existing, err := c.Count(ctx, client.IncludeReserved())
 	if err != nil {
 		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, "+
-			"finish it with 'kvctl --context %s backup restore DIR'", err, name, name)
+			"finish it with 'kvctl --context %s backup restore DIR --keys-only'", err, name, name)
 	}
 	if existing.Count > 0 {
 		return fmt.Errorf("%w: %s has %s, but a drill requires an empty cluster",
@@ -49,7 +49,7 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, sourceCluster strin
 
 	var leases []uint64
 	result, err := restore(ctx, c, func(lease uint64) { leases = append(leases, lease) })
-	if errors.Is(err, client.ErrRefused) || result.Unchanged {
+	if errors.Is(err, client.ErrRefused) || errors.Is(err, archive.ErrUnprotected) || result.Unchanged {
 		return err // the cluster was not changed
 	}
 

@@ -5,13 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -37,6 +37,7 @@ type restoreFlags struct {
 	asOfRevision uint64 // asOf as a revision; see parseAsOf
 	fromHistory  string
 	withAccess   bool
+	keysOnly     bool
 	initial      bool
 }
 
@@ -51,9 +52,12 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"use.\n\n" +
 			"Keys keep their versions and TTLs. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
 			"Keys with a lease get its remaining time, and expired keys are skipped. Sessions and locks are not restored, so their\n" +
-			"owners must recreate them. A new cluster allows unauthenticated access; to protect the data, restore users and roles\n" +
-			"first with --access. The restore discards the cluster's MVCC history, and so requires --overwrite if that has newer\n" +
-			"writes.\n\n" +
+			"owners must recreate them. The restore discards the cluster's MVCC history, and so requires --overwrite if that has\n" +
+			"newer writes.\n\n" +
+			"Users, roles, tokens, quotas and keyspaces are restored before any key, and are added to those of the cluster.\n" +
+			"Restoring users requires an administrator's credentials. If the cluster has no administrator, first run the command\n" +
+			"with --access through a node's admin socket. No restore puts the keys of a cluster with authentication into one\n" +
+			"without it, unless you pass --keys-only.\n\n" +
 			"With --initial, kvctl waits for a cluster started with 'kvd start --await-restore', restores keys and users, and then\n" +
 			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
 			"With --prefix, deleted keys are restored into a live cluster using regular writes. If any key has been modified since\n" +
@@ -63,8 +67,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"key.\n\n" +
 			"With --from-history, no backup is needed: keys are restored from the cluster's MVCC history, which covers the last\n" +
 			"few minutes (see 'kvd start --history').",
-		Example: "  kvctl --endpoints unix:/var/lib/kvd/admin.sock backup restore /backups/kvd --access\n" +
-			"  kvctl backup restore /backups/kvd\n  kvctl backup restore /backups/kvd --as-of \"2026-12-20 14:03\"\n" +
+		Example: "  kvctl backup restore /backups/kvd\n  kvctl backup restore /backups/kvd --as-of \"2026-12-20 14:03\"\n" +
 			"  kvctl backup restore --from-history 5m --prefix users/ --missing --dry-run",
 		Args: cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -102,8 +105,10 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.internal, "internal", false,
 		"with --prefix or --missing, also restore queues and other reserved keys; finished jobs then run again")
 	flags.BoolVar(&f.withAccess, "access", false,
-		"restore users, roles, tokens, quotas and the replication policy instead of keys; the cluster must have no users, and "+
-			"--endpoints unix:DATA_DIR/admin.sock is recommended")
+		"restore only users, roles, tokens, quotas, keyspaces and the replication policy; "+
+			"if the cluster has no administrator, use --endpoints unix:DATA_DIR/admin.sock")
+	flags.BoolVar(&f.keysOnly, "keys-only", false,
+		"restore no users, roles, quotas or keyspaces, even if the cluster then serves the keys without credentials")
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false,
@@ -115,12 +120,14 @@ func (f *restoreFlags) check(args []string) error {
 	intoLiveCluster := f.prefix != "" || f.onlyMissing
 	needsLiveCluster := f.fromHistory != "" || f.dryRun || f.internal
 	needsPrefix := f.into != "" || f.withDeletes
-	isPartial := f.withAccess || intoLiveCluster
+	isPartial := f.withAccess || f.keysOnly || intoLiveCluster
 	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf != ""
 
 	switch {
 	case f.initial && isPartial:
-		return cli.Usagef("--initial restores everything: omit --access, --missing and --prefix")
+		return cli.Usagef("--initial restores everything: omit --access, --keys-only, --missing and --prefix")
+	case f.withAccess && f.keysOnly:
+		return cli.Usagef("--access and --keys-only are mutually exclusive: omit both to restore users and keys")
 	case f.withAccess && (intoLiveCluster || f.dryRun):
 		return cli.Usagef("--access does not support --prefix, --missing or --dry-run")
 	case f.withAccess && f.withLeased:
@@ -181,7 +188,7 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location st
 	case !identity.AwaitingRestore:
 		const summary = "nothing to do: the cluster is not awaiting a restore"
 		return a.PrintRow(map[string]int{"keys": 0}, []string{"KEYS"}, []any{0}, summary)
-	case !slices.ContainsFunc(identity.Rights, func(p client.Permission) bool { return p.Kind == "admin" }):
+	case !follow.IsAdministrator(identity):
 		return fmt.Errorf("%w: %s may not restore the cluster: use an administrator from --initial-users",
 			client.ErrDenied, identity.User)
 	}
@@ -245,7 +252,7 @@ func isAwaitingRestore(ctx context.Context, c *client.Client) bool {
 func (f *restoreFlags) planRestore(
 	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest,
 ) (_ *archive.Manifest, opts archive.RestoreOptions, err error) {
-	opts = archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial, DiscardHistory: f.overwrite}
+	opts = archive.RestoreOptions{WithLeased: f.withLeased, KeysOnly: f.keysOnly, Initial: f.initial, DiscardHistory: f.overwrite}
 	switch {
 	case f.asOf != "":
 		m, err = f.planAsOf(ctx, source, m, &opts)
@@ -264,6 +271,11 @@ func (f *restoreFlags) restoreLive(
 	ctx context.Context, a *cli.App, c *client.Client,
 	source *archive.Archive, manifest *archive.Manifest, opts archive.RestoreOptions,
 ) (err error) {
+	if !f.keysOnly {
+		if err := source.CheckProtection(ctx, c, manifest, opts); err != nil {
+			return err
+		}
+	}
 	f.leases, err = source.Leases(ctx, manifest, opts.Segments)
 	if err != nil {
 		return err
@@ -313,7 +325,7 @@ func restoreAccess(a *cli.App, cmd *cobra.Command, source *archive.Archive, clus
 	asOf := client.TimeOf(since).UTC().Format(cli.TimeFormat)
 	return a.ChangeAccess(cmd, cli.AccessChange{AsOf: asOf}, "restored users and roles as of "+asOf,
 		func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-			return c.Admin().RestoreAccess(ctx, users)
+			return archive.RestoreAccess(ctx, c, users)
 		})
 }
 
@@ -374,6 +386,8 @@ func restoreCluster(
 	}
 	if opts.Initial {
 		text += "; restored users and roles, and opened the cluster"
+	} else if result.WithUsers {
+		text += "; restored users and roles"
 	} else if result.Unchanged {
 		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(result.KeyCount, "key"), asOf)
 	}

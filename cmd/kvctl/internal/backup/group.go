@@ -5,7 +5,6 @@ package backup
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
@@ -79,11 +78,23 @@ var outcomes = []cli.Outcome{
 		Status:  cli.ExitUsage,
 		Advice:  "select the standby with --context, and pass the source cluster's context as the argument",
 	},
+	{Matches: cli.MatchesAny(mirror.ErrUnprotected), Status: cli.ExitConditionFailed, Advice: "see docs/operations/standby-cluster.md"},
 	{
-		Matches: cli.MatchesAny(client.ErrRefused),
-		Command: "kvctl mirror promote",
+		Matches: cli.MatchesAny(archive.ErrUnprotected),
+		Command: "kvctl backup drill",
 		Status:  cli.ExitConditionFailed,
-		Advice:  "alternatively, stop all writes to the source cluster and pass --writers-stopped",
+		Advice:  "nothing was changed: enable authentication in that cluster (see 'kvctl auth'), or omit --in",
+	},
+	{
+		Matches: cli.MatchesAny(archive.ErrUnprotected),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "enable authentication first (see 'kvctl auth'), or pass --keys-only to restore the keys without protection",
+	},
+	{
+		Matches: cli.MatchesAny(archive.ErrNeedsAdministrator),
+		Status:  cli.ExitConditionFailed,
+		Advice: "run 'kvctl --endpoints unix:DATA_DIR/admin.sock backup restore DIR --access' on a node, and then rerun this command " +
+			"with the credentials of an administrator in the backup; or pass --keys-only to restore the keys without their users",
 	},
 	{
 		Matches:   cli.IsErrorType[*notMonitoredError],
