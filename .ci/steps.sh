@@ -51,5 +51,5 @@ long planted-bugs '' 'make planted-bugs'
 long swarm-search '' 'make swarm SHORT='
 long soak '' 'make soak SHORT='
 # The two steps above run the skipped tests for longer.
-long test-all promtool 'make test-all SHORT= TEST_ARGS="-skip \"^Test(Faults|Releases)\b\""'
+long test-all promtool 'make test-all SHORT= TEST_ARGS="-skip \"^Test(Faults|RollingUpgrade)\b\""'
 long race cc 'make race SHORT='

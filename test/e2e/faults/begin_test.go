@@ -219,9 +219,7 @@ func (x *faultTarget) awaitExitAndStart(victims []int) error {
 	var errs []error
 	for _, i := range victims {
 		err, n := x.cluster.WaitExit(i), x.cluster.Node(i)
-		// A node of a released version ends with an error if it is stopped while it still starts.
-		mayFail := x.nodeStates[i].diskFailed || n.Program != ""
-		if err != nil && (!mayFail || !isDiskFailure(err)) {
+		if err != nil && (!x.nodeStates[i].diskFailed || !isDiskFailure(err)) {
 			errs = append(errs, fmt.Errorf("stop %s: %w", n.Name, err))
 		}
 	}

@@ -43,7 +43,7 @@ const (
 	maxFailedRounds = 5 // failed rounds before the test stops, because each stores its files
 )
 
-// durationEnv is the environment variable for the total time of TestFaults and TestReleases.
+// durationEnv is the environment variable for the total time of TestFaults and TestRollingUpgrade.
 const durationEnv = "DURATION"
 
 // TestFaults runs clusters of processes while faults of all kinds happen, often several at a time, and clients work on
@@ -54,19 +54,14 @@ const durationEnv = "DURATION"
 // seed of the first round.
 func TestFaults(t *testing.T) {
 	parallelIfShort(t)
-	playRounds(t, "real processes", "")
+	playRounds(t, "real processes", false /* isUpgrade */)
 }
 
-// TestReleases is like TestFaults, but each start of a node chooses between a released version and today's. The cluster
-// starts with the released version and its gateways. Each round ends with faultTarget.upgrade.
-func TestReleases(t *testing.T) {
+// TestRollingUpgrade is like TestFaults, but each start of a node chooses between the latest release and the current
+// version. The cluster starts with the release and its gateways. Each round ends with faultTarget.upgrade.
+func TestRollingUpgrade(t *testing.T) {
 	parallelIfShort(t)
-	for _, commit := range cluster.Releases {
-		t.Run(commit, func(t *testing.T) {
-			parallelIfShort(t)
-			playRounds(t, commit+" and today's release", commit)
-		})
-	}
+	playRounds(t, "rolling upgrade", true /* isUpgrade */)
 }
 
 // parallelIfShort runs the test in parallel unless DURATION is set. In short rounds, nodes and clients mostly wait.
@@ -77,8 +72,8 @@ func parallelIfShort(t *testing.T) {
 	}
 }
 
-// playRounds runs rounds with today's version alone, or also with a released one.
-func playRounds(t *testing.T, name, release string) {
+// playRounds runs rounds with the current version alone, or also with the latest release.
+func playRounds(t *testing.T, name string, isUpgrade bool) {
 	t.Helper()
 	total := defaultTotalTime
 	if env := os.Getenv(durationEnv); env != "" {
@@ -96,7 +91,7 @@ func playRounds(t *testing.T, name, release string) {
 		if i > 1 && left < minRoundTime {
 			break
 		}
-		r := round{test: t.Name(), release: release, seed: seed, duration: min(left, maxRoundTime)}
+		r := round{test: t.Name(), isUpgrade: isUpgrade, seed: seed, duration: min(left, maxRoundTime)}
 		ok := t.Run(fmt.Sprintf("round %d", i), r.run)
 		rounds.Add(r.duration, &r.recorder, r.faultCounts, !ok)
 		t.Logf("round %d, %s: %v", i, r.repeatCommand(), rounds)
@@ -108,14 +103,14 @@ func playRounds(t *testing.T, name, release string) {
 // round is a run of one cluster, with its history and faults.
 type round struct {
 	test        string
-	release     string // a released version that some nodes run; empty: all run today's
+	isUpgrade   bool // some nodes run the latest release
 	seed        uint64
 	duration    time.Duration
 	drill       *schedule.Drill // played before the schedule; nil: none
 	schedule    schedule.Schedule
 	recorder    history.Recorder
 	watches     workload.Watches
-	keyspace    workload.Keyspace // etcd workload; not used with released versions, which run startAPIs instead
+	keyspace    workload.Keyspace // etcd workload; not used in upgrades, which run startAPIs instead
 	faultCounts map[schedule.Fault]int
 }
 
@@ -124,11 +119,11 @@ func (r *round) run(t *testing.T) {
 	defer time.AfterFunc(r.duration+maxRoundDelay, func() { panic("the round takes too long: " + r.repeatCommand()) }).Stop()
 
 	s := targetOptions{nodes: 4, joiners: 1}
-	if r.release != "" {
-		s = targetOptions{nodes: 3, releasedProgram: cluster.BuildRelease(t, r.release), releasedLevel: levelOf(r.release)}
+	if r.isUpgrade {
+		s = targetOptions{nodes: 3, releasedProgram: cluster.BuildLatestWithFaults(t)}
 	}
 	config := schedule.Config{Nodes: s.nodes, Joiners: s.joiners, Duration: r.duration}
-	if r.release != "" {
+	if r.isUpgrade {
 		config.MeanNodeGap, config.LongCrashDuration = meanNodeGap, meanNodeGap
 	}
 
@@ -137,7 +132,7 @@ func (r *round) run(t *testing.T) {
 	if s.joiners > 0 {
 		config.Faults = append(config.Faults, memberFaults...)
 	}
-	if rest, ok := config.AfterDrill(); ok && r.release == "" { // released nodes recover slowly
+	if rest, ok := config.AfterDrill(); ok && !r.isUpgrade {
 		config, r.drill = rest, new(schedule.RandomDrill(rand.New(rand.NewPCG(r.seed, 1100))))
 	}
 	r.schedule = schedule.Random(rand.New(rand.NewPCG(r.seed, 1)), config)
@@ -158,7 +153,7 @@ func (r *round) run(t *testing.T) {
 		t.Error(err)
 	} else {
 		x.checkData(t)
-		if r.release != "" {
+		if r.isUpgrade {
 			x.upgrade(t)
 			x.checkData(t)
 		}
@@ -169,7 +164,7 @@ func (r *round) run(t *testing.T) {
 
 	began = time.Now()
 	ops, txns := r.recorder.Ops(), r.recorder.Txns()
-	if err := errors.Join(check.Registers(ops, checkLimit, r.release != ""), cycles.Check(txns), r.watches.Check(), r.keyspace.Check()); err != nil {
+	if err := errors.Join(check.Registers(ops, checkLimit), cycles.Check(txns), r.watches.Check(), r.keyspace.Check()); err != nil {
 		t.Error(err)
 	}
 	t.Logf("checked in %v: %d operations, %d transactions, %d events of watches, %s",
@@ -216,7 +211,6 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	defer watchers.Wait()
 	defer unwatch()
 	r.watches.Recorder = &r.recorder
-	r.watches.RevisionTies = r.release != ""
 	r.watches.ProgressInterval = time.Second
 	for i := range watchClients {
 		cl := x.connect(client.Config{})
@@ -228,7 +222,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 		})
 	}
 
-	if r.release == "" {
+	if !r.isUpgrade {
 		r.keyspace.Recorder = &r.recorder
 		r.keyspace.Bursts = &work
 		r.keyspace.CallTimeout = 3 * time.Second
@@ -245,8 +239,8 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	}
 
 	finishAPIs := func() error { return nil }
-	if r.release != "" {
-		finishAPIs = x.startAPIs(x.releasedLevel)
+	if r.isUpgrade {
+		finishAPIs = x.startAPIs()
 	}
 
 	if r.drill != nil {
@@ -265,7 +259,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 		return err
 	}
 	t.Logf("all nodes were ready %v after the last fault", time.Since(faultsEnded).Round(time.Millisecond))
-	if r.release != "" {
+	if r.isUpgrade {
 		t.Logf("nodes were upgraded %d times, and downgraded %d times", x.upgrades, x.downgrades)
 	}
 
@@ -290,7 +284,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	err = errors.Join(recipes.stopAndCheck(), r.recorder.CheckCalls(quietSince))
 	reading, done := context.WithTimeout(t.Context(), maxRecoveryTime)
 	defer done()
-	if r.release == "" {
+	if !r.isUpgrade {
 		if finishErr := r.keyspace.Finish(reading, x.connectEtcd()); finishErr != nil {
 			return errors.Join(err, finishErr)
 		}
@@ -322,7 +316,7 @@ func (x *faultTarget) checkData(t *testing.T) {
 		n := x.cluster.Node(i)
 		dirs[n.Name] = n.DataDir
 	}
-	if x.joiners > 0 { // otherwise the cluster may run the first release, which lacks these checks
+	if x.joiners > 0 {
 		err := errors.Join(x.operator.RemoveDead(ctx), check.AwaitMembers(ctx, cl, slices.Sorted(maps.Keys(dirs))), check.AwaitDirectories(ctx, cl, dirs))
 		if err != nil {
 			t.Error(err)

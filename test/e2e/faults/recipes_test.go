@@ -23,18 +23,15 @@ type recipeClients interface {
 	stopAndCheck() error      // stops the work and checks the results
 }
 
-// startRecipes starts the clients. In tests of upgrades, every other seed uses the released client library. There are
-// no backups then, because released nodes do not support them.
+// startRecipes starts the clients. In tests of upgrades, every other seed uses the released client library.
 func (r *round) startRecipes(x *faultTarget, work *workload.Registers, lists *workload.Lists) (recipeClients, error) {
-	if r.release != "" && r.seed%2 == 0 {
+	if r.isUpgrade && r.seed%2 == 0 {
 		return startReleasedClients(x)
 	}
 	g := &localClients{x: x, work: workload.Recipes{Recorder: &r.recorder, Seed: r.seed, Connect: x.connect}}
 	g.work.Start(x.t.Context())
 	x.t.Cleanup(g.work.Stop) // needed if the run ends before stopAndCheck
-	if r.release == "" {
-		g.startBackups(r, work, lists)
-	}
+	g.startBackups(r, work, lists)
 	return g, nil
 }
 
@@ -42,7 +39,7 @@ func (r *round) startRecipes(x *faultTarget, work *workload.Registers, lists *wo
 type localClients struct {
 	x             *faultTarget
 	work          workload.Recipes
-	backups       *workload.Backups // nil: no backups
+	backups       *workload.Backups
 	stop          context.CancelFunc
 	backupClients sync.WaitGroup
 }
@@ -74,14 +71,10 @@ func (g *localClients) stopAndCheck() error {
 	ctx, cancel := context.WithTimeout(g.x.t.Context(), maxRecoveryTime)
 	defer cancel()
 	cl := g.x.connect(client.Config{})
-	var err error
-	if g.backups != nil {
-		g.stop()
-		g.backupClients.Wait()
-		err = g.backups.Check(ctx, cl)
-		g.x.t.Log(g.backups)
-	}
-	err = errors.Join(err, g.work.Check(ctx, cl))
+	g.stop()
+	g.backupClients.Wait()
+	err := errors.Join(g.backups.Check(ctx, cl), g.work.Check(ctx, cl))
+	g.x.t.Log(g.backups)
 	g.x.t.Log(&g.work)
 	return err
 }

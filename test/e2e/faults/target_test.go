@@ -21,7 +21,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/operator"
 	"github.com/kvd-io/kvd/test/harness/proxy"
 	"github.com/kvd-io/kvd/test/harness/schedule"
-	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
 
 const (
@@ -36,8 +35,6 @@ const (
 	logEntries    = 64
 	// maxMemory gives a seed the same memory budget on every host.
 	maxMemory = "4Gi"
-	// maxMemoryLevel is the feature level of the first release with --max-memory.
-	maxMemoryLevel = 4
 	// clientHost is the name of the host with all clients.
 	clientHost = "clients"
 )
@@ -75,7 +72,6 @@ type targetOptions struct {
 	nodes           int
 	joiners         int    // the last nodes, which join later
 	releasedProgram string // path of a released kvd for the first start, and for some of the later ones; empty: always today's kvd
-	releasedLevel   int    // its feature level
 }
 
 // nodeState is the state of a node after the faults so far.
@@ -87,8 +83,6 @@ type nodeState struct {
 	diskFrozen bool // the disk does not respond
 	noPower    bool // the disk has no power
 	clockSkew  time.Duration
-	// gatewayAddrs includes the ports that the node does not open yet.
-	gatewayAddrs map[apis.API]string
 }
 
 // newTarget starts a cluster. If the test fails, keep is called at the end, while the files still exist.
@@ -108,10 +102,8 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		}
 	})
 
-	args := []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])}
-	if s.releasedProgram == "" || s.releasedLevel >= maxMemoryLevel {
-		args = append(args, "--max-memory", maxMemory)
-	}
+	logStore := raftlog.Kinds[rng.IntN(len(raftlog.Kinds))]
+	args := []string{"--memtable-bytes", memtableBytes, "--log-store", string(logStore), "--max-memory", maxMemory}
 	x.cluster = cluster.New(t, cluster.Options{
 		Nodes:     s.nodes,
 		Joiners:   s.joiners,
@@ -130,10 +122,6 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 			x.cluster.Node(i).DataDir = filepath.Join(x.disks[i].Dir(), "data")
 		}
 		x.openProxies(i)
-		x.nodeStates[i].gatewayAddrs = gatewayAddrs(x.cluster.Node(i))
-		if s.releasedProgram != "" {
-			x.enableGateways(i, s.releasedLevel)
-		}
 		x.cluster.Node(i).Program = s.releasedProgram
 		x.nodeStates[i].absent = i >= s.nodes-s.joiners
 	}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"regexp"
-	"slices"
 	"testing"
 	"time"
 
@@ -18,40 +17,18 @@ import (
 	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
 
-// apiLevels has the feature level of the first release that serves each API.
-var apiLevels = map[apis.API]int{
-	apis.Native:    0,
-	apis.Etcd:      level.Spaces,
-	apis.HTTP:      level.Consul, // both arrived in one release
-	apis.Consul:    level.Consul,
-	apis.ZooKeeper: level.ZooKeeper,
-}
-
-// levelOf returns the feature level of a release. Each release so far has added one, which upgrade verifies.
-func levelOf(release string) int { return slices.Index(cluster.Releases, release) }
+// releasedLevel is the feature level of cluster.LatestRelease.
+const releasedLevel = 8
 
 func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 	return map[apis.API]string{apis.HTTP: n.HTTPAddr, apis.Etcd: n.EtcdAddr, apis.Consul: n.ConsulAddr, apis.ZooKeeper: n.ZooKeeperAddr}
 }
 
-// enableGateways makes a node open the ports that a feature level supports, from its next start on.
-func (x *faultTarget) enableGateways(node, featureLevel int) {
-	n := x.cluster.Node(node)
-	for api, addr := range map[apis.API]*string{apis.Etcd: &n.EtcdAddr, apis.Consul: &n.ConsulAddr, apis.ZooKeeper: &n.ZooKeeperAddr} {
-		*addr = ""
-		if apiLevels[api] <= featureLevel {
-			*addr = x.nodeStates[node].gatewayAddrs[api]
-		}
-	}
-}
-
-// startAPIs starts the API workloads of a feature level. Below the newest level, released nodes may run, so it avoids
-// their known bugs instead of tolerating violations.
-func (x *faultTarget) startAPIs(featureLevel int) (finish func() error) {
+// startAPIs starts the workloads of all APIs.
+func (x *faultTarget) startAPIs() (finish func() error) {
 	cfg := apis.Config{
-		Pause:    time.Second,
-		Clients:  [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
-		Released: featureLevel < level.Newest,
+		Pause:   time.Second,
+		Clients: [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		},
@@ -60,13 +37,13 @@ func (x *faultTarget) startAPIs(featureLevel int) (finish func() error) {
 	var running []*apis.Workload
 	for _, kind := range apis.Kinds {
 		// Over loopback, each node takes a Consul agent's client for one on its own host.
-		if apiLevels[kind.API] > featureLevel || (cfg.Released && kind.NeedsFixes) || kind.Name == "consul-health" {
+		if kind.Name == "consul-health" {
 			continue
 		}
 		cfg.Seed = x.rng.Uint64()
 		cfg.Addrs = nil
-		for _, state := range x.nodeStates {
-			cfg.Addrs = append(cfg.Addrs, x.proxies[state.gatewayAddrs[kind.API]])
+		for i := range x.nodeStates {
+			cfg.Addrs = append(cfg.Addrs, x.proxies[gatewayAddrs(x.cluster.Node(i))[kind.API]])
 		}
 		running = append(running, apis.Start(x.t.Context(), kind, cfg))
 	}
@@ -86,26 +63,21 @@ func (x *faultTarget) startAPIs(featureLevel int) (finish func() error) {
 }
 
 // upgrade moves slots in a mixed cluster, upgrades the remaining nodes, finalizes the upgrade and moves slots again, all
-// under load. The round's earlier workloads have stopped, because released nodes and clients get their ranges wrong while
-// slots move (docs/operations/older-releases.md). Their keys must survive unchanged.
+// under load. The round's earlier workloads have stopped, and their keys must survive unchanged.
 func (x *faultTarget) upgrade(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*maxRecoveryTime)
 	defer cancel()
 	cl := x.connect(client.Config{})
-	if got := readMap(ctx, t, cl).FeatureLevel; got != x.releasedLevel {
-		t.Fatalf("got feature level %d before the upgrade, want %d", got, x.releasedLevel)
+	if got := readMap(ctx, t, cl).FeatureLevel; got != releasedLevel {
+		t.Fatalf("got feature level %d before the upgrade, want %d", got, releasedLevel)
 	}
 	before := readKeys(ctx, t, cl)
 
-	finish := x.startAPIs(x.releasedLevel)
+	finish := x.startAPIs()
 	x.switchProgram(t, 0, x.releasedProgram)
 	x.switchProgram(t, 1, "")
-	x.checkCountersAndTTLs(ctx, t, cl, 1)
-	if x.releasedLevel >= level.Layout {
-		if reshard(ctx, t, cl, client.ShardChange{Add: 1}) {
-			t.Fatal("slot 0 has moved, which released nodes can get wrong: choose another shardCount")
-		}
-	}
+	checkCountersAndTTLs(ctx, t, cl, 1)
+	reshard(ctx, t, cl, client.ShardChange{Add: 1})
 
 	for i := range x.nodeStates {
 		x.switchProgram(t, i, "")
@@ -121,19 +93,13 @@ func (x *faultTarget) upgrade(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if x.releasedLevel < level.ZooKeeper {
-		for i := range x.nodeStates {
-			x.enableGateways(i, level.Newest)
-			x.restart(t, i)
-		}
-	}
-	finish = x.startAPIs(level.Newest)
+	finish = x.startAPIs()
 	reshard(ctx, t, cl, client.ShardChange{Remove: []uint32{readMap(ctx, t, cl).Owners[0]}})
 	if err := finish(); err != nil {
 		t.Fatal(err)
 	}
 
-	x.checkCountersAndTTLs(ctx, t, cl, 2)
+	checkCountersAndTTLs(ctx, t, cl, 2)
 
 	after := readKeys(ctx, t, cl)
 	for key, want := range before {
@@ -141,15 +107,12 @@ func (x *faultTarget) upgrade(t *testing.T) {
 			t.Errorf("key %q: got %.80s after the upgrade, want %.80s", key, got, want)
 		}
 	}
-	t.Logf("compared %d keys after the upgrade from level %d", len(before), x.releasedLevel)
+	t.Logf("compared %d keys after the upgrade from level %d", len(before), releasedLevel)
 }
 
-// checkCountersAndTTLs increments a counter and writes keys with a TTL on each shard. Released replicas stop at an entry that
-// they do not know, so neither may use the commands of level.KeyTTL below that level.
-func (x *faultTarget) checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, wantSum int64) {
+// checkCountersAndTTLs increments counters and writes keys with a TTL on each shard.
+func checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, wantSum int64) {
 	t.Helper()
-	m := readMap(ctx, t, cl)
-	finalized := m.FeatureLevel >= level.KeyTTL
 	ttl := client.WithTTL(time.Hour)
 
 	for i := range 16 {
@@ -158,25 +121,21 @@ func (x *faultTarget) checkCountersAndTTLs(ctx context.Context, t *testing.T, cl
 		if err != nil || sum != wantSum {
 			t.Fatalf("%s: got %d and error %v, want %d", counter, sum, err, wantSum)
 		}
-		checkTTL(ctx, t, cl, counter, x.releasedLevel >= level.KeyTTL) // it keeps the lease from before the upgrade
+		checkTTL(ctx, t, cl, counter)
 	}
 
-	for _, key := range check.KeyPerShard(m, "upgrade/ttl") {
+	for _, key := range check.KeyPerShard(readMap(ctx, t, cl), "upgrade/ttl") {
 		if _, err := cl.Put(ctx, key, nil, ttl); err != nil {
 			t.Fatal(err)
 		}
-		_, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(key, nil, ttl)}})
-		if finalized && err != nil {
+		if _, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(key, nil, ttl)}}); err != nil {
 			t.Error(err)
 		}
-		if !finalized && !errors.Is(err, client.ErrRefused) {
-			t.Errorf("transaction with a TTL at level %d: got %v, want ErrRefused", m.FeatureLevel, err)
-		}
-		checkTTL(ctx, t, cl, key, finalized)
+		checkTTL(ctx, t, cl, key)
 	}
 }
 
-func checkTTL(ctx context.Context, t *testing.T, cl *client.Client, key string, wantKeyLease bool) {
+func checkTTL(ctx context.Context, t *testing.T, cl *client.Client, key string) {
 	t.Helper()
 	kv, err := cl.Get(ctx, key)
 	if err != nil {
@@ -186,8 +145,8 @@ func checkTTL(ctx context.Context, t *testing.T, cl *client.Client, key string, 
 	if err != nil {
 		t.Fatalf("lease of %s: %v", key, err)
 	}
-	if lease.ForKey != wantKeyLease {
-		t.Errorf("%s: got lease %+v, want ForKey %t", key, lease, wantKeyLease)
+	if !lease.ForKey {
+		t.Errorf("%s: got lease %+v, want the key's own TTL", key, lease)
 	}
 }
 
@@ -209,8 +168,8 @@ func (x *faultTarget) restart(t *testing.T, node int) {
 	}
 }
 
-// reshard returns once the slots have moved, and reports whether slot 0 was among them.
-func reshard(ctx context.Context, t *testing.T, cl *client.Client, change client.ShardChange) (movedSlotZero bool) {
+// reshard returns once the slots have moved.
+func reshard(ctx context.Context, t *testing.T, cl *client.Client, change client.ShardChange) {
 	t.Helper()
 	began, before := time.Now(), readMap(ctx, t, cl)
 	if _, _, err := cl.Admin().Reshard(ctx, change, false); err != nil {
@@ -229,7 +188,6 @@ func reshard(ctx context.Context, t *testing.T, cl *client.Client, change client
 		return nil
 	})
 	t.Logf("%+v took %v at level %d", change, time.Since(began).Round(time.Millisecond), after.FeatureLevel)
-	return after.Owners[0] != before.Owners[0]
 }
 
 func readMap(ctx context.Context, t *testing.T, cl *client.Client) *client.Map {

@@ -17,9 +17,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
-// release13 is the last release whose nodes issue no idempotency keys.
-const release13 = "21432770"
-
 // A writer repeats a round of writes until the key "stop" exists, counts the rounds in the key with its name, and prints their number.
 // A write that is applied twice makes the counts differ, or leaves a message or a lock behind.
 var writerCommands = map[string][]string{
@@ -132,25 +129,21 @@ func (w *writer) keys() (issued, other int) {
 	return issued, other
 }
 
-// awaitWrites waits until each writer has made some more rounds with keys of one kind.
-func (ws *writers) awaitWrites(wantIssued bool) {
+// awaitWrites waits until each writer has made some more rounds with issued keys.
+func (ws *writers) awaitWrites() {
 	ws.t.Helper()
 	const writes = 15
-	var before [][2]int
+	var before []int
 	for _, w := range ws.all {
-		issued, other := w.keys()
-		before = append(before, [2]int{issued, other})
+		issued, _ := w.keys()
+		before = append(before, issued)
 	}
 
 	poll.Eventually(ws.t, progressTimeout, 100*time.Millisecond, func() error {
 		for i, w := range ws.all {
-			issued, other := w.keys()
-			got := other - before[i][1]
-			if wantIssued {
-				got = issued - before[i][0]
-			}
-			if got < writes {
-				return fmt.Errorf("%s: got %d more writes (issued keys: %t), want %d", w.name, got, wantIssued, writes)
+			issued, _ := w.keys()
+			if got := issued - before[i]; got < writes {
+				return fmt.Errorf("%s: got %d more writes with issued keys, want %d", w.name, got, writes)
 			}
 		}
 		return nil
@@ -181,7 +174,7 @@ func (ws *writers) finish() {
 func TestIssuedKeys(t *testing.T) {
 	ws := startCurrentWriters(t, cluster.Start(t, cluster.Options{}))
 	for range 3 {
-		ws.awaitWrites(true)
+		ws.awaitWrites()
 	}
 	ws.finish()
 	for _, w := range ws.all {
@@ -191,19 +184,23 @@ func TestIssuedKeys(t *testing.T) {
 	}
 }
 
-// TestReleasedClients: the clients of 1.3 write exactly once to the current nodes.
+// TestReleasedClients: the clients of the latest release write exactly once to the current nodes.
 func TestReleasedClients(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{})
-	released := func(path string) []byte { return []byte(run(t, ".", "git", "show", release13+":"+path)) }
-	ws := startWriters(t, c, released("examples/python/kvd.py"), released("examples/typescript/lib/kvd.js"))
-	ws.awaitWrites(false)
+	dir := t.TempDir()
+	run(t, "../../..", "git", "archive", "--output", filepath.Join(dir, "clients.tar"), cluster.LatestRelease, "client/python", "client/typescript/lib")
+	run(t, dir, "tar", "-xf", "clients.tar")
+	python := run(t, dir, "python3", "client/python/bundle.py")
+	javaScript := run(t, dir, "cat", "client/typescript/lib/kvd.mjs")
+
+	ws := startWriters(t, c, []byte(python), []byte(javaScript))
+	ws.awaitWrites()
 	ws.finish()
 }
 
-// TestClientsDuringUpgrade: the current clients write exactly once to nodes of 1.3 and during a rolling upgrade, and then switch to
-// issued keys.
+// TestClientsDuringUpgrade: the current clients write exactly once to nodes of the latest release and during a rolling upgrade.
 func TestClientsDuringUpgrade(t *testing.T) {
-	released := cluster.BuildAsReleased(t, release13)
+	released := cluster.BuildLatest(t)
 	c := cluster.New(t, cluster.Options{})
 	for node := range 3 {
 		c.Node(node).Program = released
@@ -211,18 +208,18 @@ func TestClientsDuringUpgrade(t *testing.T) {
 	}
 	c.WaitHealthy(cluster.WaitTimeout)
 	ws := startCurrentWriters(t, c)
-	ws.awaitWrites(false)
+	ws.awaitWrites()
 
 	for node := range 3 {
 		c.Stop(node)
 		c.Node(node).Program = ""
 		c.StartNode(node)
 		c.WaitHealthy(cluster.WaitTimeout)
-		ws.awaitWrites(false)
+		ws.awaitWrites()
 	}
 
 	kvctl := filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl")
 	run(t, t.TempDir(), kvctl, "--endpoints", strings.Join(c.Endpoints(), ","), "upgrade", "finish")
-	ws.awaitWrites(true)
+	ws.awaitWrites()
 	ws.finish()
 }

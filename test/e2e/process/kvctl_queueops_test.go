@@ -2,17 +2,16 @@ package process
 
 import (
 	"fmt"
-	"path/filepath"
 	"testing"
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestQueueOfReleaseIsOperated: messages that the first release has pushed and taken can be listed, canceled and purged.
+// TestQueueOfReleaseIsOperated: messages that the latest release has pushed and taken can be listed, canceled and purged.
 func TestQueueOfReleaseIsOperated(t *testing.T) {
 	t.Parallel()
 	current := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1}).Endpoints()...)
-	released := &kvctl{binary: filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl"), env: current.env}
+	released := &kvctl{binary: cluster.BuildLatestKvctl(t), env: current.env}
 	firstID := func(state, wantText string) string {
 		t.Helper()
 		m := current.runJSON(t, "queue", "list", "jobs", "--state", state)["messages"].([]any)[0].(map[string]any)

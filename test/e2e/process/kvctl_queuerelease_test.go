@@ -2,29 +2,18 @@ package process
 
 import (
 	"fmt"
-	"path/filepath"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestQueueSharedWithRelease: consumers of a release and of this one respect each other's visibility timeouts, redeliver
+// TestQueueSharedWithRelease: consumers of the latest release and of this one respect each other's visibility timeouts, redeliver
 // each other's messages, and acknowledge each other's deliveries.
 func TestQueueSharedWithRelease(t *testing.T) {
 	t.Parallel()
-	t.Run("first", func(t *testing.T) {
-		testQueueSharedWith(t, filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl"))
-	})
-	t.Run("latest", func(t *testing.T) {
-		testQueueSharedWith(t, cluster.BuildLatestKvctl(t))
-	})
-}
-
-func testQueueSharedWith(t *testing.T, releasedKvctl string) {
-	t.Parallel()
 	current := newKvctl(t, cluster.Start(t, cluster.Options{}).Endpoints()...)
-	released := &kvctl{binary: releasedKvctl, env: current.env}
+	released := &kvctl{binary: cluster.BuildLatestKvctl(t), env: current.env}
 	pop := func(k *kvctl, visibility, wantValue string, wantAttempts int) (id string) {
 		t.Helper()
 		m := k.runJSON(t, "queue", "pop", "jobs", "--visibility", visibility, "--wait", "1m")
@@ -53,7 +42,7 @@ func testQueueSharedWith(t *testing.T, releasedKvctl string) {
 	pop(released, "4s", c, 2)
 	current.runOK(t, "queue", "ack", "jobs", pop(current, "1h", c, 3))
 
-	// A consumer before 1.4 processes named jobs, but neither updates nor frees their names. A cancel and a push cope with that.
+	// Each side updates and frees the names of the other's jobs.
 	pushNamed := func(wantPushed string, flags ...string) {
 		t.Helper()
 		args := append([]string{"queue", "push", "jobs", "a", "--name", "job"}, flags...)

@@ -84,15 +84,11 @@ func TestSwitchoverAndBack(t *testing.T) {
 	m.runOK(t, "--context", "east", "put", "k", "v")
 }
 
-// TestMirrorAcrossReleases: a mirror works from 1.0.0 to the current release and back, and promote lists what 1.0.0 lacks.
+// TestMirrorAcrossReleases: a mirror works from the latest release to the current version and back.
 func TestMirrorAcrossReleases(t *testing.T) {
 	t.Parallel()
-	m := startSeededRegions(t, cluster.BuildRelease(t, "db11bf89"))
-	if notices := m.switchOver(t, "east", "west").stderr; !strings.Contains(notices, "later writes by administrators") {
-		t.Errorf("the switchover printed %q, want a notice about administrators", notices)
-	}
-	if notices := m.switchOver(t, "west", "east").stderr; !strings.Contains(notices, "key versions") {
-		t.Errorf("the failback printed %q, want a notice about versions", notices)
-	}
+	m := startSeededRegions(t, cluster.BuildLatest(t))
+	wantEqual(t, "switchover", m.switchOver(t, "east", "west").stdout, "west now accepts writes; no data was lost\n")
+	wantEqual(t, "failback", m.switchOver(t, "west", "east").stdout, "east now accepts writes; no data was lost\n")
 	m.runOK(t, "--context", "east", "put", "k", "v")
 }

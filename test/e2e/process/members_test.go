@@ -192,11 +192,12 @@ func TestWipedNode(t *testing.T) {
 	k.runOK(t, "put", "k", "w")
 }
 
-// TestUpgradeFinish: nodes of the first release are upgraded one by one. New features work only after "kvctl upgrade
-// finish". From then on, the cluster rejects nodes of the first release.
+// TestUpgradeFinish: nodes of the latest release are upgraded one by one. The feature level rises only with "kvctl upgrade
+// finish". From then on, the cluster rejects nodes of that release.
 func TestUpgradeFinish(t *testing.T) {
 	t.Parallel()
-	released, newest := cluster.BuildFirstRelease(t), fmt.Sprint(level.Newest)
+	const releasedLevel = 8
+	released, newest := cluster.BuildLatest(t), fmt.Sprint(level.Newest)
 	c := cluster.New(t, cluster.Options{})
 	k := newKvctl(t, c.Endpoints()...)
 	for i := range 3 {
@@ -205,7 +206,6 @@ func TestUpgradeFinish(t *testing.T) {
 	}
 	c.WaitHealthy(cluster.WaitTimeout)
 	k.runOK(t, "put", "k", "v")
-	k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "upgrade them first")
 
 	for i := range 3 {
 		c.Stop(i)
@@ -218,10 +218,10 @@ func TestUpgradeFinish(t *testing.T) {
 			status = wantFields(t, k.runJSON(t, "upgrade", "status"), "level:number", "next:number", "nodes:list")
 			return fmt.Sprint(jsonList(t, status["nodes"])[i].(map[string]any)["level"]) == newest
 		})
-		wantEqual(t, "level", status["level"], 0)
+		wantEqual(t, "level", status["level"], releasedLevel)
 		for j, n := range jsonList(t, status["nodes"]) {
 			n := wantFields(t, n, "id:string", "version:string", "level:number", "alive:bool")
-			wantEqual(t, "level of "+jsonString(t, n["id"]), n["level"], map[bool]int{true: level.Newest}[j <= i])
+			wantEqual(t, "level of "+jsonString(t, n["id"]), n["level"], map[bool]int{true: level.Newest, false: releasedLevel}[j <= i])
 		}
 		if i < 2 {
 			k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "n3")
@@ -229,7 +229,6 @@ func TestUpgradeFinish(t *testing.T) {
 		}
 	}
 
-	k.run(t, "node", "drain", "n2", "--wait").wantStatus(t, statusConditionFailed, "kvctl upgrade finish")
 	if out := k.runOK(t, "upgrade", "status"); !strings.Contains(out, "downgrading is no longer possible") {
 		t.Errorf("upgrade status does not warn that downgrading is no longer possible:\n%s", out)
 	}
@@ -239,7 +238,7 @@ func TestUpgradeFinish(t *testing.T) {
 	awaitUnfinalized(t, c, k, false)
 	for deadline := time.Now().Add(cluster.WaitTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) { // the responding node may not have the new map yet
-			t.Fatal("the cluster still uses level 0 after the upgrade was finished")
+			t.Fatal("the cluster still uses the old level after the upgrade was finished")
 		}
 	}
 	k.runOK(t, "node", "drain", "n2", "--wait")

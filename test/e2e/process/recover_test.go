@@ -11,11 +11,11 @@ import (
 )
 
 // TestRecover: two of three nodes are lost permanently. After "kvctl recover", the survivor serves alone, and running
-// clients continue, even clients from the first release. The survivor is killed before and after the recovery, to test its
+// clients continue, even clients of the latest release. The survivor is killed before and after the recovery, to test its
 // replay of the log. The recovered cluster rejects a lost node with its old disk, and accepts it with an empty one.
 func TestRecover(t *testing.T) {
 	t.Parallel()
-	released := filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl")
+	released := cluster.BuildLatestKvctl(t)
 	c := cluster.Start(t, cluster.Options{})
 	k := newKvctl(t, c.Endpoints()...)
 	k.runOK(t, "put", "k", "v")

@@ -2,23 +2,22 @@ package process
 
 import (
 	"context"
-	"path/filepath"
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestSwitchToTLS: the nodes of the first release get the current program and certificates one by one. Then the cluster
+// TestSwitchToTLS: the nodes of the latest release get the current program and certificates one by one. Then the cluster
 // requires TLS, and finally returns to nodes without certificates. No write of a running client fails meanwhile. Clients of
-// the first release work until TLS is required.
+// the latest release work until TLS is required.
 func TestSwitchToTLS(t *testing.T) {
 	t.Parallel()
-	program := cluster.BuildFirstRelease(t)
+	program := cluster.BuildLatest(t)
 	c := cluster.New(t, cluster.Options{TLS: true})
 	certificates := make([]string, 3)
 	plain, secured := newKvctl(t, c.Endpoints()...), newTLSKvctl(t, c)
-	released := &kvctl{binary: filepath.Join(filepath.Dir(program), "kvctl"), env: plain.env}
+	released := &kvctl{binary: cluster.BuildLatestKvctl(t), env: plain.env}
 	for i := range 3 {
 		certificates[i] = c.Node(i).TLSDir
 		c.Node(i).TLSDir = ""
@@ -43,7 +42,6 @@ func TestSwitchToTLS(t *testing.T) {
 	stop()
 
 	secured.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "these clients used plaintext")
-	secured.run(t, "tls", "require", "--force").wantStatus(t, statusConditionFailed, "kvctl upgrade finish")
 	secured.runOK(t, "upgrade", "finish")
 	secured.runOK(t, "tls", "require", "--force")
 	plain.run(t, "get", "k").wantStatus(t, statusFailed, "TLS")

@@ -17,27 +17,25 @@ func ByRevision(_ string, revision uint64) (uint64, bool) { return revision, tru
 
 // WriteOrder checks that each write comes after all writes that its client knew of when the write began. These are the
 // client's own writes, and those that it had read. A client must make one call at a time.
-//
-// If ties is set, two writes on different shards may have the same revision, because released nodes do that.
-func WriteOrder(ops []history.Op, place Position, ties bool) error {
+func WriteOrder(ops []history.Op, place Position) error {
 	ops = slices.Clone(ops)
 	slices.SortStableFunc(ops, func(a, b history.Op) int { return cmp.Compare(a.CalledAt, b.CalledAt) })
 
 	type known struct {
-		position, revision uint64
-		source             history.Op // the operation by which the client learned of the write
+		position uint64
+		source   history.Op // the operation by which the client learned of the write
 	}
 	latest := make(map[int]known)
 	for _, op := range ops {
 		last, knows := latest[op.ClientID]
 		position, ok := place(op.Key, op.Revision)
-		if ok && isKnownWrite(op) && knows && position <= last.position && (!ties || op.Revision != last.revision) {
+		if ok && isKnownWrite(op) && knows && position <= last.position {
 			return fmt.Errorf("a write does not come after another one that its client knew of:\n  %v\n  %v", last.source, op)
 		}
 
 		for _, kv := range learnedWrites(op) {
 			if position, ok := place(kv.Key, kv.Revision); ok && (!knows || position > last.position) {
-				last, knows = known{position, kv.Revision, op}, true
+				last, knows = known{position, op}, true
 				latest[op.ClientID] = last
 			}
 		}

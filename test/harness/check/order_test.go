@@ -31,18 +31,8 @@ func TestWriteOrder(t *testing.T) {
 		for i := range c.ops {
 			c.ops[i].CalledAt = time.Duration(i)
 		}
-		if err := WriteOrder(c.ops, ByRevision, false); (err != nil) != c.wantErr {
+		if err := WriteOrder(c.ops, ByRevision); (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
-	}
-
-	first := withKey("a", put("1", 5))
-	same := withKey("b", put("2", 5))
-	earlier := withKey("b", put("2", 4))
-	if err := WriteOrder([]history.Op{first, same}, ByRevision, true); err != nil {
-		t.Errorf("with ties, at one revision: %v", err)
-	}
-	if err := WriteOrder([]history.Op{first, earlier}, ByRevision, true); err == nil {
-		t.Error("with ties, an earlier revision is no error")
 	}
 }

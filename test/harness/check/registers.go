@@ -18,7 +18,7 @@ import (
 //
 // If the check of a tag takes longer than limit, Registers returns an error. It also checks the order of writes over
 // all tags, see WriteOrder.
-func Registers(ops []history.Op, limit time.Duration, ties bool) error {
+func Registers(ops []history.Op, limit time.Duration) error {
 	byTag := make(map[string][]porcupine.Operation)
 	var tags []string // ordered by first appearance
 	for _, op := range ops {
@@ -48,7 +48,7 @@ func Registers(ops []history.Op, limit time.Duration, ties bool) error {
 		}
 	}
 
-	return WriteOrder(ops, ByRevision, ties)
+	return WriteOrder(ops, ByRevision)
 }
 
 // withoutImpliedGets removes each stale get whose interval encloses another get with the same result. The two can be

@@ -78,7 +78,7 @@ func TestRegisters(t *testing.T) {
 	}
 
 	for _, c := range cases {
-		err := Registers(c.ops, time.Minute, false)
+		err := Registers(c.ops, time.Minute)
 		if (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
@@ -133,7 +133,7 @@ func TestRanges(t *testing.T) {
 	}
 
 	for _, c := range cases {
-		if err := Registers(c.ops, time.Minute, false); (err != nil) != c.wantErr {
+		if err := Registers(c.ops, time.Minute); (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}
@@ -151,10 +151,10 @@ func TestOverlappingStaleGets(t *testing.T) {
 	for i := range time.Duration(60) {
 		ops = append(ops, staleGet(3, 20+i))
 	}
-	if err := Registers(ops, time.Minute, false); err != nil {
+	if err := Registers(ops, time.Minute); err != nil {
 		t.Error(err)
 	}
-	if err := Registers(append(ops, staleGet(12, 100)), time.Minute, false); err == nil || !strings.Contains(err.Error(), "not linearizable") {
+	if err := Registers(append(ops, staleGet(12, 100)), time.Minute); err == nil || !strings.Contains(err.Error(), "not linearizable") {
 		t.Errorf("got %v, want a violation", err)
 	}
 }

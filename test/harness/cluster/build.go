@@ -19,15 +19,17 @@ import (
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
 
-// Releases are the released commits, oldest first. Upgrades from each must work, see docs/internals/formats.md.
+// Releases are the released commits, oldest first. The data of each must open; see docs/internals/formats.md.
 var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770", "c9a36acc"}
+
+// LatestRelease is the commit whose nodes and clients must work with the current ones.
+var LatestRelease = Releases[len(Releases)-1]
 
 // build describes programs that are built from one commit.
 type build struct {
-	tag              string
-	programs         []string // package paths below the module
-	commit           string   // empty: the working tree
-	replacementFiles []string // working tree files that override the commit's
+	tag      string
+	programs []string // package paths below the module
+	commit   string   // empty: the working tree
 
 	once sync.Once // runs the build, which sets the fields below
 	path string    // directory with the programs
@@ -36,23 +38,11 @@ type build struct {
 
 // Each build has only the programs that its tests need, because linking one takes seconds.
 var (
-	shippedBuild      = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}}
-	faultsBuild       = &build{tag: faultsTag, programs: []string{"cmd/kvd"}}
-	firstReleaseBuild = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}, commit: Releases[0]}
-	latestKvctlBuild  = &build{programs: []string{"cmd/kvctl"}, commit: Releases[len(Releases)-1]}
+	shippedBuild       = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}}
+	faultsBuild        = &build{tag: faultsTag, programs: []string{"cmd/kvd"}}
+	latestShippedBuild = &build{programs: shippedBuild.programs, commit: LatestRelease}
+	latestFaultsBuild  = &build{tag: faultsTag, programs: []string{"cmd/kvd", "test/e2e/faults/recipeclient"}, commit: LatestRelease}
 )
-
-// releases has a build of each released commit with support for faults.
-var releases = sync.OnceValue(func() map[string]*build {
-	builds := map[string]*build{}
-	for _, commit := range Releases {
-		builds[commit] = &build{
-			tag: faultsTag, programs: []string{"cmd/kvd", "test/e2e/faults/recipeclient"},
-			commit: commit, replacementFiles: []string{"test/e2e/faults/recipeclient/main.go", "test/harness/workload/recipes.go"},
-		}
-	}
-	return builds
-})
 
 // buildDirs has the directories of all builds, which Run deletes.
 var (
@@ -101,7 +91,7 @@ func (b *build) run() (string, error) {
 	args := []string{"build", "-tags", tags, ldflags, "-o", dir + string(filepath.Separator)}
 	if b.commit != "" {
 		source = filepath.Join(dir, "source")
-		if err := checkOut(ctx, b.commit, source, b.replacementFiles); err != nil {
+		if err := checkOut(ctx, b.commit, source); err != nil {
 			return "", err
 		}
 		// With -trimpath, the result does not depend on the temporary directory, so Go can use its cache.
@@ -119,9 +109,8 @@ func (b *build) run() (string, error) {
 	return dir, nil
 }
 
-// checkOut writes the files of a commit into a new directory. It takes the files in `added` from the working tree, and
-// adapts their paths and imports if the commit has the harness packages directly below test/.
-func checkOut(ctx context.Context, commit, dir string, added []string) error {
+// checkOut writes the files of a commit into a new directory.
+func checkOut(ctx context.Context, commit, dir string) error {
 	root, err := run(ctx, "", "git", "rev-parse", "--show-toplevel")
 	if err != nil {
 		return err
@@ -138,21 +127,6 @@ func checkOut(ctx context.Context, commit, dir string, added []string) error {
 	if err := errors.Join(os.CopyFS(dir, files), files.Close()); err != nil {
 		return fmt.Errorf("check out commit %s: %w", commit, err)
 	}
-
-	layout := strings.NewReplacer()
-	if _, err := os.Stat(filepath.Join(dir, "test", "harness")); err != nil {
-		layout = strings.NewReplacer("test/harness/", "test/")
-	}
-	for _, name := range added {
-		text, err := os.ReadFile(filepath.Join(root, name))
-		if err != nil {
-			return fmt.Errorf("add a file to commit %s: %w", commit, err)
-		}
-		path := filepath.Join(dir, layout.Replace(name))
-		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(layout.Replace(string(text))), 0o600)); err != nil {
-			return fmt.Errorf("add a file to commit %s: %w", commit, err)
-		}
-	}
 	return nil
 }
 
@@ -160,7 +134,7 @@ func checkOut(ctx context.Context, commit, dir string, added []string) error {
 func run(ctx context.Context, dir, name string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Dir = dir
-	// Build as for a release. Otherwise "make race", which needs cgo, would compile every release again.
+	// Build as for a release. Otherwise "make race", which needs cgo, would compile the release again.
 	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0")
 	out, err := cmd.CombinedOutput()
 	if err != nil {
@@ -173,15 +147,18 @@ func run(ctx context.Context, dir, name string, args ...string) (string, error) 
 // directory. Run deletes both.
 func Build(t testing.TB) string { t.Helper(); return shippedBuild.kvdPath(t) }
 
-// BuildRelease returns the path of the kvd of one of Releases, which is built with support for faults. In the same
-// directory is test/e2e/faults/recipeclient with the release's client library.
-func BuildRelease(t testing.TB, commit string) string {
+// BuildLatest returns the path of the kvd of LatestRelease. Its kvctl is in the same directory.
+func BuildLatest(t testing.TB) string { t.Helper(); return latestShippedBuild.kvdPath(t) }
+
+// BuildLatestKvctl returns the path of the kvctl of LatestRelease.
+func BuildLatestKvctl(t testing.TB) string {
 	t.Helper()
-	return releases()[commit].kvdPath(t)
+	return filepath.Join(filepath.Dir(BuildLatest(t)), "kvctl")
 }
 
-// BuildFirstRelease returns the path of the kvd of the first release. Its kvctl is in the same directory.
-func BuildFirstRelease(t testing.TB) string { t.Helper(); return firstReleaseBuild.kvdPath(t) }
+// BuildLatestWithFaults returns the path of the kvd of LatestRelease, which is built with support for faults. In the same
+// directory is test/e2e/faults/recipeclient with the release's client library.
+func BuildLatestWithFaults(t testing.TB) string { t.Helper(); return latestFaultsBuild.kvdPath(t) }
 
 // BuildAsReleased returns the path of the unmodified kvd of one of Releases. Its kvctl is in the same directory. Each
 // call builds them again.
@@ -220,10 +197,4 @@ func Run(m *testing.M) int {
 		_ = os.RemoveAll(dir) // the directory is temporary, so an error does not matter
 	}
 	return code
-}
-
-// BuildLatestKvctl returns the path of the latest release's kvctl.
-func BuildLatestKvctl(t testing.TB) string {
-	t.Helper()
-	return filepath.Join(filepath.Dir(latestKvctlBuild.kvdPath(t)), "kvctl")
 }

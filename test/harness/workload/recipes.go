@@ -16,9 +16,6 @@ import (
 
 // Recipes combines all work that needs more than single keys: a bank, rooms, locks, leases and queues. Its timeouts
 // suit clusters of processes, and not virtual time.
-//
-// Tests of upgrades also compile this file in the source of released commits (cluster.Releases), so it may only use
-// names that exist there.
 type Recipes struct {
 	Recorder *history.Recorder
 	Seed     uint64

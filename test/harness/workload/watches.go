@@ -20,8 +20,8 @@ import (
 // Watches has clients watch the keys of the other kinds of work. The events must be the writes of these clients,
 // complete and in order.
 type Watches struct {
-	Recorder     *history.Recorder // the recorder of Registers
-	RevisionTies bool              // writes on different shards may have the same revision, see check.WriteOrder
+	Recorder *history.Recorder // the recorder of Registers
+
 	// ProgressInterval is how often idle shards report their progress, which takes a log entry each. A watch can end only when
 	// all shards have reported.
 	ProgressInterval time.Duration
@@ -251,7 +251,7 @@ func (w *Watches) Check() error {
 		violations = fmt.Errorf("%d of %d resumed watches returned nothing", w.failedResumes, w.resumes)
 	}
 	for _, s := range w.spans {
-		orderErr := check.WriteOrder(ops, s.positions(), w.RevisionTies)
+		orderErr := check.WriteOrder(ops, s.positions())
 		if err := errors.Join(s.checkStart(written), s.checkVersions(), s.checkRegisters(written, unknown), orderErr); err != nil {
 			violations = errors.Join(violations, fmt.Errorf("%v: %w", s, err))
 		}

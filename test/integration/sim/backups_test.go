@@ -100,7 +100,7 @@ func TestBackups(t *testing.T) {
 		t.Log(&backups)
 	})
 
-	if err := errors.Join(check.Registers(recorder.Ops(), checkTimeout, false), cycles.Check(recorder.Txns())); err != nil {
+	if err := errors.Join(check.Registers(recorder.Ops(), checkTimeout), cycles.Check(recorder.Txns())); err != nil {
 		t.Error(err)
 	}
 }

@@ -173,7 +173,7 @@ func (s *swarm) runAndCheck(summary *results.Summary, failures *failedRuns) {
 	}()
 	s.t = t
 
-	s.report(errors.Join(check.Registers(s.recorder.Ops(), checkTimeout, false), cycles.Check(s.recorder.Txns()), s.identities.Check()))
+	s.report(errors.Join(check.Registers(s.recorder.Ops(), checkTimeout), cycles.Check(s.recorder.Txns()), s.identities.Check()))
 	for _, check := range s.historyChecks {
 		s.report(check())
 	}

@@ -75,7 +75,7 @@ func TestSnapshotUnderLoad(t *testing.T) {
 	if len(ops) < 300 {
 		t.Errorf("%d operations are too few for this test", len(ops))
 	}
-	if err := check.Registers(ops, checkTimeout, false); err != nil {
+	if err := check.Registers(ops, checkTimeout); err != nil {
 		t.Error(err)
 	}
 }

@@ -5,8 +5,7 @@
 // standard input, the program waits until each client was served, and checks the results. It prints all errors, and
 // then ends with status 1.
 //
-// Tests compile this file in the source of released commits (cluster.Releases), so it may only use names that exist
-// there.
+// TestRollingUpgrade runs the copy in cluster.LatestRelease, so keep the arguments and the use of standard input.
 package main
 
 import (
@@ -24,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
 
-// checkLimit is how long the final wait and the checks may take. It equals cluster.WaitTimeout, which releases lack.
+// checkLimit is how long the final wait and the checks may take. It equals cluster.WaitTimeout.
 const checkLimit = 5 * time.Minute
 
 func main() {

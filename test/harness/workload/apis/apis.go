@@ -40,35 +40,32 @@ const (
 type Kind struct {
 	Name string
 	API  API
-	// NeedsFixes is set if the releases up to 1.0.0 can fail the workload, even with Config.Released: their leases can
-	// return after a failover, and they delete live znodes and services.
-	NeedsFixes bool
 
 	play func(context.Context, *round) error
 }
 
 // Kinds has all workloads.
 var Kinds = []Kind{
-	{"http-keys", HTTP, false, playHTTPKeys},
-	{"http-locks", HTTP, true, playHTTPLocks},
-	{"etcd-keys", Etcd, false, playEtcdKeys},
-	{"etcd-locks", Etcd, true, playEtcdLocks},
-	{"consul-keys", Consul, false, playConsulKeys},
-	{"consul-locks", Consul, true, playConsulLocks},
-	{"consul-catalog", Consul, true, playConsulCatalog},
-	{"consul-health", Consul, true, playConsulHealth},
-	{"zookeeper-keys", ZooKeeper, false, playZooKeeperKeys},
-	{"zookeeper-locks", ZooKeeper, true, playZooKeeperLocks},
-	{"zookeeper-modes", ZooKeeper, true, playZooKeeperModes},
-	{"cache", Native, false, playCache},
-	{"shared-locks", Native, true, playSharedLocks},
-	{"once", Native, true, playOnce},
-	{"election", Native, true, playElection},
-	{"barrier", Native, true, playBarrier},
-	{"double-barrier", Native, true, playDoubleBarrier},
-	{"priority-queue", Native, true, playPriorityQueue},
-	{"jobs", Native, true, playNativeJobs},
-	{"http-jobs", HTTP, true, playHTTPJobs},
+	{"http-keys", HTTP, playHTTPKeys},
+	{"http-locks", HTTP, playHTTPLocks},
+	{"etcd-keys", Etcd, playEtcdKeys},
+	{"etcd-locks", Etcd, playEtcdLocks},
+	{"consul-keys", Consul, playConsulKeys},
+	{"consul-locks", Consul, playConsulLocks},
+	{"consul-catalog", Consul, playConsulCatalog},
+	{"consul-health", Consul, playConsulHealth},
+	{"zookeeper-keys", ZooKeeper, playZooKeeperKeys},
+	{"zookeeper-locks", ZooKeeper, playZooKeeperLocks},
+	{"zookeeper-modes", ZooKeeper, playZooKeeperModes},
+	{"cache", Native, playCache},
+	{"shared-locks", Native, playSharedLocks},
+	{"once", Native, playOnce},
+	{"election", Native, playElection},
+	{"barrier", Native, playBarrier},
+	{"double-barrier", Native, playDoubleBarrier},
+	{"priority-queue", Native, playPriorityQueue},
+	{"jobs", Native, playNativeJobs},
+	{"http-jobs", HTTP, playHTTPJobs},
 }
 
 // Config describes how a workload reaches its cluster.
@@ -91,10 +88,6 @@ type Config struct {
 	Dial        func(ctx context.Context, addr string) (net.Conn, error)
 	TLS         *tls.Config // nil: plaintext
 	User, Token string      // empty: unauthenticated
-
-	// Released avoids the bugs of the releases up to 1.0.0 (docs/operations/older-releases.md): all keys of a round share a tag,
-	// a rejected write may have been executed, and the Created header of an etcd watch is not checked.
-	Released bool
 }
 
 const (

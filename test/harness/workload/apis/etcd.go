@@ -81,7 +81,7 @@ type etcdKeys struct {
 func playEtcdKeys(ctx context.Context, r *round) error {
 	ctx = r.withEtcdToken(ctx)
 	keys := &etcdKeys{round: r, prefix: []byte(r.name + "/"), end: []byte(r.name + "0")}
-	if r.Released || r.isLast || r.oneIn(4) {
+	if r.isLast || r.oneIn(4) {
 		return playKeys(ctx, r, keys)
 	}
 
@@ -214,7 +214,7 @@ func (e *etcdKeys) nextChange(ctx context.Context, since snapshot) (snapshot, er
 			if kv := event.Kv; resp.WatchId == resumedID {
 				err = got.set(string(e.prefix), string(kv.Key), string(kv.Value), uint64(kv.ModRevision))
 				time.AfterFunc(retryPause, cancel) // leaves time for the events of the other watches
-			} else if kv.ModRevision <= createdAt[resp.WatchId] && !e.Released {
+			} else if kv.ModRevision <= createdAt[resp.WatchId] {
 				err = fmt.Errorf("a watch that was created at revision %d got %v", createdAt[resp.WatchId], kv)
 			}
 			if err != nil {

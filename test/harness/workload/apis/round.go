@@ -74,7 +74,7 @@ func (r *round) randomNode() int { return r.rng.IntN(len(r.Addrs)) }
 
 // keyPrefix returns a prefix for native keys, which puts them on one shard or on many.
 func (r *round) keyPrefix() string {
-	if r.Released || r.oneIn(2) {
+	if r.oneIn(2) {
 		return "api/{" + r.name + "}/"
 	}
 	return "api/" + r.name + "/"
@@ -93,9 +93,6 @@ func (r *round) request(ctx context.Context, label string, send func(context.Con
 	defer cancel()
 	began := time.Now()
 	err := classifyNative(send(sendCtx))
-	if r.Released && errors.Is(err, errRejected) {
-		err = fmt.Errorf("%w: %s", errUnknown, err.Error())
-	}
 
 	r.logf("%s took %v: %v", label, time.Since(began), err)
 	r.reportRequest(ctx, label, outageOf(err))
