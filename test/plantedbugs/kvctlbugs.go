@@ -22,11 +22,11 @@ var kvctlBugs = []bug{
 		[]edit{{"cmd/kvctl/internal/cli", `
 			- timer := time.AfterFunc(a.Timeout, func() { a.endStreams(errStreamTimeout) })
 			+ timer := time.AfterFunc(a.Timeout, func() { if !BUG { a.endStreams(errStreamTimeout) } })`}}},
-	{"byte-order-mark-selects-role", "A credentials file with a byte order mark makes a backup use the host's role.",
+	{"skipped-file-selects-role", "A credentials file that the SDK skips makes a backup use the host's role.",
 		testRun{pkg: "client/archive/s3", pattern: "^TestSkippedCredentials$", wantMessage: "HOST/env"},
 		[]edit{{"client/archive/s3", `
-			- if s.hasMark && (isMerged || f.isSectionOf(s.name, profile)) {
-			+ if !BUG && s.hasMark && (isMerged || f.isSectionOf(s.name, profile)) {`}}},
+			- case !f.isConfig:
+			+ case BUG: return nil; case !f.isConfig:`}}},
 	{"import-ignores-ttl-column", "An import makes the keys of a file with a ttl column permanent.",
 		testRun{pkg: "cmd/kvctl/internal/keyfile", pattern: "^TestExpiryColumns$", wantMessage: "got 0001"},
 		[]edit{{"cmd/kvctl/internal/keyfile", `

@@ -1,7 +1,6 @@
 package s3_test
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -45,14 +44,18 @@ func startAWS(t *testing.T, env, config, credentials string) *fakeAWS {
 	aws.url = server.URL
 
 	aws.writeFile(t, "config", config)
-	aws.writeFile(t, "credentials", cmp.Or(credentials, "# no profiles"))
+	credentialsFile := os.DevNull
+	if credentials != "" {
+		credentialsFile = "$DIR/credentials"
+		aws.writeFile(t, "credentials", credentials)
+	}
 	aws.writeFile(t, "token", "jwt")
 	aws.writeFile(t, "process", `{"Version":1,"AccessKeyId":"PROCESS","SecretAccessKey":"s"}`)
 	aws.writeFile(t, "count args", `#!/bin/sh
 echo run >>"$0.log"
 echo '{"Version":1,"AccessKeyId":"ARGS'$#'","SecretAccessKey":"s"}'`)
-	const defaults = "AWS_ENDPOINT_URL=$URL AWS_REGION=env AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/ " +
-		"AWS_CONFIG_FILE=$DIR/config AWS_SHARED_CREDENTIALS_FILE=$DIR/credentials HOME=$DIR "
+	defaults := "AWS_ENDPOINT_URL=$URL AWS_REGION=env AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/ " +
+		"AWS_CONFIG_FILE=$DIR/config AWS_SHARED_CREDENTIALS_FILE=" + credentialsFile + " HOME=$DIR "
 	for variable := range strings.FieldsSeq(defaults + env) {
 		name, value, _ := strings.Cut(variable, "=")
 		t.Setenv(name, aws.expand(value))
@@ -169,12 +172,12 @@ func TestSettings(t *testing.T) {
 		{"web identity", envWeb + envContainer, "", "[default]" + profileKeys, "WEB/env"},
 		{"container", envContainer, "", "", "CONTAINER/env"},
 		{"instance", "AWS_SHARED_CREDENTIALS_FILE=", "", "", "HOST/env"},
-		{"keys of another profile", "", "[default]\nregion = file", "[other]" + profileKeys, "HOST/env"},
 		{"profile with only a region", "AWS_PROFILE=p AWS_REGION=", "[profile p]\nregion = file", "", "HOST/file"},
 		{"endpoint in the profile", envKeys + "AWS_ENDPOINT_URL=", "[default]\nendpoint_url = $URL\nregion = file", "", "ENV/env"},
 		{"endpoint in both", envKeys, "[default]\nendpoint_url = invalid\nservices = s", "", "ENV/env"},
 		{"nested settings", envKeys + "AWS_REGION=", "[default]\nregion = file\ns3 =\n  region = nested", "", "ENV/file"},
 		{"endpoint with a path", envContainer + "AWS_ENDPOINT_URL=$URL/s3", "", "", "CONTAINER/env"},
+		{"endpoint and FIPS", envKeys + "AWS_USE_FIPS_ENDPOINT=true", "", "", "ENV/env"},
 		{"unusable home", envKeys + "AWS_CONFIG_FILE= HOME=$DIR/token", "", "", "ENV/env"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -191,9 +194,9 @@ func TestSettings(t *testing.T) {
 func TestBadSettings(t *testing.T) {
 	const noEndpoint = "AWS_ENDPOINT_URL= "
 	for _, c := range []struct{ env, config, credentials, want string }{
-		{"AWS_PROFILE=bsae", "", "[base]" + profileKeys, `AWS_PROFILE names the profile "bsae", which does not exist`},
-		{"AWS_DEFAULT_PROFILE=bsae", "", "[base]" + profileKeys, `AWS_DEFAULT_PROFILE names the profile "bsae"`},
-		{"AWS_PROFILE=bsae" + envKeys, "", "", "does not exist"},
+		{"AWS_PROFILE=bsae", "", "[base]" + profileKeys, "bsae"},
+		{"AWS_DEFAULT_PROFILE=bsae", "", "", `profile "bsae" does not exist`},
+		{"AWS_PROFILE=bsae" + envKeys, "", "", "bsae"},
 		{"AWS_DEFAULT_PROFILE=p", "[p]" + profileKeys, "", "or [profile p] to"},
 		{"AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = bsae", "[base]" + profileKeys, "of profile bsae"},
 		{"AWS_EC2_METADATA_DISABLED=true", "[default]\nrole_arn = r", "", `cannot get credentials from the AWS profile "default"`},
@@ -212,10 +215,8 @@ func TestBadSettings(t *testing.T) {
 		{"AWS_SECRET_ACCESS_KEY=hushhush", "", "", "AWS_ACCESS_KEY_ID is not"},
 		{"AWS_ROLE_ARN=r", "", "", "without AWS_WEB_IDENTITY_TOKEN_FILE"},
 		{"AWS_ROLE_ARN=r AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/absent", "", "", "absent: no such file"},
-		{noEndpoint, "[default]\nendpoint_url = host:9000", "", `endpoint_url in the AWS profile "default" is not a URL`},
+		{noEndpoint, "[default]\nendpoint_url = host:9000", "", "endpoint is not a URL"},
 		{noEndpoint, "[default]\nservices = s", "", "services in the AWS profile"},
-		{noEndpoint + "AWS_USE_FIPS_ENDPOINT=true", "", "", "AWS_USE_FIPS_ENDPOINT is not supported"},
-		{"", "[default]\nignore_configured_endpoint_urls = true", "", "ignore_configured_endpoint_urls in the AWS profile"},
 		{"AWS_ENDPOINT_URL=https://localhost:0", "[default]\nca_bundle = $DIR/token", "", "CA bundle"},
 	} {
 		t.Run(c.want, func(t *testing.T) {
@@ -314,19 +315,30 @@ func TestCredentialsEndpointFails(t *testing.T) {
 	}
 }
 
-// TestProfileBreaks: a store keeps to its profile if the file is emptied or edited while the store is open.
+// TestProfileBreaks: a store keeps to its profile if the file is emptied, edited or deleted while the store is open.
 func TestProfileBreaks(t *testing.T) {
-	aws := startAWS(t, "", "", "[default]"+profileKeys)
+	aws := startAWS(t, "AWS_SHARED_CREDENTIALS_FILE=", "", "")
+	if err := os.Mkdir(filepath.Join(aws.dir, ".aws"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	aws.writeFile(t, ".aws/credentials", "[default]"+profileKeys)
 	store, err := s3.Open("s3://backups")
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for _, text := range []string{"", "# no profiles", "[default]\n", "[default]\nhushhush\n", "[default]\nrole_arn = r\nsource_profile = absent"} {
-		aws.writeFile(t, "credentials", text)
+		aws.writeFile(t, ".aws/credentials", text)
 		if _, err := store.List(t.Context(), ""); !errors.Is(err, archive.ErrStoreDenied) || strings.Contains(err.Error(), "hushhush") {
 			t.Errorf("%q: got %v, want ErrStoreDenied without the secret", text, err)
 		}
+	}
+
+	if err := os.Remove(filepath.Join(aws.dir, ".aws", "credentials")); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := store.List(t.Context(), ""); !errors.Is(err, archive.ErrStoreDenied) {
+		t.Errorf("without the file: got %v, want ErrStoreDenied", err)
 	}
 	aws.checkSigners(t)
 }

@@ -5,68 +5,129 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/xml"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"net"
 	"net/http"
+	"slices"
+	"time"
 
-	"github.com/minio/minio-go/v7"
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/ratelimit"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	"github.com/aws/smithy-go"
+	"github.com/aws/smithy-go/middleware"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
+	"golang.org/x/net/http/httpguts"
 
 	"github.com/kvd-io/kvd/client/archive"
 )
 
+var (
+	errInvalidHeader = errors.New("the access key ID or the session token contains a line break or another control character: remove it")
+	errNotS3         = errors.New("the response is not a valid S3 listing")
+	// errReadBody is the failure to receive an object after its headers, which the SDK does not retry.
+	errReadBody = errors.New("read the object")
+)
+
 // wrapError adds a remedy to an error from the store. The result is archive.ErrStoreUnavailable if the error may be
 // transient, and fs.ErrNotExist for a missing object.
-func (b *bucket) wrapError(err error) error {
+func (c *connection) wrapError(err error) error {
 	if err == nil {
 		return nil
 	}
 
-	if credsErr, ok := errors.AsType[*credentialsError](err); ok {
-		return fmt.Errorf("bucket %s: %w", b.name, credsErr)
-	}
-
-	response := minio.ToErrorResponse(err)
-	switch code := response.Code; code {
+	switch code := errorCode(err); code {
 	case "NoSuchKey":
-		return fmt.Errorf("%w in bucket %s", fs.ErrNotExist, b.name)
+		return fmt.Errorf("%w in bucket %s", fs.ErrNotExist, c.name)
 	case "NoSuchBucket":
-		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
+		return fmt.Errorf("bucket %s does not exist: create it first", c.name)
 	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch",
-		"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
-		if why := b.credentials.whyAnonymous.Load(); why != nil {
-			return fmt.Errorf("bucket %s denies anonymous access (%s): %w", b.name, code, why)
-		}
-		return fmt.Errorf("bucket %s %w (%s): check %s, and the permissions on the bucket",
-			b.name, archive.ErrStoreDenied, code, b.credentials.source)
-	}
-	if isWrongRegion(err) {
-		return fmt.Errorf("bucket %s: %w: set AWS_REGION to %s", b.name, err, cmp.Or(response.Region, "the bucket's region"))
+		"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized", "Forbidden":
+		return fmt.Errorf("bucket %s %w", c.name, c.identity.denied(code))
 	}
 
-	noResponse := response.StatusCode == 0
-	networkFailure := noResponse && !isWrongEndpoint(err)
 	switch {
+	case isWrongRegion(err):
+		return fmt.Errorf("bucket %s: %w: set AWS_REGION to %s", c.name, err, cmp.Or(regionOf(err), "the bucket's region"))
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		return fmt.Errorf("bucket %s: %w: set AWS_CA_BUNDLE to the object store's CA file", b.name, err)
-	case errors.Is(err, context.Canceled): // not a failure of the store
-	case networkFailure, isTemporary(response.StatusCode), response.Code == "RequestTimeout":
-		return fmt.Errorf("bucket %s: %w: %w", b.name, archive.ErrStoreUnavailable, err)
-	case noResponse:
-		return fmt.Errorf("bucket %s: %w: check AWS_ENDPOINT_URL", b.name, err)
+		return fmt.Errorf("bucket %s: %w: set AWS_CA_BUNDLE to the object store's CA file", c.name, err)
+	case isWrongEndpoint(err):
+		return fmt.Errorf("bucket %s: %w: check AWS_ENDPOINT_URL", c.name, err)
+	case isTransient(err):
+		return fmt.Errorf("bucket %s: %w: %w", c.name, archive.ErrStoreUnavailable, err)
 	}
-	return fmt.Errorf("bucket %s: %w", b.name, err)
+	return fmt.Errorf("bucket %s: %w", c.name, err)
+}
+
+// errorCode returns the code in an error response, or "".
+func errorCode(err error) string {
+	if apiErr, ok := errors.AsType[smithy.APIError](err); ok {
+		return apiErr.ErrorCode()
+	}
+	return ""
+}
+
+// httpStatus returns the status of the response that caused err, or 0.
+func httpStatus(err error) int {
+	var response interface{ HTTPStatusCode() int }
+	if errors.As(err, &response) {
+		return response.HTTPStatusCode()
+	}
+	return 0
 }
 
 // isWrongRegion reports whether a request was meant for another region than the bucket's.
 func isWrongRegion(err error) bool {
-	switch minio.ToErrorResponse(err).Code {
+	switch errorCode(err) {
 	case "AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion", "IllegalLocationConstraintException":
 		return true
 	}
 	return false
+}
+
+// maxAttempts and maxBackoff limit the retries of a request to a few seconds. Package archive retries through longer outages.
+const (
+	maxAttempts = 5
+	maxBackoff  = 500 * time.Millisecond
+)
+
+// newRetryer returns the retry policy for the store and for the sources of credentials.
+func newRetryer() aws.Retryer {
+	return retry.NewStandard(func(o *retry.StandardOptions) {
+		o.MaxAttempts = maxAttempts
+		o.MaxBackoff = maxBackoff
+		o.RateLimiter = ratelimit.None
+		o.Retryables = []retry.IsErrorRetryable{retry.IsErrorRetryableFunc(func(err error) aws.Ternary { return aws.BoolTernary(isTransient(err)) })}
+	})
+}
+
+// isTransient reports whether a retry may help after the SDK has returned err.
+func isTransient(err error) bool {
+	switch {
+	case errors.Is(err, context.Canceled), isWrongEndpoint(err):
+		return false
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, errReadBody), isTemporary(httpStatus(err)):
+		return true
+	case errorCode(err) == "IDPCommunicationError": // STS reports an unreachable identity provider with status 400
+		return true
+	}
+	return retry.IsErrorRetryables(retry.DefaultRetryables).IsErrorRetryable(err).Bool()
+}
+
+// rejectInvalidHeaders fails a request that net/http would not send. Its own error looks like an outage, and would be retried forever.
+func rejectInvalidHeaders(stack *middleware.Stack) error {
+	return stack.Deserialize.Add(middleware.DeserializeMiddlewareFunc("RejectInvalidHeaders",
+		func(ctx context.Context, in middleware.DeserializeInput, next middleware.DeserializeHandler) (middleware.DeserializeOutput, middleware.Metadata, error) {
+			for _, values := range in.Request.(*smithyhttp.Request).Header {
+				if slices.ContainsFunc(values, func(value string) bool { return !httpguts.ValidHeaderFieldValue(value) }) {
+					return middleware.DeserializeOutput{}, middleware.Metadata{}, errInvalidHeader
+				}
+			}
+			return next.HandleDeserialize(ctx, in)
+		}), middleware.Before)
 }
 
 // isTemporary reports whether a retry may help after an HTTP status.
@@ -92,5 +153,5 @@ func isWrongEndpoint(err error) bool {
 	return errors.As(err, new(*tls.CertificateVerificationError)) ||
 		errors.As(err, new(tls.RecordHeaderError)) ||
 		errors.Is(err, http.ErrSchemeMismatch) ||
-		errors.As(err, new(xml.UnmarshalError))
+		errors.Is(err, errNotS3)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/xml"
 	"errors"
 	"io"
 	"net"
@@ -14,14 +13,17 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/minio/minio-go/v7"
+	"github.com/aws/smithy-go"
+	smithyhttp "github.com/aws/smithy-go/transport/http"
 
 	"github.com/kvd-io/kvd/client/archive"
 )
 
 // TestErrStoreUnavailable: a backup waits for failures that may pass by themselves, and for no others.
 func TestErrStoreUnavailable(t *testing.T) {
-	status := func(status int, code string) error { return minio.ErrorResponse{StatusCode: status, Code: code} }
+	status := func(status int, code string) error {
+		return &smithyhttp.ResponseError{Response: &smithyhttp.Response{Response: &http.Response{StatusCode: status}}, Err: &smithy.GenericAPIError{Code: code}}
+	}
 	for _, c := range []struct {
 		err         error
 		unavailable bool
@@ -37,7 +39,6 @@ func TestErrStoreUnavailable(t *testing.T) {
 		{&net.OpError{Op: "remote error", Err: errors.New("tls: protocol version not supported")}, false},
 		{tls.RecordHeaderError{Msg: "first record does not look like a TLS handshake"}, false},
 		{http.ErrSchemeMismatch, false},
-		{xml.UnmarshalError("expected element type <ListBucketResult> but have <html>"), false},
 		{context.Canceled, false},
 
 		{status(http.StatusServiceUnavailable, "SlowDown"), true},
@@ -52,10 +53,10 @@ func TestErrStoreUnavailable(t *testing.T) {
 		{status(http.StatusBadRequest, "InvalidRequest"), false},
 	} {
 		err := c.err
-		if minio.ToErrorResponse(err).StatusCode == 0 {
-			err = &url.Error{Op: "Put", URL: "https://store", Err: err}
+		if httpStatus(err) == 0 {
+			err = &smithyhttp.RequestSendError{Err: &url.Error{Op: "Put", URL: "https://store", Err: err}}
 		}
-		b := &bucket{name: "backups", connection: &connection{credentials: new(retriever)}}
+		b := &connection{name: "backups", identity: new(identity)}
 		if got := b.wrapError(err); errors.Is(got, archive.ErrStoreUnavailable) != c.unavailable {
 			t.Errorf("%T %v: %v", c.err, c.err, got)
 		}

@@ -82,3 +82,23 @@ func TestUnavailableServer(t *testing.T) {
 		}
 	}
 }
+
+// TestInvalidListing: a web page, or a list that cannot be continued, is not taken for the bucket's content.
+func TestInvalidListing(t *testing.T) {
+	for _, body := range []string{
+		"", "<html><body>It works</body></html>",
+		"<ListBucketResult><Name>backups</Name><IsTruncated>true</IsTruncated></ListBucketResult>",
+	} {
+		startStore(t, func(http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, body) })
+		})
+		s, err := s3.Open("s3://backups")
+		if err != nil {
+			t.Fatal(err)
+		}
+		const want = "check AWS_ENDPOINT_URL"
+		if objects, err := s.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: got %v and error %v, want %q", body, objects, err, want)
+		}
+	}
+}

@@ -9,16 +9,19 @@ package s3
 import (
 	"bytes"
 	"context"
+	"crypto/md5" //nolint:gosec // S3 defines the checksum
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"net/url"
 	"path"
+	"regexp"
 	"strings"
 	"time"
 
-	"github.com/minio/minio-go/v7"
-	"github.com/minio/minio-go/v7/pkg/s3utils"
+	"github.com/aws/aws-sdk-go-v2/aws"
+	awss3 "github.com/aws/aws-sdk-go-v2/service/s3"
 
 	"github.com/kvd-io/kvd/client/archive"
 )
@@ -26,8 +29,11 @@ import (
 // URLPrefix is the prefix of the URLs that Open accepts.
 const URLPrefix = "s3://"
 
+// bucketNameRE also accepts the capitals and underscores of old buckets.
+var bucketNameRE = regexp.MustCompile(`^[A-Za-z0-9][\w.-]{1,61}[A-Za-z0-9]$`)
+
 // Open returns the store at s3://BUCKET/PREFIX. It is configured by AWS's environment variables and shared files, as
-// docs/operations/backup.md describes. It fails if they select an identity or an endpoint that it does not support.
+// docs/operations/backup.md describes. It fails if the SDK would skip an identity that they configure.
 func Open(location string) (archive.Store, error) {
 	u, err := url.Parse(location)
 	namesBucket := err == nil && u.Scheme+"://" == URLPrefix && u.Host != ""
@@ -38,21 +44,20 @@ func Open(location string) (archive.Store, error) {
 		return nil, errors.New("the URL must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	case u.Port() != "":
 		return nil, fmt.Errorf("expected %sBUCKET/PREFIX, with the object store's address in AWS_ENDPOINT_URL", URLPrefix)
-	case s3utils.CheckValidBucketName(u.Host) != nil: // the requests would fail as if the store were unavailable
+	case !bucketNameRE.MatchString(u.Host):
 		return nil, fmt.Errorf("invalid bucket name %q: use 3 to 63 lowercase letters, digits, dots and hyphens", u.Host)
 	}
 
-	c, err := newConnection()
+	c, err := newConnection(u.Host)
 	if err != nil {
 		return nil, err
 	}
-	return &bucket{connection: c, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
+	return &bucket{connection: c, prefix: strings.Trim(u.Path, "/")}, nil
 }
 
 // bucket is an archive.Store that keeps its objects under a prefix in an S3 bucket.
 type bucket struct {
 	*connection
-	name   string
 	prefix string
 }
 
@@ -68,13 +73,19 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	o := minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true} // buckets with Object Lock require a checksum
-	err := b.request(func(c *minio.Client) error {
-		_, err := c.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)), o)
+	sum := md5.Sum(data) //nolint:gosec // buckets with Object Lock require a checksum
+	return b.request(ctx, func(options func(*awss3.Options)) error {
+		_, err := b.client.PutObject(ctx, &awss3.PutObjectInput{
+			Bucket:     &b.name,
+			Key:        b.key(name),
+			Body:       bytes.NewReader(data),
+			ContentMD5: new(base64.StdEncoding.EncodeToString(sum[:])),
+		}, options)
 		return err
 	})
-	return b.wrapError(err)
 }
+
+func (b *bucket) key(name string) *string { return new(path.Join(b.prefix, name)) }
 
 // Get implements archive.Store.
 func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
@@ -82,18 +93,26 @@ func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 	defer cancel()
 
 	var data []byte
-	err := b.request(func(c *minio.Client) error {
-		object, err := c.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
+	get := func(options func(*awss3.Options)) error {
+		object, err := b.client.GetObject(ctx, &awss3.GetObjectInput{Bucket: &b.name, Key: b.key(name)}, options)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = object.Close() }()
+		defer func() { _ = object.Body.Close() }()
 
-		data, err = io.ReadAll(io.LimitReader(object, archive.MaxObjectBytes+1))
-		return err
-	})
+		data, err = io.ReadAll(io.LimitReader(object.Body, archive.MaxObjectBytes+1))
+		if err != nil {
+			return fmt.Errorf("%w: %w", errReadBody, err)
+		}
+		return nil
+	}
+
+	err := b.request(ctx, get)
+	for attempt := 1; attempt < maxAttempts && errors.Is(err, errReadBody); attempt++ {
+		err = b.request(ctx, get)
+	}
 	if err != nil {
-		return nil, b.wrapError(err)
+		return nil, err
 	}
 	if len(data) > archive.MaxObjectBytes {
 		return nil, fmt.Errorf("%s exceeds the maximum object size of %d bytes", name, archive.MaxObjectBytes)
@@ -112,21 +131,36 @@ func (b *bucket) List(ctx context.Context, dir string) ([]archive.Object, error)
 	}
 
 	var objects []archive.Object
-	err := b.request(func(c *minio.Client) error {
+	add := func(key *string, size int64) {
+		name := strings.TrimPrefix(aws.ToString(key), prefix)
+		if plain := strings.TrimSuffix(name, "/"); plain != "" {
+			objects = append(objects, archive.Object{Name: plain, Size: size, IsFolder: plain != name})
+		}
+	}
+
+	err := b.request(ctx, func(options func(*awss3.Options)) error {
 		objects = nil
-		for o := range c.ListObjects(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
-			if o.Err != nil {
-				return o.Err
+		pages := awss3.NewListObjectsV2Paginator(b.client, &awss3.ListObjectsV2Input{Bucket: &b.name, Prefix: &prefix, Delimiter: new("/")})
+		for pages.HasMorePages() {
+			page, err := pages.NextPage(ctx, options)
+			if err != nil {
+				return err
 			}
-			name := strings.TrimPrefix(o.Key, prefix)
-			if plain := strings.TrimSuffix(name, "/"); plain != "" {
-				objects = append(objects, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
+			// The SDK takes any web page for an empty list, and a truncated list without a token for a complete one.
+			if (page.Name == nil && page.IsTruncated == nil) || (aws.ToBool(page.IsTruncated) && !pages.HasMorePages()) {
+				return errNotS3
+			}
+			for _, o := range page.Contents {
+				add(o.Key, aws.ToInt64(o.Size))
+			}
+			for _, folder := range page.CommonPrefixes {
+				add(folder.Prefix, 0 /* size */)
 			}
 		}
-		return ctx.Err() // between pages, ListObjects stops silently if ctx is done
+		return nil
 	})
 	if err != nil {
-		return nil, b.wrapError(err)
+		return nil, err
 	}
 	return objects, nil
 }
@@ -136,8 +170,8 @@ func (b *bucket) Delete(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	err := b.request(func(c *minio.Client) error {
-		return c.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{})
+	return b.request(ctx, func(options func(*awss3.Options)) error {
+		_, err := b.client.DeleteObject(ctx, &awss3.DeleteObjectInput{Bucket: &b.name, Key: b.key(name)}, options)
+		return err
 	})
-	return b.wrapError(err)
 }

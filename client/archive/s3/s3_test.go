@@ -25,7 +25,7 @@ import (
 const secret = "a-long-secret"
 
 // requireSignature serves a store below a path. It rejects requests without a valid signature, and objects without a
-// checksum, as buckets with Object Lock do.
+// checksum, as buckets with Object Lock do. Like a proxy, it breaks a signature that covers Accept-Encoding.
 func requireSignature(path string, store http.Handler) http.Handler {
 	return http.StripPrefix(path, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		original := r.Clone(r.Context())
@@ -34,6 +34,10 @@ func requireSignature(path string, store http.Handler) http.Handler {
 			apiErr := signature.GetAPIError(code)
 			w.WriteHeader(apiErr.HTTPStatusCode)
 			_, _ = w.Write(signature.EncodeAPIErrorToResponse(apiErr))
+			return
+		}
+		if strings.Contains(r.Header.Get("Authorization"), "accept-encoding") {
+			http.Error(w, "<Error><Code>SignatureDoesNotMatch</Code></Error>", http.StatusForbidden)
 			return
 		}
 		if r.Method == http.MethodPut && r.Header.Get("Content-MD5") == "" {

@@ -31,41 +31,44 @@ func wantRejection(t *testing.T, aws *fakeAWS, want string) {
 
 // TestSkippedCredentials: credentials that the SDK would skip are an error, although the host has a role.
 func TestSkippedCredentials(t *testing.T) {
+	const noKeys = `has no credentials for the AWS profile "default"`
 	for _, c := range []struct{ name, env, config, credentials, want string }{
 		{"byte order mark", "", "", "\ufeff" + defaultKeys, "byte order mark"},
 		{"byte order mark in a named profile", "AWS_PROFILE=p", "", "\ufeff[p]" + profileKeys, "byte order mark"},
-		{"concatenated files", "", "", defaultKeys + "\ufeff[p]\naws_access_key_id = OTHER", "line 4 of"},
+		{"concatenated files", "", "", defaultKeys + "\ufeff[p]\naws_access_key_id = OTHER", "second access key"},
 		{"byte order mark in the config", "", "\ufeff[default]\nrole_arn = r", defaultKeys, "config begins with a byte order mark"},
 		{"byte order mark in a source profile", "", "[default]\nrole_arn = r\nsource_profile = p", "\ufeff[p]" + profileKeys, "byte order mark"},
-		{"UTF-16", "", "", utf16(defaultKeys), "UTF-16"},
-		{"UTF-16 config", "", utf16(defaultKeys), "", "UTF-16"},
-		{"carriage returns", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r"), "bare carriage return"},
-		{"carriage returns and a newline", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r") + "\n", "bare carriage return"},
-		{"no header", "", "", profileKeys, "belongs to no profile"},
-		{"no header before another profile", "", "", profileKeys + "[p]" + profileKeys, "belongs to no profile"},
+		{"UTF-16", "", "", utf16(defaultKeys), "as UTF-8"},
+		{"UTF-16 config", "", utf16(defaultKeys), "", "as UTF-8"},
+		{"carriage returns", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r"), noKeys},
+		{"carriage returns and a newline", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r") + "\n", noKeys},
+		{"no header", "", "", profileKeys, noKeys},
+		{"no header before another profile", "", "", profileKeys + "[p]" + profileKeys, noKeys},
 		{"no header of the next profile", "", "", defaultKeys + profileKeys, "second access key"},
-		{"no header after another profile", "", "", "[p]" + profileKeys + profileKeys, "second access key"},
-		{"unopened header", "", "", "[p]\nregion = r\ndefault]" + profileKeys, "not a valid header"},
-		{"no header in the config", "", "role_arn = r", "", "belongs to no profile"},
-		{"CSV from the console", "", "", "Access key ID,Secret access key\nPROFILE,hushhush\n", "belongs to no profile"},
+		{"no header after a source profile", "", "[default]\nrole_arn = r\nsource_profile = p", "[p]" + profileKeys + profileKeys, "second access key"},
+		{"no header after another profile", "", "", "[p]" + profileKeys + profileKeys, noKeys},
+		{"unopened header", "", "", "[p]\nregion = r\ndefault]" + profileKeys, noKeys},
+		{"no header in the config", "", "role_arn = r", "", `has no AWS profile "default"`},
+		{"CSV from the console", "", "", "Access key ID,Secret access key\nPROFILE,hushhush\n", noKeys},
 		{"header of a config file", "", "", "[profile default]" + profileKeys, "replace it with [default]"},
-		{"header in capitals", "", "", "[Default]" + profileKeys, "replace it with [default]"},
-		{"misspelled header", "", "", "[defualt]" + profileKeys, "replace it with [default]"}, //nolint:misspell // on purpose
-		{"invisible character in the header", "", "", "[default\u200b]" + profileKeys, "replace it with [default]"},
+		{"header of a credentials file", "AWS_PROFILE=p", "[p]\nrole_arn = r", "[p]" + profileKeys, "replace it with [profile p]"},
+		{"header in capitals", "", "", "[Default]" + profileKeys, noKeys},
+		{"header of another profile", "", "[default]\nregion = r", "[other]" + profileKeys, noKeys},
+		{"invisible character in the header", "", "", "[default\u200b]" + profileKeys, noKeys},
 		{"wrong header of a named profile", "AWS_PROFILE=p", "[profile p]\nregion = r", "[profile p]" + profileKeys, "replace it with [p]"},
-		{"unclosed header", "", "", "[default" + profileKeys, "not a valid header"},
-		{"one line", "", "", strings.ReplaceAll(defaultKeys, "\n", " "), "not a valid header"},
-		{"blank", "", "", "\n", "is empty"},
-		{"continued key", "", "", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B", "access key ID contains a line break"},
-		{"continued region", "AWS_REGION=", "[default]\nregion = a\n  b", defaultKeys, "region in the AWS profile"},
+		{"unclosed header", "", "", "[default" + profileKeys, noKeys},
+		{"one line", "", "", strings.ReplaceAll(defaultKeys, "\n", " "), noKeys},
+		{"blank", "", "", "\n", noKeys},
+		{"continued key", "", "", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B", "contains a line break"},
+		{"continued region", "AWS_REGION=", "[default]\nregion = a\n  b", defaultKeys, "invalid input region"},
 	} {
 		t.Run(c.name, func(t *testing.T) { wantRejection(t, startAWS(t, c.env, c.config, c.credentials), c.want) })
 	}
 
 	t.Run("empty", func(t *testing.T) {
-		aws := startAWS(t, envContainer, "", "")
+		aws := startAWS(t, envContainer, "", defaultKeys)
 		aws.writeFile(t, "credentials", "")
-		wantRejection(t, aws, "is empty")
+		wantRejection(t, aws, noKeys)
 	})
 }
 
@@ -73,8 +76,8 @@ func TestSkippedCredentials(t *testing.T) {
 func TestHarmlessFlaws(t *testing.T) {
 	for _, c := range []struct{ name, env, config, credentials, want string }{
 		{"CRLF", "", "", strings.ReplaceAll(defaultKeys, "\n", "\r\n"), "PROFILE/env"},
-		{"byte order mark before a comment", "", "", "\ufeff# keys\n" + defaultKeys, "PROFILE/env"},
-		{"byte order mark before another profile", "", "", "\ufeff[p]\naws_access_key_id = OTHER\n" + defaultKeys, "PROFILE/env"},
+		{"wrong header of another profile", "", "", defaultKeys + "[profile p]" + profileKeys, "PROFILE/env"},
+		{"repeated setting", "", "[default]\nregion = a\nregion = b", defaultKeys, "PROFILE/env"},
 		{"title", "", "", "My keys\n" + defaultKeys, "PROFILE/env"},
 		{"config without a header", "", "region = file", defaultKeys, "PROFILE/env"},
 		{"keys in the environment", envKeys, "", utf16(defaultKeys), "ENV/env"},
@@ -95,11 +98,10 @@ func TestHarmlessFlaws(t *testing.T) {
 func TestLineBreaksInVariables(t *testing.T) {
 	for _, c := range []struct{ variable, value, wantErr string }{
 		{"AWS_ACCESS_KEY_ID", "ENV\n", ""},
-		{"AWS_ACCESS_KEY_ID", "\ufeffENV\r\n", ""},
+		{"AWS_ACCESS_KEY_ID", "ENV\r\n", ""},
 		{"AWS_SESSION_TOKEN", "hushhush\n", ""},
 		{"AWS_SESSION_TOKEN", "hushhush\nhushhush", "session token contains a line break"},
-		{"AWS_SECRET_ACCESS_KEY", "hushhush\nhushhush", "secret access key contains a line break"},
-		{"AWS_REGION", "env\n", "AWS_REGION contains a line break"},
+		{"AWS_REGION", "env\n", "invalid input region"},
 	} {
 		t.Run(c.variable, func(t *testing.T) {
 			aws := startAWS(t, envKeys, "", "")
@@ -117,6 +119,6 @@ func TestLineBreaksInVariables(t *testing.T) {
 
 	t.Run("source of a role", func(t *testing.T) {
 		aws := startAWS(t, "", "[default]\nrole_arn = r", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B")
-		wantRejection(t, aws, "remove the line break")
+		wantRejection(t, aws, "contains a line break")
 	})
 }
