@@ -144,8 +144,7 @@ func TestRecordedSnapshot(t *testing.T) {
 }
 
 // TestAnySnapshot: snapshots with any number and length of keys can be read. Truncated and corrupt files are errors, with
-// or
-// without a hash.
+// or without a hash.
 func TestAnySnapshot(t *testing.T) {
 	rng := seeded.Rand(t)
 	var changes []keyChange
@@ -202,6 +201,34 @@ func TestImpossibleSizes(t *testing.T) {
 	}
 	if got, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "corrupt") {
 		t.Errorf("%q, %v", got, err)
+	}
+}
+
+// TestCorruptPages: a cycle of pages and a key outside its page are errors. Either makes bbolt crash.
+func TestCorruptPages(t *testing.T) {
+	var changes []keyChange
+	for i := range 500 {
+		changes = append(changes, keyChange{key: fmt.Sprint("key", i), value: "value"})
+	}
+	snapshot := makeSnapshot(t, changes)
+	const branchFlag, firstElement = 1, 16
+	size := os.Getpagesize()
+	branch := 2
+	for binary.LittleEndian.Uint16(snapshot[branch*size+8:]) != branchFlag {
+		branch++
+	}
+	child := branch*size + firstElement + 8
+	leaf := int(binary.LittleEndian.Uint64(snapshot[child:]))
+
+	for name, corrupt := range map[string]func(data []byte){
+		"cycle":      func(data []byte) { binary.LittleEndian.PutUint64(data[child:], uint64(branch)) },
+		"key offset": func(data []byte) { data[leaf*size+firstElement+7] ^= 0x40 },
+	} {
+		data := bytes.Clone(snapshot[:len(snapshot)-sha256.Size])
+		corrupt(data)
+		if _, err := readKeys(data); err == nil || !strings.Contains(err.Error(), "corrupt") {
+			t.Errorf("%s: got %v, want a corrupt snapshot", name, err)
+		}
 	}
 }
 

@@ -9,7 +9,9 @@ import (
 )
 
 // This file reads the bbolt format: pages that form a B+ tree with keys and values in its leaves. It does not use bbolt
-// itself, which trusts a file's pages, and may crash or hang on a corrupt or truncated file.
+// itself, which trusts a file's pages. A copy of etcd's database file has no hash, and recover cannot catch all of bbolt's
+// failures on a corrupt one: a cursor exhausts the memory if pages form a cycle, and Tx.Check faults in a goroutine of its
+// own if one bit of a key's offset is wrong.
 //
 // A meta page points to the root tree, whose values are buckets. Each bucket points to a tree of its own. These are the
 // fields that are read, with their byte ranges:
