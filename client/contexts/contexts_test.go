@@ -234,13 +234,13 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// TestPastedFile: errors name what copying from a web page has left in the file.
+// TestPastedFile: what copying from a web page has left in the file is an error.
 func TestPastedFile(t *testing.T) {
 	for text, want := range map[string]string{
 		"contexts:\n\ta:\n":                             "spaces instead of tabs",
-		"```yaml\ncurrent: a\n```\n":                    "line 1 is a Markdown code fence",
-		"contexts:\n\u00a0\u00a0a:\n    endpoints: h\n": "line 2 contains a no-break space",
-		"contexts:\n  a:\n    endpoints:\u00a0h\n":      "line 3 contains a no-break space",
+		"```yaml\ncurrent: a\n```\n":                    "cannot start any token",
+		"contexts:\n\u00a0\u00a0a:\n    endpoints: h\n": "contexts.yaml:2:",
+		"contexts:\n  a:\n    endpoints:\u00a0h\n":      "contexts.yaml:3:",
 	} {
 		path := filepath.Join(t.TempDir(), "contexts.yaml")
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {

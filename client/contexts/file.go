@@ -52,11 +52,7 @@ func Load(path string, getenv func(string) string) (*File, error) {
 	if err != nil {
 		return nil, err
 	}
-	f, err := parse(path, homeDirectory(getenv), data)
-	if cause := textfile.PasteError(data); err != nil && cause != nil {
-		return nil, fmt.Errorf("%s: %w", path, cause)
-	}
-	return f, err
+	return parse(path, homeDirectory(getenv), data)
 }
 
 var tabIndentRE = regexp.MustCompile(`(?m)^ *\t`)

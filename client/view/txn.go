@@ -2,7 +2,6 @@ package view
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -129,7 +128,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 		return nil, errors.New("the transaction is empty")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot parse the transaction: %w", cmp.Or(textfile.PasteError(data), err))
+		return nil, fmt.Errorf("cannot parse the transaction: %w", err)
 	}
 	return t, nil
 }

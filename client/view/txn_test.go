@@ -21,7 +21,7 @@ func TestParseTxn(t *testing.T) {
 		{"Windows-1252 in YAML", "then:\n- put: {key: city, value: M\xfcnchen}\n", "line 2 is not UTF-8"},
 		{"with a byte-order mark", "\ufeff{\"then\":[{\"get\":{\"key\":\"a\"}},{\"get\":{\"key\":\"b\"}}]}", ""},
 		{"UTF-16", "\xff\xfe" + utf16("{\"then\":[{\"get\":{\"key\":\"a\"}},{\"get\":{\"key\":\"b\"}}]}"), ""},
-		{"in a code fence", "```yaml\nthen: []\n```\n", "line 1 is a Markdown code fence"},
+		{"in a code fence", "```yaml\nthen: []\n```\n", "cannot start any token"},
 		{"truncated", `{"then":[{"put":`, "cannot parse"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

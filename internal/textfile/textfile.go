@@ -6,39 +6,39 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"regexp"
-	"unicode/utf8"
 
+	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
+
+// decode removes a byte-order mark, and converts the text to UTF-8 if the mark says UTF-16.
+func decode(data []byte) ([]byte, error) {
+	text, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), data)
+	return text, err
+}
 
 // HasByteOrderMark reports whether data begins with a byte-order mark, which Windows editors often add.
 func HasByteOrderMark(data []byte) bool {
-	return bytes.HasPrefix(data, []byte("\ufeff")) || isUTF16(data)
-}
-
-func isUTF16(data []byte) bool {
-	return bytes.HasPrefix(data, []byte{0xff, 0xfe}) || bytes.HasPrefix(data, []byte{0xfe, 0xff})
+	text, err := decode(data)
+	return err != nil || !bytes.Equal(text, data)
 }
 
 // ToUTF8 returns a text file as UTF-8, without a byte-order mark. It converts UTF-16, and rejects other
 // encodings, because a guess would change letters silently.
 func ToUTF8(data []byte) ([]byte, error) {
-	if isUTF16(data) {
-		return unicode.UTF16(unicode.LittleEndian, unicode.ExpectBOM).NewDecoder().Bytes(data)
+	text, err := decode(data)
+	if err != nil {
+		return nil, err
 	}
 
-	data = bytes.TrimPrefix(data, []byte("\ufeff"))
-	for i := 0; i < len(data); {
-		r, size := utf8.DecodeRune(data[i:])
-		invalid := r == utf8.RuneError && size == 1
-		if invalid || r == 0 {
-			line := 1 + bytes.Count(data[:i], []byte("\n"))
-			return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", line)
-		}
-		i += size
+	// NUL is valid UTF-8, but occurs only in binary files, and in UTF-16 without a mark.
+	valid, _, _ := transform.Bytes(encoding.UTF8Validator, text) // it stops at the first invalid byte
+	valid, _, _ = bytes.Cut(valid, []byte{0})
+	if len(valid) < len(text) {
+		return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", 1+bytes.Count(valid, []byte("\n")))
 	}
-	return data, nil
+	return text, nil
 }
 
 // ReadText returns the contents of a file as UTF-8. It fails if the file exceeds maxBytes.
@@ -68,20 +68,3 @@ func ReadBytes(name string, maxBytes int64) ([]byte, error) {
 	}
 	return data, err
 }
-
-// PasteError explains why a text could not be parsed if copying it from a web page has left a Markdown fence or a
-// no-break space at the start of a line or after a key. Otherwise it returns nil.
-func PasteError(text []byte) error {
-	match := pastedRE.FindSubmatchIndex(text)
-	if match == nil {
-		return nil
-	}
-
-	line := 1 + bytes.Count(text[:match[0]], []byte("\n"))
-	if isFence := match[2] >= 0; isFence {
-		return fmt.Errorf("line %d is a Markdown code fence: remove the ``` lines", line)
-	}
-	return fmt.Errorf("line %d contains a no-break space (U+00A0): replace it with a regular space", line)
-}
-
-var pastedRE = regexp.MustCompile("(?m)^ *(?:(```)|(?:-|[\\w.-]+:)? *\u00a0)")

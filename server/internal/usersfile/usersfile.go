@@ -3,7 +3,6 @@ package usersfile
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -126,7 +125,7 @@ func decode(text []byte) (doc document, _ error) {
 		case errors.Is(err, io.EOF):
 			return doc, nil
 		case err != nil:
-			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", cmp.Or(textfile.PasteError(text), err))
+			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", err)
 		case next == nil:
 			// Skip empty documents.
 		case len(doc.Users)+len(doc.Roles) > 0:

@@ -81,8 +81,8 @@ func TestInvalidFiles(t *testing.T) {
 		onlyRoot + "roles: {r: {rw: [a/]}}":           "unknown permission",
 		onlyRoot + "roles: {r: {queue: ['']}}":        "queue has an empty name",
 		"users: {a: {token-file: [good]}}":            "token-file on line 1 is not a path",
-		"```yaml\n" + onlyRoot + "```\n":              "line 1 is a Markdown code fence",
-		"users:\n\u00a0 root: {roles: [admin]}":       "line 2 contains a no-break space",
+		"```yaml\n" + onlyRoot + "```\n":              "cannot start any token",
+		"users:\n\u00a0 root: {roles: [admin]}":       "line 2",
 		onlyRoot + "---\n" + onlyRoot:                 "second document",
 	} {
 		_, err := read(t, text)

@@ -7,13 +7,10 @@ import (
 	"io"
 	"iter"
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
-
-	"github.com/kvd-io/kvd/internal/textfile"
 )
 
 // File formats.
@@ -169,15 +166,8 @@ func (f *File) readEntries(yield func(Entry) bool) error {
 	}
 }
 
-// fencedJSONRE matches JSON in a Markdown code block.
-var fencedJSONRE = regexp.MustCompile("^(?:\\s*\n)? *```\\w*\\s+[{[]")
-
 // format returns the format given by the user, or else the detected one.
 func (f *File) format(t *textReader) (string, error) {
-	if head, _ := t.Peek(t.Size()); fencedJSONRE.Match(head) && f.options.Format != CSV {
-		return "", textfile.PasteError(head)
-	}
-
 	first, err := t.firstByte()
 	maybeComment := first == '#' || first == '/'
 	if maybeComment && f.options.Format != CSV && t.skipCommentsBeforeJSON() {

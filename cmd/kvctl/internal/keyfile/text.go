@@ -3,16 +3,16 @@ package keyfile
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"regexp"
-	"strings"
 	"unicode"
 	"unicode/utf8"
 
 	"golang.org/x/text/encoding"
-	"golang.org/x/text/encoding/charmap"
+	"golang.org/x/text/encoding/htmlindex"
 	utf "golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
@@ -72,35 +72,14 @@ func (t *textReader) skipCommentsBeforeJSON() bool {
 
 // decoderForCharset returns the decoder for a text without a byte-order mark.
 func decoderForCharset(name string) (transform.Transformer, error) {
-	switch normalizeCharset(name) {
-	case "", "utf8":
-		return transform.Nop, nil
-	case "utf16", "utf16le":
-		return utf.UTF16(utf.LittleEndian, utf.IgnoreBOM).NewDecoder(), nil
-	case "utf16be":
-		return utf.UTF16(utf.BigEndian, utf.IgnoreBOM).NewDecoder(), nil
+	charset, err := htmlindex.Get(cmp.Or(name, "utf-8"))
+	switch {
+	case err != nil || charset == encoding.Replacement:
+		return nil, fmt.Errorf("unknown charset %q: use a name such as windows-1252, iso-8859-1 or utf-16le", name)
+	case charset == utf.UTF8:
+		return transform.Nop, nil // its decoder would replace invalid bytes silently
 	}
-
-	for _, e := range charmap.All {
-		if page, ok := e.(*charmap.Charmap); ok && normalizeCharset(page.String()) == normalizeCharset(name) {
-			return page.NewDecoder(), nil
-		}
-	}
-	return nil, fmt.Errorf("unknown charset %q: use a name such as windows-1252, iso-8859-1 or utf-16le", name)
-}
-
-// normalizeCharset maps different spellings to the same name: Windows-1252, cp1252, windows 1252.
-func normalizeCharset(name string) string {
-	plain := strings.Map(func(r rune) rune {
-		if strings.ContainsRune(" -_", r) {
-			return -1
-		}
-		return unicode.ToLower(r)
-	}, name)
-	if page, ok := strings.CutPrefix(plain, "cp125"); ok {
-		return "windows125" + page
-	}
-	return plain
+	return charset.NewDecoder(), nil
 }
 
 // lineCounter maps byte offsets to line numbers. It records each newline because its consumers read ahead. After reading
