@@ -20,7 +20,7 @@ const adminSocketFlag = "admin-socket"
 // adminSocketIsDefault reports whether the socket is in its default location, the data directory. Failing to open it there
 // is not fatal, because the path may be too long, or the file system may not support sockets.
 func (c Config) adminSocketIsDefault() bool {
-	return filepath.Dir(c.AdminSocket) == filepath.Clean(c.DataDir)
+	return filepath.Clean(c.AdminSocket) == filepath.Join(c.DataDir, DefaultAdminSocket)
 }
 
 func (c Config) validateAdminSocket() error {

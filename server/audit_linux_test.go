@@ -28,4 +28,8 @@ func TestFullAuditDisk(t *testing.T) {
 	if err != nil || !strings.Contains(strings.Join(made.Notes, "\n"), "no space left on device") {
 		t.Errorf("notes are %q, %v", made.GetNotes(), err)
 	}
+	status, err := kvdpb.NewClusterClient(dial(t, n.ClientAddr())).NodeStatus(testContext(t), new(kvdpb.NodeStatusRequest))
+	if warnings := strings.Join(status.GetWarnings(), "\n"); !strings.Contains(warnings, "the audit log cannot be written") {
+		t.Errorf("warnings = %q, %v, want one about the audit log", warnings, err)
+	}
 }

@@ -209,7 +209,11 @@ func TestAuditLevels(t *testing.T) {
 	}
 
 	cfg := newCluster(t, 1).config("n1")
-	for _, invalid := range [][2]string{{t.TempDir(), ""}, {filepath.Join(t.TempDir(), "audit.log"), "some"}} {
+	for _, invalid := range [][2]string{
+		{t.TempDir(), ""},
+		{filepath.Join(t.TempDir(), "unmounted", "audit.log"), ""},
+		{filepath.Join(t.TempDir(), "audit.log"), "some"},
+	} {
 		cfg.AuditLog, cfg.AuditLevel = invalid[0], invalid[1]
 		if n, err := server.Open(t.Context(), cfg); !errors.As(err, new(*server.ConfigError)) {
 			t.Errorf("%q: %v, %v", invalid, n, err)
@@ -246,21 +250,6 @@ func TestRepeatedCallsAuditedOnce(t *testing.T) {
 	if want := "[Backup.HoldHistory GetAccessRecords Backup.HoldHistory]"; fmt.Sprint(calls) != want {
 		t.Errorf("the audit log has %v, want %s", calls, want)
 	}
-}
-
-// TestStartWithoutAuditLog: if the disk of the audit log is missing when a node starts, the node serves, and warns.
-func TestStartWithoutAuditLog(t *testing.T) {
-	cfg := singleNodeConfig(t.TempDir())
-	cfg.AuditLog = filepath.Join(t.TempDir(), "unmounted", "audit.log")
-	n := openNode(t, cfg)
-	eventually(t, n.Ready)
-	eventually(t, func() error {
-		status, err := kvdpb.NewClusterClient(dial(t, n.ClientAddr())).NodeStatus(testContext(t), new(kvdpb.NodeStatusRequest))
-		if warnings := strings.Join(status.GetWarnings(), "\n"); err == nil && !strings.Contains(warnings, cfg.AuditLog) {
-			err = fmt.Errorf("the node says %q", warnings)
-		}
-		return err
-	})
 }
 
 // TestAuditedPrefix: a role can require a line for all calls of its users for some keys, at any audit level.

@@ -13,10 +13,8 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvd-io/kvd/internal/shell"
-	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/ca"
-	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
 // openCertificates returns the certificates of a node, or nil if it has none and its ports have no TLS. The error is a
@@ -236,41 +234,4 @@ func (n *Node) clusterKeyWarning() error {
 			name, shell.Command("chmod o=", name))
 	}
 	return nil
-}
-
-// openAccessWarning returns a warning if other hosts can reach the node, and it serves unauthenticated clients.
-func (n *Node) openAccessWarning() error {
-	isExposed := func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }
-	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), isExposed) {
-		return nil
-	}
-
-	if n.certificates == nil {
-		return errNoCertificates
-	}
-	if !n.IsMember() {
-		return nil // the cluster's settings are unknown
-	}
-	if n.acceptsPlaintext() {
-		return errPlaintextAccepted
-	}
-	if n.shardNode.KnownAccess().AuthMode() != kvdpb.AccessState_RIGHTS_ON {
-		return errNoLogin
-	}
-	return nil
-}
-
-var (
-	errNoCertificates = errors.New("anyone who can reach this node's ports can read and modify all data: enable TLS with --tls-dir " +
-		"or a shared --cluster-key-file, or pass --insecure if the network is trusted")
-	errPlaintextAccepted = errors.New("this cluster still accepts plaintext connections: run 'kvctl tls require' once all clients use TLS")
-	errNoLogin           = errors.New("anyone who can reach the client port can read and modify all data, even without a " +
-		"certificate: create an administrator with 'kvctl --endpoints unix:DATA_DIR/admin.sock user add NAME --role admin --token', " +
-		"then run 'kvctl auth on' with that token; or pass --insecure if the network is trusted")
-)
-
-// isReachableByOthers reports whether other hosts may reach an address.
-func isReachableByOthers(addr net.Addr) bool {
-	tcp, ok := addr.(*net.TCPAddr)
-	return ok && !tcp.IP.IsLoopback()
 }

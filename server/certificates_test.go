@@ -194,7 +194,7 @@ func (l allInterfacesListener) Addr() net.Addr {
 	return &addr
 }
 
-// TestUnprotectedNodeWarns: a node that other hosts reach without TLS warns, unless --insecure is set.
+// TestUnprotectedNodeWarns: a node whose metrics other hosts reach without TLS warns, unless --insecure is set.
 func TestUnprotectedNodeWarns(t *testing.T) {
 	for _, c := range []struct {
 		name     string
@@ -210,9 +210,13 @@ func TestUnprotectedNodeWarns(t *testing.T) {
 			cl := newCluster(t, 1)
 			cfg := cl.config("n1")
 			cfg.Insecure = c.insecure
+			cfg.ListenHTTP = exposedAddr
 			cfg.Listen = func(network, addr string) (net.Listener, error) {
-				l, err := cl.listenOnHeldPort(network, addr)
-				if c.outside && addr == cfg.ListenHTTP && err == nil {
+				if addr != exposedAddr {
+					return cl.listenOnHeldPort(network, addr)
+				}
+				l, err := net.Listen(network, "127.0.0.1:0")
+				if c.outside && err == nil {
 					l = allInterfacesListener{l}
 				}
 				return l, err

@@ -18,9 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/server/audit"
-	"github.com/kvd-io/kvd/server/internal/usersfile"
 	"github.com/kvd-io/kvd/shard"
-	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
@@ -33,6 +31,7 @@ const (
 	DefaultListenClient = "127.0.0.1:7400"
 	DefaultListenPeer   = "127.0.0.1:7401"
 	DefaultListenHTTP   = "127.0.0.1:7402"
+	DefaultAdminSocket  = "admin.sock" // in the data directory; only 'kvd' applies this default
 	DefaultShards       = shard.DefaultShards
 	DefaultReplicas     = shard.DefaultReplicas
 	DefaultDrainTimeout = 5 * time.Second
@@ -94,7 +93,8 @@ type Config struct {
 	TLSDir string
 	// ClusterKeyFile is an alternative to TLSDir. It holds a shared secret from which each node issues its own certificates.
 	ClusterKeyFile string
-	// Insecure suppresses the warnings about unauthenticated access.
+	// Insecure allows a new cluster that other hosts can reach to run without TLS or users, and suppresses the warnings
+	// about that.
 	Insecure bool
 	// CertificateHosts lists additional names and addresses for the certificate issued from ClusterKeyFile. Third-party
 	// clients require the certificate to match the host they connect to.
@@ -102,9 +102,10 @@ type Config struct {
 	// AllowedHosts lists additional host names that proxies and applications may use for the HTTP, etcd and Consul ports.
 	// On loopback, these ports otherwise accept only the names of the node and its host. Cross-origin writes are rejected.
 	AllowedHosts []string
-	// InitialUsers is the path of an optional YAML file with users and roles. A cluster that is bootstrapped with it requires
-	// authentication from the start. AwaitRestore also keeps it closed until 'kvctl backup restore --initial' has completed.
-	// Neither changes an existing cluster.
+	// InitialUsers is the path of a YAML file with users and roles. A cluster that is bootstrapped with it requires
+	// authentication from the start, and the node does not start in a cluster that does not. Unless Insecure is set, the
+	// default is the file that 'kvctl cert create-key --users' has written next to ClusterKeyFile, if any.
+	// AwaitRestore also keeps a new cluster closed until 'kvctl backup restore --initial' has completed.
 	InitialUsers string
 	AwaitRestore bool
 	// AdminSocket is the path of an optional Unix socket. Anyone who can open it can change users and permissions.
@@ -284,22 +285,6 @@ func (c Config) Validate() error {
 	)
 }
 
-// readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
-func (c Config) readInitialUsers(log *slog.Logger) (access.Initial, error) {
-	switch {
-	case c.InitialUsers == "" && c.AwaitRestore:
-		return access.Initial{}, configErrorf("await-restore", "requires --initial-users, with the administrator who runs the restore")
-	case c.InitialUsers == "":
-		return access.Initial{}, nil
-	}
-
-	users, err := usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock(), log)
-	if err != nil {
-		return access.Initial{}, configErrorf("initial-users", "%v", err)
-	}
-	return users, nil
-}
-
 func (c Config) validateNode() error {
 	var errs []error
 	if !shard.NodeName.MatchString(c.Name) {
@@ -337,6 +322,9 @@ func (c Config) validateNode() error {
 
 	if _, err := audit.ParseLevel(c.AuditLevel); err != nil {
 		errs = append(errs, configErrorf("audit-level", "%v", err))
+	}
+	if c.AuditLevel != "" && c.AuditLog == "" {
+		errs = append(errs, configErrorf("audit-level", "requires --audit-log: name the file to write to"))
 	}
 	if c.TLSDir != "" && c.ClusterKeyFile != "" {
 		errs = append(errs, configErrorf("cluster-key-file", "cannot be combined with --tls-dir: use one or the other"))

@@ -17,6 +17,7 @@ func TestShardConfig(t *testing.T) {
 		"AutoShards":        "on if Shards is zero",
 		"Certificates":      "opened by the server",
 		"InitialUsers":      "read from a file by the server",
+		"BootstrapVeto":     "depends on the ports that the server has opened",
 		"ShrinkLimits":      "taken from the context of Open",
 		"Meter":             "shared with the memory budget by the server",
 	}

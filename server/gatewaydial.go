@@ -42,7 +42,7 @@ func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Co
 }
 
 // dialClientPort connects to the node that advertises addr, which may be reachable only from outside the cluster. It falls
-// back to a tunnel through the peer port, which costs an extra copy and is not supported by earlier releases.
+// back to a tunnel through the peer port, which costs an extra copy.
 func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error) {
 	var target *kvdpb.Node
 	if n.dataOpen.Load() {
@@ -62,8 +62,7 @@ func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error
 	return n.dialPeerClientPort(ctx, target, addr)
 }
 
-// dialPeerClientPort tries a peer's advertised address unless it is ambiguous, and then a tunnel. If the peer does not
-// support tunnels, it dials the address after all, without directDialTimeout.
+// dialPeerClientPort tries a peer's advertised address unless it is ambiguous, and then a tunnel.
 func (n *Node) dialPeerClientPort(ctx context.Context, target *kvdpb.Node, addr string) (net.Conn, error) {
 	var directErr error
 	if !n.hasAmbiguousAddr(target) {
@@ -77,10 +76,7 @@ func (n *Node) dialPeerClientPort(ctx context.Context, target *kvdpb.Node, addr 
 	}
 
 	conn, err := n.shardNode.DialClientPort(ctx, target.Id, "" /* from */)
-	switch {
-	case errors.Is(err, errors.ErrUnsupported):
-		return n.cfg.Dial(ctx, addr)
-	case err != nil:
+	if err != nil {
 		return nil, cmp.Or(directErr, err)
 	}
 	return conn, nil

@@ -67,7 +67,6 @@ func (n *Node) warnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
 		warn(noAlert, n.clusterKeyWarning())
 	}
 	warn(noAlert, n.openAccessWarning())
-	warn(noAlert, n.initialUsersWarning())
 	warn(kvdpb.AlertAuditLogFails, n.auditWarning())
 	warn(noAlert, n.zoneWarning())
 	warnings = append(warnings, n.shardNode.IntegrityWarnings()...)
@@ -87,17 +86,6 @@ func (n *Node) warnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
 }
 
 var errUpgradeUnfinalized = errors.New("the upgrade is not finalized: run 'kvctl upgrade finish' once you no longer need to roll back")
-
-var errInitialUsersIgnored = errors.New("authentication is not enabled, although this node was started with --initial-users, " +
-	"which applies only to a new cluster: create the users and run 'kvctl auth enable', or remove the flag")
-
-// initialUsersWarning returns a warning if the node was configured for authentication, but its cluster is open.
-func (n *Node) initialUsersWarning() error {
-	if n.cfg.InitialUsers == "" || !n.IsMember() || n.shardNode.KnownAccess().AuthMode() == kvdpb.AccessState_RIGHTS_ON {
-		return nil
-	}
-	return errInitialUsersIgnored
-}
 
 // zoneWarning returns a warning if the loss of this node's zone would stop a shard.
 func (n *Node) zoneWarning() error {

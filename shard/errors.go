@@ -26,6 +26,8 @@ var (
 	// ErrRebuild means that the node has stopped because of corruption in its Raft log. When it is opened again, it rebuilds
 	// itself, unless the log reads correctly by then.
 	ErrRebuild = errors.New("the node has to restart to recover")
+	// ErrBootstrapVetoed means that the node has stopped instead of bootstrapping a cluster; see Config.BootstrapVeto.
+	ErrBootstrapVetoed = errors.New("cannot bootstrap a cluster")
 	// ErrReplaced means that the node has stopped because a shard's leader is missing acknowledged writes.
 	ErrReplaced = raftlog.ErrReplaced
 	// ErrOutcomeUnknown means that a write may have been executed, or may still be executed.

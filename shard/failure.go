@@ -27,6 +27,7 @@ func (n *Node) fail(err error) {
 		unrelatedToDisk := errors.Is(err, ErrForeignDir) ||
 			errors.Is(err, ErrReplaced) ||
 			errors.Is(err, ErrTwin) ||
+			errors.Is(err, ErrBootstrapVetoed) ||
 			errors.Is(err, ErrTooOld)
 		if raftlog.IsCorruption(err) {
 			err = fmt.Errorf("%w; %w", err, ErrRebuild)

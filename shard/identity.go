@@ -291,6 +291,9 @@ func (d *directory) createIdentity(cfg Config) error {
 		OutsideCluster: true,
 	}
 	if members := d.identityAtStart.Plan.Members; len(members) == 1 && members[0] == cfg.Node {
+		if cfg.BootstrapVeto != nil {
+			return fmt.Errorf("%w: %w", ErrBootstrapVetoed, cfg.BootstrapVeto)
+		}
 		d.identityAtStart.OutsideCluster = false
 		d.identityAtStart.Founders = []meta.Founder{
 			{Node: cfg.Node, Incarnation: d.identityAtStart.Incarnation, FeatureLevel: cfg.featureLevel()},

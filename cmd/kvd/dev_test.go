@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/harness/loopback"
 )
@@ -152,24 +151,10 @@ func TestDevServesOthers(t *testing.T) {
 			}
 
 			var greeting strings.Builder
-			d.printGreeting(&greeting, configs, level.Newest)
+			d.printGreeting(&greeting, configs)
 			if listenAddr(configs[0]) != c.want || !strings.Contains(greeting.String(), c.says) {
 				t.Errorf("%s, free: %t, requested: %t: it serves %q and says\n%s", api, c.free, c.explicit, listenAddr(configs[0]), &greeting)
 			}
-		}
-	}
-}
-
-// TestDevSuggestsUpgrade: with data of an earlier release, the greeting says how to enable clients of Consul and ZooKeeper.
-func TestDevSuggestsUpgrade(t *testing.T) {
-	d := devFlags{consul: gatewayPort{api: "consul", port: 1}, zookeeper: gatewayPort{api: "zookeeper", port: 1}}
-	for known, want := range map[uint32]string{
-		level.Consul - 1: "Consul and ZooKeeper clients are rejected", level.ZooKeeper - 1: "ZooKeeper clients are rejected", level.ZooKeeper: "",
-	} {
-		var greeting strings.Builder
-		d.printGreeting(&greeting, []server.Config{{ListenConsul: "127.0.0.1:1", ListenZooKeeper: "127.0.0.1:2"}}, known)
-		if got := strings.Contains(greeting.String(), "upgrade finish"); got != (want != "") || !strings.Contains(greeting.String(), want) {
-			t.Errorf("level %d:\n%s", known, &greeting)
 		}
 	}
 }

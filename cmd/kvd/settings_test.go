@@ -112,6 +112,12 @@ func TestPrecedence(t *testing.T) {
 			{"flag over both", flag(sample.a), env(sample.b), file(sample.b), sample.want[0]},
 			{"empty variable", nil, env(""), file(sample.a), sample.want[0]},
 		} {
+			if c.name == "empty variable" && isSecuritySetting(s.name) {
+				continue // see TestEmptySecuritySettings
+			}
+			if s.name == "audit-level" {
+				c.args = append(c.args, "--audit-log=/a")
+			}
 			o, err := resolveOptions(t, c.args, c.env, c.file)
 			if err != nil {
 				t.Errorf("%s, %s: %v", s.name, c.name, err)
@@ -242,11 +248,11 @@ func TestSettingErrors(t *testing.T) {
 	}
 }
 
-// TestEmptyAsReleased: for settings of the first release, an empty value means the default.
-func TestEmptyAsReleased(t *testing.T) {
+// TestEmptyMeansDefault: for the basic settings, an empty value means the default.
+func TestEmptyMeansDefault(t *testing.T) {
 	var args []string
 	for _, name := range []string{
-		"name", "data-dir", "listen-client", "listen-peer", "listen-http", "advertise-client", "advertise-peer", "advertise-http", "log-store", "config",
+		"name", "data-dir", "listen-client", "listen-peer", "listen-http", "advertise-client", "advertise-peer", "advertise-http", "log-store",
 	} {
 		args = append(args, "--"+name+"=")
 	}
@@ -268,7 +274,7 @@ func TestOtherVariables(t *testing.T) {
 		t.Error(err)
 	}
 
-	if o, err := resolveOptions(t, nil, []string{"KVD_TLS_DIR=", "KVD_HOME="}, ""); err != nil || !slices.Equal(o.emptyEnv, []string{"KVD_TLS_DIR"}) {
+	if o, err := resolveOptions(t, nil, []string{"KVD_ZONE=", "KVD_HOME="}, ""); err != nil || !slices.Equal(o.emptyEnv, []string{"KVD_ZONE"}) {
 		t.Errorf("%v, without a value %q", err, o.emptyEnv)
 	}
 

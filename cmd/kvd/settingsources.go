@@ -86,6 +86,9 @@ func resolveSettings(flags *pflag.FlagSet, environ []string) (options, error) {
 	path := env.found[configSetting]
 	if flags.Changed(configSetting) {
 		path = flags.Lookup(configSetting).Value.String()
+		if path == "" {
+			return options{}, fmt.Errorf("--%s: %w", configSetting, errEmpty)
+		}
 	}
 	if path != "" {
 		data, err := os.ReadFile(path)
@@ -122,7 +125,9 @@ func resolveSettings(flags *pflag.FlagSet, environ []string) (options, error) {
 			continue
 		}
 
-		if err := s.set(&o, value); err != nil {
+		if strings.TrimSpace(value) == "" && isSecuritySetting(s.name) {
+			errs = append(errs, fmt.Errorf("%s: %w", origin, errEmpty))
+		} else if err := s.set(&o, value); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", origin, err))
 		}
 		o.Settings[s.name] = value
@@ -132,7 +137,7 @@ func resolveSettings(flags *pflag.FlagSet, environ []string) (options, error) {
 	}
 
 	if o.AdminSocket == "" {
-		o.AdminSocket = filepath.Join(cmp.Or(o.DataDir, server.DefaultDataDir), adminSocketName)
+		o.AdminSocket = filepath.Join(cmp.Or(o.DataDir, server.DefaultDataDir), server.DefaultAdminSocket)
 	}
 	return o, embed.Validate(o.Config)
 }
@@ -147,8 +152,8 @@ type envVariables struct {
 // readEnv returns the settings in the environment. Other variables with the prefix KVD_, such as KVD_VERSION in an
 // image, are ignored, unless they are most likely misspelled settings, which are an error.
 //
-// An empty variable counts as not set, even if the setting is for TLS. Deployment templates often pass all variables, so
-// rejecting empty ones would break existing deployments. The log lists them instead.
+// An empty variable counts as not set, because deployment templates often pass all variables. For a security setting it is an
+// error, because the value that should have protected the node is missing.
 func readEnv(environ []string) (vars envVariables, _ error) {
 	names := map[string]string{envName(configSetting): configSetting}
 	for _, s := range settings {
@@ -167,6 +172,8 @@ func readEnv(environ []string) (vars envVariables, _ error) {
 
 		name, known := names[key]
 		switch {
+		case known && value == "" && isSecuritySetting(name):
+			errs = append(errs, fmt.Errorf("%s: %w", key, errEmpty))
 		case known && value == "":
 			vars.empty = append(vars.empty, key)
 		case known:

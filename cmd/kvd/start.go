@@ -13,16 +13,32 @@ import (
 	"github.com/kvd-io/kvd/internal/helptext"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store/vfs"
 )
 
+var errNotConfigured = errors.New("this node has not been configured, and would bootstrap a cluster of its own: set its name, " +
+	"addresses and initial-cluster in the configuration file, or only its name for a single local node")
+
+// isConfigured reports whether the node exists already, or has more settings than a package ships with.
+func (o *options) isConfigured() bool {
+	for name := range o.Settings {
+		if name != "data-dir" {
+			return true
+		}
+	}
+	return shard.HasNode(vfs.OS, cmp.Or(o.DataDir, server.DefaultDataDir))
+}
+
 func newStart(logs *logWriter) *cobra.Command {
+	requireSettings := false
 	cmd := &cobra.Command{
 		Use:   "start",
 		Short: "Run a cluster node",
 		Long: "Run a node, either as a member of a cluster or on its own.\n\nEvery flag can also be set through an environment " +
 			"variable (KVD_DATA_DIR for --data-dir) or in the YAML file passed to --config (data-dir: DIR). Flags take precedence over " +
-			"the environment, and the environment over the file.",
-		Example: "  kvd start --name n1 --data-dir /var/lib/kvd --cluster-key-file cluster.key \\\n" +
+			"the environment, and the environment over the file.\n\nA new cluster that other hosts can reach needs TLS and users, unless you " +
+			"pass --insecure. 'kvctl cert create-key --users' creates both.",
+		Example: "  kvd start --name n1 --data-dir /var/lib/kvd \\\n    --cluster-key-file secrets/cluster.key \\\n" +
 			"    --listen-client 10.0.0.1:7400 --listen-peer 10.0.0.1:7401 \\\n" +
 			"    --initial-cluster n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401",
 		Args: usageArgs(cobra.NoArgs),
@@ -30,6 +46,9 @@ func newStart(logs *logWriter) *cobra.Command {
 			opts, err := resolveSettings(cmd.Flags(), os.Environ())
 			if err != nil {
 				return &usageError{err}
+			}
+			if requireSettings && !opts.isConfigured() {
+				return &usageError{errNotConfigured}
 			}
 
 			opts.Logger = logs.newLogger(opts.LogFormat, opts.LogLevel)
@@ -55,6 +74,8 @@ func newStart(logs *logWriter) *cobra.Command {
 	}
 
 	addSettings(cmd.Flags())
+	cmd.Flags().BoolVar(&requireSettings, "require-settings", false,
+		"exit instead of creating a node if nothing but its data directory is configured; for service units")
 	group := ""
 	for _, s := range settings {
 		group = cmp.Or(settingGroups[s.name], group)

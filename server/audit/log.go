@@ -67,8 +67,8 @@ type Log struct {
 	done           chan struct{} // closed when run has ended
 }
 
-// Open opens the log, and creates its file if there is none. Without a path it returns nil, and the metrics stay 0. If the
-// file cannot be opened now, the log tries again until it can. The only error is a path that is a directory.
+// Open opens the log, and creates its file if there is none. Without a path it returns nil, and the metrics stay 0. It fails
+// if the file cannot be opened, unless the disk is full.
 func Open(c Config) (*Log, error) {
 	if c.Path == "" {
 		return nil, c.register(nil /* log */, newDroppedCounter())
@@ -125,8 +125,8 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 		return nil, err
 	}
 
-	// After any other error, run retries.
-	if err := l.file.reopen(); errors.Is(err, syscall.EISDIR) {
+	// On a full disk, run retries, and the node must start so that clients can delete data.
+	if err := l.file.reopen(); err != nil && !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
 		return nil, fmt.Errorf("open the audit log: %w", err)
 	}
 	go l.run() // until Close

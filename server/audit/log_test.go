@@ -217,22 +217,28 @@ func TestFailedSync(t *testing.T) {
 	})
 }
 
-// TestLogWithoutDisk: the disk is missing when the node starts. Once it is there, the log begins, with all lines since the
-// start.
-func TestLogWithoutDisk(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "mounted", "audit.log")
+// TestOpenOnFullDisk: if there is no space for its file, the log keeps its lines until there is.
+func TestOpenOnFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		path := filepath.Join(t.TempDir(), "space", "audit.log")
+		open := func(path string) (diskFile, int64, error) {
+			if _, err := os.Stat(filepath.Dir(path)); err != nil {
+				return nil, 0, syscall.ENOSPC
+			}
+			return openFile(path)
+		}
 		metrics := prometheus.NewRegistry()
-		l, err := Open(Config{Path: path, Now: time.Now, Logger: slog.New(slog.DiscardHandler), Metrics: metrics})
+		cfg := Config{Path: path, Now: time.Now, Logger: slog.New(slog.DiscardHandler), Metrics: metrics}
+		l, err := openWithFile(cfg, &rotatingFile{path: path, open: open, maxBytes: maxFileBytes})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		if err := l.AddAndWait(t.Context(), &Entry{Call: "first"}); !errors.Is(err, os.ErrNotExist) || !errors.Is(l.Err(), os.ErrNotExist) {
-			t.Errorf("without a disk: %v, %v", err, l.Err())
+		if err := l.AddAndWait(t.Context(), &Entry{Call: "first"}); !errors.Is(err, syscall.ENOSPC) || !errors.Is(l.Err(), syscall.ENOSPC) {
+			t.Errorf("without space: %v, %v", err, l.Err())
 		}
 		if got := failingMetric(t, metrics); got != 1 {
-			t.Errorf("without a disk, the metric is %v", got)
+			t.Errorf("without space, the metric is %v", got)
 		}
 
 		if err := os.Mkdir(filepath.Dir(path), 0o700); err != nil {
@@ -243,7 +249,7 @@ func TestLogWithoutDisk(t *testing.T) {
 			t.Error(err)
 		}
 		if got := failingMetric(t, metrics); got != 0 {
-			t.Errorf("with a disk, the metric is %v", got)
+			t.Errorf("with space, the metric is %v", got)
 		}
 
 		l.Close()

@@ -564,5 +564,5 @@ var bugs = append([]bug{
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
-	kvctlBugs, jobBugs, pipelineBugs,
+	kvctlBugs, protectionBugs, jobBugs, pipelineBugs,
 )...)

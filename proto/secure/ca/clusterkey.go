@@ -184,3 +184,6 @@ func NewClusterKey() (key, certificate []byte, err error) {
 	}
 	return key, a.TrustedPEM(), nil
 }
+
+// UsersFile returns the path of the initial users that belong to a cluster key: cluster.users.yaml for cluster.key.
+func UsersFile(keyFile string) string { return strings.TrimSuffix(keyFile, ".key") + ".users.yaml" }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -38,7 +37,7 @@ type user struct {
 }
 
 // Read returns the users and roles in a file. Token files are relative to its directory.
-func Read(path string, awaitRestore bool, now time.Time, log *slog.Logger) (access.Initial, error) {
+func Read(path string, awaitRestore bool, now time.Time) (access.Initial, error) {
 	text, err := textfile.ReadText(path, maxFileBytes)
 	if err != nil {
 		return access.Initial{}, err
@@ -50,7 +49,7 @@ func Read(path string, awaitRestore bool, now time.Time, log *slog.Logger) (acce
 		}
 		return secure.ReadToken(name)
 	}
-	changes, err := parse(text, readToken, log.With("file", path))
+	changes, err := parse(text, readToken)
 	if err != nil {
 		return access.Initial{}, fmt.Errorf("%s: %w", path, err)
 	}
@@ -58,7 +57,7 @@ func Read(path string, awaitRestore bool, now time.Time, log *slog.Logger) (acce
 }
 
 // parse returns the changes that create the roles and users, sorted so that all nodes get the same list.
-func parse(text []byte, readToken func(file string) (string, error), log *slog.Logger) (changes []*kvdpb.AccessChange, _ error) {
+func parse(text []byte, readToken func(file string) (string, error)) (changes []*kvdpb.AccessChange, _ error) {
 	doc, err := decode(text)
 	if err != nil {
 		return nil, err
@@ -88,8 +87,7 @@ func parse(text []byte, readToken func(file string) (string, error), log *slog.L
 		case u.TokenFile.Decode(&file) != nil:
 			return nil, fmt.Errorf("user %q: token-file on line %d is not a path: name a file, or remove the field", name, u.TokenFile.Line)
 		case file == "":
-			// An error would keep the nodes of existing clusters from starting.
-			log.Warn("an initial user gets no token, because its token-file is empty: name a file, or remove the field", "user", name)
+			return nil, fmt.Errorf("user %q: token-file is empty: name a file, or remove the field", name)
 		default:
 			token, err := readToken(file)
 			if err != nil {

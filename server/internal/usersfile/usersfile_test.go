@@ -2,7 +2,6 @@ package usersfile
 
 import (
 	"fmt"
-	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
@@ -28,7 +27,7 @@ func read(t *testing.T, text string) (access.Initial, error) {
 			t.Fatal(err)
 		}
 	}
-	return Read(filepath.Join(dir, "users"), false, time.Now(), slog.New(slog.DiscardHandler))
+	return Read(filepath.Join(dir, "users"), false, time.Now())
 }
 
 // rulesOf returns the rules that a node would load.
@@ -49,24 +48,6 @@ func rulesOf(t *testing.T, initial access.Initial) *access.Rules {
 	return access.NewRules(records)
 }
 
-// An empty token-file is reported, but does not keep a node from starting.
-func TestEmptyTokenFile(t *testing.T) {
-	for field, wantWarning := range map[string]bool{"token-file: ": true, "token-file: ''": true, "certificates: ['cn:a']": false} {
-		path := filepath.Join(t.TempDir(), "users")
-		if err := os.WriteFile(path, []byte("users: {a: {roles: [admin], "+field+"}}"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-
-		var log strings.Builder
-		if _, err := Read(path, false, time.Now(), slog.New(slog.NewTextHandler(&log, nil))); err != nil {
-			t.Errorf("%s: %v", field, err)
-		}
-		if strings.Contains(log.String(), "gets no token") != wantWarning {
-			t.Errorf("%s: logged %q, want a warning: %t", field, log.String(), wantWarning)
-		}
-	}
-}
-
 // An invalid file is rejected with the cause, and without revealing a token.
 func TestInvalidFiles(t *testing.T) {
 	for text, want := range map[string]string{
@@ -74,6 +55,8 @@ func TestInvalidFiles(t *testing.T) {
 		"users: {a: {role: [admin]}}":                 "field role not found",
 		"users: {a: {roles: [shop]}}":                 "no role",
 		"users: {a: {}, a: {}}":                       "already defined",
+		"users: {a: {token-file: }}":                  "token-file is empty",
+		"users: {a: {token-file: ''}}":                "token-file is empty",
 		"users: {a: {token-file: absent}}":            "no such file",
 		"users: {a: {token-file: truncated}}":         "token generate",
 		"users: {a: {token-file: " + goodToken + "}}": "file of its own",
@@ -160,7 +143,7 @@ func TestRandomGrants(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	f.Add([]byte(onlyRoot + "roles: {r: {read: [a/, =b]}}"))
 	f.Fuzz(func(t *testing.T, text []byte) {
-		changes, err := parse(text, func(string) (string, error) { return secure.NewToken(), nil }, slog.New(slog.DiscardHandler))
+		changes, err := parse(text, func(string) (string, error) { return secure.NewToken(), nil })
 		if err != nil {
 			return
 		}

@@ -280,6 +280,7 @@ func (c *Cluster) StartNode(name string) {
 		ListenConsul:       gatewayAddr(c.cfg.Consul, ConsulPort),
 		ListenZooKeeper:    gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),
 		HTTPKeys:           true,
+		Insecure:           true,
 		InitialCluster:     initial,
 		Shards:             c.cfg.Shards,
 		Timing:             c.cfg.Timing,

@@ -90,13 +90,8 @@ func TestInitialUsers(t *testing.T) {
 		}
 		root := c.Connect("root", client.Config{Token: token})
 		put(t, root, "k", "v")
-		status, err := root.Admin().Status(t.Context())
-		noError(t, err)
-		if got := strings.Join(status.Nodes[0].Warnings, "\n"); strings.Contains(got, "--initial-users") {
-			t.Errorf("warnings = %q, want none about the initial users", got)
-		}
 
-		_, err = root.Admin().RevokeToken(t.Context(), token)
+		_, err := root.Admin().RevokeToken(t.Context(), token)
 		noError(t, err)
 		for _, name := range c.Names() {
 			c.StopNode(name)
@@ -104,34 +99,6 @@ func TestInitialUsers(t *testing.T) {
 		}
 		if _, err := root.Get(t.Context(), "k"); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("revoked initial token: got %v, want ErrUnauthenticated", err)
-		}
-
-		for _, name := range c.Names() {
-			log, err := os.ReadFile(filepath.Join(c.cfg.Dir, name+".log"))
-			noError(t, err)
-			if strings.Contains(string(log), "started with --initial-users") {
-				t.Errorf("%s has logged that authentication is not enabled, want no such warning", name)
-			}
-		}
-	})
-}
-
-// Initial users and --await-restore have no effect on an existing cluster, not even through a new node.
-func TestInitialUsersInExistingCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := Start(t, Config{Nodes: 2, Joiners: 1, Shards: 1})
-		defer c.Close()
-		c.WaitReady(time.Minute, "n1")
-		withInitialUsers(t, &c.cfg, true)
-		c.cfg.ClusterKeyFile = ""
-		c.StopNode("n1")
-		c.StartNode("n1")
-		c.StartNode("n2")
-		c.WaitReady(time.Minute, "n1", "n2")
-
-		put(t, c.Connect("app", client.Config{}), "k", "v")
-		if !c.nodes["n2"].IsMember() {
-			t.Error("the new node does not serve gateway clients")
 		}
 	})
 }
@@ -220,36 +187,5 @@ func TestAwaitRestore(t *testing.T) {
 		if files, _ := os.ReadDir(backups); len(files) == 0 {
 			t.Error("the open cluster has no backup")
 		}
-	})
-}
-
-// A node that was given initial users reports a cluster without authentication, in its status and once in its log.
-func TestIgnoredInitialUsersAreReported(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const warning = "started with --initial-users"
-		c := Start(t, Config{Nodes: 1, Shards: 1})
-		defer c.Close()
-		check := func(cl *client.Client, when string, wantWarning bool, wantLines int) {
-			t.Helper()
-			time.Sleep(10 * time.Second)
-			status, err := cl.Admin().Status(t.Context())
-			noError(t, err)
-			if got := strings.Join(status.Nodes[0].Warnings, "\n"); strings.Contains(got, warning) != wantWarning {
-				t.Errorf("%s: warnings = %q, want %q among them: %t", when, got, warning, wantWarning)
-			}
-			log, err := os.ReadFile(filepath.Join(c.cfg.Dir, "n1.log"))
-			noError(t, err)
-			if got := strings.Count(string(log), warning); got != wantLines {
-				t.Errorf("%s: the log has %d warnings, want %d", when, got, wantLines)
-			}
-		}
-		app := c.Connect("app", client.Config{})
-		check(app, "without the flag", false, 0)
-
-		withInitialUsers(t, &c.cfg, false)
-		c.cfg.ClusterKeyFile = ""
-		c.StopNode("n1")
-		c.StartNode("n1")
-		check(app, "with the flag", true, 1)
 	})
 }

@@ -24,8 +24,20 @@ var _ = registerFeatures(
 		start:     startStranger,
 	},
 	feature{name: "initial-restore", percent: 15, constant: true, start: func(s *swarm) { s.atEnd(cleanupPhase, s.restoreIntoClosedCluster) }},
+	feature{name: "bootstrap-veto", percent: 30, constant: true, configure: dropInsecure},
 	feature{name: "dns-faults", percent: 20, constant: true, configure: useFaultyDNS},
 )
+
+// dropInsecure starts nodes without --insecure once the cluster exists. They must still restart, join and be rebuilt.
+func dropInsecure(s *swarm) {
+	configure := s.config.ConfigureNode
+	s.config.ConfigureNode = func(cfg *server.Config) {
+		if configure != nil {
+			configure(cfg)
+		}
+		cfg.Insecure = s.cluster == nil
+	}
+}
 
 // startStranger checks that no node ever serves a client without credentials, not even while it is being rebuilt.
 func startStranger(s *swarm) {

@@ -56,6 +56,7 @@ func TestUpgradeOpensNothing(t *testing.T) {
 		var local string
 		startNode(t, func(cfg *server.Config) {
 			cfg.HTTPKeys, cfg.ListenHTTP = allowed, "127.0.0.1:0"
+			cfg.Insecure = allowed
 			ports := 0
 			cfg.Listen = func(network, addr string) (net.Listener, error) {
 				l, err := net.Listen(network, addr)

@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/internal/fsync"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 )
 
@@ -17,19 +16,24 @@ import (
 type clusterKeyJSON struct {
 	File string `json:"file"`
 	CA   string `json:"ca"` // file with the CA certificate for clients
+	// AdminToken is the file with the administrator's token, if there are users.
+	AdminToken string `json:"admin_token,omitempty"`
 }
 
 func (c *certCommand) newCreateKey() *cobra.Command {
-	keep := false
+	var keep, withUsers bool
 	cmd := &cobra.Command{
 		Use:   "create-key FILE",
 		Short: "Create a cluster key that nodes use to generate certificates",
 		Long: "Create a cluster key, a shared secret that nodes use to generate their own certificates. Copy FILE to every node and\n" +
 			"start the nodes with --cluster-key-file FILE. Anyone who can read the key can impersonate any node or user. The CA\n" +
 			"certificate for clients is written next to FILE with a .crt extension; pass it to kvctl with --ca.\n\n" +
+			"A new cluster that other hosts can reach also needs users. --users writes them next to FILE, where nodes find them:\n" +
+			"admin, operator, backup and metrics, with their tokens in admin.token and so on. Copy these files to every node, too.\n\n" +
 			"To rotate the key, see docs/operations/security.md#rotate-the-cluster-key.",
-		Example: "  kvctl cert create-key cluster.key\n  kvctl --ca cluster.crt status\n  kvctl cert create-client alice --cluster-key-file cluster.key",
-		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
+		Example: "  kvctl cert create-key --users secrets/cluster.key\n  kvctl --ca secrets/cluster.crt --token-file secrets/admin.token status\n" +
+			"  kvctl cert create-client alice --cluster-key-file secrets/cluster.key",
+		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
 			dir, name := filepath.Split(args[0])
 			if name == "" {
@@ -45,23 +49,25 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 				return report("kept " + args[0])
 			}
 
-			key, certificate, err := ca.NewClusterKey()
+			files, err := cli.NewCredentials(name, withUsers)
 			if err != nil {
+				return err
+			}
+			if err := c.write(filepath.Clean(dir), files...); err != nil {
 				return err
 			}
 
-			// Write the certificate first: if the second write fails, there is no key without its certificate.
-			err = c.write(filepath.Clean(dir),
-				fsync.File{Name: certName, Data: certificate, Mode: 0o644},
-				fsync.File{Name: name, Data: key, Mode: 0o600})
-			if err != nil {
-				return err
+			if !withUsers {
+				return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients",
+					result.File, result.CA))
 			}
-			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients",
-				result.File, result.CA))
+			result.AdminToken = dir + "admin.token"
+			return report(fmt.Sprintf("wrote %s, %s and the users' tokens: copy them to all nodes and keep them secret; "+
+				"connect with --ca %s --token-file %s", result.File, ca.UsersFile(result.File), result.CA, result.AdminToken))
 		},
 	}
 
+	cmd.Flags().BoolVar(&withUsers, "users", false, "also create the users and tokens of a new cluster")
 	cmd.Flags().BoolVar(&keep, "keep", false, "do nothing if FILE already exists (for idempotent scripts)")
 	cmd.Flags().BoolVar(&c.replace, "replace", false, "overwrite existing files")
 	return cmd

@@ -1,0 +1,41 @@
+package main
+
+// protectionBugs let a node serve with less protection than its operator can expect.
+var protectionBugs = []bug{
+	{"open-single-node", "A single node bootstraps an unprotected cluster that other hosts can reach.",
+		testRun{pkg: "server", pattern: "^TestExposedPorts$"}, []edit{{"shard", `
+			- if cfg.BootstrapVeto != nil {
+			+ if cfg.BootstrapVeto != nil && !BUG {`}}},
+	{"open-bootstrap", "Several nodes bootstrap an unprotected cluster that other hosts can reach.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestUnprotectedBootstrap$"}, []edit{{"shard", `
+			- if j.bootstrapVeto != nil && next.action != actionJoinCluster {
+			+ if j.bootstrapVeto != nil && next.action != actionJoinCluster && !BUG {`}}},
+	{"veto-stops-rebuild", "A node that is rebuilt in an open cluster exits while the others are unreachable.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestUnprotectedBootstrap$"}, []edit{{"shard", `
+			- if next.action == actionWait && slices.ContainsFunc(others, mayHaveCluster) {
+			+ if next.action == actionWait && slices.ContainsFunc(others, mayHaveCluster) && !BUG {`}}},
+	{"tls-without-users", "TLS alone counts as protection, although it requires no credentials.",
+		testRun{pkg: "server", pattern: "^TestExposedClusterNeedsTLSAndUsers$"}, []edit{{"server", `
+			- if n.cfg.Insecure || (hasTLS && hasUsers) {
+			+ if n.cfg.Insecure || (hasTLS && (hasUsers || BUG)) {`}}},
+	{"initial-users-ignored", "A node with initial users serves an open cluster.",
+		testRun{pkg: "server", pattern: "^TestRestartKeepsProtection$"}, []edit{{"server", `
+			- if n.cfg.InitialUsers != "" && rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON {
+			+ if n.cfg.InitialUsers != "" && rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON && !BUG {`}}},
+	{"required-tls-ignored", "A node without certificates serves plaintext in a cluster that requires TLS.",
+		testRun{pkg: "server", pattern: "^TestRestartKeepsProtection$"}, []edit{{"server", `
+			- if n.certificates == nil && rules.TLS() == kvdpb.AccessState_TLS_REQUIRE {
+			+ if n.certificates == nil && rules.TLS() == kvdpb.AccessState_TLS_REQUIRE && !BUG {`}}},
+	{"empty-security-variable", "An empty variable turns off TLS or authentication.",
+		testRun{pkg: "cmd/kvd", pattern: "^TestEmptySecuritySettings$"}, []edit{{"cmd/kvd", `
+			- case known && value == "" && isSecuritySetting(name):
+			+ case known && value == "" && isSecuritySetting(name) && !BUG:`}}},
+	{"audit-log-ignored", "A node starts although it cannot open its audit log.",
+		testRun{pkg: "cmd/kvd", pattern: "^TestIneffectiveSecuritySettings$"}, []edit{{"server/audit", `
+			- if err := l.file.reopen(); err != nil && !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
+			+ if err := l.file.reopen(); err != nil && !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) && !BUG {`}}},
+	{"unconfigured-package", "The package starts a node that has not been configured.",
+		testRun{pkg: "cmd/kvd", pattern: "^TestRequireSettings$"}, []edit{{"cmd/kvd", `
+			- if name != "data-dir" {
+			+ if name != "data-dir" || BUG {`}}},
+}
