@@ -3,10 +3,15 @@
 #   docker compose -f deploy/compose.yaml up --detach
 #   docker compose -f deploy/compose.yaml exec kvd-1 kvctl put greeting hello
 #
-# The "key" service generates the cluster key, from which the nodes derive their certificates. The network is
-# internal, so only containers can reach it. Attach your applications to it, and configure them with the endpoints
-# kvd-1:7400,kvd-2:7400,kvd-3:7400 and the CA certificate ("docker compose cp kvd-1:/etc/kvd/cluster.crt .").
-# "docker compose down --volumes" deletes the data and the cluster key.
+# The "key" service generates the cluster key and the users' tokens in /etc/kvd, and kvctl in a node's container acts as
+# the administrator. The network is internal, so only containers can reach it. Attach your applications to it, and give
+# each the endpoints kvd-1:7400,kvd-2:7400,kvd-3:7400, the CA certificate and a token:
+#
+#   docker compose -f deploy/compose.yaml cp kvd-1:/etc/kvd/cluster.crt .
+#   docker compose -f deploy/compose.yaml exec kvd-1 kvctl role grant shop read,write shop/
+#   docker compose -f deploy/compose.yaml exec kvd-1 kvctl user add cart --role shop --token
+#
+# "docker compose down --volumes" deletes the data and the credentials.
 name: kvd
 
 x-image: &image
@@ -33,10 +38,8 @@ x-settings: &settings
   KVD_LISTEN_ETCD: ":2379" # for etcd clients: docs/compatibility/etcd.md
   KVD_CLUSTER_KEY_FILE: /etc/kvd/cluster.key
   KVD_MAX_MEMORY: ${KVD_MAX_MEMORY:-1GiB} # per node; otherwise each would plan for all of the host's memory
-  # To require authentication from the first start, add "./users:/etc/kvd-users:ro" to each node's volumes, readable by
-  # UID 65532, and uncomment this line. See docs/operations/security.md#initial-users.
-  #KVD_INITIAL_USERS: /etc/kvd-users/users.yaml
   KVCTL_CA: /etc/kvd/cluster.crt
+  KVCTL_TOKEN_FILE: /etc/kvd/admin.token
 
 services:
   key:
@@ -45,7 +48,7 @@ services:
       context: ..
       dockerfile: deploy/Containerfile
     entrypoint: [kvctl]
-    command: [cert, create-key, /etc/kvd/cluster.key, --keep]
+    command: [cert, create-key, /etc/kvd/cluster.key, --users, --keep] # an existing cluster keeps its key and users
     volumes: ["key:/etc/kvd"]
     tmpfs: [/var/lib/kvd]
   kvd-1:

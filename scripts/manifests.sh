@@ -32,5 +32,6 @@ elif ! diff -u deploy/{helm/kvd,prometheus}/kvd.rules.yaml; then
 fi
 
 generate kvd.yaml {service,networkpolicy,poddisruptionbudget,statefulset}.yaml
+generate secret.yaml secret.yaml
 generate backup.yaml backup.yaml
 generate mirror.yaml mirror.yaml

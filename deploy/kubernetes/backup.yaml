@@ -47,6 +47,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
             - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+            - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -69,6 +70,7 @@ spec:
                   optional: true
                   items:
                     - {key: cluster.crt, path: ca.crt}
+                    - {key: backup.token, path: token}
                     - {key: aws-credentials, path: aws-credentials}
                     - {key: backup.key, path: backup.key}
               - configMap: {name: "kvd-ca", optional: true} # overrides ca.crt
@@ -114,6 +116,7 @@ spec:
                   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
                 - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
                 - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+                - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token}
               securityContext:
                 allowPrivilegeEscalation: false
                 capabilities:
@@ -139,6 +142,7 @@ spec:
                   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
                 - {name: KVCTL_ENDPOINTS, value: "kvd.$(NAMESPACE).svc:7400"}
                 - {name: KVCTL_CA, value: /etc/kvd/ca.crt}
+                - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token}
               securityContext:
                 allowPrivilegeEscalation: false
                 capabilities:
@@ -161,6 +165,7 @@ spec:
                       optional: true
                       items:
                         - {key: cluster.crt, path: ca.crt}
+                        - {key: backup.token, path: token}
                         - {key: aws-credentials, path: aws-credentials}
                         - {key: backup.key, path: backup.key}
                   - configMap: {name: "kvd-ca", optional: true} # overrides ca.crt

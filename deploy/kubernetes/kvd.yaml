@@ -1,8 +1,9 @@
-# A three-node kvd cluster. Set your image in the StatefulSet, then run:
+# A three-node kvd cluster with TLS and authentication. Generate its credentials with secret.yaml, set your image in the
+# StatefulSet, then run:
 #
-#   kvctl cert create-key cluster.key
-#   kubectl create secret generic kvd --from-file=cluster.key --from-file=cluster.crt
 #   kubectl apply -f deploy/kubernetes/kvd.yaml
+#   kubectl get secret kvd --output 'jsonpath={.data.admin\.token}' | base64 --decode >admin.token
+#   kubectl get secret kvd --output 'jsonpath={.data.cluster\.crt}' | base64 --decode >cluster.crt
 #
 # See docs/operations/kubernetes.md for how to connect and scale. After new pods have joined, add them to
 # --initial-cluster. Run "kvctl node remove" before you scale down. If your network plugin enforces
@@ -169,6 +170,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: "kvd"}
+              - secret: {name: "kvd", optional: true, items: [{key: operator.token, path: token}]}
               - secret: {name: kvd-operator, optional: true} # see docs/operations/kubernetes.md
   volumeClaimTemplates:
     - metadata:

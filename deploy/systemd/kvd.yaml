@@ -1,14 +1,12 @@
 # Node configuration. See "kvd start --help" for all settings.
 data-dir: /var/lib/kvd
 
-# Each node needs its own name and addresses, and the same initial-cluster as its peers.
-# Set them before the first start, or the node bootstraps a single-node cluster.
+# A new node does not start until it is configured. Each node needs its own name and addresses, and the same
+# initial-cluster as its peers. For a single node on loopback, the name is enough.
 #
-# The cluster key enables TLS. Generate it once, and copy cluster.key and cluster.crt to every host:
-#   kvctl cert create-key /etc/kvd/cluster.key && chown kvd /etc/kvd/cluster.key
+# A cluster that other hosts can reach needs TLS and users. Generate both once, and copy the new files to every host:
+#   kvctl cert create-key --users /etc/kvd/cluster.key && chown kvd /etc/kvd/cluster.key /etc/kvd/*.token
 #cluster-key-file: /etc/kvd/cluster.key
-# Enables authentication from the first start: see docs/operations/security.md#initial-users.
-#initial-users: /etc/kvd/users.yaml
 #name: n1
 #listen-client: 10.0.0.1:7400
 #listen-peer: 10.0.0.1:7401

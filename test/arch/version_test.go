@@ -18,6 +18,7 @@ func TestVersionsAgree(t *testing.T) {
 		"deploy/helm/kvd/Chart.yaml":    `(?m)^(?:version|appVersion): (.*)`,
 		"deploy/kubernetes/kvd.yaml":    image,
 		"deploy/kubernetes/backup.yaml": image,
+		"deploy/kubernetes/secret.yaml": image,
 		"deploy/kubernetes/mirror.yaml": image,
 		"deploy/Containerfile":          `ARG VERSION=(.*)`,
 		"docs/operations/deployment.md": `kvd[_:](\d[\d.]+)`,

@@ -48,9 +48,8 @@ updates:
 
 # The Jobs that decommission nodes, check readiness and finalize upgrades.
 hooks:
-  # true, false or auto. They need an image of 1.1.0 or later, and a tool that runs Helm hooks. auto disables them if
-  # the tag is that of an earlier version, or the image is still the one that the 1.0.0 chart installed.
-  enabled: auto
+  # They need a tool that runs Helm hooks.
+  enabled: true
   resources:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {cpu: 500m, memory: 128Mi}
@@ -70,7 +69,7 @@ podSecurityContext: {}
 # Overrides fields of each container's restricted security context.
 securityContext: {}
 
-# kvd does not use the Kubernetes API. Use an account for workload identity, so that backups need no S3 keys.
+# The nodes do not use the Kubernetes API. Use an account for workload identity, so that backups need no S3 keys.
 serviceAccount:
   create: false
   # Defaults to RELEASE if create is true.
@@ -78,22 +77,26 @@ serviceAccount:
   annotations: {}
 
 tls:
+  # Without TLS, there is no authentication either.
   enabled: true
-  # Secret with cluster.key and cluster.crt from "kvctl cert create-key". Defaults to RELEASE.
+  # Your own Secret, with the files from "kvctl cert create-key --users cluster.key". By default, a Job generates the
+  # Secret RELEASE unless it exists.
   secretName: ""
   # ConfigMap with cluster.crt under the key ca.crt, for Jobs, backups and Prometheus. Defaults to RELEASE-ca.
-  # Required only with cert-manager, or for a ServiceMonitor without auth.enabled.
+  # Required only with cert-manager, or for the ServiceMonitor of an open cluster.
   caConfigMap: ""
   # Additional certificate names, such as a load balancer's.
   extraHosts: []
   # Get certificates from cert-manager's CSI driver instead of the cluster key, such as {name: my-ca, kind: Issuer}.
   issuerRef: {}
 
-# Bootstraps a new cluster with authentication enabled. Manage its users with kvctl after that. An existing cluster
-# stays open: Helm rejects the change, but under Argo CD only the nodes' logs and "kvctl check health" report it.
+# The users of a new cluster. Manage them with kvctl after that. An existing open cluster stays open.
 auth:
-  # Requires admin.token, operator.token, backup.token and metrics.token in the Secret tls.secretName.
-  enabled: false
+  #   auto   The users in the Secret, which a generated one has.
+  #   true   The users admin, operator, backup and metrics, with admin.token and so on in the Secret, and those below.
+  #          Helm rejects this for an existing open cluster.
+  #   false  None: any client has full access.
+  enabled: auto
   # Additional entries for "kvd start --initial-users". A token-file is a key of the same Secret.
   users: {} # cart: {roles: [shop], token-file: cart.token}
   roles: {} # shop: {read: [shop/], write: [shop/]}
@@ -151,7 +154,7 @@ backup:
     resources:
       requests: {cpu: 500m, memory: 1Gi}
 
-# Starts a new cluster from a backup. Requires auth.enabled, and uses the credentials and resources of backup.
+# Starts a new cluster from a backup. Requires auth.enabled=true, and uses the credentials and resources of backup.
 restore:
   # s3://BUCKET/PREFIX
   from: ""

@@ -74,6 +74,7 @@ users: [{name: test, user: {token: test}}]
 	c.startProcess(t, os.Getenv(binEnv)+"/kvd", "start --data-dir=/run/storage --shards=1 --listen-etcd=127.0.0.1:2379 --election-timeout=3s")
 	c.startProcess(t, tools+"/kube-apiserver", `--etcd-servers=http://127.0.0.1:2379 --cert-dir=api --token-auth-file=api/tokens
 		--service-account-key-file=api/key --service-account-signing-key-file=api/key --service-account-issuer=test
+		--authorization-mode=RBAC
 		--service-cluster-ip-range=10.78.0.0/24 --enable-priority-and-fairness=false --bind-address=`+bridgeIP+" --advertise-address="+bridgeIP)
 	eventually(t, c.connect)
 	c.startProcess(t, tools+"/kube-controller-manager", `--kubeconfig=.kube/config --leader-elect=false --secure-port=0

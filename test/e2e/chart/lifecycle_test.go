@@ -3,6 +3,7 @@
 package chart
 
 import (
+	"os"
 	"strings"
 	"time"
 
@@ -13,9 +14,10 @@ import (
 var chartUsers = []string{"admin", "operator", "backup", "metrics"}
 
 // testScale: changing replicas is enough, with or without retained volumes and by rollback, and restarts no other pod.
+// With default values, the chart generates the credentials, and the cluster is never open.
 func testScale(n *namespace) {
-	n.createSecret(chartUsers...)
-	n.deploy("--set=auth.enabled=true")
+	n.readSecret(n.deploy())
+	defer n.watchAnonymousAccess()()
 	n.awaitNodes(3)
 	original := n.runningNodes()
 	load := n.startLoad()
@@ -41,15 +43,14 @@ func testScale(n *namespace) {
 
 // testSingleNode: a cluster can shrink below its default replication factor, and regains it when it grows.
 func testSingleNode(n *namespace) {
-	n.createSecret()
-
 	// Argo CD runs the hook before anything else exists.
 	hooks := n.run("helm", "template", "kvd", chartDir, "--set=image.repository=kvd,serviceAccount.create=true", "--show-only=templates/hooks.yaml")
 	n.writeFile("hooks.yaml", hooks)
 	n.run("kubectl", "create", "--filename="+n.dir+"/hooks.yaml")
 	n.awaitJobs("--all")
 
-	n.deploy("--set=replicas=1")
+	n.createSecret()
+	n.deploy("--set=replicas=1,auth.enabled=false")
 	n.awaitNodes(1)
 	load := n.startLoad()
 	n.deploy("--set=replicas=3")
@@ -65,6 +66,28 @@ func testSingleNode(n *namespace) {
 	n.checkWrites(load)
 }
 
+// testManifests: the plain manifests generate credentials too, and keep them when they are applied again.
+func testManifests(n *namespace) {
+	const job = "--filename=deploy/kubernetes/secret.yaml"
+	generate := func() {
+		n.run("kubectl", "apply", job)
+		n.awaitJobs("--selector=app=kvd-secret")
+		n.run("kubectl", "delete", job)
+	}
+	manifest, err := os.ReadFile(repositoryRoot + "/deploy/kubernetes/kvd.yaml")
+	noError(n.t, err)
+
+	generate()
+	n.readSecret(string(manifest))
+	generate()
+	n.awaitLog("kvd-secret", "kept the existing Secret")
+
+	defer n.watchAnonymousAccess()()
+	n.run("kubectl", "apply", "--filename=deploy/kubernetes/kvd.yaml")
+	n.awaitNodes(3)
+	n.run("kvctl", "put", "greeting", "hello")
+}
+
 func (n *namespace) awaitJobs(selector string) {
 	n.t.Helper()
 	n.run("kubectl", "wait", "job", selector, "--for=condition=Complete", "--timeout="+stepTimeout.String())
@@ -73,8 +96,7 @@ func (n *namespace) awaitJobs(selector string) {
 // testUpdateWithPodDown: the hook rejects the update. If it is forced, the next pod keeps running until the missing one
 // is back. Uninstalling does not wait for a missing pod.
 func testUpdateWithPodDown(n *namespace) {
-	n.createSecret(chartUsers...)
-	n.deploy("--set=auth.enabled=true")
+	n.readSecret(n.deploy())
 	n.awaitNodes(3)
 	load := n.startLoad()
 

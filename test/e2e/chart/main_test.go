@@ -16,14 +16,18 @@ const (
 	repositoryRoot = "../../.."
 	chartDir       = "deploy/helm/kvd"
 
-	// The first release with a chart.
-	oldCommit  = "db11bf89"
-	oldVersion = "1.0.0"
+	// oldCommit is the first release with a chart, which cannot be upgraded one pod at a time.
+	oldCommit = "db11bf89"
+
+	// Images with these tags have the binaries of oldCommit and of the latest release.
+	oldTag      = "old"
+	releasedTag = "released"
 
 	// workDirEnv is set only inside the namespaces.
-	workDirEnv = "CHART_TEST_DIR"
-	binEnv     = "KVD_BIN"
-	oldBinEnv  = "KVD_OLD_BIN"
+	workDirEnv     = "CHART_TEST_DIR"
+	binEnv         = "KVD_BIN"
+	oldBinEnv      = "KVD_OLD_BIN"
+	releasedBinEnv = "KVD_RELEASED_BIN"
 )
 
 func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }
@@ -37,13 +41,16 @@ func TestChart(t *testing.T) {
 
 	plane := startControlPlane(t, os.Getenv(workDirEnv))
 	for name, phase := range map[string]func(*namespace){
-		"objects": testObjects,
-		"scale":   testScale,
-		"single":  testSingleNode,
-		"update":  testUpdateWithPodDown,
-		"upgrade": testUpgradeFromChart,
-		"adopt":   testUpgradeFromManifests,
-		"restore": testInstallAndRestore,
+		"objects":   testObjects,
+		"scale":     testScale,
+		"single":    testSingleNode,
+		"update":    testUpdateWithPodDown,
+		"upgrade":   testUpgradeFromChart,
+		"open":      testUpgradeOpenCluster,
+		"old":       testUpgradeFromOldChart,
+		"manifests": testManifests,
+		"adopt":     testUpgradeFromManifests,
+		"restore":   testInstallAndRestore,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -55,14 +62,18 @@ func TestChart(t *testing.T) {
 // rerunInNamespaces builds the binaries, which may need the network, and runs the test again as PID 1. When that process
 // exits, the kernel removes its children, mounts and interfaces.
 func rerunInNamespaces(t *testing.T) {
-	bin, oldBin := os.Getenv(binEnv), os.Getenv(oldBinEnv)
-	if bin == "" {
-		bin = filepath.Dir(cluster.Build(t))
-		noError(t, os.Chmod(bin, 0o755))
-	}
-	if oldBin == "" {
-		oldBin = filepath.Dir(cluster.BuildAsReleased(t, oldCommit))
-		noError(t, os.Chmod(oldBin, 0o755))
+	var bins []string
+	for name, build := range map[string]func() string{
+		binEnv:         func() string { return cluster.Build(t) },
+		oldBinEnv:      func() string { return cluster.BuildAsReleased(t, oldCommit) },
+		releasedBinEnv: func() string { return cluster.BuildAsReleased(t, cluster.LatestRelease) },
+	} {
+		bin := os.Getenv(name)
+		if bin == "" {
+			bin = filepath.Dir(build())
+			noError(t, os.Chmod(bin, 0o755))
+		}
+		bins = append(bins, name+"="+bin)
 	}
 
 	cmd := exec.CommandContext(t.Context(), "unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", os.Args[0])
@@ -72,7 +83,7 @@ func rerunInNamespaces(t *testing.T) {
 
 	// Inherit nothing else: variables such as HELM_KUBEAPISERVER override the kubeconfig.
 	dir := t.TempDir()
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir, workDirEnv + "=" + dir, binEnv + "=" + bin, oldBinEnv + "=" + oldBin}
+	cmd.Env = append(bins, "PATH="+os.Getenv("PATH"), "HOME="+dir, workDirEnv+"="+dir)
 	cmd.Stdout = os.Stdout
 	cmd.Stderr = os.Stderr
 	if err := cmd.Run(); err != nil {

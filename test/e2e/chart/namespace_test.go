@@ -73,6 +73,20 @@ func (n *namespace) writeFile(name, text string) {
 	noError(n.t, os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o600))
 }
 
+// readSecret waits for the generated Secret, and fetches the administrator's files with the commands in a text.
+func (n *namespace) readSecret(instructions string) {
+	n.t.Helper()
+	n.run("kubectl", "wait", "secret/kvd", "--for=create", "--timeout="+stepTimeout.String())
+	commands := regexp.MustCompile(`kubectl .*get secret.*`).FindAllString(instructions, -1)
+	if len(commands) != 2 {
+		n.t.Fatalf("got the instructions %q, want commands for the token and the CA certificate", instructions)
+	}
+	kubectl, err := filepath.Abs(repositoryRoot + "/.tools/kubectl")
+	noError(n.t, err)
+	noError(n.t, shell(`cd "$1"; binary=$2 namespace=$3; kubectl() { "$binary" --namespace "$namespace" "$@"; }; `+strings.Join(commands, "; "),
+		n.dir, kubectl, n.name))
+}
+
 // createSecret creates the Secret with a cluster key, S3 credentials and a token for each user.
 func (n *namespace) createSecret(users ...string) {
 	n.run("kvctl", "cert", "create-key", "cluster.key")
@@ -95,11 +109,11 @@ func deployArgs(flags ...string) []string {
 	return slices.Concat(args, []string{"--timeout=" + stepTimeout.String()}, flags)
 }
 
-// deploy installs the release, or changes its values.
-func (n *namespace) deploy(flags ...string) {
+// deploy installs the release, or changes its values. It returns Helm's output, which includes the chart's notes.
+func (n *namespace) deploy(flags ...string) string {
 	n.t.Helper()
 	n.t.Log("deploy", flags)
-	n.run("helm", deployArgs(flags...)...)
+	return n.run("helm", deployArgs(flags...)...)
 }
 
 // connect returns a client that authenticates as a user, if that user has a token file.
@@ -160,6 +174,9 @@ func (n *namespace) checkNotRestarted(pods map[string]*pod) {
 		}
 	}
 }
+
+// allNodes stands for the names of all pods of a StatefulSet.
+const allNodes = "*"
 
 // hold sets whether new pods of a name stay pending.
 func (n *namespace) hold(pod string, held bool) {

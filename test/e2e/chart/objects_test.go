@@ -12,10 +12,14 @@ import (
 const allWorkloads = "--set=backup.enabled=true,mirror.enabled=true"
 
 // testObjects: the API server accepts the chart, and both the chart and the plain manifests update the objects of each
-// release in place. No nodes run, because there is no Secret.
+// release in place. The chart does so only from 1.4 on, and explains the upgrade otherwise. No nodes run.
 func testObjects(parent *namespace) {
 	run := func(name string, test func(*namespace)) {
-		parent.t.Run(name, func(t *testing.T) { test(parent.plane.newNamespace(t)) })
+		parent.t.Run(name, func(t *testing.T) {
+			n := parent.plane.newNamespace(t)
+			n.hold(allNodes, true)
+			test(n)
+		})
 	}
 
 	run("install", func(n *namespace) {
@@ -35,17 +39,14 @@ func testObjects(parent *namespace) {
 		n.checkObject("statefulset/store", "csi.cert-manager.io")
 	})
 
-	run("pinned", func(n *namespace) {
-		// An image that the old chart installed cannot run the hooks, whatever its tag.
+	run("reuse-values", func(n *namespace) {
+		// The values of the first chart lack most of today's.
 		n.run("helm", "install", "kvd", n.extract(oldCommit, chartDir), "--set=image.repository=kvd,image.tag=custom", allWorkloads)
-		for range 2 {
-			n.run("helm", "upgrade", "kvd", chartDir, "--reuse-values")
-			if hooks := n.run("helm", "get", "hooks", "kvd"); hooks != "" {
-				n.t.Errorf("hooks = %s, want none", hooks)
-			}
-		}
-		n.run("helm", "upgrade", "kvd", chartDir, "--reuse-values", "--set=image.tag=next")
+		notes := n.run("helm", "upgrade", "kvd", chartDir, "--reuse-values", "--set=image.tag=next")
 		n.checkObject("statefulset/kvd", "await-stop")
+		if want := strings.Join(stopAllPods, " "); !strings.Contains(notes, want) {
+			n.t.Errorf("notes = %s, want them to contain %s", notes, want)
+		}
 	})
 
 	for _, commit := range cluster.Releases[1:] { // the first release has no manifests
@@ -53,6 +54,11 @@ func testObjects(parent *namespace) {
 			n.upgradeFrom(commit, func() { n.run("kubectl", "apply", "--warnings-as-errors", "--filename=deploy/kubernetes") })
 		})
 		run(commit+"/chart", func(n *namespace) {
+			if commit != cluster.LatestRelease {
+				n.run("kubectl", "apply", "--filename="+n.extract(commit, "deploy/kubernetes"))
+				n.checkRejected("--take-ownership", strings.Join(stopAllPods, " "))
+				return
+			}
 			n.upgradeFrom(commit, func() { n.deploy(allWorkloads, "--take-ownership", "--server-side=false") })
 			n.deploy("--set=replicas=5")
 			n.checkObject("configmap/kvd-peers", "kvd-4=")

@@ -116,7 +116,8 @@ func (p *pod) retry(step func() error) error {
 
 func (p *pod) schedule() error {
 	p.plane.mu.Lock()
-	held := p.plane.held[p.Metadata.Namespace+"/"+p.Metadata.Name]
+	isNode := p.Spec.Hostname != ""
+	held := p.plane.held[p.Metadata.Namespace+"/"+p.Metadata.Name] || (isNode && p.plane.held[p.Metadata.Namespace+"/"+allNodes])
 	p.plane.mu.Unlock()
 	if held {
 		return errors.New("no host")
@@ -163,8 +164,11 @@ func (p *pod) run() error {
 
 func (p *pod) createRoot(c container) error {
 	bin := os.Getenv(binEnv)
-	if strings.HasSuffix(c.Image, ":"+oldVersion) {
+	switch _, tag, _ := strings.Cut(c.Image, ":"); tag {
+	case oldTag:
 		bin = os.Getenv(oldBinEnv)
+	case releasedTag:
+		bin = os.Getenv(releasedBinEnv)
 	}
 
 	root := filepath.Join(p.dir, c.Name)
@@ -173,13 +177,29 @@ func (p *pod) createRoot(c container) error {
 		printf 'nameserver %s\nsearch %s.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n' $3 $4 >etc/resolv.conf
 		echo 127.0.0.1 localhost >etc/hosts`, root, bin, bridgeIP, p.Metadata.Namespace)
 	for _, mount := range c.VolumeMounts {
+		if strings.HasPrefix(mount.Name, serviceAccountVolume) {
+			continue
+		}
 		mode := "rw"
 		if mount.ReadOnly {
 			mode = "ro"
 		}
 		err = errors.Join(err, shell(`mkdir -p "$2"; mount --bind -o $3 "$1" "$2"`, p.volumes[mount.Name], root+mount.MountPath, mode))
 	}
-	return err
+	return errors.Join(err, p.mountServiceAccount(root))
+}
+
+// mountServiceAccount gives a container the credentials of its service account, unless the pod opts out.
+func (p *pod) mountServiceAccount(root string) error {
+	if automount := p.Spec.AutomountServiceAccountToken; automount != nil && !*automount {
+		return nil
+	}
+	var response struct{ Status struct{ Token string } }
+	if err := p.request(http.MethodPost, "serviceaccounts/"+p.Spec.ServiceAccountName+"/token", "{}", &response); err != nil {
+		return err
+	}
+	return shell(`mkdir -p "$1"; cd "$1"; install -m 644 "$2" ca.crt; printf %s "$3" >namespace; printf %s "$4" >token`,
+		root+"/var/run/secrets/kubernetes.io/serviceaccount", p.plane.dir+"/api/apiserver.crt", p.Metadata.Namespace, response.Status.Token)
 }
 
 // command returns a command that runs inside a container.

@@ -11,7 +11,11 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 )
+
+// serviceAccountVolume is the prefix of the volume that the API server adds to a pod. mountServiceAccount replaces it.
+const serviceAccountVolume = "kube-api-access-"
 
 // These types have the fields of the Kubernetes API that the test implements.
 
@@ -24,6 +28,8 @@ type podObject struct {
 	Metadata metadata
 	Spec     struct {
 		Hostname, RestartPolicy       string
+		ServiceAccountName            string
+		AutomountServiceAccountToken  *bool
 		TerminationGracePeriodSeconds int
 		SecurityContext               struct{ RunAsUser, RunAsGroup, FSGroup int }
 		InitContainers, Containers    []container
@@ -114,6 +120,9 @@ func (p *pod) read(source fileSource) (map[string]string, error) {
 // syncVolumes creates or refreshes the pod's volumes, and records their directories.
 func (p *pod) syncVolumes() error {
 	for _, v := range p.Spec.Volumes {
+		if strings.HasPrefix(v.Name, serviceAccountVolume) {
+			continue
+		}
 		dir := filepath.Join(p.dir, "volume-"+v.Name)
 		if v.PersistentVolumeClaim != nil {
 			var claim struct{ Metadata metadata }
@@ -158,6 +167,7 @@ func (p *pod) syncVolumes() error {
 // environment returns the variables of deploy/Containerfile and of a container.
 func (p *pod) environment(c container) (map[string]string, error) {
 	env := map[string]string{"PATH": "/usr/local/bin", "KVD_DATA_DIR": "/var/lib/kvd", "HOME": "/", "HOSTNAME": p.Metadata.Name}
+	maps.Copy(env, map[string]string{"KUBERNETES_SERVICE_HOST": bridgeIP, "KUBERNETES_SERVICE_PORT": "6443"})
 	for _, from := range c.EnvFrom {
 		entries, err := p.read(fileSource{from.SecretRef, from.ConfigMapRef})
 		if err != nil {

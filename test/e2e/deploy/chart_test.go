@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -94,6 +95,25 @@ func testChartValues(t *testing.T) {
 	}
 }
 
+// testChartCredentials: only an explicit value opts out of authentication, and the chart generates no Secret that it was given.
+func testChartCredentials(t *testing.T) {
+	for values, want := range map[string]string{
+		"replicas=3":                               "create-secret",
+		"auth.enabled=true":                        "create-secret --initial-users",
+		"tls.issuerRef.name=ca":                    "create-secret --initial-users",
+		"tls.secretName=mine":                      "",
+		"auth.enabled=false":                       "create-secret --insecure",
+		"tls.enabled=false":                        "--insecure",
+		"auth.enabled=false,tls.issuerRef.name=ca": "--insecure",
+	} {
+		manifest := render(t, "--set="+values)
+		got := slices.DeleteFunc([]string{"create-secret", "--initial-users", "--insecure"}, func(s string) bool { return !strings.Contains(manifest, s) })
+		if strings.Join(got, " ") != want {
+			t.Errorf("%s: the manifest has %q, want %q", values, got, want)
+		}
+	}
+}
+
 // testChartCommonValues: the values for all objects and pods reach each of them.
 func testChartCommonValues(t *testing.T) {
 	for id, object := range parseObjects(t, render(t, platform)) {
@@ -141,8 +161,9 @@ func testChartRejectsBadValues(t *testing.T) {
 		"backup.url=/tmp":          "/backup/url",
 		"podLabels.app=shop":       "cannot set app",
 
-		"auth.enabled=true,tls.enabled=false":   "require tls.enabled",
-		"updates.finalize=true,image.tag=1.0.0": "1.1.0 or later",
+		"auth.enabled=true,tls.enabled=false":       "require tls.enabled",
+		"updates.finalize=true,hooks.enabled=false": "requires hooks.enabled",
+		"image.tag=1.3.0":                           "1.4.0 or later",
 	} {
 		out, err := environment{}.tryRun(t, helm, helmArgs("template", "db", chart, "--set="+value)...)
 		if err == nil || !strings.Contains(out, want) {
@@ -155,11 +176,12 @@ func testChartRejectsBadValues(t *testing.T) {
 func testChartCluster(t *testing.T) {
 	secretDir := t.TempDir()
 	kvctl := filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl")
-	environment{}.run(t, kvctl, "cert", "create-key", filepath.Join(secretDir, "cluster.key"))
+	environment{}.run(t, kvctl, "cert", "create-key", "--users", filepath.Join(secretDir, "cluster.key"))
 	host := startRenderedNodes(t, render(t, allValues, "--set=replicas=3"), secretDir)[0]
 
 	ca := filepath.Join(secretDir, "cluster.crt")
-	client := environment{env: []string{"KVCTL_ENDPOINTS=" + host, "KVCTL_CA=" + ca}}
+	anonymous := environment{env: []string{"KVCTL_ENDPOINTS=" + host, "KVCTL_CA=" + ca}}
+	client := environment{env: append(slices.Clone(anonymous.env), "KVCTL_TOKEN_FILE="+filepath.Join(secretDir, "admin.token"))}
 	if got := client.runUntilOK(t, kvctl, "check", "health"); !strings.HasPrefix(got, "healthy: 3 nodes") {
 		t.Fatalf("check health = %q, want 3 healthy nodes", got)
 	}
@@ -167,8 +189,12 @@ func testChartCluster(t *testing.T) {
 	if got := client.runUntilOK(t, kvctl, "get", "greeting"); got != "hello" {
 		t.Errorf("get = %q, want hello", got)
 	}
+	anonymous.checkDenied(t, kvctl, "get", "greeting")
+
+	token := environment{}.run(t, "cat", filepath.Join(secretDir, "metrics.token"))
 	for _, c := range []struct{ port, request, want string }{
-		{"7402", "GET /version HTTP/1.0\r\nHost: localhost\r\n\r\n", `"` + release.Version + `"`},
+		{"7402", "GET /version HTTP/1.0\r\nHost: localhost\r\nAuthorization: Bearer " + token + "\r\n\r\n", `"` + release.Version + `"`},
+		{"7402", "GET /v1/keys/greeting HTTP/1.0\r\nHost: localhost\r\n\r\n", "401 Unauthorized"},
 		{"12379", "GET /version HTTP/1.0\r\nHost: localhost\r\n\r\n", "etcdserver"},
 		{"18500", "GET /v1/status/leader HTTP/1.0\r\nHost: localhost\r\n\r\n", "200 OK"},
 		{"12181", "ruok", "imok"},

@@ -5,10 +5,13 @@ package deploy
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
 const (
@@ -19,6 +22,7 @@ const (
 // composeCluster has the three nodes of deploy/compose.yaml.
 type composeCluster struct {
 	environment
+	file        string
 	healthCheck []string // command of the health check
 }
 
@@ -42,7 +46,7 @@ func newComposeCluster(t *testing.T) *composeCluster {
 		t.Fatalf("the health check is %q, want a CMD, because the image has no shell", test)
 	}
 
-	c := &composeCluster{environment: podmanEnvironment(t), healthCheck: test[1:]}
+	c := &composeCluster{environment: podmanEnvironment(t), file: composeFile, healthCheck: test[1:]}
 	c.env = append(c.env, "KVD_IMAGE="+image)
 	return c
 }
@@ -50,13 +54,13 @@ func newComposeCluster(t *testing.T) *composeCluster {
 // up starts the nodes that do not run.
 func (c *composeCluster) up(t *testing.T) {
 	t.Helper()
-	c.run(t, "podman-compose", "-p", project, "-f", composeFile, "up", "--detach", "--no-build")
+	c.run(t, "podman-compose", "-p", project, "-f", c.file, "up", "--detach", "--no-build")
 }
 
 // down stops and removes the containers, and with "--volumes" their data.
 func (c *composeCluster) down(t *testing.T, flags ...string) {
 	t.Helper()
-	c.run(t, "podman-compose", append([]string{"-p", project, "-f", composeFile, "down"}, flags...)...)
+	c.run(t, "podman-compose", append([]string{"-p", project, "-f", c.file, "down"}, flags...)...)
 	c.run(t, "podman", "network", "rm", "--force", project+"_kvd") // podman-compose does not remove it
 }
 
@@ -74,8 +78,8 @@ func (c *composeCluster) awaitHealthy(t *testing.T, service string) {
 	c.runUntilOK(t, "podman", append([]string{"exec", containerName(service)}, c.healthCheck...)...)
 }
 
-// TestCompose: one command starts three nodes. They serve while one of them is dead, accept it again, and keep their data
-// when all containers are replaced.
+// TestCompose: one command starts three nodes that require a token. They serve while one of them is dead, accept it again,
+// and keep their data when all containers are replaced.
 func TestCompose(t *testing.T) {
 	buildImage(t)
 	c := newComposeCluster(t)
@@ -88,6 +92,10 @@ func TestCompose(t *testing.T) {
 		c.awaitHealthy(t, s)
 	}
 	c.kvctl(t, "kvd-1", "put", "greeting", "hello")
+	c.checkDenied(t, "podman", "exec", "--env=KVCTL_TOKEN_FILE=", containerName("kvd-1"), "kvctl", "get", "greeting")
+	if log := c.run(t, "podman", "logs", containerName("key")); !strings.Contains(log, "/etc/kvd/admin.token") {
+		t.Errorf("the key service logs %q, want the path of the token", log)
+	}
 	c.checkConfined(t, "kvd-1")
 
 	c.run(t, "podman", "kill", containerName("kvd-1"))
@@ -108,6 +116,40 @@ func TestCompose(t *testing.T) {
 	if got := c.kvctl(t, "kvd-3", "get", "greeting"); got != "still here" {
 		t.Errorf("in new containers the greeting is %q", got)
 	}
+}
+
+// TestComposeUpgrade: the open cluster of the previous release's file and image keeps serving clients without a token, and can
+// rebuild a node.
+func TestComposeUpgrade(t *testing.T) {
+	buildImage(t)
+	c := newComposeCluster(t)
+	released := *c
+	released.env = append(slices.Clone(c.env), "KVD_IMAGE="+buildReleasedImage(t))
+	released.file = filepath.Join(t.TempDir(), "compose.yaml")
+	if err := os.WriteFile(released.file, []byte(c.run(t, "git", "show", cluster.LatestRelease+":"+composeFile)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c.down(t, "--volumes")
+	t.Cleanup(func() { c.down(t, "--volumes") })
+	withoutToken := func(args ...string) string {
+		t.Helper()
+		return c.runUntilOK(t, "podman", append([]string{"exec", "--env=KVCTL_TOKEN_FILE=", containerName("kvd-1"), "kvctl"}, args...)...)
+	}
+
+	released.up(t)
+	withoutToken("put", "greeting", "hello")
+	withoutToken("check", "health")
+	released.down(t)
+
+	c.run(t, "podman", "volume", "rm", project+"_kvd-1")
+	c.up(t)
+	for _, s := range []string{"kvd-1", "kvd-2", "kvd-3"} {
+		c.awaitHealthy(t, s)
+	}
+	if got := withoutToken("get", "greeting"); got != "hello" {
+		t.Errorf("after the upgrade, the greeting is %q", got)
+	}
+	withoutToken("put", "greeting", "still open")
 }
 
 // checkConfined checks that a node has no privileges that it does not need.

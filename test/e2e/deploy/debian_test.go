@@ -54,8 +54,8 @@ func buildDist(t *testing.T, dir string) string {
 	return string(sums)
 }
 
-// TestDebianPackage: two builds are equal, byte for byte. The installed package runs as a service with few privileges, makes
-// backups, can be upgraded, and can use TLS. Purging it keeps the data.
+// TestDebianPackage: two builds are equal, byte for byte. The installed package starts no node that is not configured. It
+// runs as a service with few privileges, makes backups, can be upgraded, and can be secured. Purging it keeps the data.
 func TestDebianPackage(t *testing.T) {
 	dist := t.TempDir()
 	sums := buildDist(t, dist)
@@ -93,18 +93,27 @@ func TestDebianPackage(t *testing.T) {
 	}
 
 	m.exec(t, "systemctl", "enable", "--now", "kvd")
+	m.runUntilOK(t, "podman", "exec", machineName, "sh", "-c", "systemctl is-failed kvd && journalctl -u kvd | grep 'has not been configured'")
+	if got := m.exec(t, "ls", "/var/lib/kvd"); got != "" {
+		t.Errorf("the node without a configuration has created %q", got)
+	}
+
+	m.exec(t, "sed", "-i.packaged", "s/^#name/name/", "/etc/kvd/kvd.yaml")
+	m.exec(t, "systemctl", "start", "kvd")
 	m.kvctl(t, "put", "greeting", "hello")
 	m.checkConfined(t)
 	m.exec(t, "systemctl", "enable", "--now", "kvd-backup", "kvd-backup-check.timer")
 	m.kvctl(t, "backup", "list", "/var/lib/kvd-backup")
 	m.exec(t, "systemctl", "start", "kvd-backup-check")
 
+	// A node of the previous release may have run with the file as packaged.
+	m.exec(t, "mv", "/etc/kvd/kvd.yaml.packaged", "/etc/kvd/kvd.yaml")
 	m.exec(t, "dpkg", "--install", "/kvd.deb")
 	m.exec(t, "systemctl", "restart", "kvd")
 	if got := m.kvctl(t, "get", "greeting"); got != "hello" {
 		t.Errorf("after an upgrade, the greeting is %q", got)
 	}
-	m.enableTLS(t)
+	m.bootstrapSecurely(t)
 
 	m.exec(t, "dpkg", "--purge", "kvd")
 	if left := m.exec(t, "ls", "/var/lib/kvd"); !strings.Contains(left, "node.json") {
@@ -112,9 +121,8 @@ func TestDebianPackage(t *testing.T) {
 	}
 }
 
-// enableTLS gives the node a cluster key, with the commands in the comments of its settings file. Then it reads a key over
-// TLS.
-func (m *machine) enableTLS(t *testing.T) {
+// bootstrapSecurely replaces the node with one that has TLS and users, with the commands in the comments of its settings file.
+func (m *machine) bootstrapSecurely(t *testing.T) {
 	t.Helper()
 	settings, steps := m.exec(t, "cat", "/etc/kvd/kvd.yaml"), ""
 	for line := range strings.Lines(settings) {
@@ -124,10 +132,9 @@ func (m *machine) enableTLS(t *testing.T) {
 	}
 	m.exec(t, "sh", "-ec", steps)
 	m.exec(t, "sed", "-i", "s/^#cluster-key-file/cluster-key-file/", "/etc/kvd/kvd.yaml")
-	m.exec(t, "systemctl", "restart", "kvd")
-	if got := m.kvctl(t, "--ca", "/etc/kvd/cluster.crt", "get", "greeting"); got != "hello" {
-		t.Errorf("over TLS, the greeting is %q", got)
-	}
+	m.exec(t, "sh", "-ec", "systemctl stop kvd; rm -r /var/lib/kvd; systemctl start kvd")
+	m.kvctl(t, "--ca", "/etc/kvd/cluster.crt", "--token-file", "/etc/kvd/admin.token", "put", "greeting", "hello")
+	m.checkDenied(t, "podman", "exec", machineName, "kvctl", "--ca", "/etc/kvd/cluster.crt", "get", "greeting")
 }
 
 // checkConfined checks that the service has its own user and no capabilities, and can only write to its data.

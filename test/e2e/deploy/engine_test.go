@@ -11,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
 // engineConfig limits files and processes of containers, because on some machines not even root may raise the limits.
@@ -73,8 +75,23 @@ func buildImage(t *testing.T) {
 	})
 }
 
+// buildReleasedImage returns an image with the binaries of the latest release.
+func buildReleasedImage(t *testing.T) string {
+	t.Helper()
+	const name = image + "-released"
+	file := filepath.Join(t.TempDir(), "Containerfile")
+	if err := os.WriteFile(file, []byte("FROM "+image+"\nCOPY kvd kvctl /usr/local/bin/\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	p := podmanEnvironment(t)
+	p.run(t, "podman", "build", "--layers=false", "-f", file, "-t", name, filepath.Dir(cluster.BuildAsReleased(t, cluster.LatestRelease)))
+	t.Cleanup(func() { p.run(t, "podman", "rmi", "--force", name) })
+	return name
+}
+
 func TestMain(m *testing.M) {
-	status := m.Run()
+	status := cluster.Run(m)
 
 	// TestManifests can run alone, on a host without podman.
 	out, err := exec.Command("podman", "rmi", "--force", image, goImage).CombinedOutput()

@@ -52,6 +52,17 @@ func (e environment) run(t *testing.T, name string, args ...string) string {
 	return strings.TrimSpace(out)
 }
 
+// checkDenied runs kvctl, and checks that the cluster rejects it for lack of credentials.
+func (e environment) checkDenied(t *testing.T, name string, args ...string) {
+	t.Helper()
+	if out, err := e.tryRun(t, name, args...); err == nil || !strings.Contains(out, deniedText) {
+		t.Errorf("%s %s: got %v and %q, want %q", name, strings.Join(args, " "), err, out, deniedText)
+	}
+}
+
+// deniedText is part of kvctl's error for a request without credentials.
+const deniedText = "this cluster requires authentication"
+
 // readyTimeout is how long a cluster may take to become ready on a busy machine.
 const readyTimeout = time.Minute
 

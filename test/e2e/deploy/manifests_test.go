@@ -23,6 +23,7 @@ func TestManifests(t *testing.T) {
 	t.Run("Valid", testManifestsAreValid)
 	t.Run("Upgrade", testManifestsMatchReleases)
 	t.Run("Values", testChartValues)
+	t.Run("Credentials", testChartCredentials)
 	t.Run("CommonValues", testChartCommonValues)
 	t.Run("Scaling", testChartScalingKeepsPods)
 	t.Run("BadValues", testChartRejectsBadValues)
@@ -37,13 +38,15 @@ func testManifestsAreValid(t *testing.T) {
 	environment{}.run(t, "go", "build", "-C", "test/e2e/deploy/testdata/manifests", "-ldflags=-s -w", "-o", validator)
 	for _, c := range []struct{ name, text, want string }{
 		{"kvd.yaml", readManifest(t, "kvd.yaml"), "Service NetworkPolicy PodDisruptionBudget StatefulSet"},
+		{"secret.yaml", readManifest(t, "secret.yaml"), "ServiceAccount Role RoleBinding Job"},
 		{"backup.yaml", readManifest(t, "backup.yaml"), "Deployment CronJob"},
 		{"mirror.yaml", readManifest(t, "mirror.yaml"), "Deployment"},
 		// The validator knows only built-in kinds.
 		{"all values", render(t, allValues, "--set=serviceMonitor.enabled=false"), allKinds},
 		{"no TLS", render(t, "--set=tls.enabled=false,backup.enabled=true,mirror.enabled=true"), allKinds},
 		{"platform", render(t, platform, "--set=serviceMonitor.enabled=false,prometheusRule.enabled=false"),
-			"NetworkPolicy PodDisruptionBudget ServiceAccount ConfigMap ConfigMap Service Service Deployment Deployment StatefulSet Job CronJob Job Job Job"},
+			"NetworkPolicy PodDisruptionBudget ServiceAccount ServiceAccount ConfigMap ConfigMap Role RoleBinding Service Service " +
+				"Deployment Deployment StatefulSet Job Job CronJob Job Job Job"},
 	} {
 		out := environment{}.run(t, "sh", "-c", `printf %s "$1" | "$0"`, validator, c.text)
 		if got := strings.ReplaceAll(out, "\n", " "); got != c.want {

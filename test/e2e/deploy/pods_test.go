@@ -26,7 +26,7 @@ type variable struct{ Name, Value string }
 
 const (
 	podNetwork = "kvd-deploy-test-pods"
-	podSecret  = podNetwork + "-secret" // the volume with the cluster key
+	podSecret  = podNetwork + "-secret" // the volume with the credentials
 )
 
 // serviceEnv has the variables that Kubernetes sets in all pods because of the service kvd. kvd must not take them for
@@ -72,7 +72,7 @@ func newPods(t *testing.T) *pods {
 	p.run(t, "podman", "network", "create", "--internal", podNetwork)
 	t.Cleanup(func() { p.remove(t) })
 	p.run(t, "podman", "run", "--rm", "--network", "none", "--volume", podSecret+":/etc/kvd", "--entrypoint", "kvctl", image,
-		"cert", "create-key", "/etc/kvd/cluster.key")
+		"cert", "create-key", "--users", "/etc/kvd/cluster.key")
 	return p
 }
 
@@ -122,10 +122,10 @@ func (p *pods) stop(t *testing.T, numbers ...int) {
 	}
 }
 
-// kvctl calls kvctl in the first pod until it succeeds.
+// kvctl calls kvctl as the administrator in the first pod until it succeeds.
 func (p *pods) kvctl(t *testing.T, args ...string) string {
 	t.Helper()
-	return p.runUntilOK(t, "podman", append([]string{"exec", podContainer(0), "kvctl"}, args...)...)
+	return p.runUntilOK(t, "podman", append([]string{"exec", podContainer(0), "kvctl", "--token-file=/etc/kvd/admin.token"}, args...)...)
 }
 
 // awaitNodes waits until the cluster has the given number of nodes, and all are ready.
@@ -153,6 +153,7 @@ func TestScalePods(t *testing.T) {
 	p.start(t, 1, 2)
 	p.awaitNodes(t, 3)
 	p.kvctl(t, "put", "greeting", "hello")
+	p.checkDenied(t, "podman", "exec", "--env=KVCTL_TOKEN_FILE=", podContainer(0), "kvctl", "get", "greeting")
 
 	p.start(t, 3, 4)
 	p.awaitNodes(t, 5)

@@ -22,7 +22,7 @@ import (
 const (
 	// podHTTPPort is the port of the chart's readiness probe.
 	podHTTPPort = "7402"
-	// stopWaitEnv limits await-stop. The chart also runs images of 1.1.0, whose hook would fail on an unknown flag.
+	// stopWaitEnv limits await-stop.
 	stopWaitEnv = "STOP_WAIT_SECONDS"
 )
 
@@ -30,10 +30,10 @@ func newKubernetes(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "kubernetes",
 		Short: "Run the hooks of the Helm chart",
-		Long: "The Helm chart runs these commands in its hooks. They do not use the Kubernetes API. SERVICE is the DNS name of the\n" +
-			"headless Service, such as kvd.default.svc for the pods kvd-0, kvd-1 and so on.",
+		Long: "The Helm chart runs these commands in its Jobs and hooks. Only create-secret uses the Kubernetes API. SERVICE is the\n" +
+			"DNS name of the headless Service, such as kvd.default.svc for the pods kvd-0, kvd-1 and so on.",
 	}
-	cli.AddCommands(cmd, newKubernetesPrepare(a), newKubernetesAwaitStop(a), newKubernetesFinalize(a))
+	cli.AddCommands(cmd, newKubernetesCreateSecret(a), newKubernetesPrepare(a), newKubernetesAwaitStop(a), newKubernetesFinalize(a))
 	return cmd
 }
 

@@ -160,6 +160,30 @@ func TestPrepareKeepsOtherPolicyChanges(t *testing.T) {
 	})
 }
 
+// The hook rejects a rolling update that would stall, but not that of a 1.4 cluster whose last upgrade was never finalized.
+func TestPrepareRejectsOldNodes(t *testing.T) {
+	for _, c := range []struct {
+		levels []uint32 // of the cluster, and then of each node
+		want   string
+	}{
+		{[]uint32{8, 8, 8}, "<nil>"},
+		{[]uint32{7, 8, 8}, "<nil>"},
+		{[]uint32{7, 8, 7}, "--namespace test delete service/kvd statefulset/kvd"},
+	} {
+		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, &fakeCluster{levels: c.levels}).addr}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		r := fakeRollout("rr", 2)
+		r.client = conn
+		if err := r.checkCanRoll(t.Context()); !strings.Contains(fmt.Sprint(err), c.want) {
+			t.Errorf("levels %v: got %v, want %q", c.levels, err, c.want)
+		}
+	}
+}
+
 func isListSeparator(r rune) bool { return strings.ContainsRune("[ ]", r) }
 
 // TestPrepareWithoutCluster: a hook without credentials allows safe changes only.

@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 const (
@@ -53,7 +55,8 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 		Use:   "prepare SERVICE REPLICAS",
 		Short: "Prepare the cluster for a change to its StatefulSet",
 		Long: "Decommission the pods numbered REPLICAS and above, wait until they have left, and readmit lower-numbered pods that\n" +
-			"were removed. If the Service has no pods, do nothing. Without access to the cluster, fail if a pod would be removed.",
+			"were removed. If the Service has no pods, do nothing. Without access to the cluster, fail if a pod would be removed.\n" +
+			"Also fail if a node predates 1.4, because such a cluster cannot be upgraded one pod at a time.",
 		Args: cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			r.statefulSet, err = newStatefulSet(args[0])
@@ -72,6 +75,9 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 			}
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 				r.client = c
+				if err := r.checkCanRoll(ctx); err != nil {
+					return err
+				}
 				return r.prepare(ctx)
 			})
 		},
@@ -79,6 +85,25 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&r.requireReady, "require-ready", false,
 		"watch the pods for "+podAvailableAfter.String()+", and fail if a rolling update would stop one while another is not ready")
 	return cmd
+}
+
+// checkCanRoll fails if a node predates 1.4. The first new pod would never become ready next to it, and the update would stall.
+// If the cluster map is unavailable, the change may be the repair.
+func (r *rollout) checkCanRoll(ctx context.Context) error {
+	clusterMap, err := r.client.Admin().ClusterMap(ctx)
+	if err != nil {
+		return nil //nolint:nilerr // see above
+	}
+
+	for _, node := range clusterMap.Nodes {
+		if clusterMap.FeatureLevel < level.Oldest && node.FeatureLevel < level.Oldest {
+			labels := strings.Split(r.service, ".")
+			return fmt.Errorf("node %[1]s predates 1.4 and cannot be upgraded one pod at a time: stop all pods with `kubectl --namespace %[2]s "+
+				"delete service/%[3]s statefulset/%[3]s --cascade=foreground`, which keeps their volumes, and run Helm again",
+				node.ID, labels[1], labels[0])
+		}
+	}
+	return nil
 }
 
 func (r *rollout) prepare(ctx context.Context) error {

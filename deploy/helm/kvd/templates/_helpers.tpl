@@ -33,16 +33,55 @@ Values that are newer than chart 1.0.0 are missing after "helm upgrade --reuse-v
 {{- lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvd.name" .) | dig "spec" "template" "spec" "containers" (list dict) | first | toJson -}}
 {{- end -}}
 
-{{/* Not empty if the values pin an image that lacks "kvctl kubernetes". Such pods have no lifecycle field. */}}
-{{- define "kvd.hasOldImage" -}}
-{{- $running := include "kvd.runningContainer" . | fromJson -}}
-{{- $unchanged := and .Values.image.tag (eq (quote $running.image) (include "kvd.image" .)) (not $running.lifecycle) -}}
-{{- $old := or $unchanged (regexMatch `^v?(0\.[1-4]|1\.0)\.0\b` .Values.image.tag) -}}
-{{- if and $old (ne (toString (.Values.hooks).enabled) "true") }}true{{ end -}}
+{{- define "kvd.hasHooks" -}}
+{{- if ne (toString (.Values.hooks).enabled) "false" }}true{{ end -}}
 {{- end -}}
 
-{{- define "kvd.hasHooks" -}}
-{{- if not (or (eq (toString (.Values.hooks).enabled) "false") (include "kvd.hasOldImage" .)) }}true{{ end -}}
+{{/*
+Where the users of a new cluster come from:
+  chart   The ConfigMap RELEASE-users, with the tokens in the Secret.
+  secret  cluster.users.yaml in the Secret. The Secret of an existing open cluster has none, so that cluster stays open.
+  none    The operator has opted out.
+With cert-manager there is no cluster key to find the users by, so "auto" depends on whether the cluster is new.
+*/}}
+{{- define "kvd.users" -}}
+{{- $enabled := toString (.Values.auth).enabled -}}
+{{- $running := include "kvd.runningContainer" . | fromJson -}}
+{{- if eq $enabled "true" }}chart
+{{- else if or (eq $enabled "false") (not .Values.tls.enabled) }}none
+{{- else if not .Values.tls.issuerRef }}secret
+{{- else if or (and .Release.IsInstall (not $running)) (has "--initial-users=/etc/kvd/users.yaml" ($running.args | default list)) }}chart
+{{- else }}none
+{{- end -}}
+{{- end -}}
+
+{{/* The Secret's keys, as a JSON array. It is empty if there is no Secret, and under tools that only render the chart. */}}
+{{- define "kvd.secretKeys" -}}
+{{- lookup "v1" "Secret" .Release.Namespace (.Values.tls.secretName | default (include "kvd.name" .)) | dig "data" dict | keys | toJson -}}
+{{- end -}}
+
+{{/* Not empty if the Secret has tokens for the chart's users, or is yet to be created with them. */}}
+{{- define "kvd.hasTokens" -}}
+{{- $users := include "kvd.users" . -}}
+{{- if eq $users "chart" }}true
+{{- else if eq $users "secret" }}
+  {{- $keys := include "kvd.secretKeys" . | fromJsonArray }}
+  {{- if or (not $keys) (has "cluster.users.yaml" $keys) (has "metrics.token" $keys) }}true{{ end }}
+{{- end -}}
+{{- end -}}
+
+{{/* Not empty if a Job creates the Secret. A new key would lock out the clients of pods that still run with a deleted one. */}}
+{{- define "kvd.createsSecret" -}}
+{{- $needed := or (eq (include "kvd.users" .) "chart") (and .Values.tls.enabled (not .Values.tls.issuerRef)) -}}
+{{- if and $needed (not .Values.tls.secretName) -}}
+  {{- $serving := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvd.name" .) | dig "status" "readyReplicas" 0 -}}
+  {{- if not (or $serving (include "kvd.secretKeys" . | fromJsonArray)) }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The command after which all pods start with the new image together. Without the Service, no pod waits for another. */}}
+{{- define "kvd.stopCommand" -}}
+kubectl --namespace {{ .Release.Namespace }} delete service/{{ include "kvd.name" . }} statefulset/{{ include "kvd.name" . }} --cascade=foreground
 {{- end -}}
 
 {{/* Certificate names beyond those of the pod and the headless Service. */}}

@@ -61,7 +61,7 @@ The sources are optional, because a hook may run before they exist.
     optional: true
     items:
       - {key: cluster.crt, path: ca.crt}
-      {{- if (.root.Values.auth).enabled }}
+      {{- if ne (include "kvd.users" .root) "none" }}
       - {key: {{ .user }}.token, path: token}
       {{- end }}
       {{- range .keys }}
@@ -80,8 +80,10 @@ envFrom:
   - secretRef: {name: {{ $backup.secretName | default (print (include "kvd.name" .root) "-backup") | quote }}{{ if $hasURL }}, optional: true{{ end }}}
 env:
   {{- include "kvd.clientEnv" .root | nindent 2 }}
-  {{- if (.root.Values.auth).enabled }}
+  {{- if ne (include "kvd.users" .root) "none" }}
   - {name: KVCTL_TOKEN_FILE, value: /etc/kvd/token}
+  {{- end }}
+  {{- if eq (include "kvd.users" .root) "chart" }}
   - {name: KVCTL_TOKEN} # a token in backup.env would take precedence over the file
   {{- end }}
   {{- if $backup.url }}

@@ -10,7 +10,7 @@ metadata:
 data:
   KVD_INITIAL_CLUSTER: {{ include "kvd.initialCluster" . | replace "$(NAMESPACE)" .Release.Namespace }}
 {{- end }}
-{{- if (.Values.auth).enabled }}
+{{- if eq (include "kvd.users" .) "chart" }}
 {{- $users := deepCopy (.Values.auth.users | default dict) }}
 {{- range $user, $role := dict "admin" "admin" "operator" "operate" "backup" "backup" "metrics" "view" }}
   {{- if hasKey $users $user }}{{ fail (printf "auth.users.%s is defined by the chart: choose another name" $user) }}{{ end }}

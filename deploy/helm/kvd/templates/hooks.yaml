@@ -58,7 +58,7 @@ spec:
           projected:
             sources:
               {{- include "kvd.clientSources" (dict "root" $ "user" "operator") | nindent 14 }}
-              {{- if not ($.Values.auth).enabled }}
+              {{- if ne (include "kvd.users" $) "chart" }}
               - secret: {name: {{ $name }}-operator, optional: true}
               {{- end }}
 {{- end }}

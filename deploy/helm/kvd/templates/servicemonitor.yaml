@@ -15,7 +15,7 @@ spec:
       tlsConfig:
         # Prometheus connects by pod IP, so it needs a name that every node's certificate has.
         serverName: {{ $name }}.{{ .Release.Namespace }}.svc
-        {{- if and (.Values.auth).enabled (not .Values.tls.caConfigMap) (not .Values.tls.issuerRef) }}
+        {{- if and (include "kvd.hasTokens" .) (not .Values.tls.caConfigMap) (not .Values.tls.issuerRef) }}
         ca: {secret: {name: {{ include "kvd.secret" . }}, key: cluster.crt}}
         {{- else }}
         ca: {configMap: {name: {{ include "kvd.caConfigMap" . }}, key: ca.crt}}
@@ -25,7 +25,7 @@ spec:
       {{- if not $.Values.tls.enabled }}{{ fail "serviceMonitor.tokenSecretName requires tls.enabled" }}{{ end }}
       authorization: {credentials: {name: {{ quote . }}, key: token}}
       {{- else }}
-      {{- if (.Values.auth).enabled }}
+      {{- if include "kvd.hasTokens" . }}
       authorization: {credentials: {name: {{ include "kvd.secret" . }}, key: metrics.token}}
       {{- end }}
       {{- end }}

@@ -1,7 +1,8 @@
 {{- $name := include "kvd.name" . -}}
 {{- $ports := include "kvd.ports" . | fromJsonArray -}}
 {{- $service := printf "%s.$(NAMESPACE).svc" $name -}}
-{{- $auth := (.Values.auth).enabled -}}
+{{- $users := include "kvd.users" . -}}
+{{- $auth := eq $users "chart" -}}
 {{- $issuer := .Values.tls.issuerRef -}}
 {{- $hasHooks := include "kvd.hasHooks" . -}}
 {{- $gracePeriod := (.Values.updates).gracePeriodSeconds | default 340 | int -}}
@@ -66,6 +67,8 @@ spec:
             {{- end }}
             {{- if $auth }}
             - --initial-users=/etc/kvd/users.yaml
+            {{- else if eq $users "none" }}
+            - --insecure
             {{- end }}
             {{- if (.Values.restore).from }}
             - --await-restore
@@ -111,10 +114,8 @@ spec:
             {{- range $ports }}
             - {name: {{ .name }}, containerPort: {{ .port }}}
             {{- end }}
-          {{- if not (include "kvd.hasOldImage" .) }}
           # Keeps the node running while a quorum depends on it.
           lifecycle: {preStop: {exec: {command: [kvctl, kubernetes, await-stop]}}}
-          {{- end }}
           livenessProbe:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
@@ -148,6 +149,8 @@ spec:
               {{- end }}
               {{- if $auth }}
               - configMap: {name: {{ $name }}-users}
+              {{- else if eq $users "secret" }}
+              - secret: {name: {{ include "kvd.secret" . }}, optional: true, items: [{key: operator.token, path: token}]}
               {{- end }}
               - secret: {name: {{ $name }}-operator, optional: true} # see docs/operations/kubernetes.md
         {{- if $issuer }}

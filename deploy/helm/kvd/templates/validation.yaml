@@ -1,5 +1,5 @@
 {{- /* Rejects combinations of values that the schema cannot express. Renders nothing. */ -}}
-{{- $auth := (.Values.auth).enabled -}}
+{{- $auth := eq (toString (.Values.auth).enabled) "true" -}}
 {{- $hasHooks := include "kvd.hasHooks" . -}}
 
 {{- if and (or $auth .Values.tls.issuerRef) (not .Values.tls.enabled) -}}
@@ -9,17 +9,29 @@
 {{- fail "set tls.issuerRef.name" -}}
 {{- end -}}
 {{- if and (or (.Values.restore).from (.Values.auth).users (.Values.auth).roles) (not $auth) -}}
-{{- fail "restore.from, auth.users and auth.roles require auth.enabled" -}}
+{{- fail "restore.from, auth.users and auth.roles require auth.enabled=true" -}}
 {{- end -}}
 {{- if and (.Values.updates).finalize (not $hasHooks) -}}
-{{- fail "updates.finalize requires hooks.enabled and an image of 1.1.0 or later" -}}
+{{- fail "updates.finalize requires hooks.enabled" -}}
 {{- end -}}
 {{- if or (.Values.podLabels).app (.Values.commonLabels).app -}}
 {{- fail "podLabels and commonLabels cannot set app, which the selectors use" -}}
 {{- end -}}
 
-{{- with (include "kvd.runningContainer" . | fromJson).args -}}
-{{- if and $auth (not (has "--initial-users=/etc/kvd/users.yaml" .)) -}}
+{{- /* A pod of this release does not become ready next to pods from before 1.4, so a rolling update would stall. */ -}}
+{{- $oldImage := `:v?(0\.\d+|1\.[0-3])\.\d+[^:/]*$` -}}
+{{- $container := include "kvd.runningContainer" . | fromJson -}}
+{{- if regexMatch $oldImage (print ":" .Values.image.tag) -}}
+{{- fail (printf "image.tag is %s, but this chart needs 1.4.0 or later" .Values.image.tag) -}}
+{{- end -}}
+{{- if regexMatch $oldImage ($container.image | default "") -}}
+{{- $advice := printf "stop all pods with '%s', which keeps their volumes, and run Helm again" (include "kvd.stopCommand" .) -}}
+{{- fail (printf "%s predates 1.4 and cannot be upgraded one pod at a time: %s" $container.image $advice) -}}
+{{- end -}}
+
+{{- with $container.args -}}
+{{- $hasUsers := or (has "--initial-users=/etc/kvd/users.yaml" .) (and (not (has "--insecure" .)) (has "cluster.users.yaml" (include "kvd.secretKeys" $ | fromJsonArray))) -}}
+{{- if and $auth (not $hasUsers) -}}
 {{- fail "auth.enabled applies only to a new cluster: for this one, see 'kvctl auth enable'" -}}
 {{- end -}}
 {{- end -}}
