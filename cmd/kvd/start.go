@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/internal/helptext"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
-	"github.com/kvd-io/kvd/store/vfs"
 )
 
 var errNotConfigured = errors.New("this node has not been configured, and would bootstrap a cluster of its own: set its name, " +
@@ -26,7 +25,12 @@ func (o *options) isConfigured() bool {
 			return true
 		}
 	}
-	return shard.HasNode(vfs.OS, cmp.Or(o.DataDir, server.DefaultDataDir))
+	return hasNode(cmp.Or(o.DataDir, server.DefaultDataDir))
+}
+
+func hasNode(dataDir string) bool {
+	_, err := os.Stat(filepath.Join(dataDir, "node.json"))
+	return err == nil
 }
 
 func newStart(logs *logWriter) *cobra.Command {
@@ -65,8 +69,7 @@ func newStart(logs *logWriter) *cobra.Command {
 
 			// 'kvd dev' keeps each node in a subdirectory. Point to it if --data-dir names its parent.
 			devDir := filepath.Join(opts.DataDir, server.DefaultName)
-			_, statErr := os.Stat(filepath.Join(devDir, "node.json"))
-			if errors.Is(err, shard.ErrForeignDir) && statErr == nil {
+			if errors.Is(err, shard.ErrForeignDir) && hasNode(devDir) {
 				err = fmt.Errorf("%w: the data is in %s", err, devDir)
 			}
 			return err

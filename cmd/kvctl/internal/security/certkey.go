@@ -29,7 +29,8 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 			"start the nodes with --cluster-key-file FILE. Anyone who can read the key can impersonate any node or user. The CA\n" +
 			"certificate for clients is written next to FILE with a .crt extension; pass it to kvctl with --ca.\n\n" +
 			"A new cluster that other hosts can reach also needs users. --users writes them next to FILE, where nodes find them:\n" +
-			"admin, operator, backup and metrics, with their tokens in admin.token and so on. Copy these files to every node, too.\n\n" +
+			"cluster.users.yaml for cluster.key, with admin.token, operator.token, backup.token and metrics.token. Copy these\n" +
+			"files to every node, too.\n\n" +
 			"To rotate the key, see docs/operations/security.md#rotate-the-cluster-key.",
 		Example: "  kvctl cert create-key --users secrets/cluster.key\n  kvctl --ca secrets/cluster.crt --token-file secrets/admin.token status\n" +
 			"  kvctl cert create-client alice --cluster-key-file secrets/cluster.key",
