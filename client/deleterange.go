@@ -130,7 +130,7 @@ func needsBatches(sp span, err error) bool {
 	if errors.Is(err, ErrOutcomeUnknown) {
 		return false
 	}
-	spansKeyspaces := !sp.oneSlot && slot.RangeRequiresOneShard(sp.start, sp.end, level.Newest)
+	spansKeyspaces := !sp.oneSlot && slot.RangeRequiresOneShard(sp.start, sp.end)
 	return errors.Is(err, ErrTooManyKeys) || (spansKeyspaces && errors.Is(err, ErrInvalid))
 }
 

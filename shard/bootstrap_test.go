@@ -31,9 +31,6 @@ func TestDecideBootstrap(t *testing.T) {
 	founding := func(node string, founders ...meta.Founder) nodeResponse {
 		return nodeResponse{Founder: founder(node, 9), founders: founders, plan: layout}
 	}
-	released := func(node string) nodeResponse {
-		return nodeResponse{Founder: meta.Founder{Node: node, Incarnation: 9}, isFirstRelease: true}
-	}
 
 	other := fresh("n3", 3)
 	other.plan.Shards = 8
@@ -63,7 +60,6 @@ func TestDecideBootstrap(t *testing.T) {
 		{"one has begun, and the flags have changed", changed, []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionBootstrap, "", ""},
 		{"one has begun without this disk", fresh("n1", 7), []nodeResponse{fresh("n2", 2), founding("n3", note...)}, actionWait, "", "different data directory"},
 		{"one was started for another layout", fresh("n1", 1), []nodeResponse{fresh("n2", 2), other}, actionWait, "", "8 shards"},
-		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeBootstrap, "", ""},
 		{"only the others may found", joiner, []nodeResponse{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
 		{"removed, and no node responds", removed, []nodeResponse{unreachable("n2"), unreachable("n3")}, actionWait, "", "n2 (refused)"},
 		{"removed, and the others are new", removed, []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},

@@ -4,26 +4,23 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// TestZonesNeedAllFounders: a plan has zones only if each founder has one, and would compute the same Raft groups.
+// TestZonesNeedAllFounders: a plan has zones only if each founder has one.
 func TestZonesNeedAllFounders(t *testing.T) {
 	for _, tc := range []struct {
-		zone  string
-		level uint32
-		want  []string
+		zone string
+		want []string
 	}{
-		{"b", level.BootstrapZones, []string{"a", "b"}},
-		{"b", level.BootstrapZones - 1, nil},
-		{"", level.BootstrapZones, nil},
+		{"b", []string{"a", "b"}},
+		{"", nil},
 	} {
 		plan := planWithZones(meta.BootstrapPlan{Members: []string{"n1", "n2"}}, []nodeResponse{
-			{Founder: founder("n1", 1), zone: "a"}, {Founder: meta.Founder{Node: "n2", FeatureLevel: tc.level}, zone: tc.zone},
+			{Founder: founder("n1", 1), zone: "a"}, {Founder: founder("n2", 2), zone: tc.zone},
 		})
 		if !slices.Equal(plan.Zones, tc.want) {
-			t.Errorf("with n2 in zone %q at level %d, the zones are %q, want %q", tc.zone, tc.level, plan.Zones, tc.want)
+			t.Errorf("with n2 in zone %q, the zones are %q, want %q", tc.zone, plan.Zones, tc.want)
 		}
 	}
 }

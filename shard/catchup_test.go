@@ -33,7 +33,7 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 			}
 			cfg.Logger = countingLogger(cfg.Logger, "installed a snapshot", installed)
 		}
-		c.useFeatureLevel0() // otherwise the cluster map would undo the changes of the test
+		c.keepManualMembers()
 		c.start()
 		c.awaitReady()
 

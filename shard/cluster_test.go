@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -22,6 +23,8 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/meta"
+	"github.com/kvd-io/kvd/shard/planner"
+	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/faultfs"
 	"github.com/kvd-io/kvd/test/harness/poll"
@@ -103,12 +106,26 @@ func (c *cluster) config(name string) Config {
 	return cfg
 }
 
-// useFeatureLevel0 makes the nodes found a cluster of feature level 0.
-func (c *cluster) useFeatureLevel0() {
+// useBootstrapLevel makes the nodes bootstrap a cluster of a feature level.
+func (c *cluster) useBootstrapLevel(featureLevel uint32) {
 	inner := c.configure
 	c.configure = func(cfg *Config) {
 		inner(cfg)
-		cfg.BootstrapLevel = new(uint32(0))
+		cfg.BootstrapLevel = &featureLevel
+	}
+}
+
+// keepManualMembers keeps the leaders from undoing the test's changes of the members of shard 1, by ending the goroutine that would.
+func (c *cluster) keepManualMembers() {
+	inner := c.configure
+	c.configure = func(cfg *Config) {
+		inner(cfg)
+		cfg.OnTxnStep = func(step TxnStep) {
+			actions := []planner.Action{planner.AddLearner, planner.Promote, planner.Demote, planner.Remove, planner.TransferLeadership}
+			if slices.ContainsFunc(actions, func(a planner.Action) bool { return step == replica.MemberStep(1, "before", a) }) {
+				runtime.Goexit()
+			}
+		}
 	}
 }
 

@@ -333,7 +333,7 @@ func (d *disk) fullReason() string {
 }
 
 // notifyPeers notifies the other nodes while this node's disk is low on space, and for some time after it has space
-// again. Nodes of an older release reject the methods, which is harmless.
+// again.
 func (d *disk) notifyPeers(ctx context.Context) {
 	d.mu.Lock()
 	notice := d.ownNotice

@@ -272,51 +272,6 @@ func testLostLog(t *testing.T, kind raftlog.Kind, path string) {
 	})
 }
 
-// TestWipedDisk: a node that has lost its directory has forgotten its votes and the writes that it acknowledged. As
-// long as replicas have no numbers, the others do not let it in. Otherwise it could form a quorum with a replica that
-// lacks the writes.
-func TestWipedDisk(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.start()
-		c.awaitReady()
-		key := c.keyInShard(1, 0)
-		c.put(1, key, []byte("v1"))
-		time.Sleep(5 * time.Second) // all have registered
-
-		c.close("n3")
-		if err := os.RemoveAll(filepath.Join(c.dir, "n3")); err != nil {
-			t.Fatal(err)
-		}
-		c.start("n3")
-		time.Sleep(20 * time.Second)
-		if c.nodes["n3"].Ready() == nil {
-			t.Error("the node with an empty disk is ready")
-		}
-
-		c.put(1, key, []byte("v2"))
-		c.close("n2")
-		time.Sleep(5 * time.Second)
-		for _, name := range []string{"n1", "n3"} {
-			r, ok := c.nodes[name].Replica(1)
-			if !ok {
-				continue
-			}
-			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-			if _, err := r.Propose(ctx, newPutGroup(key, []byte("lost"))); err == nil {
-				t.Errorf("%s acknowledged a write with the wiped node's vote", name)
-			}
-			cancel()
-		}
-
-		c.close("n3")
-		c.start("n2")
-		if v := c.get(1, key); v != "v2" {
-			t.Errorf("got %q", v)
-		}
-	})
-}
-
 // TestFollowersMemoryIsBounded: a leader cannot send more to a follower than the follower's budget allows.
 func TestFollowersMemoryIsBounded(t *testing.T) {
 	const budget, value, writers, writes = 1 << 20, 64 << 10, 4, 40

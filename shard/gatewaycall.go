@@ -35,7 +35,7 @@ func (n *Node) HandleQuietRange(handle func(ctx context.Context, req []byte) ([]
 	})
 }
 
-// CallQuietRange is like CallZooKeeper, for the watches of a peer. Earlier releases return no response.
+// CallQuietRange is like CallZooKeeper, for the watches of a peer.
 func (n *Node) CallQuietRange(ctx context.Context, node string, req []byte) ([]byte, error) {
 	return n.callIfReachable(ctx, node, methodQuietRange, req)
 }

@@ -225,21 +225,3 @@ func TestForeignDirectory(t *testing.T) {
 		}
 	})
 }
-
-// TestRejectionReason: if a node of the first release does not respond, this does not mean that it has accepted the
-// caller.
-func TestRejectionReason(t *testing.T) {
-	for _, tc := range []struct {
-		err error
-		in  bool
-	}{
-		{nil, true},
-		{&transport.RemoteError{Node: "n2", Message: "bad request"}, true},
-		{&transport.PeerDownError{Node: "n2", Err: errors.New("refused")}, false},
-		{context.DeadlineExceeded, false},
-	} {
-		if reason := rejectionReason("n2", tc.err); (reason == "") != tc.in {
-			t.Errorf("after %v: %q", tc.err, reason)
-		}
-	}
-}

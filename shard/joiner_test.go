@@ -166,14 +166,7 @@ func TestLateFounder(t *testing.T) {
 // forgotten its votes. With an empty directory it joins again.
 func TestUpgradedNodeIsNotRebuilt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.start()
-		c.awaitReady()
-		n1 := c.nodes["n1"]
-		c.waitUntil(5*time.Second, func() error { return meta.CheckUpgrade(n1.Map().ClusterMap, FeatureLevel, nil, n1.alive) })
-		if err := n1.FinishUpgrade(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		c.migrateFrom(0)
 		time.Sleep(time.Second)
 
 		c.close("n2")

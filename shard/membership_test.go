@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/member"
 	"github.com/kvd-io/kvd/shard/replica"
@@ -21,6 +22,11 @@ import (
 // withManualMembership runs f on a cluster of four nodes. Shard 1 is on n1, n2 and n3, and n1 leads it.
 // Its log keeps little, so a new replica gets a snapshot.
 func withManualMembership(t *testing.T, f func(t *testing.T, c *cluster, net *memnet.Network)) {
+	withFourNodes(t, true /* manual */, f)
+}
+
+// withFourNodes is like withManualMembership, but the cluster manages its members unless manual is set.
+func withFourNodes(t *testing.T, manual bool, f func(t *testing.T, c *cluster, net *memnet.Network)) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.configure = func(cfg *Config) {
 			cfg.WallClock = virtualWallClock
@@ -28,9 +34,12 @@ func withManualMembership(t *testing.T, f func(t *testing.T, c *cluster, net *me
 			cfg.MemtableBytes = 256 << 10
 			cfg.Retention = Retention{LogBytes: 64 << 10, LogEntries: 64, LogMinEntries: 16, Dedupe: time.Minute, DedupeRecords: 1000, History: time.Minute}
 		}
-		c.useFeatureLevel0() // otherwise the cluster map would undo the changes of the test
+		if manual {
+			c.keepManualMembers()
+		}
 		c.start()
 		c.awaitReady()
+		c.editMap(func(m *kvdpb.ClusterMap) { m.Policy = &kvdpb.Policy{Replicas: 3, Paused: manual} })
 
 		// The next map would make each node delete the replicas of the test.
 		c.waitUntil(time.Minute, func() error {
@@ -305,8 +314,12 @@ func TestLeaderRemovesItself(t *testing.T) {
 			t.Errorf("%s leads after %v", next.Member().Node, time.Since(began))
 		}
 
-		term := c.leader(1).Leadership().Term()
+		next := c.leader(1)
+		term := next.Leadership().Term()
 		time.Sleep(time.Minute)
+		if c.nodes["n2"].Map().Replicas(1)[0] != next.Member().Node {
+			term++ // the transfer to the new preferred leader
+		}
 		if leads := c.leader(1); leads.Leadership().Term() != term {
 			t.Errorf("the removed replica has deposed the leader of term %d", term)
 		}

@@ -189,7 +189,7 @@ func (n *Node) ownMapEntry() *kvdpb.Node {
 		EtcdAddr:     n.cfg.AdvertiseEtcd,
 		Incarnation:  n.dir.identityAtStart.Incarnation,
 		Version:      n.cfg.Version,
-		FeatureLevel: FeatureLevel,
+		FeatureLevel: n.cfg.reportedLevel(),
 		Zone:         n.cfg.Zone,
 		Tls:          n.cfg.Certificates != nil,
 	}

@@ -12,50 +12,41 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestNodeStates checks the states of the nodes that operators see, also before the upgrade is finished.
+// TestNodeStates checks the states of the nodes that operators see.
 func TestNodeStates(t *testing.T) {
-	for _, upgraded := range []bool{false, true} {
-		t.Run(fmt.Sprint(upgraded), func(t *testing.T) {
-			inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-				if !upgraded {
-					c.useFeatureLevel0()
-				}
-				c.start()
-				c.awaitReady()
-				time.Sleep(10 * time.Second)
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		time.Sleep(10 * time.Second)
 
-				states := func() string {
-					state, err := c.nodes["n1"].ClusterState(t.Context())
-					if err != nil {
-						t.Fatal(err)
-					}
-					var lines []string
-					for _, n := range state.Nodes {
-						lines = append(lines, fmt.Sprintf("%s %s %d/%d", n.Node, n.State, n.Replicas, n.Wanted))
-					}
-					return strings.Join(lines, ", ")
-				}
+		states := func() string {
+			state, err := c.nodes["n1"].ClusterState(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			var lines []string
+			for _, n := range state.Nodes {
+				lines = append(lines, fmt.Sprintf("%s %s %d/%d", n.Node, n.State, n.Replicas, n.Wanted))
+			}
+			return strings.Join(lines, ", ")
+		}
 
-				if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 in 3/3" {
-					t.Errorf("all run: %s", got)
-				}
-				if upgraded { // the state of a drained node is reported, too
-					if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n3"}, kvdpb.Wish_STATE_DRAINED, false); err != nil {
-						t.Fatal(err)
-					}
-					if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 drained 3/3" {
-						t.Errorf("after n3 was drained: %s", got)
-					}
-				}
+		if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 in 3/3" {
+			t.Errorf("all run: %s", got)
+		}
+		if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n3"}, kvdpb.Wish_STATE_DRAINED, false); err != nil {
+			t.Fatal(err)
+		}
+		if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 drained 3/3" {
+			t.Errorf("after n3 was drained: %s", got)
+		}
 
-				c.close("n3")
-				time.Sleep(10 * time.Second)
-				if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 silent 3/3" {
-					t.Errorf("without n3: %s", got)
-				}
-			})
-		})
-	}
+		c.close("n3")
+		time.Sleep(10 * time.Second)
+		if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 silent 3/3" {
+			t.Errorf("without n3: %s", got)
+		}
+	})
 }
 
 // TestFullDisk: the leader of the meta shard receives a report if a node has no space for its replicas.

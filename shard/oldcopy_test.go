@@ -2,7 +2,6 @@ package shard
 
 import (
 	"errors"
-	"fmt"
 	"log/slog"
 	"maps"
 	"os"
@@ -206,39 +205,6 @@ func entriesOf(t *testing.T, r *Replica) (first, last uint64) {
 		t.Fatal(err)
 	}
 	return first, last
-}
-
-// TestNodeIsRebuilt: if everything but its identity is deleted, a node gets its data from the others again. This is
-// for clusters that cannot replace the node yet.
-func TestNodeIsRebuilt(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.returnToOldCopy(func() {}, func(name string) { c.close(name) })
-
-		dir := filepath.Join(c.dir, "n2")
-		files, err := os.ReadDir(dir)
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, f := range files {
-			if f.Name() != identityFile {
-				err = errors.Join(err, os.RemoveAll(filepath.Join(dir, f.Name())))
-			}
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		c.start("n2")
-		c.awaitReady()
-		r, _ := c.nodes["n2"].Replica(1)
-		c.waitUntil(10*time.Second, func() error {
-			if v, _, err := r.Store().Get(t.Context(), c.keyInShard(1, 0), 0); err != nil || string(v.Value) != "before" {
-				return fmt.Errorf("n2 has %q, %w", v.Value, err)
-			}
-			return nil
-		})
-	})
 }
 
 // TestDuplicateNodeStops: two processes run as the same node. The others accept the one that was there first. The

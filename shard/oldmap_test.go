@@ -60,10 +60,7 @@ func TestReturnAmongNewcomers(t *testing.T) {
 // own replica of the meta shard has that map. It still starts.
 func TestStopWithNewerMap(t *testing.T) {
 	for _, successor := range []string{"n3", "n4"} {
-		withManualMembership(t, func(t *testing.T, c *cluster, net *memnet.Network) {
-			if err := c.nodes["n1"].FinishUpgrade(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+		withFourNodes(t, false /* manual */, func(t *testing.T, c *cluster, net *memnet.Network) {
 			c.waitUntil(time.Minute, c.checkSettled)
 
 			n3 := c.nodes["n3"]

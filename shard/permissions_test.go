@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/bits"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -148,53 +147,6 @@ func TestChangeAccess(t *testing.T) {
 				}
 			}
 		}
-	})
-}
-
-// TestChangeNeedsUpgrade: users can be created before `kvctl upgrade finish`, but permissions and TLS can only be
-// required afterwards. With a node of the first release, no change is possible.
-func TestChangeNeedsUpgrade(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.start()
-		c.awaitReady()
-		n1 := c.nodes["n1"]
-		c.waitUntil(time.Minute, func() error {
-			for _, node := range n1.Map().Nodes {
-				if node.FeatureLevel == 0 {
-					return fmt.Errorf("n1 does not know the release of %s yet", node.Id)
-				}
-			}
-			return nil
-		})
-		c.changeAccess(n1, newUser("ann"))
-
-		demands := []*kvdpb.AccessChange{
-			{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_RIGHTS_OBSERVE}},
-			{What: &kvdpb.AccessChange_Tls{Tls: kvdpb.AccessState_TLS_REQUIRE}},
-		}
-		expectRejected := func(change *kvdpb.AccessChange, reason string) {
-			t.Helper()
-			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), reason) {
-				t.Errorf("%v is not rejected because of %q, but: %v", change, reason, err)
-			}
-		}
-		for _, change := range demands {
-			expectRejected(change, "`kvctl upgrade finish`")
-		}
-
-		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = 0 })
-		c.waitUntil(time.Second, func() error {
-			if n1.Map().NodeByID("n3").FeatureLevel > 0 {
-				return errors.New("n1 does not know that n3 has the first release")
-			}
-			return nil
-		})
-		expectRejected(newUser("bob"), "n3")
-
-		c.waitUntil(time.Minute, func() error { return n1.FinishUpgrade(t.Context()) }) // once n3 has reported its level again
-		c.changeAccess(n1, demands[0])
-		expectRejected(demands[1], "n1, n2, n3")
 	})
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -281,31 +280,6 @@ func TestTransferToBusyDisk(t *testing.T) {
 			})
 		}
 	}
-}
-
-// TestLonePutAtLevel7: below level 8, a lone put takes one round trip, even if an append without entries is in flight.
-func TestLonePutAtLevel7(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
-		c.configure = func(cfg *Config) {
-			cfg.WallClock = virtualWallClock
-			cfg.BootstrapLevel = new(uint32(7))
-		}
-		c.start()
-		c.awaitReady()
-		time.Sleep(15 * time.Second)
-		s := settledShard{cluster: c, network: net}
-		s.network.SetDefaultLatency(30 * time.Millisecond)
-		c.crash(c.otherNodes(c.leader(1).Member().Node)[0])
-		var took []time.Duration
-		for i := range 100 {
-			time.Sleep(time.Duration(100+2*i) * time.Millisecond)
-			took = append(took, s.timePut())
-		}
-		slices.Sort(took)
-		if took[90] > 66*time.Millisecond {
-			t.Errorf("got a p90 of %v, want one round trip", took[90])
-		}
-	})
 }
 
 // TestFailoverWithLaggingFollower: a follower that returns after 20 s, just as the leader fails, catches up in a few round trips.

@@ -15,7 +15,6 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/store"
@@ -303,7 +302,7 @@ func (c *cluster) putOnTwoShards(r *Replica, other uint32, i int) error {
 func (c *cluster) putWithPart(r *Replica, i int, other uint32, part *logpb.Txn) error {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
-	m, _ := c.nodes[r.Member().Node].clusterMap.Get()
+	m := c.runningNodes()[0].Map() // the node of r may have crashed
 	anchor, anchorSlot := r.ID(), m.AnySlotOf(r.ID())
 	out, err := r.Txns().Execute(ctx, &twophase.Txn{
 		Group: &logpb.Group{},
@@ -447,25 +446,6 @@ func TestLostQuorumHint(t *testing.T) {
 			if err := c.nodes["n1"].Ready(); err == nil || !strings.Contains(err.Error(), "if n2 and n3 are permanently lost, see `kvctl recover`") {
 				t.Errorf("restarted: %v; after 70 s the node says %v", restarted, err)
 			}
-		}
-	})
-}
-
-// TestRecoveryBeforeUpgrade: the upgrade of the cluster was not finished. The recovery finishes it, because it needs
-// replicas with numbers.
-func TestRecoveryBeforeUpgrade(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.start()
-		c.awaitReady()
-		c.put(1, c.keyInShard(1, 0), []byte("kept"))
-		time.Sleep(time.Second)
-		c.crash("n2")
-		c.crash("n3")
-		time.Sleep(5 * time.Second)
-		c.recoverWith("n1")
-		if got, known := c.get(1, c.keyInShard(1, 0)), c.nodes["n1"].Map().FeatureLevel; got != "kept" || known != level.Replicas {
-			t.Errorf("after the recovery, n1 reads %q at level %d", got, known)
 		}
 	})
 }

@@ -255,9 +255,6 @@ func TestEntriesGather(t *testing.T) {
 	// The entries have 1, 1, 1, 2 and 3 groups.
 	t.Run("pipelined", func(t *testing.T) { testEntriesGather(t, func(*Config) {}, 5, 3) })
 	t.Run("bolt log", func(t *testing.T) { testEntriesGather(t, func(cfg *Config) { cfg.LogStore = raftlog.Bolt }, 1, 10) })
-	t.Run("level 7", func(t *testing.T) {
-		testEntriesGather(t, func(cfg *Config) { cfg.BootstrapLevel = new(uint32(7)) }, 1, 10)
-	})
 }
 
 func testEntriesGather(t *testing.T, configure func(*Config), smallEntries int32, waitingGroups int) {

@@ -56,6 +56,9 @@ func (n *Node) checkReady() error {
 	if reason := n.joiner.waitReason.Load(); reason != nil {
 		return errors.New("the node has not joined a cluster: " + *reason)
 	}
+	if err := n.CheckMigrated(); err != nil {
+		return err
+	}
 	if err := n.repairer.problem(); err != nil {
 		if n.servesAllOpenShards() {
 			return fmt.Errorf("%w; %w", err, ErrShardClosed)

@@ -3,8 +3,6 @@ package shard
 import (
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -13,8 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/shard/meta"
-	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
@@ -31,23 +29,21 @@ func (c *cluster) editMap(edit func(m *kvdpb.ClusterMap)) {
 // to any node.
 func TestFinishUpgrade(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
+		c.useBootstrapLevel(level.Oldest)
 		c.start()
 		c.awaitReady()
-		if level := c.nodes["n1"].Map().FeatureLevel; level != 0 {
-			t.Fatalf("a new cluster, whose nodes may be of the first release, uses level %d", level)
-		}
-		if owner := c.nodes["n1"].LeaseOwner(7); owner != 0 {
-			t.Errorf("user %d owns a lease, and released nodes stop at that", owner)
+		time.Sleep(time.Minute)
+		if got := c.nodes["n1"].Map().FeatureLevel; got != level.Oldest {
+			t.Fatalf("got level %d before the upgrade is finalized, want %d", got, level.Oldest)
 		}
 
 		c.close("n3")
 		c.editMap(func(m *kvdpb.ClusterMap) {
 			n := meta.NodeByID(m, "n3")
-			n.FeatureLevel, n.Version = 0, "v0.1"
+			n.FeatureLevel, n.Version = level.Oldest, "v1.4"
 		})
 		err := c.nodes["n1"].FinishUpgrade(t.Context())
-		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v0.1") || strings.Contains(err.Error(), "n2") {
+		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v1.4") || strings.Contains(err.Error(), "n2") {
 			t.Errorf("finished while n3 has the old release: %v", err)
 		}
 
@@ -70,47 +66,16 @@ func TestFinishUpgrade(t *testing.T) {
 				if level := n.Map().FeatureLevel; level != FeatureLevel {
 					return errors.New(name + " still has the old level")
 				}
-				if owner := n.LeaseOwner(7); owner != 7 {
-					t.Errorf("a lease of user 7 is owned by %d", owner)
-				}
 			}
 			return nil
 		})
 	})
 }
 
-// TestFinishWithoutLostNode: a cluster of the first release that has lost a disk can be upgraded, and then the node
-// gets its data again.
-func TestFinishWithoutLostNode(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
-		c.start()
-		c.awaitReady()
-		c.put(1, c.keyInShard(1, 0), []byte("v"))
-		c.close("n3")
-		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = 0 })
-		time.Sleep(replica.AliveWithin)
-
-		n1 := c.nodes["n1"]
-		if err := n1.FinishUpgrade(t.Context()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "--without n3`") {
-			t.Errorf("finish does not say what to do about a lost node: %v", err)
-		}
-		if err := n1.FinishUpgrade(t.Context(), "n3"); err != nil {
-			t.Fatal(err)
-		}
-
-		if err := os.RemoveAll(filepath.Join(c.dir, "n3")); err != nil {
-			t.Fatal(err)
-		}
-		c.start("n3")
-		c.waitUntil(time.Minute, c.checkSettled)
-	})
-}
-
 // TestFinishByOldView: the upgrade is finished through a node that does not know the current release of another one.
 func TestFinishByOldView(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		c.useFeatureLevel0()
+		c.useBootstrapLevel(level.Oldest)
 		c.start()
 		c.awaitReady()
 		others := slices.DeleteFunc(slices.Clone(c.names), func(name string) bool { return name == c.leader(MetaShard).Member().Node })
@@ -118,7 +83,7 @@ func TestFinishByOldView(t *testing.T) {
 		c.waitUntil(time.Minute, func() error { return meta.CheckUpgrade(node.Map().ClusterMap, FeatureLevel, nil, node.alive) })
 
 		old := proto.CloneOf(node.Map().ClusterMap)
-		meta.NodeByID(old, late).FeatureLevel = 0
+		meta.NodeByID(old, late).FeatureLevel = level.Oldest
 		node.clusterMap.Set(meta.NewMap(old))
 		if err := node.FinishUpgrade(t.Context()); err != nil {
 			t.Error(err)
@@ -132,7 +97,7 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		configure := c.configure
 		c.configure = func(cfg *Config) { configure(cfg); cfg.Replicas = 3 }
-		c.useFeatureLevel0()
+		c.useBootstrapLevel(level.Oldest)
 		c.start()
 		c.awaitReady()
 

@@ -23,7 +23,6 @@ const (
 	MessageWindow
 	RequestMemory
 	ResponseMemory
-	MapPolls
 	QuorumChecks
 	RangeReads
 	LongReads
@@ -47,7 +46,6 @@ var names = [Limits]string{
 	MessageWindow:   "message_window",
 	RequestMemory:   "request_memory",
 	ResponseMemory:  "response_memory",
-	MapPolls:        "map_polls",
 	QuorumChecks:    "quorum_checks",
 	RangeReads:      "range_reads",
 	LongReads:       "long_reads",

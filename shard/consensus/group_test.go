@@ -71,7 +71,6 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 		Snapshots:          snapshots,
 		Budget:             budget,
 		Backlog:            NewBacklog(func() int64 { return 0 }),
-		PeersQueueEntries:  func() bool { return true },
 		MustTrimLog:        func(bool) bool { return false },
 		FSM:                fsm.New(fsm.Config{Shard: 1, Store: st, Logger: logger, OnFailure: func(err error) { t.Error(err) }}),
 		OnLeadershipBegin:  begin,

@@ -101,7 +101,6 @@ func (l *scriptedLeader) startFollower(node string) {
 		Snapshots:          fsm.NewSnapshotStore(t.Context(), st, logger),
 		Budget:             store.NewMemoryBudget(store.BudgetConfig{}),
 		Backlog:            NewBacklog(func() int64 { return 0 }),
-		PeersQueueEntries:  func() bool { return true },
 		MustTrimLog:        func(bool) bool { return false },
 		FSM:                fsm.New(fsm.Config{Shard: 1, Store: st, Logger: logger, OnFailure: fail, OnRestore: onRestore}),
 		OnLeadershipBegin:  func(context.Context, *Leadership, time.Time) error { return nil },

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/consensus"
@@ -19,14 +18,11 @@ import (
 // observedReplica counts the checkpoint commands of a lessor, and can delay them or lose their outcomes.
 type observedReplica struct {
 	Replica
-	level           atomic.Uint32
 	commands, bytes atomic.Int64
 	delay           atomic.Int64 // before a command is applied, in nanoseconds
 	loseOutcomes    atomic.Bool  // commands are applied, but return an error
 	beforeLinearize func()       // called once
 }
-
-func (r *observedReplica) FeatureLevel() uint32 { return r.level.Load() }
 
 func (r *observedReplica) Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
 	if g.Commands[0].GetLease().GetCheckpoint() == nil {
@@ -54,7 +50,6 @@ func (r *observedReplica) Linearize(ctx context.Context) error {
 func (s *shards) observe() *observedReplica {
 	s.Shard(1).Depose()
 	r := &observedReplica{Replica: s.Shard(1)}
-	r.level.Store(level.Newest)
 	s.lessors[1].replica = r
 	s.elect()
 	return r
@@ -234,8 +229,7 @@ func TestCheckpointMovesWithSlot(t *testing.T) {
 	})
 }
 
-// TestLeasesWithoutLogWrites: short leases, and sessions that are renewed in time, write nothing. Below the feature
-// level, no lease does.
+// TestLeasesWithoutLogWrites: short leases, and sessions that are renewed in time, write nothing.
 func TestLeasesWithoutLogWrites(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		r := s.observe()
@@ -251,11 +245,6 @@ func TestLeasesWithoutLogWrites(t *testing.T) {
 			s.mustRenew(session)
 			time.Sleep(20 * time.Second)
 		}
-
-		r.level.Store(level.LeaseCheckpoints - 1)
-		s.grant(2 * time.Minute)
-		time.Sleep(time.Minute)
-		s.transfer()
 		if n := r.commands.Load(); n != 0 {
 			t.Errorf("got %d checkpoint commands, want none", n)
 		}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/lock"
-	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -28,14 +27,6 @@ func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known b
 	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{
 		Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease},
 	})
-	if err == nil && !reply.GetLeaseRegisterSlot().GetRegistered() {
-		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseRegisterSlot from the
-		// log, and recording the lease's own slot is harmless.
-		register := &logpb.LeaseRegisterSlot{Lease: lease, Slot: uint32(slot.OfLease(lease))}
-		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{
-			Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: register},
-		})
-	}
 	if err != nil {
 		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
 	}

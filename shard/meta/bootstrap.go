@@ -15,7 +15,7 @@ type BootstrapPlan struct {
 	Members  []string `json:"members"` // node ids, sorted
 	Shards   int      `json:"shards"`
 	Replicas int      `json:"replicas"`
-	// Zones lists each member's zone. It is empty unless all members have a zone and support level.BootstrapZones.
+	// Zones lists each member's zone. It is empty unless all members have a zone.
 	Zones []string `json:"zones,omitempty"`
 	// Access is the ID of the initial users, if there are any. Any founder may get to create them, so all must agree.
 	Access string `json:"access,omitempty"`

@@ -126,7 +126,6 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 			Node:                  "n1",
 			CurrentMap:            c.newest,
 			ResumeRecovery:        func(context.Context) {},
-			SinceHeard:            heard,
 			UnreachableSinceStart: heard,
 			Alive:                 func(string) bool { return true },
 			Quotas:                c.quotasNow,

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/shard/planner"
@@ -76,11 +77,11 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	switch {
 	case alreadyJoined:
 		return nil
-	case m.FeatureLevel == 0 && known != nil:
-		return Reject(fmt.Sprintf("node %s previously had a different data directory: restore it, or run `kvctl upgrade finish` so "+
-			"that the cluster can rebuild the node", node.Id))
-	case m.FeatureLevel == 0:
-		return Reject("new nodes can join only after `kvctl upgrade finish`")
+	case m.FeatureLevel < level.Oldest && known != nil:
+		return Reject(fmt.Sprintf("node %s previously had a different data directory: restore it, or upgrade the other nodes and run `%s`, so "+
+			"that the cluster can rebuild the node", node.Id, shell.Command("kvctl upgrade finish --without", node.Id)))
+	case m.FeatureLevel < level.Oldest:
+		return Reject("new nodes can join only after all existing nodes have been upgraded")
 	case node.FeatureLevel < m.FeatureLevel:
 		return Reject(fmt.Sprintf(
 			"node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",

@@ -17,7 +17,7 @@ import (
 func TestFormerLeadersReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 1, Replicas: 1}.ClusterMap(nil)
-		m.FeatureLevel, m.LastReplica = level.Replicas, 2
+		m.FeatureLevel, m.LastReplica = level.Oldest, 2
 		m.Shards[0].Replicas = []string{"n2"}
 		m.Shards[0].Members = []*kvdpb.Member{{Node: "n2", Number: 1, Leaving: true}, {Node: "n3", Number: 2}}
 		s := &reports{unreachableSinceStart: func(string) time.Duration { return 0 }}

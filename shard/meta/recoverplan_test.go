@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
@@ -20,12 +21,12 @@ func inspectionsOf(alive ...string) []*kvdpb.Inspection {
 	m := BootstrapPlan{Members: []string{"n1", "n2", "n3", "n4", "n5"}, Shards: 5, Replicas: 3}.ClusterMap(nil)
 	m.Epoch = 7
 	m.ClusterId = "c"
-	m.FeatureLevel = 1
+	m.FeatureLevel = level.Oldest
 
 	var resps []*kvdpb.Inspection
 	for i, node := range alive {
 		NodeByID(m, node).Incarnation = uint64(i + 1)
-		in := &kvdpb.Inspection{Node: node, Incarnation: uint64(i + 1), Map: m, FeatureLevel: 1, Revision: uint64(100 + i)}
+		in := &kvdpb.Inspection{Node: node, Incarnation: uint64(i + 1), Map: m, FeatureLevel: level.Oldest, Revision: uint64(100 + i)}
 		for shard := range uint32(6) {
 			r := &kvdpb.Remains{Shard: shard, LastTerm: 3, LastIndex: 10}
 			r.Voters = MembersOfShard(m, shard)
@@ -239,7 +240,7 @@ func TestRecoveryPlanWithoutEarlierReleases(t *testing.T) {
 	resps := inspectionsOf("n1", "n2", "n3")
 	m := resps[0].Map
 	for _, n := range m.Nodes {
-		n.FeatureLevel = 1
+		n.FeatureLevel = level.Oldest
 	}
 	NodeByID(m, "n5").FeatureLevel = 0
 	m.Shards = m.Shards[3:4] // the shard on n4, n5 and n1

@@ -44,9 +44,14 @@ func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaReq
 
 	handle := handlers[reflect.TypeOf(req.Op)]
 	reply := new(peerpb.MetaReply)
-	if handle == nil {
+	m, _ := c.cfg.CurrentMap()
+	unmigrated := m.CheckMigrated(c.cfg.Alive)
+	switch {
+	case handle == nil:
 		err = Reject("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
-	} else {
+	case unmigrated != nil && !servesBeforeMigration(req):
+		err = unmigrated
+	default:
 		err = handle(c, ctx, request{req, from}, reply)
 	}
 

@@ -33,7 +33,7 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 		}
 
 		// Check for a retry before waiting for reports, so that a new leader can respond immediately.
-		reply.Shards = addedByRequest(m, additions.Value, change)
+		reply.Shards = addedByRequest(additions.Value, change)
 		if len(reply.Shards) > 0 {
 			facts := c.reports.facts(proto.CloneOf(m))
 			reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(facts)}
@@ -58,7 +58,6 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 		if !change.DryRun {
 			overwrite(m, next)
 			if len(added) > 0 {
-				m.LastRequest = change.Request
 				record := withAddition(additions.Value, change.Request, added[0])
 				txn.Then = append(txn.Then, toLogWrite(access.RecordWrite{Key: additionsKey, Value: record}))
 			}
@@ -69,7 +68,7 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 }
 
 // addedByRequest returns the shards that a request has added already, if it is a retry after a lost reply.
-func addedByRequest(m *kvdpb.ClusterMap, additions []byte, change *peerpb.ShardChange) []uint32 {
+func addedByRequest(additions []byte, change *peerpb.ShardChange) []uint32 {
 	if change.Request == 0 || change.Add > planner.MaxShards {
 		return nil
 	}
@@ -77,10 +76,6 @@ func addedByRequest(m *kvdpb.ClusterMap, additions []byte, change *peerpb.ShardC
 		if binary.BigEndian.Uint64(entry) == change.Request {
 			return consecutiveIDs(binary.BigEndian.Uint32(entry[8:]), change.Add)
 		}
-	}
-	// Leaders running 1.0.0 or earlier record only the last request.
-	if change.Request == m.LastRequest {
-		return consecutiveIDs(m.LastShard-change.Add+1, change.Add)
 	}
 	return nil
 }

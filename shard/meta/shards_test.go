@@ -4,13 +4,12 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
 // TestShardsAddedOnce: a retry of a request whose reply was lost does not add more shards.
 func TestShardsAddedOnce(t *testing.T) {
-	m := &kvdpb.ClusterMap{LastShard: 6, LastRequest: 7}
+	additions := withAddition(nil, 7, 5)
 	for _, c := range []struct {
 		wish *peerpb.ShardChange
 		want []uint32
@@ -19,7 +18,7 @@ func TestShardsAddedOnce(t *testing.T) {
 		{&peerpb.ShardChange{Add: 2, Request: 8}, nil},
 		{&peerpb.ShardChange{Add: 2}, nil},
 	} {
-		if got := addedByRequest(m, nil, c.wish); !slices.Equal(got, c.want) {
+		if got := addedByRequest(additions, c.wish); !slices.Equal(got, c.want) {
 			t.Errorf("%v: added before are %v, want %v", c.wish, got, c.want)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 
 // TestAddSpace: each keyspace gets a slot of its own, on the requested shard, and repeating a request changes nothing.
 func TestAddSpace(t *testing.T) {
-	m := &kvdpb.ClusterMap{FeatureLevel: level.Replicas, Shards: []*kvdpb.Shard{{Id: 1}, {Id: 2}, {Id: 3}}}
+	m := &kvdpb.ClusterMap{FeatureLevel: level.Oldest, Shards: []*kvdpb.Shard{{Id: 1}, {Id: 2}, {Id: 3}}}
 	owners, slots := planner.SlotOwners(m), map[uint16]string{}
 	for _, c := range []struct {
 		name  string
@@ -40,12 +40,11 @@ func TestAddSpace(t *testing.T) {
 		t.Errorf("the map has %d keyspaces besides the default one, want 5", len(m.Spaces))
 	}
 
-	old := &kvdpb.ClusterMap{Shards: m.Shards}
 	for _, c := range []struct {
 		m     *kvdpb.ClusterMap
 		name  string
 		shard uint32
-	}{{m, "a", 2}, {m, "f", 4}, {m, "", 0}, {m, "x}y", 0}, {m, "x/y", 0}, {old, "f", 0}} {
+	}{{m, "a", 2}, {m, "f", 4}, {m, "", 0}, {m, "x}y", 0}, {m, "x/y", 0}} {
 		if created, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRejected) {
 			t.Errorf("%q on shard %d: %v, %v, want a rejection", c.name, c.shard, created, err)
 		}

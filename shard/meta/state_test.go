@@ -12,8 +12,8 @@ import (
 // TestNodeStatesWithoutLeader: replicas count as present while their shard has no leader.
 func TestNodeStatesWithoutLeader(t *testing.T) {
 	m := BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 2, Replicas: 3}.ClusterMap(nil)
-	m.FeatureLevel = level.Replicas
-	for _, n := range nodeStates(planner.Facts{Map: m, Now: time.Now()}, nil) {
+	m.FeatureLevel = level.Oldest
+	for _, n := range nodeStates(planner.Facts{Map: m, Now: time.Now()}) {
 		if n.State != "in" || n.Replicas != 3 || n.Wanted != 3 {
 			t.Errorf("%s is %s, with %d of %d replicas", n.Node, n.State, n.Replicas, n.Wanted)
 		}

@@ -35,7 +35,4 @@ func TestLevelNotToldYet(t *testing.T) {
 	if err := CheckUpgrade(m, 1, []string{"n9"}, alive); !errors.Is(err, ErrRejected) {
 		t.Errorf("without a node that does not exist: %v", err)
 	}
-	if old := NodesIgnoringPermissions(m); len(old) > 0 {
-		t.Errorf("%q are said to lack support for permissions", old)
-	}
 }

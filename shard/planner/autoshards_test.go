@@ -13,7 +13,7 @@ import (
 // newGrownCluster returns a cluster with four shards that has grown from three nodes.
 func newGrownCluster(t *testing.T, nodes int) *simulation {
 	s := newSimulation(t, 3, 4, 3)
-	s.clusterMap.FeatureLevel, s.clusterMap.Policy = level.AutoShards, &kvdpb.Policy{AutoShards: true}
+	s.clusterMap.FeatureLevel, s.clusterMap.Policy = level.Oldest, &kvdpb.Policy{AutoShards: true}
 	for i := 4; i <= nodes; i++ {
 		s.join(nodeName(i))
 	}

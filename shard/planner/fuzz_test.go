@@ -185,7 +185,7 @@ func (o *generator) members() (members []*kvdpb.Member) {
 }
 
 func (o *generator) clusterMap() *kvdpb.ClusterMap {
-	m := &kvdpb.ClusterMap{FeatureLevel: level.Replicas, LastReplica: uint64(o.intBelow(12)), MetaReplicas: o.nodes(), MetaMembers: o.members()}
+	m := &kvdpb.ClusterMap{FeatureLevel: level.Oldest, LastReplica: uint64(o.intBelow(12)), MetaReplicas: o.nodes(), MetaMembers: o.members()}
 	for range o.intBelow(8) {
 		m.Nodes = append(m.Nodes, &kvdpb.Node{Id: o.node(), Incarnation: uint64(o.intBelow(9)), Zone: o.node()})
 	}

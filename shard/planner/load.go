@@ -116,7 +116,7 @@ func isChainWorthMoving(chain []leaderMove) bool {
 }
 
 // relieveHotShard moves slots from a hot shard to the one with the least load. It does so only after shards were
-// added, removed or rebalanced, because clients of the first release cannot follow slots that move.
+// added, removed or rebalanced, so that no slot moves unless the operator or the policy has asked for it.
 func (c *cluster) relieveHotShard() bool {
 	slotsMoving := c.slots.targets != nil || len(c.slots.moves) > 0
 	if c.slots.owners == nil || slotsMoving || c.facts.Map.GetPolicy().GetPaused() {
@@ -321,7 +321,7 @@ func (c *cluster) loadAdvice() (advice []*kvdpb.OpenWork) {
 
 const (
 	oneKeyAdvice    = "most of its load is on %s, which cannot be split across shards: use several keys or tags, or cache reads"
-	rebalanceAdvice = "it has far more load than the other shards. Run `kvctl rebalance` once no clients use the first release"
+	rebalanceAdvice = "it has far more load than the other shards. Run `kvctl rebalance`"
 )
 
 // IsAdvice reports whether an entry is advice for operators, not work that the cluster will do. Such entries have

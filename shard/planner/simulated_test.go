@@ -50,7 +50,7 @@ type simulation struct {
 func newSimulation(t testing.TB, nodes, shards, replicas int) *simulation {
 	s := &simulation{
 		t:               t,
-		clusterMap:      &kvdpb.ClusterMap{FeatureLevel: level.Replicas},
+		clusterMap:      &kvdpb.ClusterMap{FeatureLevel: level.Oldest},
 		groups:          map[uint32]*Group{},
 		downFor:         map[string]time.Duration{},
 		firstReplica:    map[string]uint64{},

@@ -81,7 +81,7 @@ func TestSpareVoters(t *testing.T) {
 		{"aa", 2, 3, 0, false},
 		{"a", 0, 3, 0, true}, // recovered, or about to grow
 	} {
-		m := &kvdpb.ClusterMap{FeatureLevel: level.Replicas, Policy: &kvdpb.Policy{Replicas: c.replicas}}
+		m := &kvdpb.ClusterMap{FeatureLevel: level.Oldest, Policy: &kvdpb.Policy{Replicas: c.replicas}}
 		for i := range c.nodes {
 			m.Nodes = append(m.Nodes, &kvdpb.Node{Id: string(rune('a' + i))})
 		}

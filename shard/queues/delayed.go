@@ -89,7 +89,7 @@ func (q *Queue) findDue(ctx context.Context) error {
 }
 
 // enqueueDue moves the batches of due messages to the end of the queue, so that they overtake neither higher priorities nor messages
-// that have not failed. If a compare fails, because a released client was first, findDue finds the remaining ones again.
+// that have not failed. If a compare fails, because a client was first, findDue finds the remaining ones again.
 func (q *Queue) enqueueDue(ctx context.Context) error {
 	overdue, due := q.delayed.overdue, q.delayed.due
 	q.delayed.overdue = nil

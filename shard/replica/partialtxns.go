@@ -110,7 +110,7 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 
 	for _, lost := range plan.Shards {
 		if lost.Shard == meta.ShardID || lost.Executed == 0 {
-			// An empty shard has lost everything, which the plan already states. Nodes of earlier releases do not report Executed.
+			// An empty shard has lost everything, which the plan already states.
 			continue
 		}
 		search.recovering[lost.Shard] = lost

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/consensus"
@@ -84,6 +85,7 @@ func openOnlyReplica(t *testing.T) *Replica {
 
 	m := meta.BootstrapPlan{Members: []string{"n1"}, Shards: 1, Replicas: 1}.ClusterMap(nil)
 	m.Epoch = 1
+	m.FeatureLevel = level.Newest
 	r, err := Open(Config{
 		Assignment: Assignment{Shard: 1, Founders: []string{"n1"}},
 		Node:       "n1",

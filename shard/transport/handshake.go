@@ -252,9 +252,6 @@ func (t *Transport) checkPeer(peer Peer, class connClass) *RejectedError {
 			return rejection
 		}
 		if reason, err := t.cfg.Verify(peer); err != nil {
-			if peer.newestVersion == firstVersion {
-				reason = peerpb.Refusal_REFUSAL_REJECTED // the only reason in the first release
-			}
 			return t.rejection(reason, err.Error())
 		}
 	}

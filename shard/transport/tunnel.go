@@ -3,13 +3,11 @@ package transport
 import (
 	"bufio"
 	"context"
-	"errors"
 	"io"
 	"net"
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
@@ -24,13 +22,10 @@ type DialFunc func(ctx context.Context, from string) (net.Conn, error)
 // immediately.
 func (t *Transport) HandleTunnels(dial DialFunc) { t.dialTunnelTarget.Store(&dial) }
 
-// DialTunnel returns a connection through a member's peer port; see HandleTunnels. It returns errors.ErrUnsupported
-// if the member runs an earlier release. The tunnel begins with from and a newline.
+// DialTunnel returns a connection through a member's peer port; see HandleTunnels. The tunnel
+// begins with from and a newline.
 func (t *Transport) DialTunnel(ctx context.Context, node, from string) (net.Conn, error) {
 	nc, r, _, err := t.connect(ctx, node, classTunnel)
-	if rejection, ok := errors.AsType[*RejectedError](err); ok && rejection.Reason == peerpb.Refusal_REFUSAL_LANE {
-		return nil, errors.ErrUnsupported
-	}
 	if err != nil {
 		return nil, err
 	}

@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/shard/consensus"
@@ -20,21 +19,11 @@ import (
 	"github.com/kvd-io/kvd/test/harness/noraft"
 )
 
-// testReplica adds an older feature level and a full disk to a shard.
+// testReplica adds a full disk to a shard.
 type testReplica struct {
 	*noraft.Shard
-	beforeRounds, beforeTurns, diskFull atomic.Bool
-	losesLazyResolves                   atomic.Bool // as if its leader failed while they wait
-}
-
-func (r *testReplica) FeatureLevel() uint32 {
-	if r.beforeRounds.Load() {
-		return level.TxnRounds - 1
-	}
-	if r.beforeTurns.Load() {
-		return level.TxnTurns - 1
-	}
-	return level.Newest
+	diskFull          atomic.Bool
+	losesLazyResolves atomic.Bool // as if its leader failed while they wait
 }
 
 func (r *testReplica) ProposeStep(ctx context.Context, g *logpb.Group, above uint64, onQueued func()) ([]fsm.Outcome, error) {
@@ -153,21 +142,12 @@ func TestBatchKey(t *testing.T) {
 			{"TTL", func(x *Txn) { x.Parts[2].Then[0].GetPut().Ttl = &logpb.KeyTTL{} }, BatchKey{[]uint32{2}}},
 			{"range", func(x *Txn) { x.Parts[2].Reads = []*logpb.Read{{Range: &logpb.Range{}}} }, BatchKey{}},
 			{"lease", func(x *Txn) { x.Parts[1].Then[0].GetPut().Lease = 1 }, BatchKey{}},
-			{"older feature level", func(*Txn) { s.replica(1).beforeRounds.Store(true) }, BatchKey{}},
 		} {
 			x := s.txn()
 			c.change(x)
 			if got := s.coordinators[1].BatchKeyOf(x.Parts); !got.Equal(c.want) {
 				t.Errorf("%s: got the key %v, want %v", c.name, got, c.want)
 			}
-		}
-
-		rounds := s.recordRounds()
-		out, err := s.coordinators[1].Execute(t.Context(), s.txn())
-		expectCode(t, Result{out, err}, fsm.OK)
-		s.expectValues(t, "x")
-		if n := len(rounds()); n != 0 {
-			t.Errorf("got %d rounds at an older feature level, want none", n)
 		}
 	})
 }

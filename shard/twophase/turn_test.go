@@ -61,12 +61,12 @@ func (s *shards) latchCounts() (counts []int) {
 	return counts
 }
 
-// After a conflict, a transaction waits only if that delays no other, and takes a turn only if all nodes know turns.
+// After a conflict, a transaction waits only if that delays no other.
 func TestNextStepAfterConflict(t *testing.T) {
 	for _, tc := range []struct {
-		name                                     string
-		impatient, shares, validates, olderLevel bool
-		want                                     string
+		name                         string
+		impatient, shares, validates bool
+		want                         string
 	}{
 		{name: "alone", impatient: true, want: "turn"},
 		{name: "commit alone", impatient: true, validates: true, want: "locked"},
@@ -74,8 +74,6 @@ func TestNextStepAfterConflict(t *testing.T) {
 		{name: "patient in a batch", shares: true, want: "turn"},
 		{name: "in a batch", impatient: true, shares: true, want: "send alone"},
 		{name: "commit in a batch", impatient: true, shares: true, validates: true, want: "locked"},
-		{name: "older level", impatient: true, olderLevel: true, want: "locked"},
-		{name: "patient at an older level", olderLevel: true, want: "backoff"},
 	} {
 		withShards(t, func(t *testing.T, s *shards) {
 			got := "backoff"
@@ -85,7 +83,6 @@ func TestNextStepAfterConflict(t *testing.T) {
 				}
 				return s.coordinators[2].Serve(ctx, req)
 			}
-			s.replica(1).beforeTurns.Store(tc.olderLevel)
 			s.holdFirstKey(2, 100*time.Millisecond)
 
 			txn := s.txn()

@@ -109,8 +109,7 @@ func OverloadedErrorf(format string, args ...any) *Error {
 	return e
 }
 
-// LeaseLimitErrorf returns the error for a write that would exceed a lease limit. Clients before 1.2.0 see an overload, and
-// retry it. Others fail immediately.
+// LeaseLimitErrorf returns the error for a write that would exceed a lease limit. Clients do not retry it.
 func LeaseLimitErrorf(format string, args ...any) *Error {
 	e := OverloadedErrorf(format, args...)
 	e.Proto.Course = kvdpb.Course_COURSE_FINAL

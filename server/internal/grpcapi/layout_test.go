@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard"
@@ -53,20 +52,12 @@ func TestOwnersWhileSlotsMove(t *testing.T) {
 func TestLayoutsInEntries(t *testing.T) {
 	deletes := &logpb.Txn{Then: []*logpb.Write{{Op: &logpb.Write_DeleteRange{DeleteRange: new(logpb.DeleteRange)}}}}
 	puts := &logpb.Txn{Then: []*logpb.Write{{Op: &logpb.Write_Put{Put: new(logpb.Put)}}}}
-	for _, known := range []uint32{0, level.Layout} {
-		o := slotOwners{Map: &shard.Map{ClusterMap: &kvdpb.ClusterMap{FeatureLevel: known}}, ownShard: 1}
-		x := &txn{command: new(logpb.Txn), rangeCount: 2, partByShard: map[uint32]*logpb.Txn{1: proto.CloneOf(deletes), 2: proto.CloneOf(deletes), 3: puts}}
-		o.setLayouts(x, 7)
-		local, other := x.partByShard[1].Layout, x.partByShard[2].Layout
-		if known == 0 {
-			if local != nil || other != nil {
-				t.Error("nodes of the first release do not know the layout")
-			}
-			continue
-		}
-		if local == nil || *local != 7 || x.command.Layout != local || other == nil || *other != 0 || x.partByShard[3].Layout != nil {
-			t.Errorf("layouts %v, %v and %v; want 7, 0 and none", local, other, x.partByShard[3].Layout)
-		}
+	o := slotOwners{Map: &shard.Map{ClusterMap: new(kvdpb.ClusterMap)}, ownShard: 1}
+	x := &txn{command: new(logpb.Txn), rangeCount: 2, partByShard: map[uint32]*logpb.Txn{1: proto.CloneOf(deletes), 2: proto.CloneOf(deletes), 3: puts}}
+	o.setLayouts(x, 7)
+	local, other := x.partByShard[1].Layout, x.partByShard[2].Layout
+	if local == nil || *local != 7 || x.command.Layout != local || other == nil || *other != 0 || x.partByShard[3].Layout != nil {
+		t.Errorf("layouts %v, %v and %v; want 7, 0 and none", local, other, x.partByShard[3].Layout)
 	}
 }
 

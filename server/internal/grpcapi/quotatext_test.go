@@ -1,35 +1,10 @@
 package grpcapi
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
-
-// TestQuotaLevel: quotas are rejected while the cluster's feature level is too low, and the error names the command that
-// raises it.
-func TestQuotaLevel(t *testing.T) {
-	state := &kvdpb.AccessState{Quotas: []*kvdpb.Quota{{Prefix: []byte("a")}}}
-	for _, c := range []struct {
-		change *kvdpb.AccessChange
-		quotas bool
-	}{
-		{&kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: new(kvdpb.QuotaChange)}}, true},
-		{&kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: &kvdpb.AccessRecords{State: state}}}, true},
-		{&kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: new(kvdpb.AccessRecords)}}, false},
-		{&kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{}}, false},
-	} {
-		if err := checkQuotaLevel(c.change, level.Quotas); err != nil {
-			t.Errorf("%v: %v", c.change, err)
-		}
-		err := checkQuotaLevel(c.change, level.Quotas-1)
-		if (err != nil) != c.quotas || (err != nil && !strings.Contains(err.Error(), "`kvctl upgrade finish` first")) {
-			t.Errorf("%v below the level: %v", c.change, err)
-		}
-	}
-}
 
 // TestQuotaText: the error names the full quota, and a command that raises it.
 func TestQuotaText(t *testing.T) {

@@ -20,7 +20,7 @@ type scopeRule struct {
 }
 
 func (s *service) scopeRule(ctx context.Context) scopeRule {
-	return scopeRule{ctx: ctx, enabled: s.featureLevel() >= level.Scopes}
+	return scopeRule{ctx: ctx, enabled: s.shardNode.Map().FeatureLevel >= level.Scopes}
 }
 
 // isUnawareClient reports whether a Go client has left a scope unspecified. If the range may contain reserved keys, that client is
@@ -63,6 +63,20 @@ func (s *service) scopeOfDelete(ctx context.Context, req *kvdpb.DeleteRangeReque
 		return false, nil
 	}
 	return rule.deleteSkips(req.Start, req.End, req.Scope)
+}
+
+// requireLevel returns an error if the cluster is below the level of a feature.
+func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature string) error {
+	m := s.shardNode.Map()
+	switch {
+	case m.FeatureLevel >= featureLevel:
+		return nil
+	case h.GetEpoch() > m.Epoch:
+		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
+			"this node has not received the latest feature level yet: retry the request")
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		"the cluster's feature level does not support %s: run `kvctl upgrade finish` first", feature)
 }
 
 // checkScopeLevel rejects a transaction that names a scope, but was converted below level.Scopes.

@@ -278,8 +278,8 @@ func (w watchedShard) CheckLayout(h *kvdpb.Header, create *kvdpb.WatchCreate) er
 	if leader, _ := w.Leader(); !w.IsLeader() {
 		return &shard.NotLeaderError{Shard: w.ID(), Leader: leader}
 	}
-	if isFirstReleaseClient(h) { // the client would retry this shard forever
-		return errClientTooOld()
+	if ignoresLayouts(h) { // the client would retry this shard forever
+		return errLayoutRequired()
 	}
 	return withOwnedSlots(err, w.Replica)
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/lock"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -55,9 +54,6 @@ func (s *Shard) Slots() (owned *slot.Set, layout uint64) {
 	state := s.store.State()
 	return state.Slots, state.LayoutRevision
 }
-
-// FeatureLevel returns the newest feature level.
-func (s *Shard) FeatureLevel() uint32 { return level.Newest }
 
 // AwaitLeadership returns the term of the leader, or an error if there is none.
 func (s *Shard) AwaitLeadership(context.Context) (term uint64, err error) {

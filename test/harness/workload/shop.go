@@ -28,7 +28,6 @@ type Shop struct {
 	CallTimeout time.Duration
 	NodesAhead  time.Duration // of the callers' clocks
 	ClocksJump  bool          // so delays may end early
-	Upgrades    bool          // so a request may be rejected for the feature level
 
 	failure firstError
 

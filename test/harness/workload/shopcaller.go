@@ -229,8 +229,7 @@ func (v shopVisit) execute(ctx context.Context, o *shopOp) {
 
 // record records a call in Go. The results of races count as service.
 func (v shopVisit) record(err error) {
-	isBelowLevel := v.shop.Upgrades && errors.Is(err, client.ErrRefused)
-	if isBelowLevel || errors.Is(err, client.ErrOutOfBounds) || errors.Is(err, client.ErrQuota) || errors.Is(err, concurrency.ErrNotTaken) {
+	if errors.Is(err, client.ErrOutOfBounds) || errors.Is(err, client.ErrQuota) || errors.Is(err, concurrency.ErrNotTaken) {
 		err = nil
 	}
 	// All requests count as writes, because a caller can make many before it reads.

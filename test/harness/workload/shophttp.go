@@ -44,7 +44,7 @@ func (v shopVisit) exchange(ctx context.Context, line string) (resp shopResponse
 		return resp, shopExecuted
 	case resp.Error.Reason == "out_of_bounds":
 		return resp, shopSoldOut
-	case slices.Contains([]string{"not_taken", "over_quota", "attempt_void"}, resp.Error.Reason), resp.Error.Reason == "refused" && v.shop.Upgrades:
+	case slices.Contains([]string{"not_taken", "over_quota", "attempt_void"}, resp.Error.Reason):
 		return resp, shopRejected
 	}
 	v.shop.failure.set(fmt.Errorf("%s: %s: got the unexpected response %d %s", v.round.queue, line, status, body))

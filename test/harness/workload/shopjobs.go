@@ -94,22 +94,13 @@ func (c *shopChecker) liveJobs() map[string]nameVersion {
 			state = concurrency.JobTaken
 		}
 		live[name] = nameVersion{state: state, job: job, key: key}
-		want[c.prefix.LocationKey(name)] = c.wantedLocation(name, &m)
+		want[c.prefix.LocationKey(name)] = string(c.prefix.Location(m.Key))
 		want[c.prefix.NameKey(m.ID)] = name
 	}
 	if !maps.Equal(records, want) {
 		c.failf("the jobs have the wrong records at revision %d: got %q, want %q", c.revision, records, want)
 	}
 	return live
-}
-
-// wantedLocation returns the value of a job's location record. A leader that has not seen the end of an upgrade does not update it.
-func (c *shopChecker) wantedLocation(name string, m *queue.Message) string {
-	stored := c.keys[c.prefix.LocationKey(name)].Value
-	if recorded, ok := c.prefix.ParseLocation(stored); ok && c.shop.Upgrades && c.prefix.NameKey(recorded.ID) == c.prefix.NameKey(m.ID) {
-		return string(stored)
-	}
-	return string(c.prefix.Location(m.Key))
 }
 
 // checkJobTxn compares the branch, the results and the effect of a transaction with the state before it. It reports whether the

@@ -55,7 +55,6 @@ var limitScenarios = [admission.Limits]limitScenario{
 	admission.MessageWindow:   {slowSyncNode, (*limitLab).floodStream, ""},
 	admission.RequestMemory:   {oneNode, func(l *limitLab) { l.exhaust(memory.Requests) }, "admission"},
 	admission.ResponseMemory:  {oneNode, func(l *limitLab) { l.exhaust(memory.Responses) }, "admission"},
-	admission.MapPolls:        {oneNode, (*limitLab).pollMap, ""},
 	admission.QuorumChecks:    {distantNodes, (*limitLab).spreadGets, "admission"},
 	admission.RangeReads:      {oneNode, (*limitLab).floodDigests, ""},
 	admission.LongReads:       {oneNode, (*limitLab).floodDigests, ""},
@@ -196,15 +195,6 @@ func (l *limitLab) putConcurrently(puts, valueBytes int) {
 		_, err := l.app.Put(l.t.Context(), fmt.Sprint("k", i), make([]byte, valueBytes))
 		return err
 	})
-}
-
-func (l *limitLab) pollMap() {
-	req := &kvdpb.GetMapRequest{Header: new(kvdpb.Header), OnlyLeaders: true}
-	for range 30 {
-		resp, err := kvdpb.NewClusterClient(l.Conn("n1")).GetMap(l.t.Context(), req)
-		noError(l.t, err)
-		req.Header.Epoch = resp.Map.Epoch
-	}
 }
 
 // spreadGets sends gets so close together that each would need a quorum check of its own.

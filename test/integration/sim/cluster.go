@@ -102,6 +102,7 @@ type Config struct {
 	ScrubInterval      time.Duration
 	VerifyAtStartBytes int64
 	// BootstrapLevel is the cluster's feature level until a client finishes the upgrade. The default is the newest.
+	// Below level.Oldest, the nodes report that level, so the cluster does not migrate.
 	BootstrapLevel *uint32
 	// MaxMemory is the memory limit of each node. It defaults to 4 GiB, whatever the host has, so that a seed always
 	// gets the same memory budget.

@@ -2,7 +2,6 @@ package sim
 
 import (
 	"net/http"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -14,13 +13,14 @@ import (
 // TestNewLevelReachesIdleClients: once FinishUpgrade has returned, neither a client nor a gateway rejects a new feature
 // because of the map that it has cached.
 func TestNewLevelReachesIdleClients(t *testing.T) {
-	cfg := Config{Shards: 1, BootstrapLevel: new(uint32(level.IdempotencyKeys - 1))}
+	cfg := Config{Shards: 1, BootstrapLevel: new(uint32(level.Scopes - 1))}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, operator *client.Client, _ *client.Map) {
 		ctx := t.Context()
-		idempotentPut := func(node string) int {
-			req, err := http.NewRequestWithContext(ctx, http.MethodPut, "http://"+node+":"+HTTPPort+"/v1/keys/a", strings.NewReader("v"))
+		// Below level.Scopes, a delete that would have to spare a reserved key is rejected.
+		put(t, operator, "queue/{jobs}/x", "")
+		deleteRange := func(node string) int {
+			req, err := http.NewRequestWithContext(ctx, http.MethodDelete, "http://"+node+":"+HTTPPort+"/v1/keys?prefix=q", nil)
 			noError(t, err)
-			req.Header.Set("Idempotency-Key", "sent-to-"+node)
 			resp, err := c.HTTPClient("curl").Do(req)
 			noError(t, err)
 			resp.Body.Close()
@@ -28,45 +28,23 @@ func TestNewLevelReachesIdleClients(t *testing.T) {
 		}
 
 		app := c.Connect("idle", client.Config{})
-		_, err := app.Put(ctx, "b", nil)
-		noError(t, err)
+		put(t, app, "b", "")
 		for _, node := range c.Names() {
-			if got := idempotentPut(node); got != http.StatusConflict {
+			if got := deleteRange(node); got != http.StatusConflict {
 				t.Errorf("%s: got status %d before the upgrade is finalized, want 409", node, got)
 			}
 		}
 
-		_, err = operator.Admin().FinishUpgrade(ctx)
+		_, err := operator.Admin().FinishUpgrade(ctx)
 		noError(t, err)
-		if _, err := app.Put(ctx, "b", nil, client.KeepTTL()); err != nil {
+		if _, err := app.DeletePrefix(ctx, "q"); err != nil {
 			t.Errorf("got %v after the upgrade is finalized, want success", err)
 		}
 		for _, node := range c.Names() {
-			if got := idempotentPut(node); got != http.StatusOK {
+			if got := deleteRange(node); got != http.StatusOK {
 				t.Errorf("%s: got status %d after the upgrade is finalized, want 200", node, got)
 			}
 		}
-	})
-}
-
-// TestRetryOnNodeWithOldLevel: a node that has missed the end of an upgrade does not refuse a write that the others have applied.
-func TestRetryOnNodeWithOldLevel(t *testing.T) {
-	cfg := Config{Nodes: 3, Shards: 1, BootstrapLevel: new(uint32(level.IssuedKeys - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, operator *client.Client, _ *client.Map) {
-		keyedRequest{line: "PUT keys/a"}.want(t, c, "n3", http.StatusOK)
-		c.Net.Partition([]string{"n3"}, c.NamesExcept("n3"))
-		_, err := operator.Admin().FinishUpgrade(timeoutContext(t, time.Minute))
-		noError(t, err)
-
-		req := keyedRequest{key: issueKey(t, c, ""), line: incrementLine}
-		req.wantNumber(t, c, "1")
-		req.isRetry = true
-		req.want(t, c, "n3", http.StatusServiceUnavailable)
-
-		c.Net.Heal()
-		time.Sleep(10 * time.Second)
-		req.want(t, c, "n3", http.StatusOK)
-		wantCounter(t, operator, "1")
 	})
 }
 

@@ -18,7 +18,6 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
@@ -218,20 +217,12 @@ func TestLargeDeleteInTxn(t *testing.T) {
 	})
 }
 
-// TestLargeDeleteNeedsLevel: a large delete is rejected until the upgrade is finalized, and always outside of a keyspace.
-func TestLargeDeleteNeedsLevel(t *testing.T) {
-	withEtcdDir(t, Config{Nodes: 1, BootstrapLevel: new(uint32(level.LargeDeletes - 1))}, func(t *testing.T, d *etcdDir) {
+// TestLargeDeleteNeedsKeyspace: a large delete is rejected outside of a keyspace.
+func TestLargeDeleteNeedsKeyspace(t *testing.T) {
+	withEtcdDir(t, Config{Nodes: 1}, func(t *testing.T, d *etcdDir) {
 		const keys = limits.MaxTxnKeys + 1
-		putNumberedKeys(t, d.app, d.prefix, keys, 1)
-		d.wantTooLarge(keys)
-
-		time.Sleep(10 * time.Second) // the node reports its version
-		_, err := d.app.Admin().FinishUpgrade(t.Context())
-		noError(t, err)
-		d.deleteAll(keys)
-
 		putNumberedKeys(t, d.app, "{native}/", keys, 1)
-		_, err = d.app.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpDeleteRange(client.Prefix("{native}/"))}})
+		_, err := d.app.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpDeleteRange(client.Prefix("{native}/"))}})
 		if !errors.Is(err, client.ErrTooManyKeys) {
 			t.Errorf("a delete of native keys returned %v, want ErrTooManyKeys", err)
 		}

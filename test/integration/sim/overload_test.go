@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 const (
@@ -193,34 +192,6 @@ func TestBackoffWithoutQuorum(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		if _, messages := f.measure(30 * time.Second); messages > 3 {
 			t.Errorf("the client sent %.1f messages/s, want at most 3", messages)
-		}
-	})
-}
-
-// A node slows down a client that polls for leaders without backoff, as releases up to 1.0.0 do, but not during a short failover.
-func TestMapPollsArePaced(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := Start(t, Config{Nodes: 1})
-		defer c.Close()
-		c.WaitReady(time.Minute, "n1")
-
-		req := &kvdpb.GetMapRequest{Header: new(kvdpb.Header), OnlyLeaders: true}
-		pollFor := func(period time.Duration) (polls int) {
-			for began := time.Now(); time.Since(began) < period; time.Sleep(40 * time.Millisecond) {
-				resp, err := kvdpb.NewClusterClient(c.Conn("n1")).GetMap(t.Context(), req)
-				if err != nil {
-					t.Fatal(err)
-				}
-				req.Header.Epoch = resp.Map.Epoch
-				polls++
-			}
-			return polls
-		}
-		if polls := pollFor(800 * time.Millisecond); polls != 20 {
-			t.Errorf("got %d responses in the first 800 ms, want 20", polls)
-		}
-		if polls := pollFor(20 * time.Second); polls > 140 {
-			t.Errorf("got %d responses in 20 s, want at most 140", polls)
 		}
 	})
 }

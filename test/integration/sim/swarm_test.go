@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -49,8 +48,7 @@ type swarm struct {
 	copying chan string   // offers the name of a node while it copies slots
 	copied  sync.Map      // names of the nodes that have copied slots since their last decision
 
-	ttlElapses sync.Map    // by value: when the TTL of a put elapses at the earliest
-	isUpgraded atomic.Bool // upgrade-finish has raised the feature level
+	ttlElapses sync.Map // by value: when the TTL of a put elapses at the earliest
 
 	// slowWork names the workloads whose requests may be more than quietTime apart.
 	slowWork []string
@@ -218,6 +216,7 @@ func (s *swarm) run(t *testing.T) {
 
 func (s *swarm) startFeatures() {
 	c := s.cluster
+	s.migrate()
 	c.WaitReady(recoverTimeout, slices.Sorted(maps.Keys(c.nodes))...)
 	if s.has("auth") {
 		c.Token = c.enableAuthentication(s.deadline(recoverTimeout))

@@ -100,10 +100,6 @@ func TestBoundsBelowTimeouts(t *testing.T) {
 
 // boundLeaseExpiry abandons one lease after the other, and checks that each expires in time.
 func boundLeaseExpiry(s *swarm) {
-	if s.has("upgrade-finish") && s.has("ttl-flood") {
-		return // below level 6, each TTL key is a lease, and a flood of them delays the others
-	}
-
 	s.runClients("lease-expiry", 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
 		for sleepFor(ctx, durationBelow(rng, 2*time.Second)) {
 			// Another feature may have filled the memory for leases.

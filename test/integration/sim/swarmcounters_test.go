@@ -53,8 +53,8 @@ func startBoundedCounters(s *swarm) {
 		return err
 	})
 
-	// Duplicates get different responses if the upgrade finishes, or the sums are compacted, in between.
-	usesHTTP := s.config.BootstrapLevel == nil && !slices.ContainsFunc(compactingFeatures, s.has)
+	// Duplicates get different responses if the sums are compacted in between.
+	usesHTTP := !slices.ContainsFunc(compactingFeatures, s.has)
 	s.cluster.ClientHost(keyedHost)
 	s.runClients(boundedCounters, 5, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		web := s.newRetryingClient(boundedCounters, number)
@@ -110,8 +110,7 @@ func (o *saleOrder) send(s *swarm, cl *client.Client, number int, rng *rand.Rand
 		})
 	}
 
-	belowLevel := errors.Is(err, client.ErrRefused) && s.config.BootstrapLevel != nil
-	if belowLevel || errors.Is(err, client.ErrOutOfBounds) {
+	if errors.Is(err, client.ErrOutOfBounds) {
 		s.recorder.RecordCall(boundedCounters, number, history.CallIncrement, nil)
 	} else {
 		s.recorder.RecordCall(boundedCounters, number, history.CallIncrement, err)

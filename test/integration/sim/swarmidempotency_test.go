@@ -120,7 +120,6 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		var responses [2]keyedResponse
 		var sending sync.WaitGroup
 		shortAttempts := 0
-		mayUpgrade := s.has("upgrade-finish") && !s.isUpgraded.Load()
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			patience := cmp.Or(c.patience, 3*time.Second)
@@ -169,7 +168,6 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case resp.isWithdrawn() && first.isWithdrawn():
 			case resp.isOverQuota() && first.isOverQuota():
 				s.reached(pathFinalRejection)
-			case mayUpgrade && resp.needsUpgrade() != first.needsUpgrade(): // a rejected request runs again
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			case req.book != nil:
@@ -200,8 +198,6 @@ func (r keyedResponse) isOverQuota() bool {
 func (r keyedResponse) hasLostResult() bool {
 	return strings.Contains(r.body, "answer_lost") || strings.Contains(r.body, client.ErrAnswerLost.Error())
 }
-
-func (r keyedResponse) needsUpgrade() bool { return strings.Contains(r.body, "kvctl upgrade finish") }
 
 // mayHaveExpired reports whether the response may be due to a lease that expired between two attempts.
 func (r keyedResponse) mayHaveExpired() bool {

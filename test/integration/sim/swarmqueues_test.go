@@ -167,8 +167,7 @@ func (p *workerPool) playDelayedBacklog(ctx context.Context, session *concurrenc
 	}
 	sleepFor(ctx, time.Second+p.swarm.maxLateness())
 
-	// Below feature level 6, timers are leases, which a new leader restarts.
-	isExact := p.swarm.has(noFaults) && !p.swarm.has("upgrade-finish")
+	isExact := p.swarm.has(noFaults)
 	for latecomers := 2; len(values) > 0; latecomers-- {
 		if latecomers > 0 {
 			value, ok := p.push(ctx, q, time.Second)

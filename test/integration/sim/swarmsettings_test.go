@@ -87,11 +87,7 @@ var _ = registerFeatures(
 		s.config.Retention.Dedupe = 3*time.Second + durationBelow(rng, oneOf(rng, time.Second, time.Second, 15*time.Second))
 	}),
 	setting("small-batches", 25, func(s *swarm, _ *rand.Rand) {
-		least := 2
-		if s.floodsLeases() && s.has(noFaults) { // a backup's many lookups of leases would queue for longer than a call may take
-			least = 64
-		}
-		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) { cfg.MaxPending = least + rng.IntN(8) })
+		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) { cfg.MaxPending = 2 + rng.IntN(8) })
 	}),
 	setting(smallLimits, 40, func(s *swarm, rng *rand.Rand) {
 		s.config.ShrinkLimits = oneOf[shrink.Divisor](rng, 100, 2000, 30_000)
@@ -100,9 +96,6 @@ var _ = registerFeatures(
 			if s.has("ttl-flood") {
 				s.config.ShrinkLimits = 100
 			}
-		}
-		if s.floodsLeases() { // so must the expiry of leases
-			s.config.ShrinkLimits = 2
 		}
 	}),
 	setting("follower-reads", 35, func(s *swarm, _ *rand.Rand) {

@@ -41,7 +41,6 @@ func startShop(s *swarm) {
 		CallTimeout: s.longCallTimeout(),
 		NodesAhead:  bubbleClockOffset,
 		ClocksJump:  s.has("clock-faults"),
-		Upgrades:    s.config.BootstrapLevel != nil,
 	}
 
 	s.cluster.ClientHost(keyedHost)
@@ -49,8 +48,7 @@ func startShop(s *swarm) {
 		caller := workload.ShopCaller{Number: number, Rand: rng, Session: openSession(s.t, cl), IsWorker: number < 2}
 		defer caller.Session.Close(s.t.Context())
 		isLast := number == shopCallers-1
-		mayTakeAtOldLevel := caller.IsWorker && work.Upgrades // a gateway may not have seen the end of the upgrade
-		if (number%2 == 1 || isLast) && !mayTakeAtOldLevel {
+		if number%2 == 1 || isLast {
 			// A late attempt with a key of the caller's own may be applied again once that key has expired.
 			caller.Send = s.newShopSender(number, !isLast || s.has("short-dedupe"))
 		}

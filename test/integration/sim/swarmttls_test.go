@@ -8,52 +8,17 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 const (
-	pathTTLExtended   = "TTL extended"
-	pathTTLRenewed    = "TTL renewed through its lease ID"
-	pathUpgradeFinish = "upgrade finished during faults"
+	pathTTLExtended = "TTL extended"
+	pathTTLRenewed  = "TTL renewed through its lease ID"
 
 	floodPrefix = "ttl-flood/"
 )
 
-var _ = registerFeatures(
-	feature{name: "ttl-flood", percent: 25, paths: []string{pathTTLExtended, pathTTLRenewed}, start: startTTLFlood},
-	feature{
-		name:       "upgrade-finish",
-		percent:    15,
-		constant:   true,
-		background: true,
-		paths:      []string{pathUpgradeFinish},
-		configure: func(s *swarm) {
-			s.config.BootstrapLevel = new([]uint32{level.StoredTTL - 1, level.TxnTurns - 1, level.IssuedKeys - 1, level.Scopes - 1}[s.seed%4])
-		},
-		start: startUpgradeFinish,
-	},
-)
-
-// startUpgradeFinish raises the cluster to the newest feature level at a random time.
-func startUpgradeFinish(s *swarm) {
-	s.disturb("upgrader", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
-		for pause := durationBelow(rng, s.faultTime/2); sleepFor(ctx, pause); pause = time.Second {
-			if _, err := admin.FinishUpgrade(ctx); err == nil {
-				s.isUpgraded.Store(true)
-				s.reached(pathUpgradeFinish)
-				return
-			}
-		}
-	})
-	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
-		_, err := cl.Admin().FinishUpgrade(ctx)
-		return err
-	})
-}
-
-// floodsLeases reports whether the run creates thousands of leases, because each TTL is one until the upgrade has finished.
-func (s *swarm) floodsLeases() bool { return s.has("ttl-flood") && s.has("upgrade-finish") }
+var _ = registerFeatures(feature{name: "ttl-flood", percent: 25, paths: []string{pathTTLExtended, pathTTLRenewed}, start: startTTLFlood})
 
 // ttlFlood writes bursts of keys with short TTLs, and checks when and how each one disappears.
 type ttlFlood struct {
@@ -162,7 +127,7 @@ func (f *ttlFlood) watch(ctx context.Context, cl *client.Client) {
 			}
 			for _, e := range update.Events {
 				f.update(e.KV.Key, func(l *ttlLife) { l.deleted = time.Now() })
-				if !e.Expired && !f.swarm.has("upgrade-finish") {
+				if !e.Expired {
 					f.swarm.report(fmt.Errorf("the watch reports %s as deleted, want expired", e.KV.Key))
 				}
 			}
@@ -172,8 +137,7 @@ func (f *ttlFlood) watch(ctx context.Context, cl *client.Client) {
 
 // check verifies that no key has expired early, and in a quiet cluster that none has expired late.
 func (f *ttlFlood) check() error {
-	// Until the upgrade has finished, a TTL is a lease, which a slot move restarts.
-	quiet := f.swarm.has(noFaults) && !f.swarm.has("upgrade-finish")
+	quiet := f.swarm.has(noFaults)
 	for key, l := range f.lives {
 		switch {
 		case l.deleted.IsZero():

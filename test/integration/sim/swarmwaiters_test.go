@@ -194,7 +194,7 @@ func (s *swarm) abandonBusyLease(ctx context.Context, cl *client.Client, name st
 			}
 		})
 	}
-	if s.has(noFaults) && !s.floodsLeases() {
+	if s.has(noFaults) {
 		s.reportMiss(s.awaitExpiry(ctx, cl, grant.Lease))
 	}
 	writing.Wait()

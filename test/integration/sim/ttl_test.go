@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -213,66 +212,61 @@ func TestRangeDuringExpiry(t *testing.T) {
 	})
 }
 
-// TestLeaseOfTTLKey: the lease ID of a TTL key works as in earlier releases, also for a key that was written before the upgrade.
+// TestLeaseOfTTLKey: the lease ID of a TTL key works like that of a granted lease.
 func TestLeaseOfTTLKey(t *testing.T) {
 	const ttl = 10 * time.Second
-	for _, bootstrapLevel := range []uint32{level.KeyTTL, level.StoredTTL} {
-		cfg := Config{Shards: 2, BootstrapLevel: &bootstrapLevel}
-		withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
-			ctx, began := t.Context(), time.Now()
-			kvs := make(map[string]client.KeyValue)
-			for _, key := range []string{"plain", "renewed", "revoked", "shared", "locking"} {
-				_, err := cl.Put(ctx, key, nil, client.WithTTL(ttl))
-				noError(t, err)
-				kvs[key], err = cl.Get(ctx, key)
-				noError(t, err)
-			}
-			_, err := cl.Admin().FinishUpgrade(ctx)
+	withSettledCluster(t, Config{Shards: 2}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		ctx, began := t.Context(), time.Now()
+		kvs := make(map[string]client.KeyValue)
+		for _, key := range []string{"plain", "renewed", "revoked", "shared", "locking"} {
+			_, err := cl.Put(ctx, key, nil, client.WithTTL(ttl))
 			noError(t, err)
-			time.Sleep(4*time.Second - time.Since(began))
-
-			state, err := cl.LeaseState(ctx, kvs["plain"].Lease)
-			if err != nil || state.TTL != ttl || state.Left.Round(time.Second) != 6*time.Second || !slices.Equal(state.Keys, []string{"plain"}) {
-				t.Errorf("got %+v, %v, want 6s of %v left, and the key", state, err, ttl)
-			}
-			if renewed, err := cl.KeepAlive(ctx, kvs["renewed"].Lease); err != nil || renewed != ttl {
-				t.Errorf("got the renewal %v, %v, want %v", renewed, err, ttl)
-			}
-			noError(t, cl.Revoke(ctx, kvs["revoked"].Lease))
-			for i := range 8 {
-				_, err = cl.Put(ctx, fmt.Sprint("shared/", i), nil, client.WithLease(kvs["shared"].Lease))
-				noError(t, err)
-			}
-			_, err = cl.AcquireLock(ctx, "locking", client.LockRequest{Lease: kvs["locking"].Lease})
+			kvs[key], err = cl.Get(ctx, key)
 			noError(t, err)
+		}
+		time.Sleep(4*time.Second - time.Since(began))
 
-			renewed, err := cl.Get(ctx, "renewed")
-			if err != nil || renewed.ModRevision != kvs["renewed"].ModRevision || renewed.Expiry.Left().Round(time.Second) != ttl {
-				t.Errorf("got %+v, %v, want the same version with its full TTL", renewed, err)
-			}
-			for _, step := range []struct {
-				at          time.Duration
-				keys, locks int
-			}{{9900 * time.Millisecond, 12, 1}, {10600 * time.Millisecond, 1, 0}, {13900 * time.Millisecond, 1, 0}, {15 * time.Second, 0, 0}} {
-				time.Sleep(step.at - time.Since(began))
-				keys, err := cl.Count(ctx, client.IncludeReserved())
-				locks, locksErr := cl.Locks(ctx)
-				noError(t, errors.Join(err, locksErr))
-				if int(keys.Count) != step.keys || len(locks) != step.locks {
-					t.Errorf("level %d: got %d keys and %d locks, want %+v", bootstrapLevel, keys.Count, len(locks), step)
-				}
-			}
+		state, err := cl.LeaseState(ctx, kvs["plain"].Lease)
+		if err != nil || state.TTL != ttl || state.Left.Round(time.Second) != 6*time.Second || !slices.Equal(state.Keys, []string{"plain"}) {
+			t.Errorf("got %+v, %v, want 6s of %v left, and the key", state, err, ttl)
+		}
+		if renewed, err := cl.KeepAlive(ctx, kvs["renewed"].Lease); err != nil || renewed != ttl {
+			t.Errorf("got the renewal %v, %v, want %v", renewed, err, ttl)
+		}
+		noError(t, cl.Revoke(ctx, kvs["revoked"].Lease))
+		for i := range 8 {
+			_, err = cl.Put(ctx, fmt.Sprint("shared/", i), nil, client.WithLease(kvs["shared"].Lease))
+			noError(t, err)
+		}
+		_, err = cl.AcquireLock(ctx, "locking", client.LockRequest{Lease: kvs["locking"].Lease})
+		noError(t, err)
 
-			for key := range kvs {
-				for last, err := range cl.History(ctx, key) {
-					if err != nil || !last.Deleted || last.Expired != (key != "revoked") {
-						t.Errorf("%s: got %+v, %v, want expiry for all keys but the revoked one", key, last, err)
-					}
-					break
-				}
+		renewed, err := cl.Get(ctx, "renewed")
+		if err != nil || renewed.ModRevision != kvs["renewed"].ModRevision || renewed.Expiry.Left().Round(time.Second) != ttl {
+			t.Errorf("got %+v, %v, want the same version with its full TTL", renewed, err)
+		}
+		for _, step := range []struct {
+			at          time.Duration
+			keys, locks int
+		}{{9900 * time.Millisecond, 12, 1}, {10600 * time.Millisecond, 1, 0}, {13900 * time.Millisecond, 1, 0}, {15 * time.Second, 0, 0}} {
+			time.Sleep(step.at - time.Since(began))
+			keys, err := cl.Count(ctx, client.IncludeReserved())
+			locks, locksErr := cl.Locks(ctx)
+			noError(t, errors.Join(err, locksErr))
+			if int(keys.Count) != step.keys || len(locks) != step.locks {
+				t.Errorf("got %d keys and %d locks, want %+v", keys.Count, len(locks), step)
 			}
-		})
-	}
+		}
+
+		for key := range kvs {
+			for last, err := range cl.History(ctx, key) {
+				if err != nil || !last.Deleted || last.Expired != (key != "revoked") {
+					t.Errorf("%s: got %+v, %v, want expiry for all keys but the revoked one", key, last, err)
+				}
+				break
+			}
+		}
+	})
 }
 
 // TestTTLOfOtherUser: only its owner and operators can use the lease ID of a key, and only backups see that owner.

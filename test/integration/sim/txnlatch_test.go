@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
@@ -15,12 +14,7 @@ import (
 // TestTxnWithOldMapTakesItsTurn: a client sends a transaction for one shard, but a slot move has made it span two. Others latch
 // one of its keys without a gap, so it only gets through if it queues up too.
 func TestTxnWithOldMapTakesItsTurn(t *testing.T) {
-	t.Run("the client queues", func(t *testing.T) { testTxnWithOldMap(t, level.TxnTurns-1) })
-	t.Run("the coordinator queues", func(t *testing.T) { testTxnWithOldMap(t, level.TxnTurns) })
-}
-
-func testTxnWithOldMap(t *testing.T, featureLevel uint32) {
-	withSettledCluster(t, Config{Shards: 2, BootstrapLevel: &featureLevel}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+	withSettledCluster(t, Config{Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		home, moved := check.KeyPerShard(m, "home")[1], check.KeyPerShard(m, "moved")[1]
 		put(t, cl, home, "old")
 		c.MoveSlots(slot.SetOf(slot.Of([]byte(moved))), 2)
