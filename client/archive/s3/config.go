@@ -1,6 +1,7 @@
 package s3
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -68,7 +69,7 @@ func loadSettings(ctx context.Context) (*settings, error) {
 			s.profile = source
 		}
 	}
-	return s, cmp.Or(s.checkVariables(), s.checkFile(ctx, credentialsFile()), s.checkFile(ctx, configFile()))
+	return s, cmp.Or(s.checkVariables(), s.checkCredentialsFile(ctx), s.checkConfigFile(ctx))
 }
 
 // checkVariables rejects an identity that the environment names, and that the SDK has ignored.
@@ -89,42 +90,56 @@ func (s *settings) checkVariables() error {
 	return nil
 }
 
-// checkFile rejects a shared file if the SDK may have skipped an identity in it. Its errors never quote the file, which has secrets.
-func (s *settings) checkFile(ctx context.Context, f sharedFile) error {
-	// Unless a variable names it, a file may be absent, or in an inaccessible home directory, as with systemd's ProtectHome.
-	info, err := os.Stat(f.path)
-	if f.path == os.DevNull || (err != nil && os.Getenv(f.variable) == "") {
-		return nil
-	}
-	if _, err := os.ReadFile(f.path); err != nil {
-		return &credentialsError{message: fmt.Sprintf("%v: make the file readable, or change %s", err, f.variable)}
-	}
-	if s.env.Credentials.HasKeys() || s.env.WebIdentityTokenFilePath != "" {
-		return nil
-	}
-	if err := f.checkEncoding(); err != nil {
+// checkCredentialsFile rejects a file that the SDK may have skipped in favor of another identity. A misspelled header looks like
+// another profile, so the file must have a profile that is in use. If the config file provides the identity, the default profile
+// also shows that the SDK understands the file.
+func (s *settings) checkCredentialsFile(ctx context.Context) error {
+	f := credentialsFile()
+	data, exists, err := f.read()
+	if err != nil || !exists || s.usesEnvironment() {
 		return err
 	}
 
-	name := cmp.Or(s.env.SharedConfigProfile, config.DefaultSharedConfigProfile)
-	hasProfile, err := f.findProfile(ctx, name)
-	for source := s.profile.Source; source != nil && err == nil; source = source.Source {
-		_, err = f.findProfile(ctx, source.Profile)
+	found, err := f.findProfiles(ctx, s.profileNames()...)
+	if err == nil && !found && !s.usesHostRole() {
+		found, err = f.findProfiles(ctx, config.DefaultSharedConfigProfile)
 	}
-	if err != nil || !s.usesHostRole() || s.profile.CredentialSource != "" {
+	if err != nil {
 		return err
 	}
 
-	// A misspelled header looks like another profile, so only a config file with the right profile can accompany the host's role.
-	advice := fmt.Sprintf("or set %s=%s to use %s", f.variable, os.DevNull, s.source())
-	switch {
-	case !f.isConfig:
-		return fmt.Errorf("%s has no credentials for the AWS profile %q: add [%[2]s] with aws_access_key_id and aws_secret_access_key, %s",
-			f.path, name, advice)
-	case !hasProfile && info.Size() > 0:
-		return fmt.Errorf("%s has no AWS profile %q: add [profile %[2]s], %s", f.path, name, advice)
+	isBlank := len(bytes.TrimSpace(data)) == 0
+	fallsBackToHost := s.usesHostRole() && s.profile.CredentialSource == ""
+	if fallsBackToHost || (!found && !isBlank) {
+		return fmt.Errorf("%s has no credentials for the AWS profile %q: add [%[2]s] with aws_access_key_id and aws_secret_access_key, "+
+			"on lines that end with LF or CRLF, or set %s=%s to use %s", f.path, s.profileNames()[0], f.variable, os.DevNull, s.source())
 	}
 	return nil
+}
+
+// checkConfigFile rejects a file that the SDK may have skipped in favor of the host's role.
+func (s *settings) checkConfigFile(ctx context.Context) error {
+	f := configFile()
+	data, _, err := f.read()
+	if err != nil || len(bytes.TrimSpace(data)) == 0 || s.usesEnvironment() {
+		return err
+	}
+
+	found, err := f.findProfiles(ctx, s.profileNames()...)
+	if err == nil && !found && s.usesHostRole() {
+		return fmt.Errorf("%s has no AWS profile %q: add [profile %[2]s], or set %s=%s to use %s",
+			f.path, s.profileNames()[0], f.variable, os.DevNull, s.source())
+	}
+	return err
+}
+
+// profileNames returns the selected profile, followed by the source profiles of its role.
+func (s *settings) profileNames() []string {
+	names := []string{cmp.Or(s.env.SharedConfigProfile, config.DefaultSharedConfigProfile)}
+	for source := s.profile.Source; source != nil; source = source.Source {
+		names = append(names, source.Profile)
+	}
+	return names
 }
 
 // source names the source of credentials that the SDK has selected.
@@ -146,11 +161,15 @@ func (s *settings) profileSource() string {
 	return fmt.Sprintf("the AWS profile %q", s.profile.Profile)
 }
 
+func (s *settings) usesEnvironment() bool {
+	return s.env.Credentials.HasKeys() || s.env.WebIdentityTokenFilePath != ""
+}
+
 func (s *settings) usesHostRole() bool {
 	return s.source() == containerSource || s.source() == instanceSource
 }
 
-// sharedFile is AWS's config file or credentials file.
+// sharedFile is AWS's config file or credentials file. Errors never quote it, because it has secrets.
 type sharedFile struct {
 	path, variable string
 	isConfig       bool
@@ -166,12 +185,41 @@ func credentialsFile() sharedFile {
 	return sharedFile{path: cmp.Or(os.Getenv(variable), config.DefaultSharedCredentialsFilename()), variable: variable}
 }
 
+// read returns the file's content. Unless the variable names it, it may be absent, or in an inaccessible home directory, as
+// with systemd's ProtectHome.
+func (f sharedFile) read() (data []byte, exists bool, err error) {
+	_, err = os.Stat(f.path)
+	if f.path == os.DevNull || (err != nil && os.Getenv(f.variable) == "") {
+		return nil, false, nil
+	}
+	data, err = os.ReadFile(f.path)
+	if err != nil {
+		return nil, false, &credentialsError{message: fmt.Sprintf("%v: make the file readable, or change %s", err, f.variable)}
+	}
+	return data, true, nil
+}
+
 // checkEncoding rejects a byte order mark, which hides the first profile from the SDK, and in UTF-16 all of them.
 func (f sharedFile) checkEncoding() error {
-	if data, err := os.ReadFile(f.path); err == nil && textfile.HasByteOrderMark(data) {
+	if data, _, err := f.read(); err == nil && textfile.HasByteOrderMark(data) {
 		return fmt.Errorf("%s begins with a byte order mark: save the file as UTF-8 without one", f.path)
 	}
 	return nil
+}
+
+// findProfiles reports whether the SDK finds any of the profiles in this file.
+func (f sharedFile) findProfiles(ctx context.Context, names ...string) (foundAny bool, err error) {
+	if err := f.checkEncoding(); err != nil {
+		return false, err
+	}
+	for _, name := range names {
+		found, err := f.findProfile(ctx, name)
+		if err != nil {
+			return false, err
+		}
+		foundAny = foundAny || found
+	}
+	return foundAny, nil
 }
 
 // findProfile reports whether the SDK finds a profile in this file. It fails if the SDK logs that it has ignored the profile's

@@ -161,7 +161,8 @@ func TestSettings(t *testing.T) {
 		{"process without arguments", "", "[default]\ncredential_process = $DIR/'count args'", "", "ARGS0/env"},
 		{"quoted argument", "", "[default]\ncredential_process = $DIR/'count args' --item \"backup key\"", "", "ARGS2/env"},
 		{"shell", "", "[default]\ncredential_process = sh -c 'cat $DIR/process'", "", "PROCESS/env"},
-		{"profile with a dot", "AWS_PROFILE=p.backup", "[profile p.backup]\ncredential_process = cat $DIR/process", "[p]" + profileKeys, "PROCESS/env"},
+		{"profile with a dot", "AWS_PROFILE=p.backup", "[profile p.backup]\ncredential_process = cat $DIR/process",
+			defaultKeys + "[p]" + profileKeys, "PROCESS/env"},
 		{"hash in a value", "", "", "[default]\naws_access_key_id = A#B\naws_secret_access_key = s", "A#B/env"},
 		{"names in capitals", "", "", "[default]" + strings.ToUpper(profileKeys), "PROFILE/env"},
 		{"assumed role", "AWS_PROFILE=p", "[profile p]\nrole_arn = r\nsource_profile = base", "[base]" + profileKeys, "ASSUMED/env"},
@@ -177,6 +178,7 @@ func TestSettings(t *testing.T) {
 		{"endpoint in both", envKeys, "[default]\nendpoint_url = invalid\nservices = s", "", "ENV/env"},
 		{"nested settings", envKeys + "AWS_REGION=", "[default]\nregion = file\ns3 =\n  region = nested", "", "ENV/file"},
 		{"endpoint with a path", envContainer + "AWS_ENDPOINT_URL=$URL/s3", "", "", "CONTAINER/env"},
+		{"role with the host's credentials", "", "[default]\nrole_arn = r\ncredential_source = Ec2InstanceMetadata", "", "ASSUMED/env"},
 		{"endpoint and FIPS", envKeys + "AWS_USE_FIPS_ENDPOINT=true", "", "", "ENV/env"},
 		{"unusable home", envKeys + "AWS_CONFIG_FILE= HOME=$DIR/token", "", "", "ENV/env"},
 	} {

@@ -31,6 +31,7 @@ func wantRejection(t *testing.T, aws *fakeAWS, want string) {
 
 // TestSkippedCredentials: credentials that the SDK would skip are an error, although the host has a role.
 func TestSkippedCredentials(t *testing.T) {
+	const process = "\ncredential_process = cat $DIR/process"
 	const noKeys = `has no credentials for the AWS profile "default"`
 	for _, c := range []struct{ name, env, config, credentials, want string }{
 		{"byte order mark", "", "", "\ufeff" + defaultKeys, "byte order mark"},
@@ -58,6 +59,10 @@ func TestSkippedCredentials(t *testing.T) {
 		{"wrong header of a named profile", "AWS_PROFILE=p", "[profile p]\nregion = r", "[profile p]" + profileKeys, "replace it with [p]"},
 		{"unclosed header", "", "", "[default" + profileKeys, noKeys},
 		{"one line", "", "", strings.ReplaceAll(defaultKeys, "\n", " "), noKeys},
+		{"no header, and a process", "", "[default]" + process, profileKeys, noKeys},
+		{"header in capitals, and a process", "", "[default]" + process, "[Default]" + profileKeys, noKeys},
+		{"unclosed header, and a process", "AWS_PROFILE=p", "[profile p]" + process, defaultKeys + "[p" + profileKeys, "second access key"},
+		{"carriage returns, and a process", "AWS_PROFILE=p", "[profile p]" + process, strings.ReplaceAll("[p]"+profileKeys, "\n", "\r"), "LF or CRLF"},
 		{"blank", "", "", "\n", noKeys},
 		{"continued key", "", "", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B", "contains a line break"},
 		{"continued region", "AWS_REGION=", "[default]\nregion = a\n  b", defaultKeys, "invalid input region"},
