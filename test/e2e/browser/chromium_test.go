@@ -101,6 +101,14 @@ func (c *chromium) read(out *os.File) {
 // call calls a method of the DevTools protocol, and decodes its result. Methods of a page need its session.
 func (c *chromium) call(session, method string, params, result any) {
 	c.t.Helper()
+	if err := c.tryCall(session, method, params, result); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// tryCall is call, but returns the method's error.
+func (c *chromium) tryCall(session, method string, params, result any) error {
+	c.t.Helper()
 	received := make(chan response, 1)
 	c.mu.Lock()
 	c.lastID++
@@ -124,16 +132,15 @@ func (c *chromium) call(session, method string, params, result any) {
 	select {
 	case resp := <-received:
 		if resp.Error != nil {
-			c.t.Fatalf("%s: %s", method, resp.Error.Message)
+			return fmt.Errorf("%s: %s", method, resp.Error.Message)
 		}
 		if result == nil {
-			return
+			return nil
 		}
-		if err := json.Unmarshal(resp.Result, result); err != nil {
-			c.t.Fatal(err)
-		}
+		return json.Unmarshal(resp.Result, result)
 	case <-time.After(pageTimeout):
 		c.t.Fatalf("%s: the browser does not respond", method)
+		return nil
 	}
 }
 
@@ -184,7 +191,11 @@ func (p *tab) eval(js string) any {
 		Result           struct{ Value any }
 		ExceptionDetails *struct{ Exception struct{ Description string } }
 	}
-	p.call(p.session, "Runtime.evaluate", map[string]any{"expression": js, "awaitPromise": true, "returnByValue": true, "userGesture": true}, &r)
+	params := map[string]any{"expression": js, "awaitPromise": true, "returnByValue": true, "userGesture": true}
+	if err := p.tryCall(p.session, "Runtime.evaluate", params, &r); err != nil {
+		// A change of the login reloads the page, which aborts an evaluation in the old one.
+		p.call(p.session, "Runtime.evaluate", params, &r)
+	}
 	if r.ExceptionDetails != nil {
 		p.t.Fatalf("%s: %s", js, r.ExceptionDetails.Exception.Description)
 	}

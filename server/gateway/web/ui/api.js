@@ -1,6 +1,6 @@
 // Calls to the HTTP API.
 
-import { askForLogin, login } from "./login.js"
+import { askForLogin, hasExpired, token } from "./login.js"
 
 export class Failure extends Error {
   constructor(status, error) {
@@ -16,17 +16,17 @@ const timeout = 15_000
 // call calls the API. If the API requires a login, call asks the user for one and tries again.
 export async function call(method, path, options = {}) {
   for (;;) {
-    const token = login.token
+    if (hasExpired()) await askForLogin(options.signal)
     try {
-      return await attempt(method, path, options, token)
+      return await attempt(method, path, options)
     } catch (err) {
       if (err.status !== 401) throw err
-      if (token === login.token) await askForLogin(err.message, options.signal)
+      await askForLogin(options.signal)
     }
   }
 }
 
-async function attempt(method, path, { params = {}, headers = {}, body, signal }, token) {
+async function attempt(method, path, { params = {}, headers = {}, body, signal }) {
   const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value != null && value !== ""))
   if (token) headers = { ...headers, Authorization: "Bearer " + token }
   let response, text

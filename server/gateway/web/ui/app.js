@@ -1,7 +1,7 @@
 import { account } from "./account.js"
-import { clearCache, Failure, get } from "./api.js"
+import { Failure, get } from "./api.js"
 import { addressOf, button, card, h, loading, patch, spelledOut } from "./dom.js"
-import { login } from "./login.js"
+import { logOut, token } from "./login.js"
 import { mayOpen, viewer } from "./permissions.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
@@ -163,11 +163,9 @@ async function search(text) {
 }
 
 async function showIdentity() {
-  const token = login.token
   const caller = await get("whoami").catch(() => null)
-  if (token !== login.token) return // a later call shows the new login
   userInfo.replaceChildren(caller && caller.mode !== "off" ? spelledOut(caller.user) : "")
-  if (token) userInfo.append(" ", button("Log out", () => { login.token = ""; login.changed() }, "quiet"))
+  if (token) userInfo.append(" ", button("Log out", logOut, "quiet"))
   for (const a of nav.children) a.hidden = a.dataset.page !== "overview" && !mayOpen(caller, a.dataset.page)
 
   cluster = caller && mayOpen(caller, "nodes") ? await get("cluster").catch(() => null) : null
@@ -194,13 +192,11 @@ addEventListener("keydown", e => {
   if (e.key === "t") switchTheme()
   if (e.key in [...Array(9).keys()] && e.key > 0) location.hash = "#/" + Object.keys(pages)[e.key - 1]
 })
-login.changed = () => {
-  clearCache()
-  showIdentity()
-  // Keep unsaved edits when the user logs in again to submit them.
-  const editing = login.token && main.querySelector("form")
-  if (!login.token) main.replaceChildren()
-  if (!editing) show()
+// A page that does not refresh would stay on screen after its token is revoked.
+async function checkLogin() {
+  if (!document.hidden) await get("whoami").catch(() => {})
+  setTimeout(checkLogin, refreshEvery)
 }
+if (token) setTimeout(checkLogin, refreshEvery)
 showIdentity()
 show()

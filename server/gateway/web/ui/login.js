@@ -1,5 +1,8 @@
 // The login is a token in the session storage of each tab. It is sent with each call, and never part of an address. A
 // new tab gets it from the open ones. It is deleted with the last tab, when the user logs out, and after some hours.
+//
+// A document uses one token for its whole life, and any other login reloads it. So no element, cache, response or pending
+// write of one user is left for the next, whichever module holds it.
 
 import { button, h } from "./dom.js"
 
@@ -7,65 +10,114 @@ const name = "kvd-login"
 const maxAge = 12 * 3600_000
 const tabs = new BroadcastChannel(name)
 
+// The time of the latest login or logout is in the local storage, for tabs that show another site and miss the message.
+const changedAt = "kvd-login-changed"
+
 const read = () => {
   const stored = JSON.parse(sessionStorage.getItem(name) ?? "null")
-  if (stored && Date.now() - stored.since < maxAge) return stored
+  if (stored && Date.now() - stored.since < maxAge && stored.since >= Number(localStorage.getItem(changedAt))) return stored
   sessionStorage.removeItem(name)
   return null
 }
 const store = stored => stored ? sessionStorage.setItem(name, JSON.stringify(stored)) : sessionStorage.removeItem(name)
 
-export const login = {
-  get token() { return read()?.token ?? "" },
-  set token(token) {
-    store(token ? { token, since: Date.now() } : null)
-    tabs.postMessage(token ? { login: read() } : { out: true })
-  },
-  changed: () => {}, // set by app.js
+// publish sets the login of all tabs. null logs them out.
+function publish(login) {
+  localStorage.setItem(changedAt, login?.since ?? Date.now())
+  store(login)
+  tabs.postMessage({ login })
 }
 
-tabs.onmessage = ({ data }) => {
-  if (data.wanted && read()) tabs.postMessage({ login: read() })
-  if (data.login && !read()) {
-    store(data.login)
-    dialog?.close()
-    login.changed()
-  }
-  if (data.out && read()) {
-    store(null)
-    login.changed()
-  }
-}
+// id stays the same when the user enters the same token again.
+const newLogin = (token, id = Date.now()) => ({ token, id, since: Date.now() })
 
 // 'kvctl ui' opens the dashboard with a login behind '#', which browsers do not send to servers.
 const secret = location.hash.match(/^#secret=([\w-]+)$/)
 if (secret) {
   history.replaceState(null, "", location.pathname)
-  login.token = secret[1]
+  publish(newLogin(secret[1]))
 } else if (!read()) {
+  tabs.onmessage = ({ data }) => data.wanted || store(data.login)
   tabs.postMessage({ wanted: true })
   await new Promise(done => setTimeout(done, 50)) // other tabs respond immediately
 }
 
+const own = read()
+export const token = own?.token ?? ""
+export const hasExpired = () => (read()?.token ?? "") !== token
+
+const root = document.documentElement
 let dialog, submitted
 
-// askForLogin shows a dialog above the page, so that text in the page's forms stays. It returns once there is a login,
-// and fails if the user cancels.
-export function askForLogin(why, signal) {
+// hide takes the user's data off the screen, including the names in the title and the address. It returns its inverse.
+function hide() {
+  const { title } = document, { href } = location
+  root.classList.add("hidden")
+  document.title = "kvd"
+  if (own) history.replaceState(null, "", location.pathname)
+  return () => {
+    history.replaceState(own?.id, "", href)
+    document.title = title
+    root.classList.remove("hidden")
+  }
+}
+
+function reload() {
+  hide()
+  document.body.replaceChildren() // or the browser would restore the text of inputs
+  location.reload()
+}
+
+export function logOut() {
+  publish(null)
+  reload()
+}
+
+// applyLogin continues with the login in the storage.
+const applyLogin = () => hasExpired() ? reload() : dialog?.close("resumed")
+
+tabs.onmessage = ({ data }) => {
+  if (data.wanted) return read() && tabs.postMessage({ login: read() })
+  if (data.login && data.login.since === read()?.since) return
+  store(data.login)
+  if (data.login || own) applyLogin()
+}
+
+// Addresses contain names. Each entry of the history belongs to the login that opened it, and others get the overview.
+function claimAddress() {
+  const isForeign = history.state != null && history.state !== own?.id
+  history.replaceState(own?.id, "", isForeign ? location.pathname : location.href)
+}
+claimAddress()
+addEventListener("hashchange", () => own && dialog ? logOut() : claimAddress())
+
+// The back button can restore a whole document, and the login may have changed in the meantime.
+addEventListener("pagehide", () => root.classList.add("hidden"))
+addEventListener("pageshow", e => e.persisted && location.reload())
+
+// askForLogin shows a dialog. It returns only if the user enters the same token again, which keeps the text in the page's
+// forms. It fails if a user without a login cancels. It does not show the node's error, which can name a key or
+// the user.
+export function askForLogin(signal) {
   submitted ??= new Promise((done, fail) => {
-    const token = h("input", { type: "password", required: true, autocomplete: "off", placeholder: "Token", "aria-label": "Token" })
-    dialog = h("dialog", { "aria-labelledby": "who", onclose: () => {
+    const unhide = own && hide()
+    const input = h("input", { type: "password", required: true, autocomplete: "off", placeholder: "Token", "aria-label": "Token" })
+    dialog = h("dialog", { class: "login", "aria-labelledby": "who", onclose: () => {
+      const isResumed = dialog.returnValue === "resumed"
+      if (own && !isResumed) return logOut()
       dialog.remove()
       dialog = submitted = null
-      login.token ? done() : fail(Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true }))
+      if (!own) return fail(Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true }))
+      unhide()
+      done()
     } }, h("h2", { id: "who" }, "Log in to kvd"),
-    h("p", {}, login.token ? why : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
+    h("p", {}, own ? "The token is invalid, has expired or was revoked." : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
     h("form", { onsubmit: e => {
       e.preventDefault()
-      login.token = token.value.trim()
-      dialog.close()
-      login.changed()
-    } }, token, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => { login.token && (login.token = ""); dialog.close() }, "quiet"))))
+      const entered = input.value.trim()
+      publish(newLogin(entered, entered === token ? own?.id : undefined))
+      applyLogin()
+    } }, input, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => dialog.close(), "quiet"))))
     document.body.append(dialog)
     dialog.showModal()
   })
