@@ -1,6 +1,6 @@
 """Queues orders, bills them in fenced transactions, and prints the invoices from a watch.
 
-usage: python3 orders.py [ENDPOINT...]
+usage: PYTHONPATH=../../client/python python3 orders.py [ENDPOINT...]
 """
 
 import itertools

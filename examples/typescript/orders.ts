@@ -1,7 +1,7 @@
 // Queues orders, bills them in fenced transactions, and prints the invoices from a watch.
 // usage: node dist/orders.js [ENDPOINT...]
 
-import { Client, type Lock, type Message } from "./kvd.js";
+import { Client, type Lock, type Message } from "kvd";
 
 const ORDERS = 10;
 

@@ -92,7 +92,9 @@ func (p *lossyProxies) intercept(node int, resp *http.Response) error {
 // TestOrders: each example bills and prints every order exactly once, despite lost responses and a node failure. The clients
 // are not installed, but generated as single files.
 func TestOrders(t *testing.T) {
-	dir := copyExamples(t, "python/orders.py", "typescript/orders.ts")
+	dir := copyExamples(t, "python/orders.py")
+	program := strings.Replace(readCheckoutFile(t, "examples/typescript/orders.ts"), `from "kvd"`, `from "./kvd.js"`, 1)
+	writeFile(t, filepath.Join(dir, "orders.ts"), []byte(program))
 	writeFile(t, filepath.Join(dir, "kvd.py"), singlePythonFile(t))
 	writeFile(t, filepath.Join(dir, "kvd.ts"), []byte(run(t, dir, "node", example(t, "../client/typescript/bundle.mjs"))))
 	writeFile(t, filepath.Join(dir, "package.json"), []byte(`{"type": "module"}`))
@@ -150,7 +152,7 @@ func TestGeneratedClient(t *testing.T) {
 func TestRetryRules(t *testing.T) {
 	const python = `
 import http.client, sys, time
-from python import kvd
+import kvd
 responses, receive = [], http.client.HTTPConnection.getresponse
 time.monotonic = lambda: 50 * sum(response.status != 200 for response in responses)
 http.client.HTTPConnection.getresponse = lambda self: responses.append(receive(self)) or responses[-1]
@@ -160,7 +162,7 @@ except kvd.Error as error:
     print(error.reason)`
 	const javascript = `
 import { subscribe } from "node:diagnostics_channel";
-import { Client } from "./typescript/dist/kvd.js";
+import { Client } from "../typescript/lib/kvd.js";
 let now = 0;
 performance.now = () => now;
 subscribe("http.client.response.finish", ({ response }) => { if (response.statusCode !== 200) now += 50_000; });
@@ -182,7 +184,7 @@ await new Client(process.argv.slice(1), { onOutage() {} }).pop("jobs", 60).catch
 			}))
 			defer server.Close()
 
-			if got := run(t, example(t, "."), append(command, server.URL)...); got != "answer_lost\n" {
+			if got := run(t, example(t, "../client/python"), append(command, server.URL)...); got != "answer_lost\n" {
 				t.Errorf("got %q, want answer_lost", got)
 			}
 		})

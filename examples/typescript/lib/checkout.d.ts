@@ -1,1 +1,0 @@
-export * from "../../../client/typescript/lib/kvd.js";
