@@ -53,6 +53,11 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 			return
 		}
 
+		if want := r.Header.Get(clusterHeader); want != "" && want != n.shardNode.Map().GetClusterId() {
+			writeAPIError(w, r, http.StatusMisdirectedRequest, "this node is not a member of the cluster in the header "+clusterHeader)
+			return
+		}
+
 		if r.TLS == nil && n.certificates != nil {
 			n.auth.RecordHTTPPlaintext(r)
 		}
@@ -72,6 +77,8 @@ func writeAPIError(w http.ResponseWriter, r *http.Request, status int, message s
 	switch status {
 	case http.StatusForbidden:
 		reason = "denied"
+	case http.StatusMisdirectedRequest:
+		reason = "other_cluster"
 	case http.StatusServiceUnavailable:
 		reason = "unavailable"
 		// A browser reconnects an event stream only if it started successfully.
@@ -100,8 +107,7 @@ func (n *Node) isLocal(r *http.Request) bool {
 }
 
 // ServesKeys reports whether the HTTP port may serve keys while authentication is disabled: either the port is local to
-// this host, or the operator has opted in. Earlier releases served only metrics on this port, so operators may have
-// exposed it to monitoring systems.
+// this host, or the operator has opted in. The port also serves metrics, so it may be open to monitoring systems.
 func (n *Node) ServesKeys() bool { return isLoopback(n.ports.http.Addr()) || n.cfg.HTTPKeys }
 
 // awaitBootstrap delays a request to a cluster that was just created, because no other node could serve it sooner.

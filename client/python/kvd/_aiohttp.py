@@ -10,10 +10,11 @@ import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from ._errors import _connection_error
+from ._errors import _connection_error, _require_loopback
 from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Response
 
 
@@ -93,7 +94,7 @@ class _AsyncRuntime:
         sessions = await self._loop_sessions()
         session = None if attempt.own_connection else sessions.current.get(attempt.node)
         if session is None:
-            session = _Session(self._new_session())
+            session = _Session(self._new_session(attempt))
             sessions.open.add(session)
         if not attempt.own_connection:
             sessions.current[attempt.node] = session
@@ -115,7 +116,7 @@ class _AsyncRuntime:
             await self._loops[loop].lifetime.__anext__()
         return self._loops[loop]
 
-    def _new_session(self) -> Any:
+    def _new_session(self, attempt: _Attempt) -> Any:
         async def note_connection(session: object, trace: Any, event: object) -> None:
             trace.trace_request_ctx["connections"].append(event)
 
@@ -125,6 +126,8 @@ class _AsyncRuntime:
         tracing.on_connection_reuseconn.append(note_connection)
         # With a connection limit, waits could block the renewals of locks.
         connector = aiohttp.TCPConnector(limit=0, **self._tls)
+        if attempt.requires_loopback:
+            connector.connect = partial(_connect_locally, connector.connect, self._endpoints[attempt.node].netloc)
         return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(), trace_configs=[tracing])
 
     async def close_idle(self, node: int) -> None:
@@ -203,6 +206,19 @@ class _AsyncRuntime:
     async def close(self) -> None:
         if sessions := self._loops.pop(asyncio.get_running_loop(), None):
             await self.shielded(_finalize(sessions))
+
+
+async def _connect_locally(connect: Callable[..., Awaitable[Any]], address: str, *args: Any, **kwargs: Any) -> Any:
+    connection = await connect(*args, **kwargs)
+    try:
+        peer = connection.transport and connection.transport.get_extra_info("peername")
+        if not peer:
+            raise ConnectionResetError("the node has closed the connection")
+        _require_loopback(address, peer[0])
+    except BaseException:
+        connection.close()
+        raise
+    return connection
 
 
 async def _finalize(sessions: _LoopSessions) -> None:

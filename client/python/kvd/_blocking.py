@@ -8,15 +8,14 @@ import socket
 import ssl
 import threading
 import time
-import traceback
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, cast
 from urllib.parse import urlsplit
 
-from ._errors import _connection_error
+from ._errors import _connection_error, _require_loopback
 from ._runtime import _T, _TICK, _Attempt, _Response, _run
 
 _MAX_IDLE_CONNECTIONS = 16  # per endpoint
@@ -44,16 +43,17 @@ class _BlockingRuntime:
             return http.client.HTTPResponse(cast(socket.socket, _CheckedReader(sock, attempt)), *args, **kwargs)
 
         try:
+            if attempt.requires_loopback:
+                _require_loopback(pool.address, connection.sock.getpeername()[0])
             connection.response_class = cast(Any, new_response)
-            connection.sock.settimeout(_TICK)
             vars(connection)["send"] = partial(_send_checked, connection.sock, attempt)
             # A node that rejects a large body or a certificate stops reading, but has sent the reason.
-            with _suppress_io(ConnectionError, ssl.SSLEOFError):
+            with suppress(ConnectionError, ssl.SSLEOFError):
                 connection.request(attempt.method, attempt.target, attempt.body, attempt.headers)
             with connection.getresponse() as response:
                 yield _Response(response.status, response.getheader, partial(read, response))
         except (OSError, http.client.HTTPException) as cause:
-            if _is_from_signal_handler(cause):
+            if _is_timeout_in_python(cause):  # the socket has no timeout, so it is from the caller's alarm handler
                 raise
             raise _connection_error(pool.address, cause, connected=True) from cause
         finally:
@@ -92,40 +92,44 @@ class _BlockingRuntime:
             pool.close()
 
 
-def _is_from_signal_handler(error: BaseException) -> bool:
-    """An alarm handler may raise a TimeoutError during socket I/O, which must reach the caller.
-
-    Only the traceback tells it from an error of the socket: a handler is passed the frame that it has interrupted.
-    """
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    for interrupted, frame in zip(frames, frames[1:]):
-        for value in frame.f_locals.values():
-            if any(argument is interrupted for argument in (value if isinstance(value, tuple) else (value,))):
-                return True
-    return False
+def _is_timeout_in_python(error: Exception) -> bool:
+    """A timeout in the kernel has an error number."""
+    return isinstance(error, TimeoutError) and error.errno is None
 
 
-@contextmanager
-def _suppress_io(*kinds: type[OSError]) -> Iterator[None]:
-    try:
-        yield
-    except kinds as error:
-        if _is_from_signal_handler(error):
-            raise
+def _is_ready(sock: socket.socket, event: int, seconds: float) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, event)
+        return bool(selector.select(seconds))
+
+
+def _transfer(sock: socket.socket, event: int, attempt: _Attempt, operation: Callable[[], int]) -> int:
+    """Reads or writes a non-blocking socket, and checks the attempt while it waits."""
+    while True:
+        try:
+            return operation()
+        except BlockingIOError:
+            awaited = event
+        except ssl.SSLWantReadError:
+            awaited = selectors.EVENT_READ
+        except ssl.SSLWantWriteError:
+            awaited = selectors.EVENT_WRITE
+        if not _is_ready(sock, awaited, _TICK):
+            _run(attempt.check())
 
 
 def _send_checked(sock: socket.socket, attempt: _Attempt, data: bytes) -> None:
-    """Stands in for sendall, whose timeout would limit the whole upload."""
+    """Stands in for sendall, which cannot be canceled."""
     rest = memoryview(data)
     while rest:
-        with _suppress_io(TimeoutError):
-            rest = rest[sock.send(rest[:_CHUNK]):]
+        sent = _transfer(sock, selectors.EVENT_WRITE, attempt, partial(sock.send, rest[:_CHUNK]))
+        rest = rest[sent:]
         if rest:
             _run(attempt.check())
 
 
 class _CheckedReader(io.RawIOBase):
-    """Stands in for the socket of a response. Unlike a socket's own file, it can continue after a timeout."""
+    """Stands in for the socket of a response. Unlike a socket's own file, it checks the attempt while it waits."""
 
     def __init__(self, sock: socket.socket, attempt: _Attempt) -> None:
         self._socket = sock
@@ -140,10 +144,7 @@ class _CheckedReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        while True:
-            with _suppress_io(TimeoutError):
-                return self._socket.recv_into(buffer)
-            _run(self._attempt.check())
+        return _transfer(self._socket, selectors.EVENT_READ, self._attempt, partial(self._socket.recv_into, buffer))
 
     def close(self) -> None:
         self._file.close()
@@ -184,13 +185,15 @@ class _Pool:
             connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._context)
         else:
             connection = http.client.HTTPConnection(self.address, timeout=timeout)
+        deadline = time.monotonic() + timeout
         try:
             connection.connect()
         except OSError as cause:
             connection.close()
-            if _is_from_signal_handler(cause):
+            if _is_timeout_in_python(cause) and time.monotonic() < deadline:  # from the caller's alarm handler
                 raise
             raise _connection_error(self.address, cause, connected=False) from cause
+        connection.sock.setblocking(False)
         return connection
 
     def put_back(self, connection: http.client.HTTPConnection) -> None:
@@ -212,6 +215,4 @@ class _Pool:
 
 def _is_closed_by_peer(connection: http.client.HTTPConnection) -> bool:
     """An idle connection has nothing to read but its end."""
-    with selectors.DefaultSelector() as selector:
-        selector.register(connection.sock, selectors.EVENT_READ)
-        return bool(selector.select(0))
+    return _is_ready(connection.sock, selectors.EVENT_READ, 0)

@@ -38,9 +38,9 @@ class AsyncClient(_AllCalls):
 
     def __init__(
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
-        timeout: Duration | None = None, randomize: bool = True,
+        timeout: Duration | None = None, randomize: bool = True, allow_token_in_clear: bool = False,
     ) -> None:
-        nodes = _Nodes(endpoints, token, tls, randomize)
+        nodes = _Nodes(endpoints, token, tls, randomize, allow_token_in_clear)
         super().__init__(_Transport(nodes, _AsyncRuntime(endpoints, tls)).with_options(timeout))
 
     async def __aenter__(self) -> "AsyncClient":
@@ -130,14 +130,14 @@ class Client:
     """A client of one cluster, which threads can share.
 
     It starts at a random endpoint, or at the first if randomize is false. The timeout limits each call, in addition to
-    its wait.
+    its wait. Without TLS, it sends a token only to this host, unless allow_token_in_clear is set.
     """
 
     def __init__(
         self, endpoints: Sequence[str], token: str = "", tls: ssl.SSLContext | None = None, *,
-        timeout: Duration | None = None, randomize: bool = True,
+        timeout: Duration | None = None, randomize: bool = True, allow_token_in_clear: bool = False,
     ) -> None:
-        nodes = _Nodes(endpoints, token, tls, randomize)
+        nodes = _Nodes(endpoints, token, tls, randomize, allow_token_in_clear)
         self._calls = _AllCalls(_Transport(nodes, _BlockingRuntime(endpoints, tls)).with_options(timeout))
 
     def __enter__(self) -> "Client":

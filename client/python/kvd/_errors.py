@@ -1,5 +1,6 @@
 """The errors of calls and of their attempts."""
 
+import ipaddress
 import json
 import re
 import ssl
@@ -41,6 +42,10 @@ class _Inconclusive(Error):
     """A failure that says nothing about earlier attempts, such as an expired token or a quota that has just filled."""
 
 
+class _Refused(_NotSent, _Inconclusive):
+    """An attempt that the client has not made, because it would be unsafe."""
+
+
 class _Dismissed(Error):
     """A request for a latch that has to be repeated. It keeps its place if it passes its age as the parameter since."""
 
@@ -59,6 +64,16 @@ def _connection_error(address: str, cause: Exception, connected: bool) -> Error:
     return Error("network", f"{address}: {cause}", True)
 
 
+def _require_loopback(address: str, peer: str) -> None:
+    """Fails if a connection without TLS leaves this host. peer is the IP address that it has reached."""
+    if not ipaddress.ip_address(peer.removeprefix("::ffff:")).is_loopback:
+        raise _Refused(
+            "token_in_clear",
+            f"tokens are sent only over TLS or loopback: use https://{address.rpartition('@')[2]}, "
+            "or pass allow_token_in_clear=True if a service mesh encrypts the connection",
+        )
+
+
 def _response_error(status: int, body: bytes) -> Error:
     text = body.decode(errors="replace")
     try:
@@ -71,6 +86,8 @@ def _response_error(status: int, body: bytes) -> Error:
         dismissal = _Dismissed(reason, message)
         dismissal.since = error["revision"]
         return dismissal
+    if status == 421 and reason == "other_cluster":
+        return _NotSent("unavailable", message, True)
     if 502 <= status <= 504:
         return Error(reason, message, True)
     if reason == "http" or status in (401, 403, 500, 507):

@@ -1,8 +1,7 @@
-"""Idempotency keys. A write with a key that a node has issued takes one commit, and one with a UUID takes two."""
+"""The idempotency keys that nodes issue."""
 
 import os
 import time
-import uuid
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -52,7 +51,6 @@ class _KeyStack:
 
     def __init__(self) -> None:
         self._keys: deque[_Key] = deque(maxlen=_MAX_KEYS)
-        self._refusal: _Stamp | None = None
 
     def __reduce__(self) -> tuple[type["_KeyStack"], tuple[()]]:
         """A copy starts empty."""
@@ -65,19 +63,10 @@ class _KeyStack:
                 key = self._keys.pop()
                 if key.requested.is_recent():
                     return key
-        return _random_key() if self._refusal and self._refusal.is_recent() else None
+        return None
 
     def add(self, key: _Key) -> None:
         self._keys.append(key)
 
     def clear(self) -> None:
         self._keys.clear()
-
-    def fall_back(self) -> _Key:
-        """Notes that the cluster issues no keys, and returns a substitute."""
-        self._refusal = _Stamp()
-        return _random_key()
-
-
-def _random_key() -> _Key:
-    return _Key(str(uuid.uuid4()), _Stamp())

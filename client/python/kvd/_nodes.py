@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from ._errors import Error
 from ._idempotency import _KeyStack
+from ._membership import _Membership
 
 _log = logging.getLogger("kvd")
 
@@ -17,7 +18,10 @@ _log = logging.getLogger("kvd")
 class _Nodes:
     """The endpoints, the credentials and idempotency keys for them, and the one that is in use."""
 
-    def __init__(self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool,
+        allow_token_in_clear: bool,
+    ) -> None:
         urls = [urlsplit(endpoint) for endpoint in endpoints]
         if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
             raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
@@ -32,10 +36,16 @@ class _Nodes:
         token = token.strip()
         if not re.fullmatch("[ -~]*", token):
             raise ValueError("the token must be one line of ASCII text")
+        if not isinstance(allow_token_in_clear, bool):
+            raise TypeError("allow_token_in_clear must be True or False")
 
         self.addresses = [url.netloc for url in urls]
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.requires_loopback = [
+            url.scheme == "http" and bool(token or url.password) and not allow_token_in_clear for url in urls
+        ]
+        self.membership = _Membership(self.addresses)
         self.any_responded = False
         self.keys = _KeyStack()
         self.starting_watches: set[Any] = set()  # weak references to _WatchStart.settle

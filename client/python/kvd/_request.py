@@ -20,6 +20,7 @@ class _Request:
         self.grants_lease = params.get("ttl") is not None
         self.is_write = method != "GET"
         self.is_renewal = False
+        self.is_probe = path in ("/livez", "/readyz")
         self.is_patient = False  # an attempt may take the rest of the call's time, as long as its node is alive
         self.needs_own_connection = False
         self.ends_outage = True  # its success shows that the cluster is available
@@ -27,6 +28,7 @@ class _Request:
         self.key: _Key | None = None
         self.was_sent = False  # an attempt of this write may have been applied
         self.status = 0  # of the latest response
+        self.cluster: str | None = None  # from the latest response
         self.next_key: str | None = None  # from the latest response
         # Once its next key is in use, kvd forgets the result of a write. It is kept here, and is empty after an error.
         self.result: Json | None = None

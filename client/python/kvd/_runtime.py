@@ -28,6 +28,7 @@ class _Attempt:
     headers: dict[str, str]
     body: bytes | None
     own_connection: bool  # it must not use an idle connection
+    requires_loopback: bool  # it has a token, and no TLS
     connect_timeout: float
     check: Callable[[], Awaitable[None]]  # must be called every _TICK without data; raises to end the attempt
 

@@ -98,7 +98,7 @@ async def _release_latch(transport: _Transport, latch: str | None) -> None:
 
 
 async def _await_turn(transport: _Transport, state: _TransactionState, took: float, had_latch: bool) -> str | None:
-    """Returns a latch on the keys of an attempt. Correctness does not depend on it, and older nodes have none."""
+    """Returns a latch on the keys of an attempt. Correctness does not depend on it."""
     # Only the keys matter, so deletes stand in for the writes and their values.
     writes = [{"delete": {"key": key}} for key in state.writes]
     # A latch omits increments. If one did not suffice, the commit may have given it up to queue for a counter.
@@ -121,7 +121,7 @@ async def _await_turn(transport: _Transport, state: _TransactionState, took: flo
 
 async def _request_latch(transport: _Transport, node: int, body: bytes, took: float) -> str | None:
     """Keeps its place in the queue for as long as the call may take."""
-    since = None  # a node of 1.3 rejects it, so only a node that has dismissed the request gets it
+    since = None
     while not transport.done:
         request = _Request("POST", "latches", body, expected=took, since=since).repeatable().patient()
         try:

@@ -5,7 +5,7 @@ import math
 import random
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, cast
@@ -13,6 +13,7 @@ from typing import Any, cast
 import kvd as _settings
 from ._arguments import Duration, Json, _seconds
 from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _TimedOut
+from ._membership import _CLUSTER_HEADER
 from ._nodes import _Nodes, _OutageLog
 from ._request import _Request
 from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Response, _Runtime
@@ -23,6 +24,7 @@ _MAX_WAIT = 240  # per request; kvd allows less than five minutes
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
 _PROBE_INTERVAL = 2
 _PROBE_TIMEOUT = 3
+_OTHER_ENDPOINTS_WAIT = 0.5  # how much longer than the first endpoint the others may take to report their cluster
 
 
 @dataclass(frozen=True)
@@ -120,7 +122,7 @@ class _Transport:
                 if request.key:
                     return await _attempt_write(keys, request, request.key, attempt)
                 attempted = key_request = key_request or _new_key_request()
-                request.key = await _request_key(keys, key_request, attempt)
+                request.key = await _request_key(key_request, attempt)
                 continue
             except Error as error:
                 if error.reason == "idempotency_key_invalid" and not has_replaced_key:
@@ -223,6 +225,10 @@ class _Transport:
     @asynccontextmanager
     async def open(self, node: int, request: _Request) -> AsyncIterator[_Response]:
         """Makes one attempt. During a wait or a patient request, silence is normal, so it probes the node."""
+        membership = self.nodes.membership
+        if not request.is_probe and not membership.is_verified(node):
+            await self._verify_cluster(node)
+
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
         patience = self._patience(request)
         response_due = time.monotonic() + request.wait_left() + patience + timeout
@@ -250,30 +256,83 @@ class _Transport:
             return data
 
         headers = self.nodes.headers | request.headers
+        if membership.cluster:
+            headers[_CLUSTER_HEADER] = membership.cluster
         if request.needs_own_connection:
             # The side that closes first keeps its port in TIME_WAIT, and a busy client could run out of ports.
             headers["Connection"] = "close"
         attempt = _Attempt(
             node, request.method, request.target(patience), headers, request.body, request.needs_own_connection,
+            self.nodes.requires_loopback[node],
             connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
         )
         try:
             async with self.runtime.open(attempt) as (status, header, read):
                 self.nodes.any_responded = True
                 request.status = status
+                request.cluster = header(_CLUSTER_HEADER)
                 request.next_key = header("Next-Idempotency-Key")
+                if status == 421:  # the whole cluster may have been replaced
+                    membership.doubt_all()
                 if status >= 300:
                     raise _response_error(status, await _read_all(read_next))
                 if self.outage_log and request.ends_outage:
                     self.outage_log.node_reached()
                 yield _Response(status, header, read_next)
         except Error as error:
+            if error.retryable:
+                membership.doubt(node)
             if isinstance(error, _TimedOut) and not parts:
                 # If a firewall has dropped this connection, each of the idle ones would cost another timeout.
                 await self.runtime.close_idle(node)
             if self.outage_log and error.retryable and not self.done:
                 self.outage_log.attempt_failed(node, error)
             raise
+
+    async def _verify_cluster(self, node: int) -> None:
+        """Fails unless the node belongs to the client's cluster."""
+        silent = replace(self, outage_log=None)
+        started = time.monotonic()
+        try:
+            cluster = await silent._identify(node)
+            if not self.nodes.membership.admit(node, cluster):
+                others = await silent._identify_others(node, _OTHER_ENDPOINTS_WAIT + time.monotonic() - started)
+                self.nodes.membership.compare(node, others | {node: cluster})
+        except Error as error:
+            if self.outage_log and error.retryable and not self.done:
+                self.outage_log.attempt_failed(node, error)
+            raise
+
+    async def _identify(self, node: int) -> str | None:
+        """Returns the cluster ID that a node reports. It needs no quorum."""
+        probe = _Request("GET", "/livez")
+        try:
+            async with self.open(node, probe) as (_, _, read):
+                await _read_all(read)
+        except Error as error:
+            if error.retryable or not probe.status:  # otherwise a proxy has denied the path
+                raise
+        return probe.cluster
+
+    async def _identify_others(self, node: int, seconds: float) -> dict[int, str | None]:
+        """Returns the cluster IDs of the other nodes that respond in time."""
+        limited = self.within(seconds)
+        pending = set(range(len(self.nodes.addresses))) - {node}
+        responses: dict[int, str | None] = {}
+
+        async def query(other: int) -> None:
+            with suppress(Error):
+                responses[other] = await limited._identify(other)
+            pending.remove(other)
+
+        async with AsyncExitStack() as queries:
+            for other in list(pending):
+                await queries.enter_async_context(self.runtime.background(query(other)))
+            while pending and not limited.done:
+                await self.runtime.sleep(_TICK / 50)
+        if self.done:
+            raise _NotSent("unavailable", "the other endpoints have not responded yet", True)
+        return responses.copy()
 
     def _patience(self, request: _Request) -> float:
         """Returns how many seconds the node may spend on a patient request, and otherwise 0."""

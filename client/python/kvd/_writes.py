@@ -16,15 +16,22 @@ def _new_key_request() -> _Request:
     return request
 
 
-async def _request_key(keys: _KeyStack, request: _Request, send: _Send) -> _Key:
-    requested, text = _Stamp(), None
+async def _request_key(request: _Request, send: _Send) -> _Key:
+    requested = _Stamp()
     try:
-        text = (await send(request)).get("key")
+        response = await send(request)
     except Error as error:
-        # Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
-        if error.retryable or not 400 <= request.status < 500 or request.status in (401, 403, 429):
-            raise
-    return _Key(text, requested) if text else keys.fall_back()
+        # The node's reason would look like the result of the write.
+        if request.status in (404, 409) and not error.retryable:
+            raise Error(
+                "unsupported",
+                "the endpoint issues no idempotency keys: it must be a node of kvd 1.4 or later, "
+                f"after 'kvctl upgrade finish' ({error})",
+            ) from error
+        raise
+    if not response.get("key"):
+        raise Error("unsupported", "the response has no idempotency key: check that the endpoint is a node of kvd")
+    return _Key(response["key"], requested)
 
 
 async def _attempt_write(keys: _KeyStack, request: _Request, key: _Key, send: _Send) -> Json:

@@ -49,6 +49,8 @@ class MockNode:
     ) -> None:
         self.requests: list[Request] = []
         self.readiness = Response({})
+        self.cluster = ""
+        self.liveness: Response | None = Response({})
         node, requests = self, self.requests
 
         class Handler(BaseHTTPRequestHandler):
@@ -60,6 +62,8 @@ class MockNode:
                 response: Response | None = node.readiness
                 if request.path == KEYS and hides_keys:
                     response = Response({"key": "issued"})
+                elif url.path == "/livez":
+                    response = node.liveness
                 elif url.path != "/readyz":
                     requests.append(request)
                     response = serve(request)
@@ -85,6 +89,10 @@ class MockNode:
         test.addCleanup(server.server_close)
         test.addCleanup(server.shutdown)
         self.url = f"http://127.0.0.1:{server.server_port}"
+
+    def join(self, cluster: str) -> None:
+        self.cluster = cluster
+        self.liveness = Response({}, headers={"Kvd-Cluster": cluster})
 
     def paths(self) -> list[str]:
         return [request.path for request in self.requests]

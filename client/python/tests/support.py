@@ -32,7 +32,8 @@ def address(endpoint: str) -> tuple[str, int]:
 class Proxy:
     """Forwards connections to the last node. It applies the actions in script to the next requests, then default.
 
-    It always forwards a request for an idempotency key, and does not record it, so that the faults hit the write.
+    It always forwards a request for an idempotency key or the cluster ID, and does not record it, so that the faults
+    hit the call itself.
     """
 
     def __init__(self) -> None:
@@ -82,7 +83,7 @@ class Proxy:
     def _serve(self, client: socket.socket) -> None:
         action: Action = "forward"
         response_due = 0.0
-        is_key_request = False
+        is_spared = False
 
         def relay_responses() -> None:
             with suppress(OSError):
@@ -91,7 +92,7 @@ class Proxy:
                     if self.cuts and self.cuts[0] in data:
                         client.sendall(data.partition(self.cuts.pop(0))[0])
                         break
-                    if is_key_request or (self.default != "hang" and action != "swallow response"):
+                    if is_spared or (self.default != "hang" and action != "swallow response"):
                         client.sendall(data)
             shut_down(client)
 
@@ -103,11 +104,11 @@ class Proxy:
                 time.sleep(len(data) / self.upload_rate)
                 if b" HTTP/1.1\r\n" in data:
                     line = data.partition(b"\r\n")[0].decode()
-                    is_key_request = line.startswith("POST /v1/idempotency-keys")
-                    if not is_key_request:
+                    is_spared = line.startswith(("POST /v1/idempotency-keys", "GET /livez"))
+                    if not is_spared:
                         self.requests.append(line)
                     response_due = time.monotonic() + sum(s for text, s in self.delays.items() if text in line)
-                    if is_key_request:
+                    if is_spared:
                         action = "forward"
                     elif self.readiness and data.startswith(b"GET /readyz"):
                         action = self.readiness

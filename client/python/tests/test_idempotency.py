@@ -1,4 +1,4 @@
-"""Each write has an idempotency key of its own, which a node has issued if it can."""
+"""Each write has an idempotency key of its own, which a node has issued."""
 
 import asyncio
 import copy
@@ -124,17 +124,11 @@ class TestKeys(KeyCase):
         self.put()
         self.assertEqual(self.sent(), "- - a+")
 
-    def test_an_old_cluster_gets_uuids_and_one_request_per_lifetime(self) -> None:
-        for refusal in failure(404, "not_found"), failure(409, "refused"):
-            self.client = self.connect(self.node)
-            self.script = [refusal, Response(RESULT), None, Response(RESULT)]
-            self.put()
-            self.put()
-            request, first, second, resend = self.sent().split()
-            self.assertEqual((request, resend), ("?", second + "!"))
-            self.assertNotEqual(uuid.UUID(first), uuid.UUID(second))
-        self.shift_clock("monotonic", 10)
-        self.warm_up()
+    def test_an_old_cluster_gets_no_write(self) -> None:
+        for response in failure(404, "not_found"), failure(409, "refused"), Response({}):
+            self.script = [response]
+            self.assert_fails("unsupported", self.client.delete, "k")
+            self.assertEqual(self.sent(), "?")
 
     def test_a_denied_request_for_a_key_fails_the_call(self) -> None:
         for status, reason in (401, "unauthenticated"), (403, "denied"):

@@ -125,7 +125,8 @@ class TestOptions(MockCase):
 
         nodes = [MockNode(self, lambda _: Response({"purged": 0})) for _ in range(2)]
         options = {"token": "t", "timeout": 7, "randomize": False}
-        self.assertCountEqual(inspect.signature(self.new_client).parameters, ["endpoints", "tls", *options])
+        others = ["endpoints", "tls", "allow_token_in_clear"]  # test_endpoints covers the last one
+        self.assertCountEqual(inspect.signature(self.new_client).parameters, [*others, *options])
         self.assertRaisesRegex(ValueError, "https", observe, tls=ssl.create_default_context())
         baseline = observe()
         for name, value in options.items():

@@ -97,7 +97,7 @@ class TestArguments(Case):
     def test_clients_spread(self) -> None:
         for _ in range(40):
             kvd.Client([PROXY, ENDPOINTS[-1]]).get(self.name)
-        self.assertNotIn(len(self.proxy.connections), (0, 40))
+        self.assertNotIn(len(self.proxy.requests), (0, 40))
 
 
 class TestOptions(Case):

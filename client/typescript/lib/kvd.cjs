@@ -127,6 +127,8 @@ function responseError(status, body) {
         // A proxy's errors are not JSON.
     }
     const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
+    if (status === 421 && reason === "other_cluster")
+        return new NotSentError("unavailable", message, true);
     if ([502, 503, 504].includes(status))
         return new KvdError(reason, message, true);
     if (reason === "http" || [401, 403, 500, 507].includes(status))
@@ -564,7 +566,82 @@ function onAbort(signal, action) {
         signal?.addEventListener("abort", listener, { once: true });
     return () => signal?.removeEventListener("abort", listener);
 }
+// Keeps a client with several endpoints on one cluster. Two clusters would grant the same lock twice.
+const CLUSTER_HEADER = "kvd-cluster";
+/** How much longer than the first endpoint the others may take to report their cluster. */
+const OTHER_ENDPOINTS_WAIT_MS = 500;
+class Membership {
+    cluster;
+    #members;
+    /** It outlasts a node's outage, which must not resolve a disagreement. */
+    #reported = new Map();
+    #verified = new Set();
+    constructor(members) {
+        this.#members = members;
+    }
+    isVerified(node) {
+        return this.#verified.has(node) || this.#members().length === 1;
+    }
+    /** After a failure, another process may have taken the node's address. */
+    doubt(node) {
+        this.#verified.delete(node);
+    }
+    doubtAll() {
+        this.#verified.clear();
+    }
+    /** Fails unless the node belongs to the client's cluster. */
+    async verify(node, scope, silenceMs) {
+        const started = performance.now();
+        const cluster = await node.identify(scope, silenceMs);
+        const responses = new Map([[node, cluster]]);
+        const needsOthers = this.cluster === undefined || (cluster && cluster !== this.cluster);
+        if (needsOthers) {
+            const waitMs = OTHER_ENDPOINTS_WAIT_MS + performance.now() - started;
+            const others = this.#members().filter((other) => other !== node);
+            const limited = new Scope(Math.min(waitMs, scope.leftMs), scope.signal);
+            await Promise.allSettled(others.map(async (other) => responses.set(other, await other.identify(limited))));
+            if (scope.isOver)
+                throw new NotSentError("unavailable", "the other endpoints have not responded yet", true);
+            if (this.cluster === undefined)
+                this.#choose(responses);
+            else
+                this.#followReplacement([...responses.values()]);
+        }
+        for (const [member, id] of responses) {
+            if (id === this.cluster || id === undefined)
+                this.#verified.add(member);
+            else
+                this.doubt(member);
+        }
+        if (cluster && cluster !== this.cluster) {
+            throw new NotSentError("unavailable", `${node.host} belongs to cluster ${cluster}, not ${this.cluster}`, true);
+        }
+    }
+    #choose(responses) {
+        for (const [member, id] of responses) {
+            if (id)
+                this.#reported.set(member, id);
+        }
+        const hosts = new Map([...this.#reported].map(([member, id]) => [id, member.host]));
+        if (hosts.size > 1) {
+            const listed = [...hosts].map(([id, host]) => `${host} is in cluster ${id}`).join(", and ");
+            throw new NotSentError("mixed_clusters", `the endpoints belong to different clusters: ${listed}: list only the nodes of one cluster ` +
+                "(a node that is started without --initial-cluster forms a cluster of its own)");
+        }
+        [this.cluster] = hosts.keys();
+    }
+    /** A restore replaces a cluster at the same addresses. A minority may merely have inherited some of them. */
+    #followReplacement(ids) {
+        const hasMajority = (id) => ids.filter((other) => other === id).length > this.#members().length / 2;
+        const successor = ids.find((id) => id && hasMajority(id));
+        if (!successor || ids.includes(this.cluster))
+            return;
+        this.doubtAll();
+        this.cluster = successor;
+    }
+}
 const ATTEMPT_TIMEOUT_MS = 5_000;
+const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
 const PROBE_INTERVAL_MS = 2_000;
 /**
  * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
@@ -577,7 +654,10 @@ class Endpoint {
     #url;
     #headers;
     #agent;
-    constructor(url, headers, peers, agent) {
+    /** It has a token, and no TLS. */
+    #requiresLoopback;
+    #membership;
+    constructor(url, peers, settings) {
         this.#peers = peers;
         this.#url = new URL(url);
         const { pathname, search, hash } = this.#url;
@@ -585,8 +665,25 @@ class Endpoint {
         if (!/^(\/v1)?\/*$/.test(pathname) || search || hash) {
             throw new TypeError(`the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`);
         }
-        this.#headers = headers;
-        this.#agent = agent;
+        this.#headers = settings.headers;
+        this.#membership = settings.membership;
+        const hasToken = Boolean(settings.headers.Authorization || this.#url.password);
+        this.#requiresLoopback = hasToken && this.#url.protocol === "http:" && !settings.allowTokenInClear;
+        // The global agent may lead to a proxy on this host, which would pass the token on.
+        const direct = this.#requiresLoopback && new http.Agent({ keepAlive: true, timeout: IDLE_CONNECTION_MS });
+        this.#agent = direct || settings.agent;
+    }
+    get host() {
+        return this.#url.host;
+    }
+    /** Returns the cluster ID that the node reports. It needs no quorum. */
+    async identify(scope, silenceMs) {
+        const response = await this.#request({ method: "GET", route: "/livez", silenceMs }, scope);
+        const error = responseError(response.statusCode ?? 0, await readText(response));
+        // After any other error, a proxy has denied the path.
+        if (error.retryable)
+            throw error;
+        return response.headers[CLUSTER_HEADER];
     }
     /** Returns the JSON response, or undefined for status 204. */
     async send(attempt, scope) {
@@ -604,15 +701,40 @@ class Endpoint {
     }
     /** The scope also limits reading the response. Its end looks like a network error. */
     async open(attempt, scope) {
+        if (attempt.route !== "/readyz" && !this.#membership.isVerified(this)) {
+            await this.#membership.verify(this, scope, attempt.silenceMs);
+        }
+        const response = await this.#request(attempt, scope);
+        const status = response.statusCode ?? 0;
+        if (status < 300)
+            return response;
+        // The whole cluster may have been replaced.
+        if (status === 421)
+            this.#membership.doubtAll();
+        if (status >= 502 && status <= 504)
+            this.#membership.doubt(this);
+        // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
+        const error = responseError(status, await readText(response));
+        attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
+        throw error;
+    }
+    async #request(attempt, scope) {
         const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
         const isTLS = this.#url.protocol === "https:";
-        const headers = { ...this.#headers, ...attempt.headers, "Content-Length": body?.length ?? 0 };
+        const { cluster } = this.#membership;
+        const headers = {
+            ...this.#headers,
+            ...attempt.headers,
+            ...(cluster && { [CLUSTER_HEADER]: cluster }),
+            "Content-Length": body?.length ?? 0,
+        };
         const options = { method, path: requestTarget(attempt), headers, agent: this.#agent };
         const request = (isTLS ? https : http).request(this.#url, options);
         const response = await new Promise((resolve, reject) => {
             let isConnected = false;
             let received;
             const fail = (error, Failure = NetworkError) => {
+                this.#membership.doubt(this);
                 const cause = `${this.#url.host}: ${error.message || error.code}`;
                 // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
                 const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
@@ -639,6 +761,10 @@ class Endpoint {
                 });
             };
             const onConnect = () => {
+                if (this.#requiresLoopback && isRemote(request.socket?.remoteAddress)) {
+                    reject(tokenInClearError(this.#url.host));
+                    return void request.destroy();
+                }
                 isConnected = true;
                 cancelConnectTimer();
                 request.setTimeout(Math.ceil(silenceMs), timeOut);
@@ -664,13 +790,7 @@ class Endpoint {
             request.once("close", cancelConnectTimer).once("close", cancelDeadline).once("close", ignoreSignal);
         });
         this.hasResponded = true;
-        const status = response.statusCode ?? 0;
-        if (status < 300)
-            return response;
-        // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
-        const error = responseError(status, await readText(response));
-        attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
-        throw error;
+        return response;
     }
     /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
     async probe(attempt, signal = new AbortController().signal) {
@@ -709,6 +829,14 @@ class Endpoint {
         await readText(await this.open(probe, new Scope(timeoutMs, signal)));
     }
 }
+/** A socket without an address is closed, and cannot send anything. */
+function isRemote(address) {
+    return address !== undefined && !/^((::ffff:)?127\.|::1$)/.test(address);
+}
+function tokenInClearError(host) {
+    const advice = `use https://${host}, or set allowTokenInClear if a service mesh encrypts the connection`;
+    return new NotSentError("token_in_clear", `tokens are sent only over TLS or loopback: ${advice}`);
+}
 function nextKeyOf(response) {
     return response.headers["next-idempotency-key"];
 }
@@ -731,7 +859,7 @@ async function readText(response) {
         text += chunk;
     return text;
 }
-// Idempotency keys. A write with a key that a node has issued takes one commit, and one with a UUID takes two.
+// The idempotency keys that nodes issue.
 const KEY_LIFETIME_MS = 10_000; // with its retries, a key is in use for less than the minute that kvd guarantees
 const MAX_KEYS = 1024; // a client needs one per concurrent write
 const KEY_REQUEST = { method: "POST", route: "/v1/idempotency-keys" };
@@ -747,14 +875,13 @@ class Stamp {
 /** The unused keys of one client. */
 class KeyStack {
     #keys = [];
-    #refusal;
     /** Returns undefined if the caller has to request a key. */
     take() {
         for (let key = this.#keys.pop(); key; key = this.#keys.pop()) {
             if (key.requested.isRecent)
                 return key;
         }
-        return this.#refusal?.isRecent ? randomKey() : undefined;
+        return undefined;
     }
     add(key) {
         if (this.#keys.push(key) > MAX_KEYS)
@@ -763,14 +890,6 @@ class KeyStack {
     clear() {
         this.#keys.length = 0;
     }
-    /** Notes that the cluster issues no keys, and returns a substitute. */
-    fallBack() {
-        this.#refusal = new Stamp();
-        return randomKey();
-    }
-}
-function randomKey() {
-    return { text: (0, node_crypto_1.randomUUID)(), requested: new Stamp() };
 }
 /** The attempts of one write. They share a key, so that the write is applied at most once. */
 class KeyedWrite {
@@ -799,11 +918,16 @@ class KeyedWrite {
         let status = 0;
         const onResponse = (received) => (status = received);
         const response = await node.send({ ...attempt, onResponse }, scope).catch((error) => {
-            // Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
-            if (status < 400 || status >= 500 || [401, 403, 429].includes(status))
+            if (status !== 404 && status !== 409)
                 throw error;
+            // The node's reason would look like the result of the write.
+            const advice = "it must be a node of kvd 1.4 or later, after 'kvctl upgrade finish'";
+            throw new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${error.message})`);
         });
-        this.#key = response?.key ? { text: response.key, requested } : this.#keys.fallBack();
+        if (!response?.key) {
+            throw new KvdError("unsupported", "the response has no idempotency key: check that the endpoint is a node of kvd");
+        }
+        this.#key = { text: response.key, requested };
     }
     /** Makes one attempt, after takeKey has succeeded. */
     async send(node, attempt, scope) {
@@ -847,7 +971,6 @@ class KeyedWrite {
 }
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
-const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
 const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 /** Chooses a node for each request, and retries on the others. */
@@ -859,14 +982,16 @@ class Cluster {
     #timeoutMs;
     #onOutage;
     constructor(urls, options) {
-        checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
-        const { token, tls, timeout, randomize = true } = options;
+        checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage", "allowTokenInClear"]);
+        const { token, tls, allowTokenInClear = false, timeout, randomize = true } = options;
         if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
             throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
         }
         const bearer = token?.trim() ?? "";
         if (!/^[ -~]*$/.test(bearer))
             throw new TypeError("the token must be one line of ASCII text");
+        if (typeof allowTokenInClear !== "boolean")
+            throw new TypeError("allowTokenInClear must be true or false");
         if (tls)
             checkOptions(tls, ["ca", "cert", "key"]);
         if (tls && urls.some((url) => url.startsWith("http:")))
@@ -874,7 +999,8 @@ class Cluster {
         const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
         const agent = tls && new https.Agent({ ...tls, keepAlive: true, timeout: IDLE_CONNECTION_MS });
         const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
-        this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
+        const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
+        this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));
         this.#current = this.endpoints[randomize ? (0, node_crypto_1.randomInt)(urls.length) : 0];
         this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
         this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
@@ -974,7 +1100,8 @@ class Cluster {
                 if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
                     throw new KvdError("request_expired", error.message);
                 }
-                if (mayBeApplied && error instanceof InconclusiveError) {
+                const isRefused = error instanceof NotSentError && !error.retryable;
+                if (mayBeApplied && (error instanceof InconclusiveError || isRefused)) {
                     throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
                 }
                 if (!isRetryable(error)) {
@@ -2165,7 +2292,6 @@ function conflictError(conflicts) {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster, body, tookMs, scope) {
     const node = cluster.current;
-    // A node of 1.3 rejects this parameter, so only a node that has dismissed the request gets it.
     let since;
     while (!scope.isOver) {
         // The request keeps its place for as long as the call may take, unless the node hangs.

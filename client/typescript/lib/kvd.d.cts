@@ -17,6 +17,8 @@ export type ClientOptions = {
         cert?: Value;
         key?: Value;
     };
+    /** Sends the token to other hosts without TLS, for a service mesh that encrypts the connection. */
+    allowTokenInClear?: boolean;
     /** The default for `CallOptions.timeout`, except in watches. */
     timeout?: Duration;
     /** If false, the client starts at the first endpoint instead of a random one. */

@@ -1,16 +1,16 @@
 import { randomInt } from "node:crypto";
 import * as https from "node:https";
 import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
-import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint } from "./endpoint.js";
+import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint, IDLE_CONNECTION_MS } from "./endpoint.js";
 import { AbandonedError, hasReason, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
 import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
+import { Membership } from "./membership.js";
 import { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { CallOptions, ClientOptions, Duration } from "./types.js";
 
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
-const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
 const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 export const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
 
@@ -39,20 +39,22 @@ export class Cluster {
   readonly #onOutage: (error: KvdError) => void;
 
   constructor(urls: string[], options: ClientOptions) {
-    checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage"]);
-    const { token, tls, timeout, randomize = true } = options;
+    checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage", "allowTokenInClear"]);
+    const { token, tls, allowTokenInClear = false, timeout, randomize = true } = options;
     if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
       throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
     }
     const bearer = token?.trim() ?? "";
     if (!/^[ -~]*$/.test(bearer)) throw new TypeError("the token must be one line of ASCII text");
+    if (typeof allowTokenInClear !== "boolean") throw new TypeError("allowTokenInClear must be true or false");
     if (tls) checkOptions(tls, ["ca", "cert", "key"]);
     if (tls && urls.some((url) => url.startsWith("http:"))) throw new TypeError("tls requires https:// endpoints");
 
     const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
     const agent = tls && new https.Agent({ ...(tls as object), keepAlive: true, timeout: IDLE_CONNECTION_MS });
     const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
-    this.endpoints = urls.map((url, index) => new Endpoint(url, headers, () => peersOf(index), agent));
+    const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
+    this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
     this.#onOutage = options.onOutage ?? ((error) => console.error("kvd: %s", error.message));
@@ -160,7 +162,8 @@ export class Cluster {
         if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
           throw new KvdError("request_expired", (error as KvdError).message);
         }
-        if (mayBeApplied && error instanceof InconclusiveError) {
+        const isRefused = error instanceof NotSentError && !error.retryable;
+        if (mayBeApplied && (error instanceof InconclusiveError || isRefused)) {
           throw new KvdError("outcome_unknown", `a retry failed: ${error.message}`);
         }
         if (!isRetryable(error)) {

@@ -2,11 +2,13 @@ import * as http from "node:http";
 import * as https from "node:https";
 import { AbandonedError, isRetryable, type KvdError, NetworkError, NotSentError, responseError } from "./errors.js";
 import { percentEncode } from "./keys.js";
+import { CLUSTER_HEADER, type ClusterId, type Membership } from "./membership.js";
 import { parseResponse } from "./responses.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { Params } from "./types.js";
 
 export const ATTEMPT_TIMEOUT_MS = 5_000;
+export const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
 const PROBE_INTERVAL_MS = 2_000;
 
 export type Attempt = {
@@ -29,6 +31,14 @@ export type Attempt = {
   onResponse?: (status: number, nextKey?: string) => void;
 };
 
+/** What the endpoints of a client share. */
+type EndpointSettings = {
+  headers: Record<string, string>;
+  agent?: https.Agent;
+  allowTokenInClear: boolean;
+  membership: Membership;
+};
+
 /**
  * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
  * names "." and ".." in a path even if they are escaped.
@@ -39,9 +49,12 @@ export class Endpoint {
   readonly #peers: () => Endpoint[];
   readonly #url: URL;
   readonly #headers: Record<string, string>;
-  readonly #agent?: https.Agent;
+  readonly #agent?: http.Agent;
+  /** It has a token, and no TLS. */
+  readonly #requiresLoopback: boolean;
+  readonly #membership: Membership;
 
-  constructor(url: string, headers: Record<string, string>, peers: () => Endpoint[], agent?: https.Agent) {
+  constructor(url: string, peers: () => Endpoint[], settings: EndpointSettings) {
     this.#peers = peers;
     this.#url = new URL(url);
     const { pathname, search, hash } = this.#url;
@@ -51,8 +64,27 @@ export class Endpoint {
         `the endpoint ${this.#url.origin} must have no path or query: remove ${pathname}${search}${hash}`,
       );
     }
-    this.#headers = headers;
-    this.#agent = agent;
+    this.#headers = settings.headers;
+    this.#membership = settings.membership;
+
+    const hasToken = Boolean(settings.headers.Authorization || this.#url.password);
+    this.#requiresLoopback = hasToken && this.#url.protocol === "http:" && !settings.allowTokenInClear;
+    // The global agent may lead to a proxy on this host, which would pass the token on.
+    const direct = this.#requiresLoopback && new http.Agent({ keepAlive: true, timeout: IDLE_CONNECTION_MS });
+    this.#agent = direct || settings.agent;
+  }
+
+  get host(): string {
+    return this.#url.host;
+  }
+
+  /** Returns the cluster ID that the node reports. It needs no quorum. */
+  async identify(scope: Scope, silenceMs?: number): Promise<ClusterId> {
+    const response = await this.#request({ method: "GET", route: "/livez", silenceMs }, scope);
+    const error = responseError(response.statusCode ?? 0, await readText(response));
+    // After any other error, a proxy has denied the path.
+    if (error.retryable) throw error;
+    return response.headers[CLUSTER_HEADER] as ClusterId;
   }
 
   /** Returns the JSON response, or undefined for status 204. */
@@ -71,9 +103,33 @@ export class Endpoint {
 
   /** The scope also limits reading the response. Its end looks like a network error. */
   async open(attempt: Attempt, scope: Scope): Promise<http.IncomingMessage> {
+    if (attempt.route !== "/readyz" && !this.#membership.isVerified(this)) {
+      await this.#membership.verify(this, scope, attempt.silenceMs);
+    }
+
+    const response = await this.#request(attempt, scope);
+    const status = response.statusCode ?? 0;
+    if (status < 300) return response;
+    // The whole cluster may have been replaced.
+    if (status === 421) this.#membership.doubtAll();
+    if (status >= 502 && status <= 504) this.#membership.doubt(this);
+
+    // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
+    const error = responseError(status, await readText(response));
+    attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
+    throw error;
+  }
+
+  async #request(attempt: Attempt, scope: Scope): Promise<http.IncomingMessage> {
     const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
     const isTLS = this.#url.protocol === "https:";
-    const headers = { ...this.#headers, ...attempt.headers, "Content-Length": body?.length ?? 0 };
+    const { cluster } = this.#membership;
+    const headers = {
+      ...this.#headers,
+      ...attempt.headers,
+      ...(cluster && { [CLUSTER_HEADER]: cluster }),
+      "Content-Length": body?.length ?? 0,
+    };
     const options = { method, path: requestTarget(attempt), headers, agent: this.#agent };
     const request = (isTLS ? https : http).request(this.#url, options);
 
@@ -81,6 +137,7 @@ export class Endpoint {
       let isConnected = false;
       let received: http.IncomingMessage | undefined;
       const fail = (error: NodeJS.ErrnoException, Failure = NetworkError) => {
+        this.#membership.doubt(this);
         const cause = `${this.#url.host}: ${error.message || error.code}`;
         // With TLS 1.3, the client learns only after it has connected that the node has rejected the handshake.
         const wasSent = isConnected && !/ALERT_.*(CERTIFICATE|UNKNOWN_CA)/.test(error.code ?? "");
@@ -105,6 +162,10 @@ export class Endpoint {
         });
       };
       const onConnect = () => {
+        if (this.#requiresLoopback && isRemote(request.socket?.remoteAddress)) {
+          reject(tokenInClearError(this.#url.host));
+          return void request.destroy();
+        }
         isConnected = true;
         cancelConnectTimer();
         request.setTimeout(Math.ceil(silenceMs), timeOut);
@@ -128,13 +189,7 @@ export class Endpoint {
     });
 
     this.hasResponded = true;
-    const status = response.statusCode ?? 0;
-    if (status < 300) return response;
-
-    // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
-    const error = responseError(status, await readText(response));
-    attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
-    throw error;
+    return response;
   }
 
   /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
@@ -178,6 +233,16 @@ export class Endpoint {
     const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
     await readText(await this.open(probe, new Scope(timeoutMs, signal)));
   }
+}
+
+/** A socket without an address is closed, and cannot send anything. */
+function isRemote(address: string | undefined): boolean {
+  return address !== undefined && !/^((::ffff:)?127\.|::1$)/.test(address);
+}
+
+function tokenInClearError(host: string): KvdError {
+  const advice = `use https://${host}, or set allowTokenInClear if a service mesh encrypts the connection`;
+  return new NotSentError("token_in_clear", `tokens are sent only over TLS or loopback: ${advice}`);
 }
 
 function nextKeyOf(response: http.IncomingMessage): string | undefined {

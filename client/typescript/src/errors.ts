@@ -63,6 +63,7 @@ export function responseError(status: number, body: string): KvdError {
   }
 
   const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
+  if (status === 421 && reason === "other_cluster") return new NotSentError("unavailable", message, true);
   if ([502, 503, 504].includes(status)) return new KvdError(reason, message, true);
   if (reason === "http" || [401, 403, 500, 507].includes(status)) return new InconclusiveError(reason, message);
   return new KvdError(reason, message, false, revision, key);

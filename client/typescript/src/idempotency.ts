@@ -1,6 +1,5 @@
-// Idempotency keys. A write with a key that a node has issued takes one commit, and one with a UUID takes two.
+// The idempotency keys that nodes issue.
 
-import { randomUUID } from "node:crypto";
 import type { Attempt, Endpoint } from "./endpoint.js";
 import { hasReason, KvdError, NotSentError } from "./errors.js";
 import type { Scope } from "./scope.js";
@@ -30,14 +29,13 @@ type IdempotencyKey = {
 /** The unused keys of one client. */
 export class KeyStack {
   readonly #keys: IdempotencyKey[] = [];
-  #refusal?: Stamp;
 
   /** Returns undefined if the caller has to request a key. */
   take(): IdempotencyKey | undefined {
     for (let key = this.#keys.pop(); key; key = this.#keys.pop()) {
       if (key.requested.isRecent) return key;
     }
-    return this.#refusal?.isRecent ? randomKey() : undefined;
+    return undefined;
   }
 
   add(key: IdempotencyKey): void {
@@ -47,16 +45,6 @@ export class KeyStack {
   clear(): void {
     this.#keys.length = 0;
   }
-
-  /** Notes that the cluster issues no keys, and returns a substitute. */
-  fallBack(): IdempotencyKey {
-    this.#refusal = new Stamp();
-    return randomKey();
-  }
-}
-
-function randomKey(): IdempotencyKey {
-  return { text: randomUUID(), requested: new Stamp() };
 }
 
 /** The attempts of one write. They share a key, so that the write is applied at most once. */
@@ -89,10 +77,18 @@ export class KeyedWrite {
     let status = 0;
     const onResponse = (received: number) => (status = received);
     const response = await node.send<{ key?: string } | undefined>({ ...attempt, onResponse }, scope).catch((error) => {
-      // Nodes of 1.3 respond with 404, and newer ones with 409 until the upgrade is finished.
-      if (status < 400 || status >= 500 || [401, 403, 429].includes(status)) throw error;
+      if (status !== 404 && status !== 409) throw error;
+      // The node's reason would look like the result of the write.
+      const advice = "it must be a node of kvd 1.4 or later, after 'kvctl upgrade finish'";
+      throw new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${error.message})`);
     });
-    this.#key = response?.key ? { text: response.key, requested } : this.#keys.fallBack();
+    if (!response?.key) {
+      throw new KvdError(
+        "unsupported",
+        "the response has no idempotency key: check that the endpoint is a node of kvd",
+      );
+    }
+    this.#key = { text: response.key, requested };
   }
 
   /** Makes one attempt, after takeKey has succeeded. */

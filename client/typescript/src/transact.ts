@@ -75,7 +75,6 @@ function conflictError(conflicts: number): KvdError {
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster: Cluster, body: Buffer, tookMs: number, scope: Scope): Promise<string | undefined> {
   const node = cluster.current;
-  // A node of 1.3 rejects this parameter, so only a node that has dismissed the request gets it.
   let since: number | undefined;
   while (!scope.isOver) {
     // The request keeps its place for as long as the call may take, unless the node hangs.

@@ -13,6 +13,8 @@ export type ClientOptions = {
   token?: string;
   /** In PEM format. Without this option, the client uses `https.globalAgent`. */
   tls?: { ca?: Value; cert?: Value; key?: Value };
+  /** Sends the token to other hosts without TLS, for a service mesh that encrypts the connection. */
+  allowTokenInClear?: boolean;
   /** The default for `CallOptions.timeout`, except in watches. */
   timeout?: Duration;
   /** If false, the client starts at the first endpoint instead of a random one. */

@@ -54,8 +54,8 @@ class FaultyProxy {
     node.on("error", () => socket.destroy());
     socket.on("error", () => node.destroy()).on("close", () => node.destroy());
     socket.on("data", (data) => {
-      // The faults spare a request for an idempotency key, so that they hit the write.
-      if (data.includes("POST /v1/idempotency-keys")) {
+      // The faults spare a request for an idempotency key or the cluster ID, so that they hit the call itself.
+      if (data.includes("POST /v1/idempotency-keys") || data.includes("GET /livez")) {
         action = "forward";
       } else if (data.includes(" HTTP/1.1\r\n")) {
         this.requests++;

@@ -14,15 +14,15 @@ export const client = new Client(ENDPOINTS);
 
 /**
  * Starts a proxy to the first node. While it hangs, requests arrive, but responses do not. Its faults spare requests
- * for idempotency keys, so that they hit the write.
+ * for idempotency keys and the cluster ID, so that they hit the call itself.
  */
 export async function startProxy(t: TestContext) {
   const state = { hangs: false, readiness: 0, requests: [] as URL[], errors: [] as string[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", ENDPOINTS[0]);
-    state.requests.push(url);
+    if (url.pathname !== "/livez") state.requests.push(url);
     if (url.pathname === "/readyz" && state.readiness) return void res.writeHead(state.readiness).end();
-    const isSpared = url.pathname === KEYS_PATH;
+    const isSpared = url.pathname === KEYS_PATH || url.pathname === "/livez";
     const hangs = () => state.hangs && !isSpared;
     const reason = url.pathname !== "/readyz" && !isSpared && state.errors.shift();
     if (reason) return void res.writeHead(409).end(JSON.stringify({ error: { reason } }));
@@ -62,9 +62,11 @@ export async function startMock(
   serve: (req: IncomingMessage, res: ServerResponse, url: URL) => unknown,
   { hidesKeys = true } = {},
 ) {
-  const state = { hangs: false, readiness: 200, probes: 0, requests: [] as URL[] };
+  const state = { hangs: false, isDown: false, cluster: "", readiness: 200, probes: 0, requests: [] as URL[] };
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", "http://127.0.0.1");
+    if (state.isDown) return void res.destroy();
+    if (url.pathname === "/livez") return void res.writeHead(200, { "Kvd-Cluster": state.cluster }).end();
     if (url.pathname === KEYS_PATH && hidesKeys) return void res.end('{"key": "issued"}');
     if (url.pathname === "/readyz") state.probes++;
     else state.requests.push(url);

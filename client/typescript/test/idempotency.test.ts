@@ -1,4 +1,4 @@
-// Each write has an idempotency key of its own, which a node has issued if it can.
+// Each write has an idempotency key of its own, which a node has issued.
 
 import assert from "node:assert/strict";
 import type { ServerResponse } from "node:http";
@@ -124,17 +124,14 @@ test("repeatable requests use no key", async (t) => {
   assert.equal(sent(), "- - a+");
 });
 
-for (const [status, reason] of [[404, "not_found"] as const, [409, "refused"] as const]) {
-  test(`after ${status}, writes use UUIDs for one key lifetime`, async (t) => {
-    const { put, script, sent, warmUp } = await start(t);
-    script.push(failure(status, reason), reply(RESULT), drop, reply(RESULT));
-    await put();
-    await put();
-    assert.match(sent(), /^\? ([-\w]{36}) (?!\1)([-\w]{36}) \2!$/);
-    mockClocks(t).monotonic = 10_000;
-    await warmUp();
-  });
-}
+test("an old cluster gets no write", async (t) => {
+  const { c, script, sent } = await start(t);
+  for (const response of [failure(404, "not_found"), failure(409, "refused"), reply({})]) {
+    script.push(response);
+    await fails(c.delete("k"), "unsupported");
+    assert.equal(sent(), "?");
+  }
+});
 
 test("a denied request for a key fails the call", async (t) => {
   const { put, script, sent } = await start(t);

@@ -128,9 +128,10 @@ test("each option of the constructor changes the request, or fails", async (t) =
     return [...seen].sort().join();
   };
 
-  // failures.test.ts covers onOutage.
+  // failures.test.ts covers onOutage, and endpoints.test.ts allowTokenInClear.
   const options = { token: "t", tls: {}, timeout: 0, randomize: false };
-  await assert.rejects(observe({ typo: 1 }), new RegExp(`use ${Object.keys(options).join(", ")}, onOutage$`));
+  const names = [...Object.keys(options), "onOutage", "allowTokenInClear"];
+  await assert.rejects(observe({ typo: 1 }), new RegExp(`use ${names.join(", ")}$`));
   const baseline = await observe({});
   for (const [name, value] of Object.entries(options)) {
     assert.notEqual(await observe({ [name]: value }).catch(String), baseline, name);

@@ -548,9 +548,10 @@ components:
     error:
       description: |
         400 invalid request, 401 unauthenticated, 403 permission denied, 404 not found, 409 rejected or locked, 410 revision
-        compacted, 412 condition or fence failed, 413 too large, 422 idempotency key reused, 503 unavailable (safe to retry),
-        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded
-        or lease limit reached. After a 409 with the reason request_expired, the write may have been applied too
+        compacted, 412 condition or fence failed, 413 too large, 421 not the cluster in the header Kvd-Cluster, 422 idempotency
+        key reused, 503 unavailable (safe to retry), 504 outcome unknown (the write may have been applied; retry with the
+        same Idempotency-Key), 507 quota exceeded or lease limit reached. After a 409 with the reason request_expired, the write
+        may have been applied too
       headers: {Retry-After: {schema: {type: integer, format: int64}, description: The seconds to wait after a 503}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:

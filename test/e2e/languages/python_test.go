@@ -44,6 +44,23 @@ func copyPython(t *testing.T, name string) string {
 	return dir
 }
 
+// TestPythonWithoutPackages: the client requires and imports no package, and AsyncClient names the one that it needs.
+func TestPythonWithoutPackages(t *testing.T) {
+	const program = `
+import importlib.metadata, sys
+sys.modules["aiohttp"] = None
+import kvd
+assert all("extra ==" in requirement for requirement in importlib.metadata.requires("kvd"))
+kvd.Client(["http://127.0.0.1:1"]).close()
+try:
+    kvd.AsyncClient(["http://127.0.0.1:1"])
+except ImportError as error:
+    print(error)`
+	if got := run(t, t.TempDir(), installPython(t, example(t, "../client/python")), "-c", program); !strings.Contains(got, "kvd[asyncio]") {
+		t.Errorf("got %q, want the advice to install the extra", got)
+	}
+}
+
 // TestInstalledPython: pip installs the client with its types, and it passes its tests.
 func TestInstalledPython(t *testing.T) {
 	python := installPython(t, example(t, "../client/python[asyncio]"))
@@ -55,7 +72,7 @@ func TestInstalledPython(t *testing.T) {
 	modules := []string{
 		"test_calls", "test_locks", "test_options", "test_waits", "test_asyncio",
 		"test_event_loops", "test_failures", "test_slow", "test_transactions", "test_watches", "test_latches", "test_idempotency",
-		"test_quorum", "test_counters", "test_jobs", "test_results", "test_handlers", "test_inputs",
+		"test_quorum", "test_counters", "test_jobs", "test_results", "test_handlers", "test_inputs", "test_endpoints",
 	}
 	var running sync.WaitGroup
 	for i, proxy := range loopback.Free(t, len(modules)) {

@@ -23,7 +23,7 @@ func TestInstalledTypeScript(t *testing.T) {
 	t.Setenv("CHECKOUT", example(t, ".."))
 	run(t, dir, "sh", "-c", strings.ReplaceAll(install, "/path/to/kvd", `"$CHECKOUT"`))
 	run(t, dir, "npm", "ci")
-	checkNodePackages(t, dir, 1)
+	checkNodePackages(t, dir)
 
 	for _, name := range []string{"recipes", "test"} {
 		if err := os.CopyFS(filepath.Join(dir, name), os.DirFS(filepath.Join(source, name))); err != nil {
@@ -32,13 +32,13 @@ func TestInstalledTypeScript(t *testing.T) {
 	}
 	compileTypeScript(t, dir, "test/commonjs.test.cts", "test/features.test.ts", "test/transactions.test.ts",
 		"test/failures.test.ts", "test/idempotency.test.ts", "test/counters.test.ts", "test/jobs.test.ts", "test/results.test.ts",
-		"test/inputs.test.ts", "test/client.test.ts")
+		"test/inputs.test.ts", "test/endpoints.test.ts", "test/client.test.ts")
 
 	// The last file kills a node.
 	startServers(t)
 	for _, file := range []string{
 		"commonjs.test.cjs", "features.test.js", "transactions.test.js", "failures.test.js", "idempotency.test.js",
-		"counters.test.js", "jobs.test.js", "results.test.js", "inputs.test.js", "client.test.js",
+		"counters.test.js", "jobs.test.js", "results.test.js", "inputs.test.js", "endpoints.test.js", "client.test.js",
 	} {
 		t.Log(run(t, dir, "node", "--test-reporter=spec", filepath.Join("test", file)))
 	}
@@ -97,17 +97,15 @@ func compileTypeScript(t *testing.T, dir string, files ...string) {
 	run(t, dir, append(tsc, files...)...)
 }
 
-// checkNodePackages checks that the project in dir has exactly count packages, all of which are the current kvd.
-func checkNodePackages(t *testing.T, dir string, count int) {
+// checkNodePackages checks that the only package of the project in dir is the current kvd.
+func checkNodePackages(t *testing.T, dir string) {
 	t.Helper()
 	packages := strings.Fields(run(t, dir, "npm", "ls", "--install-links", "--all", "--parseable", "--long"))
-	if len(packages) != 1+count {
-		t.Fatalf("got packages %q, want the application and %d more", packages, count)
+	if len(packages) != 2 {
+		t.Fatalf("got packages %q, want the application and kvd", packages)
 	}
-	for _, name := range packages[1:] {
-		if want := ":kvd@" + release.Version; !strings.HasSuffix(name, want) {
-			t.Errorf("got package %q, want %s: see package.json in client/typescript and examples/typescript", name, want)
-		}
+	if want := ":kvd@" + release.Version; !strings.HasSuffix(packages[1], want) {
+		t.Errorf("got package %q, want %s: see client/typescript/package.json", packages[1], want)
 	}
 }
 

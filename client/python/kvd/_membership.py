@@ -1,0 +1,74 @@
+"""Keeps a client with several endpoints on one cluster. Two clusters would grant the same lock twice."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from ._errors import _NotSent, _Refused
+
+_CLUSTER_HEADER = "Kvd-Cluster"
+
+
+class _Membership:
+    """What the endpoints have reported as their cluster ID.
+
+    A node that has not joined a cluster reports "". The ID is None if a node or a proxy withholds it.
+    """
+
+    def __init__(self, addresses: Sequence[str]) -> None:
+        self._addresses = addresses
+        self._reported: dict[int, str] = {}  # outlasts a node's outage, which must not resolve a disagreement
+        self._verified: set[int] = set()
+        self.cluster: str | None = None
+
+    def is_verified(self, node: int) -> bool:
+        return node in self._verified or len(self._addresses) == 1
+
+    def doubt(self, node: int) -> None:
+        """After a failure, another process may have taken the node's address."""
+        self._verified.discard(node)
+
+    def doubt_all(self) -> None:
+        self._verified.clear()
+
+    def admit(self, node: int, cluster: str | None) -> bool:
+        """Reports whether a node may be used. If not, the other endpoints have to be compared with it."""
+        if self.cluster is None or (cluster and cluster != self.cluster):
+            return False
+        self._verify({node: cluster})
+        return True
+
+    def compare(self, node: int, responses: dict[int, str | None]) -> None:
+        """Chooses the cluster from the responses of all reachable endpoints, and fails unless node belongs to it."""
+        clusters = {other: cluster for other, cluster in responses.items() if cluster}
+        if self.cluster is None:
+            self._choose(clusters)
+        elif clusters and self.cluster not in clusters.values():
+            # A restore replaces a cluster at the same addresses. A minority may merely have inherited some of them.
+            successor, count = Counter(clusters.values()).most_common(1)[0]
+            if count > len(self._addresses) / 2:
+                self.doubt_all()
+                self.cluster = successor
+
+        self._verify(responses)
+        if clusters.get(node, self.cluster) != self.cluster:
+            cause = f"{self._addresses[node]} belongs to cluster {clusters[node]}, not {self.cluster}"
+            raise _NotSent("unavailable", cause, True)
+
+    def _choose(self, clusters: dict[int, str]) -> None:
+        self._reported.update(clusters)
+        members = {cluster: self._addresses[node] for node, cluster in sorted(self._reported.copy().items())}
+        if len(members) > 1:
+            listed = ", and ".join(f"{address} is in cluster {cluster}" for cluster, address in members.items())
+            raise _Refused(
+                "mixed_clusters",
+                f"the endpoints belong to different clusters: {listed}: list only the nodes of one cluster "
+                "(a node that is started without --initial-cluster forms a cluster of its own)",
+            )
+        self.cluster = self.cluster or next(iter(members), None)
+
+    def _verify(self, responses: dict[int, str | None]) -> None:
+        for node, cluster in responses.items():
+            if cluster in (self.cluster, None):
+                self._verified.add(node)
+            else:
+                self.doubt(node)

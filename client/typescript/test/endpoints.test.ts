@@ -1,0 +1,96 @@
+// A client stays on one cluster, and sends no token in the clear to another host.
+
+import assert from "node:assert/strict";
+import http from "node:http";
+import { Socket } from "node:net";
+import { type TestContext, test } from "node:test";
+import { Client } from "kvd";
+import { fails, startMock } from "./helpers.js";
+
+/** A node responds with its URL as the value of every key. One of 1.4 does not check the cluster of a request. */
+async function startNode(t: TestContext, cluster: string, checksHeader = true) {
+  const node = await startMock(t, ({ headers }, res) => {
+    const isForOther = checksHeader && (headers["kvd-cluster"] ?? node.cluster) !== node.cluster;
+    if (isForOther) res.writeHead(421).end('{"error": {"reason": "other_cluster"}}');
+    else res.end(JSON.stringify({ key: node.url, value: "" }));
+  });
+  node.cluster = cluster;
+  return node;
+}
+
+function connect(...nodes: { url: string }[]): Client {
+  const urls = nodes.map(({ url }) => url);
+  return new Client(urls, { randomize: false, timeout: 3 });
+}
+
+const servedBy = async (client: Client) => (await client.get("k"))?.key;
+
+test("different clusters are refused until they agree", async (t) => {
+  const [a, b] = [await startNode(t, "a"), await startNode(t, "b")];
+  const client = connect(a, b);
+  await fails(client.lock("l", 10), "mixed_clusters");
+  b.isDown = true;
+  await fails(client.get("k"), "mixed_clusters");
+  assert.deepEqual([...a.requests, ...b.requests], []);
+  Object.assign(b, { isDown: false, cluster: "a" });
+  assert.equal(await servedBy(client), a.url);
+});
+
+test("an endpoint that was down is checked before its use", async (t) => {
+  const [a, late, b] = [await startNode(t, "a"), await startNode(t, "other", false), await startNode(t, "a")];
+  late.isDown = true;
+  const client = connect(a, late, b);
+  assert.equal(await servedBy(client), a.url);
+  late.isDown = false;
+  a.isDown = true;
+  assert.equal(await servedBy(client), b.url);
+  b.isDown = true;
+  await fails(client.get("k"), "unavailable");
+  assert.deepEqual(late.requests, []);
+});
+
+test("nodes that have not joined are checked again", async (t) => {
+  const [a, b] = [await startNode(t, ""), await startNode(t, "")];
+  const client = connect(a, b);
+  await client.get("k");
+  a.cluster = "a";
+  b.cluster = "b";
+  await fails(client.get("k"), "mixed_clusters");
+});
+
+test("only a whole new cluster replaces the old one", async (t) => {
+  const [a, b, c] = [await startNode(t, "old"), await startNode(t, "old"), await startNode(t, "old")];
+  const client = connect(a, b, c);
+  assert.equal(await servedBy(client), a.url);
+  a.cluster = "new";
+  b.cluster = "new";
+  assert.equal(await servedBy(client), c.url);
+  c.cluster = "new";
+  assert.ok(await servedBy(client));
+});
+
+test("another host gets a token only if that is allowed", async (t) => {
+  const tokens: unknown[] = [];
+  const { url } = await startMock(t, ({ headers }, res) => {
+    tokens.push(headers.authorization);
+    res.end('{"value": ""}');
+  });
+  const original = Object.getOwnPropertyDescriptor(Socket.prototype, "remoteAddress") as PropertyDescriptor;
+  Object.defineProperty(Socket.prototype, "remoteAddress", { get: () => "192.0.2.1" });
+  t.after(() => Object.defineProperty(Socket.prototype, "remoteAddress", original));
+
+  await fails(new Client([url], "secret").get("k"), "token_in_clear");
+  await fails(new Client([url, url], "secret").put("k", ""), "token_in_clear");
+  await fails(new Client([url.replace("//", "//app:secret@")]).get("k"), "token_in_clear");
+  await new Client([url]).get("k");
+  await new Client([url], { token: "meshed", allowTokenInClear: true }).get("k");
+  assert.deepEqual(tokens, [undefined, "Bearer meshed"]);
+});
+
+test("neither a proxy in the global agent nor a redirect gets the token", async (t) => {
+  const other = await startMock(t, (_, res) => res.end("{}"));
+  const redirecting = await startMock(t, (_, res) => res.writeHead(307, { Location: other.url }).end());
+  const proxied = t.mock.method(http.globalAgent as unknown as { addRequest(): void }, "addRequest");
+  await fails(new Client([redirecting.url], "secret").get("k"), "http");
+  assert.deepEqual([proxied.mock.callCount(), other.requests], [0, []]);
+});
