@@ -79,6 +79,9 @@ func (n *Node) metricsPage() http.Handler {
 		api := n.readyAPI.Load()
 		caller := n.auth.HTTPCaller(r)
 		if api != nil && caller != nil {
+			if !n.ServesKeys() && n.Rights() != kvdpb.AccessState_RIGHTS_ON {
+				caller = nil // a port that serves no keys does not name them either
+			}
 			gatherers = append(gatherers, api.AllShardMetricsFor(caller), n.queueMetrics(r.Context(), caller))
 		}
 		promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
@@ -158,8 +161,13 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 			// Unlike RequireClusterGrant, this does not count an unauthenticated probe as a denial.
 			mayView = caller.OnlyCountsDenials() || caller.HasClusterGrant(kvdpb.Grant_KIND_VIEW)
 		}
-		if mayView {
+		// Clients compare the clusters of their endpoints. An empty ID makes them query the node again.
+		isLoggedIn := tlsErr == nil && caller != nil && caller.HasLogin()
+		if mayView || isLoggedIn {
 			n.identify(w)
+		}
+		if !n.IsMember() && !mayView {
+			w.Header().Set(clusterHeader, "")
 		}
 
 		switch err := check(); {
@@ -193,11 +201,14 @@ func (n *Node) requireGrant(grant kvdpb.Grant_Kind, page http.Handler) http.Hand
 	})
 }
 
+// clusterHeader has the node's cluster ID in a response. In a request to the API, it has the one that the client expects.
+const clusterHeader = "Kvd-Cluster"
+
 // identify names the node in a response, so that 'kvctl debug zip' notices an address that leads to another node.
 func (n *Node) identify(w http.ResponseWriter) {
 	w.Header().Set("Kvd-Node", n.cfg.Name)
 	if n.dataOpen.Load() {
-		w.Header().Set("Kvd-Cluster", n.shardNode.Map().GetClusterId())
+		w.Header().Set(clusterHeader, n.shardNode.Map().GetClusterId())
 	}
 }
 

@@ -167,7 +167,8 @@ func missingAccess(backup, have *kvdpb.AccessRecords, isSource bool) *kvdpb.Acce
 	}
 
 	hasSameUsers := equalRecords(have.Users, backup.Users) && equalRecords(have.Roles, backup.Roles) && equalRecords(have.Tokens, backup.Tokens)
-	if backup.AffectsUsers() && !hasSameUsers {
+	hasDeletions := have.GetState().GetDeleted().Covers(backup.GetState().GetDeleted())
+	if backup.AffectsUsers() && (!hasSameUsers || !hasDeletions) {
 		missing.State = backup.State
 		missing.Roles = backup.Roles
 		missing.Users = backup.Users

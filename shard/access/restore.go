@@ -22,7 +22,7 @@ import (
 // Backup returns the records in the form in which backups store them.
 func (r Records) Backup() *kvdpb.AccessRecords {
 	state := r.State
-	// A restore ignores these fields, and earlier releases would reject them.
+	// These fields describe this cluster's role in a mirror, which a restore does not adopt.
 	if state.GetDemoted() || state.GetStandby() || state.GetSwitchover() != nil {
 		state = proto.CloneOf(state)
 		state.Demoted = false
@@ -45,7 +45,7 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 		}
 		d.updated.State.UsersRestored = true
 		d.updated.State.Quotas = from.GetState().GetQuotas()
-		return d.adoptUsers(withInitialUsers(from, d.updated, d.now))
+		return d.restoreUsers(withInitialUsers(from, d.updated, d.now))
 	}
 
 	if err := d.restoreQuotas(from.GetState().GetQuotas()); err != nil || !from.AffectsUsers() {
@@ -60,6 +60,15 @@ func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	}
 	d.updated.State.Rights = max(d.updated.State.Rights, min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON))
 	d.updated.State.UsersRestored = true
+	return d.restoreUsers(from)
+}
+
+// restoreUsers is adoptUsers for a backup, which may contain users that this cluster has deleted since.
+func (d *draft) restoreUsers(from *kvdpb.AccessRecords) error {
+	from = proto.CloneOf(from)
+	for _, user := range from.GetUsers() {
+		rejectDeleted(user, d.updated.State.Deleted, certificateNames(user))
+	}
 	return d.adoptUsers(from)
 }
 
@@ -105,6 +114,7 @@ func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Tim
 			i = len(merged.Users)
 			merged.State.LastUser++
 			merged.Users = append(merged.Users, &kvdpb.User{Name: user.Name, Id: merged.State.LastUser, Disabled: user.Disabled})
+			rejectDeleted(merged.Users[i], merged.State.Deleted, certificateNames(user))
 		}
 		restored := merged.Users[i]
 		if restored.Disabled && !user.Disabled {
@@ -112,11 +122,14 @@ func withInitialUsers(backup *kvdpb.AccessRecords, initial Records, now time.Tim
 			restored.Disabled = false
 			restored.Roles = nil
 			restored.Certificates = nil
-			restored.CertificatesSinceMs = uint64(now.UnixMilli())
+			restored.CertificatesSinceMs = max(restored.CertificatesSinceMs, uint64(now.UnixMilli()))
 			merged.Tokens = slices.DeleteFunc(merged.Tokens, func(t *kvdpb.Token) bool { return t.User == user.Name })
 		}
 		restored.Roles = union(restored.Roles, user.Roles)
+		restored.CertificatesSinceMs = max(restored.CertificatesSinceMs, user.CertificatesSinceMs)
+		known := len(restored.Certificates)
 		restored.Certificates = union(restored.Certificates, user.Certificates)
+		rejectDeleted(restored, merged.State.Deleted, restored.Certificates[known:])
 		userIDs[user.Name] = restored.Id
 	}
 
@@ -154,6 +167,7 @@ func (d *draft) replace(from *kvdpb.AccessRecords) error {
 func (d *draft) adoptUsers(from *kvdpb.AccessRecords) error {
 	// New users must not get an id from the backup, because restored tokens and leases refer to it.
 	d.updated.State.LastUser = max(d.updated.State.LastUser, from.GetState().GetLastUser())
+	d.mergeDeleted(from.GetState().GetDeleted())
 	if err := cmp.Or(
 		replaceRecords(d, d.updated.Roles(), from.GetRoles()),
 		replaceRecords(d, d.updated.Users(), from.GetUsers()),

@@ -12,7 +12,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvd-io/kvd/proto/keykind"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/queue"
@@ -48,21 +47,12 @@ func (d *draft) changeRole(change *kvdpb.RoleChange) error {
 	}
 
 	for _, g := range change.Revoke {
-		i := slices.IndexFunc(role.Grants, func(existing *kvdpb.Grant) bool { return sameGrant(existing, g) })
-		// In roles from earlier releases, a write grant also represents the create grant.
-		if i < 0 && g.Kind == kvdpb.Grant_KIND_CREATE {
-			i = slices.IndexFunc(role.Grants, func(existing *kvdpb.Grant) bool {
-				return sameGrant(existing, &kvdpb.Grant{Kind: kvdpb.Grant_KIND_WRITE, Prefix: g.Prefix, Exact: g.Exact})
-			})
+		if err := revokeGrant(role, g); err != nil {
+			return err
 		}
-		if i < 0 {
-			return fmt.Errorf("role %s has no grant %s: it has %s",
-				change.Name, g.DisplayText(), listNames(grantTexts(role.Grants)))
-		}
-		role.Grants = slices.Delete(role.Grants, i, i+1)
 	}
 
-	for _, g := range change.Grant {
+	for _, g := range expandZnodes(change.Grant) {
 		if err := checkGrant(g); err != nil {
 			return err
 		}
@@ -71,17 +61,47 @@ func (d *draft) changeRole(change *kvdpb.RoleChange) error {
 		}
 		role.Grants = append(role.Grants, &kvdpb.Grant{Kind: g.Kind, Prefix: g.Prefix, Exact: g.Exact})
 
-		remedy := endWithSlash
-		if keykind.Of(g.Prefix, 0 /* lease */).InZooKeeper() { // a slash would exclude the znode itself
-			remedy = "revoke it and grant it with --subtree"
-		}
 		isPrefixGrant := g.Kind.AppliesToKeys() && !g.Exact
-		if note := prefixHint(g.DisplayText(), g.Prefix, remedy); note != "" && isPrefixGrant {
+		if note := prefixHint(g.DisplayText(), g.Prefix); note != "" && isPrefixGrant {
 			d.notes = append(d.notes, note)
 		}
 	}
 
 	return d.put(role)
+}
+
+// expandZnodes replaces each grant on a znode with the grants on its subtree.
+func expandZnodes(grants []*kvdpb.Grant) (expanded []*kvdpb.Grant) {
+	for _, g := range grants {
+		if subtree := g.SubtreeGrants(); subtree != nil {
+			expanded = append(expanded, subtree...)
+		} else {
+			expanded = append(expanded, g)
+		}
+	}
+	return expanded
+}
+
+// revokeGrant removes a grant from a role. For a znode, it removes the grants on its subtree, and also the plain prefix that
+// a role stored by 1.4 may have.
+func revokeGrant(role *kvdpb.Role, g *kvdpb.Grant) error {
+	remove := func(kind kvdpb.Grant_Kind) (found bool) {
+		named := &kvdpb.Grant{Kind: kind, Prefix: g.Prefix, Exact: g.Exact}
+		count := len(role.Grants)
+		for _, part := range append(named.SubtreeGrants(), named) {
+			role.Grants = slices.DeleteFunc(role.Grants, func(existing *kvdpb.Grant) bool { return sameGrant(existing, part) })
+		}
+		return len(role.Grants) < count
+	}
+
+	if remove(g.Kind) {
+		return nil
+	}
+	// In roles that were stored before create grants existed, a write grant also represents the create grant.
+	if g.Kind == kvdpb.Grant_KIND_CREATE && remove(kvdpb.Grant_KIND_WRITE) {
+		return nil
+	}
+	return fmt.Errorf("role %s has no grant %s: it has %s", role.Name, g.DisplayText(), listNames(grantTexts(role.Grants)))
 }
 
 func (d *draft) deleteRole(name string) error {
@@ -161,12 +181,9 @@ var apiKeyPrefix = regexp.MustCompile(`^\{(consul|etcd|zookeeper)/[^}]*\}[a-z]$`
 // because the name of each delayed bucket continues them.
 var delayKeyPrefix = regexp.MustCompile(`(?s)^` + queue.Root + `.+/(` + queue.Taken + `|` + queue.Timers + `)` + queue.Delayed + `$`)
 
-const endWithSlash = "end the prefix with a /"
-
 // prefixHint returns a note if the prefix of a grant or quota probably matches other keys than intended: all keys, only
-// keys with a literal *, or also longer words, as the prefix app matches apps/. subject names the grant or quota, and
-// remedy says how to exclude longer words.
-func prefixHint(subject string, prefix []byte, remedy string) string {
+// keys with a literal *, or also longer words, as the prefix app matches apps/. subject names the grant or quota.
+func prefixHint(subject string, prefix []byte) string {
 	if len(prefix) == 0 {
 		return subject + " applies to all keys, because the prefix is empty"
 	}
@@ -187,5 +204,5 @@ func prefixHint(subject string, prefix []byte, remedy string) string {
 		return ""
 	}
 	example := append(slices.Clip(prefix), suffix...)
-	return fmt.Sprintf("%s also applies to %s: %s if that is not intended", subject, kvdpb.KeyText(example), remedy)
+	return fmt.Sprintf("%s also applies to %s: end the prefix with a / if that is not intended", subject, kvdpb.KeyText(example))
 }

@@ -162,7 +162,7 @@ func (r *Rules) UserByCertificate(identity secure.Identity, issued time.Time) (*
 	case u == nil || u.Name == Anonymous:
 		return nil, fmt.Errorf("%w: there is no user for the certificate of %v", ErrLogin, identity)
 	case issued.UnixMilli() < int64(u.record.CertificatesSinceMs):
-		return nil, fmt.Errorf("%w: certificates issued to %s before %s are no longer accepted", ErrLogin, u.Name,
+		return nil, fmt.Errorf("%w: certificates issued to %s before %s are no longer accepted: issue a new one", ErrLogin, u.Name,
 			time.UnixMilli(int64(u.record.CertificatesSinceMs)).UTC().Format(time.DateTime))
 	}
 	return u.requireEnabled()

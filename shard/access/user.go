@@ -4,10 +4,10 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
@@ -97,16 +97,17 @@ func (d *draft) changeUser(change *kvdpb.UserChange) error {
 		}
 	}
 
+	if change.RefuseOldCertificates {
+		user.CertificatesSinceMs = d.rejectIssuedSoFar(user)
+	}
 	if err := d.changeCertificateNames(user, change); err != nil {
 		return err
 	}
+	if change.Create {
+		rejectDeleted(user, d.updated.State.Deleted, certificateNames(user))
+	}
 	if change.Disabled != nil {
 		user.Disabled = *change.Disabled
-	}
-	if change.RefuseOldCertificates {
-		// A certificate's issue time has a resolution of one second, so reject the entire current second.
-		nextSecond := d.now.Truncate(time.Second).Add(time.Second)
-		user.CertificatesSinceMs = uint64(nextSecond.UnixMilli())
 	}
 
 	if user.Name == Anonymous && len(user.Roles) > 0 && !user.Disabled {
@@ -168,19 +169,27 @@ func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error
 			}
 		}
 
-		if !slices.Contains(u.Certificates, name) {
-			u.Certificates = append(u.Certificates, name)
+		if slices.Contains(u.Certificates, name) {
+			continue
 		}
+		// Rejecting older certificates could lock out a user who is in use, so that is left to the administrator.
+		if !c.Create && u.CertificatesSinceMs < d.updated.State.Deleted.SinceMs(name) {
+			return fmt.Errorf("certificate name %s may have belonged to a deleted user, whose certificates would become valid again: "+
+				"give it to a new user, or first run `%s`", name, shell.Command("kvctl user revoke --old-certificates", u.Name))
+		}
+		u.Certificates = append(u.Certificates, name)
 	}
 	return nil
 }
 
-// deleteUser deletes a user and its tokens.
+// deleteUser deletes a user and its tokens, and invalidates its certificates.
 func (d *draft) deleteUser(name string) error {
-	if d.updated.user(name) == nil {
+	user := d.updated.user(name)
+	if user == nil {
 		return errNoUser(name)
 	}
 
+	d.recordDeletion(user)
 	d.delete(userKeyPrefix + name)
 	n := d.deleteTokens(d.updated.index.find(tokenUser, name))
 	if n > 0 {

@@ -560,7 +560,7 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
-	selectionBugs,
+	selectionBugs, permissionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,

@@ -178,10 +178,23 @@ func (c *conn) loginByCertificate(ctx context.Context) error {
 	c.identities = []identity{{scheme: "ip", id: c.host}}
 	login, err := gateway.ResolveLogin(ctx, c.server.cfg.Node, c.credentials)
 	if login.User != "" {
+		c.certificateUser = login.User
 		c.identities = append(c.identities, identity{scheme: "digest", id: login.User + ":certificate", isUser: true})
 	}
 	c.applyCredentials()
 	return err
+}
+
+// recheckCertificate closes a connection that has added a token, if its certificate is no longer valid. The cluster checks only
+// the token then, but ACLs would still match the certificate's user.
+func (c *conn) recheckCertificate() {
+	if c.credentials.Token == "" {
+		return
+	}
+	login := gateway.Login{User: c.certificateUser}
+	if err := login.Recheck(c.ctx, c.server.cfg.Node, gateway.Credentials{Certificate: c.credentials.Certificate}); err != nil {
+		c.closeWithReason("authentication failed", "error", err)
+	}
 }
 
 // applyCredentials rebuilds the read authorizer and the read auditor from the connection's current credentials.

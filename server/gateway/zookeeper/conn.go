@@ -66,6 +66,7 @@ type conn struct {
 	sessionID         int64  // 0 if the session has expired
 	sessionRevision   uint64 // revision at which this connection wrote the session key
 	negotiatedTimeout time.Duration
+	certificateUser   string // the user of the client's certificate when it connected, or ""
 
 	// The following fields change when an auth request completes. All later writes wait for that. Events need the fields, too,
 	// so the tree's watchMu guards the changes.
@@ -480,6 +481,7 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	}
 
 	c.pendingReads.Wait()
+	c.recheckCertificate()
 	if c.authFailed.Load() || c.ctx.Err() != nil {
 		return false
 	}

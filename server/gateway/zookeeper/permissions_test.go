@@ -175,6 +175,35 @@ func TestPermissions(t *testing.T) {
 	}
 	g.checkRejectedRenewsNothing(authority, roots, certified)
 
+	// Once its user is deleted, a certificate matches no ACL, even if the name is reused and the connection also has a token.
+	admin.newToken("leaver", true, "app")
+	issued, err = authority.IssueUser("leaver", time.Now())
+	if err != nil {
+		t.Fatal(err)
+	}
+	pair, err = tls.X509KeyPair(issued.Certificate, issued.Key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	leaverTLS := &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}}
+	leaver, withToken := g.dialTLS(leaverTLS), g.dialTLS(leaverTLS)
+	ownerOnly = newCreateWrite("/app/leaver", "secret", 0)
+	ownerOnly.acl = []aclEntry{{31, "auth", ""}}
+	leaver.mustExecute(ownerOnly)
+	withToken.login("app", appToken)
+	if got := withToken.get("/app/leaver"); got != "secret" {
+		t.Errorf("with a certificate and a token: got %q, want the data", got)
+	}
+	if _, err := admin.Admin().DeleteUser(t.Context(), "leaver"); err != nil {
+		t.Fatal(err)
+	}
+	admin.newToken("leaver", true, "app")
+	for _, c := range []*testClient{leaver, withToken} {
+		if got := c.get("/app/leaver"); got == "secret" {
+			t.Errorf("the certificate of a deleted user reads %q", got)
+		}
+	}
+
 	// A user who loses the permission receives no more events, even for existing watches.
 	app.call(opExists, encodePath("/app/new", true))
 	app.call(opExists, encodePath("/app/still", true))

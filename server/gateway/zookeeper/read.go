@@ -20,6 +20,7 @@ func (c *conn) respondToCall(k *call) {
 			c.close()
 		}
 	}
+	c.recheckCertificate()
 	if c.ctx.Err() != nil || c.authFailed.Load() {
 		return
 	}

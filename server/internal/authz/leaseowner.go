@@ -24,8 +24,7 @@ func (c *Caller) MayEndLease(owner uint64) bool {
 	return c.loginErr == nil && owner != 0 && owner == c.user.ID
 }
 
-// MaxUserLeases is how many leases one user may have in a shard. Ownerless leases, granted by earlier releases, count
-// against no user.
+// MaxUserLeases is how many leases one user may have in a shard. A lease without an owner counts against no user.
 const MaxUserLeases = lock.MaxLeases / 4
 
 // RequireLeases allows callers who may write or lock something. No other caller has a use for leases.

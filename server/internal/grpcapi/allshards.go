@@ -208,7 +208,9 @@ func (l *allShardLoad) report(watched [][2][]byte, mayRead func(prefix []byte) b
 
 // allShardLoadFor returns the load by prefix, and names only the prefixes that the caller may read entirely.
 func (s *service) allShardLoadFor(c *authz.Caller) map[prefixName]*prefixLoad {
-	mayRead := func(prefix []byte) bool { return c.MayAccessRange(authz.ReadGrant, prefix, slot.EndOfPrefix(prefix)) }
+	mayRead := func(prefix []byte) bool {
+		return c != nil && c.MayAccessRange(authz.ReadGrant, prefix, slot.EndOfPrefix(prefix))
+	}
 	return s.allShards.report(s.watchDispatchers.CrossShardRanges(countingSlot), mayRead, time.Now())
 }
 

@@ -139,7 +139,7 @@ func (s *Server) MeasureEtcdCall(ctx context.Context, method string) (done func(
 	return s.svc.metrics.measureEtcdCall(ctx, method)
 }
 
-// AllShardMetricsFor returns the scatter-gather metrics that a caller may see.
+// AllShardMetricsFor returns the scatter-gather metrics that a caller may see. A nil caller gets no prefixes.
 func (s *Server) AllShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 	return s.svc.allShardMetricsFor(c)
 }

@@ -49,7 +49,7 @@ func createZnodes(t *testing.T, conn *zk.Conn, paths ...string) {
 	}
 }
 
-// TestZooKeeperSubtreeGrant: a grant with --subtree covers a znode and its descendants, and no sibling with a longer name.
+// TestZooKeeperSubtreeGrant: a grant on a znode covers the znode and its descendants, and no sibling with a longer name.
 // Denied reads, and reads with the permission audit, reach the audit log.
 func TestZooKeeperSubtreeGrant(t *testing.T) {
 	t.Parallel()
@@ -95,11 +95,13 @@ func TestZooKeeperSubtreeGrant(t *testing.T) {
 	wantRead("/app", zk.ErrNoAuth)
 	wantRead("/app/a/b", zk.ErrNoAuth)
 
-	// A plain prefix still covers longer names, and the note points to the flag.
-	if a := admin.run(t, "role", "grant", "app", "read", tag+"n/app"); !strings.Contains(a.stdout+a.stderr, "--subtree") {
-		t.Errorf("a prefix grant prints %q and %q, want a note about --subtree", a.stdout, a.stderr)
-	}
-	wantRead("/app-billing", nil)
+	// The flag is optional.
+	admin.runOK(t, "role", "grant", "app", "read", tag+"n/app")
+	wantRead("/app", nil)
+	wantRead("/app/a/b", nil)
+	wantRead("/app-billing", zk.ErrNoAuth)
+	admin.runOK(t, "role", "revoke", "app", "read", tag+"n/app")
+	wantRead("/app/a/b", zk.ErrNoAuth)
 }
 
 // TestZooKeeperAfterRestore: a node that has loaded the empty tree serves the znodes of a backup that is restored afterwards.

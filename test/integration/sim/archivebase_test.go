@@ -66,7 +66,7 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			return strings.Contains(string(users), "leaver")
+			return strings.Contains(string(users), `"leaver"`)
 		}
 
 		if !hasUser() {
@@ -111,7 +111,7 @@ func TestDeletedUserStaysDeleted(t *testing.T) {
 		f.start()
 		f.awaitStored(put(t, cl, "c", "1"))
 		time.Sleep(time.Minute)
-		if users, _, err := store.UsersAndRolesAt(t.Context(), m.Cluster, 0); err != nil || strings.Contains(string(users), "leaver") {
+		if users, _, err := store.UsersAndRolesAt(t.Context(), m.Cluster, 0); err != nil || strings.Contains(string(users), `"leaver"`) {
 			t.Errorf("the newest permissions in the archive are %s, %v", users, err)
 		}
 	})

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -18,6 +19,7 @@ import (
 
 const (
 	pathRevokedToken = "revoked token rejected"
+	pathDeletedUser  = "deleted user's certificate rejected"
 	pathDenied       = "write without permission denied"
 )
 
@@ -27,7 +29,7 @@ var _ = registerFeatures(
 		percent:    15,
 		background: true,
 		constant:   true,
-		paths:      []string{pathRevokedToken, pathDenied},
+		paths:      []string{pathRevokedToken, pathDeletedUser, pathDenied},
 		configure:  useClusterKey,
 		start:      startTokenRotation,
 	},
@@ -77,11 +79,14 @@ func startTokenRotation(s *swarm) {
 	s.disturb("issuer", func(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
 		for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
 			s.report(s.rotateToken(ctx, admin, cfg))
+			if rng.IntN(2) == 0 {
+				s.report(s.reuseUserName(ctx, admin, cfg, fmt.Sprint("guest", rng.Uint32())))
+			}
 		}
 	})
 
 	s.atEnd(readPhase, func(ctx context.Context, cl *client.Client) error {
-		found, err := cl.GetMany(ctx, []string{"forbidden", "visitor/revoked"})
+		found, err := cl.GetMany(ctx, []string{"forbidden", "visitor/revoked", "visitor/deleted"})
 		if len(found.KVs) > 0 {
 			return fmt.Errorf("unauthorized writes were executed: %v", found.KVs)
 		}
@@ -151,6 +156,35 @@ func (s *swarm) rotateToken(ctx context.Context, admin *client.Admin, cfg client
 		if _, err := visitor.Put(ctx, "visitor/revoked", nil); errors.Is(err, client.ErrUnauthenticated) {
 			s.reached(pathRevokedToken)
 		}
+	}
+	return nil
+}
+
+// reuseUserName deletes a user and creates another with that name. The first one's certificate must not identify the second.
+func (s *swarm) reuseUserName(ctx context.Context, admin *client.Admin, cfg client.Config, name string) error {
+	// Issue it before the time of any node, whose clocks may have jumped.
+	certificate, err := issueCertificate(s.cluster, name, time.Now().Add(-month))
+	if err != nil {
+		return err
+	}
+	cfg.Token = ""
+	cfg.Trace = nil // no node relays for this client, so its request may time out
+	cfg.TLS = s.cluster.ClientTLS()
+	cfg.TLS.Certificates = []tls.Certificate{certificate}
+	former, err := client.New(cfg)
+	if err != nil {
+		return err
+	}
+	defer former.Close()
+
+	isEnforced := func(changed client.AccessChanged, err error) bool { return err == nil && len(changed.Late) == 0 }
+	create := client.UserChange{Name: name, Create: true, AddRoles: []string{"visitor"}}
+	isReused := isEnforced(admin.UpdateUser(ctx, create)) && isEnforced(admin.DeleteUser(ctx, name)) && isEnforced(admin.UpdateUser(ctx, create))
+	if !isReused {
+		return nil
+	}
+	if _, err := former.Put(ctx, "visitor/deleted", nil); errors.Is(err, client.ErrUnauthenticated) {
+		s.reached(pathDeletedUser)
 	}
 	return nil
 }

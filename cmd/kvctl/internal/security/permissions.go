@@ -1,7 +1,6 @@
 package security
 
 import (
-	"regexp"
 	"slices"
 	"strings"
 
@@ -19,6 +18,7 @@ const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a sin
 	"  lock P      acquire and list locks\n" +
 	"  audit P     record all requests for these keys in the audit log\n" +
 	"  queue NAME  push to and pop from a queue; use queue-push NAME for push-only access, plus queue-delay NAME for delays\n\n" +
+	"If P is the key of a ZooKeeper znode, the permission covers its subtree: /app includes /app/a, but not /app-billing.\n\n" +
 	"Cluster-wide permissions do not take a prefix:\n\n" +
 	"  view        view status and metrics\n" +
 	"  operate     everything in view, plus manage nodes, shards, policy, quotas, compaction, checks, and other users'\n" +
@@ -80,28 +80,28 @@ func parsePermissions(words []string) (permissions []client.Permission, err erro
 	return permissions, nil
 }
 
-// znodeKey matches the key of a znode. Appending znodeChildrenSuffix gives the key of its children record: see
-// docs/internals/formats.md.
-var znodeKey = regexp.MustCompile(`^` + regexp.QuoteMeta(kvdpb.ZooKeeperKeyPrefix) + `[^}]+\}n(/|(/[^/]+)+)$`)
+// subtreeOf returns the permissions that cover exactly the subtree of a znode, or nil if p is not on the key of a znode.
+func subtreeOf(p client.Permission) (subtree []client.Permission) {
+	grant := &kvdpb.Grant{Prefix: []byte(p.Prefix), Exact: p.Exact}
+	for _, g := range grant.SubtreeGrants() {
+		subtree = append(subtree, client.Permission{Kind: p.Kind, Prefix: string(g.Prefix), Exact: g.Exact})
+	}
+	return subtree
+}
 
-const znodeChildrenSuffix = "\x00c"
-
-// expandSubtrees replaces each permission on a znode key with permissions that cover exactly its subtree: the znode, its
-// children record and its descendants. These are ordinary grants, so nodes of any release enforce them.
-func expandSubtrees(permissions []client.Permission) ([]client.Permission, error) {
+// expandSubtrees replaces each permission on a znode with those on its subtree. The cluster does so too, unless its meta
+// leader runs 1.4. If onlyZnodes is set, any other permission is an error.
+func expandSubtrees(permissions []client.Permission, onlyZnodes bool) ([]client.Permission, error) {
 	var expanded []client.Permission
 	for _, p := range permissions {
-		if p.Exact || !znodeKey.MatchString(p.Prefix) {
+		switch subtree := subtreeOf(p); {
+		case subtree != nil:
+			expanded = append(expanded, subtree...)
+		case onlyZnodes:
 			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", p)
-		}
-		if strings.HasSuffix(p.Prefix, "/") { // the root has no siblings
+		default:
 			expanded = append(expanded, p)
-			continue
 		}
-		expanded = append(expanded,
-			client.Permission{Kind: p.Kind, Prefix: p.Prefix, Exact: true},
-			client.Permission{Kind: p.Kind, Prefix: p.Prefix + znodeChildrenSuffix, Exact: true},
-			client.Permission{Kind: p.Kind, Prefix: p.Prefix + "/"})
 	}
 	return expanded, nil
 }

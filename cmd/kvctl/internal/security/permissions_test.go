@@ -57,7 +57,7 @@ func TestQueuePermissionsMatchClient(t *testing.T) {
 	}
 }
 
-// TestExpandSubtrees: --subtree covers the two keys of a znode and its descendants, and accepts only keys of znodes.
+// TestExpandSubtrees: a permission on a znode covers its two keys and its descendants. Others are unchanged, or rejected by --subtree.
 func TestExpandSubtrees(t *testing.T) {
 	const tag = "{zookeeper/default}"
 	for key, want := range map[string][]client.Permission{
@@ -66,7 +66,7 @@ func TestExpandSubtrees(t *testing.T) {
 		},
 		tag + "n/": {{Kind: "read", Prefix: tag + "n/"}},
 	} {
-		if got, err := expandSubtrees([]client.Permission{{Kind: "read", Prefix: key}}); !slices.Equal(got, want) {
+		if got, err := expandSubtrees([]client.Permission{{Kind: "read", Prefix: key}}, false /* onlyZnodes */); !slices.Equal(got, want) {
 			t.Errorf("%s: got %v, %v, want %v", key, got, err, want)
 		}
 	}
@@ -78,7 +78,10 @@ func TestExpandSubtrees(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := expandSubtrees(permissions); program.ExitStatus(err) != cli.ExitUsage {
+		if got, err := expandSubtrees(permissions, false /* onlyZnodes */); !slices.Equal(got, permissions) {
+			t.Errorf("%s: got %v, %v, want no change", words, got, err)
+		}
+		if _, err := expandSubtrees(permissions, true /* onlyZnodes */); program.ExitStatus(err) != cli.ExitUsage {
 			t.Errorf("%s: got %v, want a usage error", words, err)
 		}
 	}

@@ -34,15 +34,16 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 		Short: short,
 		Long:  short + ".\n\n" + permissionsHelp,
 		Example: strings.ReplaceAll("  kvctl role VERB shop read,write shop/ lock shop/\n  kvctl role VERB shop queue orders\n"+
-			"  kvctl role VERB app --subtree read,write '{zookeeper/default}n/app'", "VERB", verb),
+			"  kvctl role VERB app read,write '{zookeeper/default}n/app'", "VERB", verb),
 		Args: cli.UsageArgs(cobra.MinimumNArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			permissions, err := parsePermissions(args[1:])
 			if err != nil {
 				return err
 			}
-			if subtree {
-				permissions, err = expandSubtrees(permissions)
+			// A revocation stays as it is, so that the cluster also removes a plain prefix that 1.4 has granted.
+			if verb == "grant" || subtree {
+				permissions, err = expandSubtrees(permissions, subtree)
 				if err != nil {
 					return err
 				}
@@ -76,8 +77,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().BoolVar(&subtree, "subtree", false,
-		"treat each P as a ZooKeeper znode and its descendants: /app matches /app/a but not /app-billing")
+	cmd.Flags().BoolVar(&subtree, "subtree", false, "fail unless each P is the key of a ZooKeeper znode")
 	if verb == "grant" {
 		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to user `NAME`")
 	}

@@ -41,8 +41,7 @@ func newUserAdd(a *cli.App) *cobra.Command {
 		Long: "Create a user. With --token, also generate a token, which is shown only once.\n\n" +
 			"The admin, operate, view and backup roles are built in; create others with 'kvctl role grant'. The special user\n" +
 			"\"anonymous\" represents all unauthenticated clients.\n\n" +
-			"If you reuse the name of a deleted user, that user's certificates become valid again. To invalidate them, run 'kvctl\n" +
-			"user revoke NAME --old-certificates'.",
+			"If the name or a --certificate name belonged to a deleted user, only certificates issued after the deletion are valid.",
 		Example: "  kvctl user add cart --role shop --token --expires 90d\n  kvctl user add apiserver --role k8s --certificate cn:kube-apiserver-etcd-client",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -147,9 +146,8 @@ func newUserDelete(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "delete NAME",
 		Short: "Delete a user and their tokens",
-		Long: "Delete a user and their tokens. A new user with the same name does not inherit the old leases, but the old\n" +
-			"certificates become valid again until you run 'kvctl user revoke NAME --old-certificates'. For that reason, 'kvctl\n" +
-			"user disable NAME' is the safer option.",
+		Long: "Delete a user and their tokens. A new user with the same name inherits neither the old leases nor the old\n" +
+			"certificates.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{User: args[0]}, "user "+args[0]+" deleted",
