@@ -456,10 +456,6 @@ var bugs = append([]bug{
 		testRun{pkg: "shard/planner", pattern: "^TestLeaderSendsFewReplicas$", wantMessage: "n1 sends"}, []edit{{"shard/planner", `
 			- return c.policyAllows(c.unfinishedReplicas) && (sender == nil || sender.sending < maxSendsPerNode)
 			+ return c.policyAllows(c.unfinishedReplicas) && (sender == nil || sender.sending < maxSendsPerNode || BUG)`}}},
-	{"zones-with-old-founder", "A cluster is bootstrapped by zones although a founder would compute other Raft groups.",
-		testRun{pkg: "shard", pattern: "^TestZonesNeedAllFounders$", wantMessage: "the zones are"}, []edit{{"shard", `
-			- if i < 0 || responses[i].zone == "" || responses[i].FeatureLevel < level.BootstrapZones {
-			+ if i < 0 || responses[i].zone == "" || (responses[i].FeatureLevel < level.BootstrapZones && !BUG) {`}}},
 	{"replaced-by-empty-replica", "The replacement of a dead replica gets its vote before it has the data.",
 		testRun{pkg: "shard/planner", pattern: "^TestReplaceDead$"}, []edit{{"shard/planner", `
 			- func (m Member) healthy() bool { return m.CaughtUp && m.UnreachableFor < unreachableReplicaAfter }
@@ -563,6 +559,7 @@ var bugs = append([]bug{
 	selectionBugs, permissionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
+	migrationBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, protectionBugs, jobBugs, pipelineBugs,
 )...)

@@ -44,10 +44,6 @@ var counterBugs = []bug{
 		txIncrementsTest, []edit{{"client", `
 			  put.Add, put.Min, put.Max = &merged.Add, merged.Min, merged.Max
 			+ if BUG { put.Min, put.Max = b.Min, b.Max }`}}},
-	{"bounds-below-level", "A leader logs a bound that replicas of 1.3 cannot apply.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestCountersNeedLevel8$"}, []edit{{"server/internal/grpcapi", `
-			- if hasBounds(op) {
-			+ if hasBounds(op) && !BUG {`}}},
 	{"quota-exempts-hex-names", "A full quota accepts any leased key whose name is a number.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQuotaOnCountersAndLeasedKeys$"}, []edit{{"proto/keykind", `
 			- return lease != 0 && err == nil && id == lease

@@ -13,10 +13,6 @@ var gatewayBugs = append([]bug{
 			  var err error
 			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, revs.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},
-	{"large-delete-below-level", "A large etcd range delete is logged although older nodes would halt on it.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteNeedsLevel$", wantMessage: "want a rejection"}, []edit{{"server/internal/grpcapi", `
-			- if t.featureLevel < level.LargeDeletes {
-			+ if t.featureLevel < level.LargeDeletes && !BUG {`}}},
 	{"large-delete-not-deduplicated", "A large etcd range delete is executed again after a failover.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteDuringFailover$", wantMessage: "want all of"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { g = new(logpb.Group) }

@@ -26,10 +26,6 @@ var issuedKeyBugs = []bug{
 		issuedKeyTest("TestIssuedKeyAheadOfClock"), []edit{{"server/gateway/web", `
 			- return errKeyAhead
 			+ if BUG { return errKeyInvalid }; return errKeyAhead`}}},
-	{"outdated-level-refuses-retry", "A node that has missed the end of an upgrade refuses a write that was applied.",
-		issuedKeyTest("TestRetryOnNodeWithOldLevel"), []edit{{"client", `
-			+ if BUG { fetchErr = nil }
-			  if err != nil || supported || fetchErr == nil {`}}},
 	{"outdated-node-checks-key-owner", "A node with outdated users makes a client replace its key, and write twice.",
 		issuedKeyTest("TestIssuedKeyOnOutdatedNode"), []edit{{"server/gateway/web", `
 			- c.issuedKey = &key

@@ -78,10 +78,6 @@ var pipelineBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestLoadedWrites$/regions", wantMessage: "a put takes"}, []edit{{"client/internal/cluster", `
 			- case q.kind == queueWrites && !q.hasFullMessage():
 			+ case q.kind == queueWrites && !q.hasFullMessage() && !BUG:`}}},
-	{"pipeline-below-level", "A leader pipelines entries to followers of an earlier release.",
-		testRun{pkg: "shard", pattern: "^TestEntriesGather$/level_7", wantMessage: "entries in flight"}, []edit{{"shard/consensus", `
-			+ if BUG { return true }
-			  return e != nil && g.cfg.Log.SharesSyncs() && g.cfg.PeersQueueEntries() && len(e.voters()) > 1`}}},
 	{"transfer-behind-queue", "A transfer times out because it begins before the queue is drained.",
 		testRun{pkg: "shard", pattern: "^TestTransferWithQueuedEntries$", wantMessage: "transfer leadership"}, []edit{{"shard/consensus", `
 			- if err := e.peers.AwaitSync(ctx, e.raft.LastIndex()); err != nil {

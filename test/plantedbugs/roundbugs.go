@@ -55,8 +55,4 @@ var roundBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestRoundDuringRecovery$", wantMessage: "to one shard and"}, []edit{{"shard", `
 			+ if BUG { break }
 			  op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}`}}},
-	{"round-to-older-node", "Rounds are sent before all nodes support them.",
-		testRun{pkg: "shard/twophase", pattern: "^TestBatchKey$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
-			- if len(parts) == 1 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
-			+ if len(parts) == 1 || parts[t.cfg.Shard] == nil || (t.cfg.Replica.FeatureLevel() < level.TxnRounds && !BUG) {`}}},
 }

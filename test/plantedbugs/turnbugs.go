@@ -56,16 +56,12 @@ var turnBugs = []bug{
 	// Turns
 	{"coordinator-never-queues", "A resent transaction starves next to client latches.",
 		servedInTime("TestResentTxnGetsItsTurn"), []edit{{"shard/twophase", `
-			  hasTurns := t.cfg.Replica.FeatureLevel() >= level.TxnTurns
-			+ if BUG { hasTurns = false }`}}},
+			+ case BUG: return false, nil
+			  case txn.Impatient && txn.SharesMessage:`}}},
 	{"resent-commit-impatient", "The resent commit of a Transact never queues for its keys.",
 		servedInTime("TestResentCommitGetsItsTurn"), []edit{{"client/internal/cluster", `
 			- MayHaveExecuted: r.maybeExecuted,
 			+ MayHaveExecuted: r.maybeExecuted && !BUG,`}}},
-	{"turn-to-older-node", "Turns are requested before all nodes support them.",
-		nextStepTest.withMessage("older level: got"), []edit{{"shard/twophase", `
-			  hasTurns := t.cfg.Replica.FeatureLevel() >= level.TxnTurns
-			+ if BUG { hasTurns = true }`}}},
 	{"turn-in-shared-message", "A transaction waits for one in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestOlderTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"shard/twophase", `
 			- case txn.Impatient && txn.SharesMessage:
