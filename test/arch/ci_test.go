@@ -64,7 +64,7 @@ func TestEveryCommitRunsCoreTests(t *testing.T) {
 	command := strings.Fields(commandOutput(t, "make", "-n", "test-core"))
 	skipped := regexp.MustCompile(strings.Trim(command[slices.Index(command, "-skip")+1], "'"))
 	declared, smoke := declaredTests(t), readSmokeTests(t)
-	for _, dir := range []string{"shard", "shard/planner", "test/integration/sim", "test/integration/client"} {
+	for _, dir := range []string{"shard", "shard/planner", "test/integration/sim", "test/integration/client", "test/integration/releases"} {
 		if !slices.Contains(command, "./"+dir) {
 			t.Errorf("\"make test-core\" does not test %s", dir)
 		}

@@ -560,6 +560,6 @@ var bugs = append([]bug{
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	migrationBugs,
-	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, sampleBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, protectionBugs, jobBugs, pipelineBugs,
 )...)
