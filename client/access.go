@@ -147,8 +147,7 @@ type Callers struct {
 	Since time.Time
 }
 
-// WhoAmI returns the identity of this client. Errors: ErrUnavailable, ErrClosed, and ErrRefused if all nodes run an
-// earlier release.
+// WhoAmI returns the identity of this client. Errors: ErrUnavailable and ErrClosed.
 func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	var resp *kvdpb.WhoAmIResponse
 	err := a.callAccess(ctx, "who am I", cluster.ReadOnly,
@@ -269,8 +268,6 @@ func (a *Admin) callAccess(
 		return nil
 	case errors.Is(err, cluster.ErrMaybeExecuted):
 		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
-	case errors.Is(err, cluster.ErrEarlierRelease):
-		err = errEarlierNodes
 	}
 	return &Error{Op: op, Err: err}
 }

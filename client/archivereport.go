@@ -2,13 +2,11 @@ package client
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
 
-	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -71,15 +69,7 @@ func (a *Admin) ReportArchive(ctx context.Context, r ArchiveReport) error {
 		note.DrilledMs = uint64(r.Drilled.UnixMilli())
 	}
 
-	req := &kvdpb.NoteArchiveRequest{Note: note}
-	err := a.sendArchiveReport(ctx, "record archive", req)
-	usesNewFields := note.Warning != "" || note.StandbyId != ""
-	if errors.Is(err, ErrRefused) && usesNewFields {
-		// Nodes before 1.1.0 reject these fields, but still need the progress for their alerts.
-		note.Warning, note.StandbyId = "", ""
-		return a.sendArchiveReport(ctx, "record archive", req)
-	}
-	return err
+	return a.sendArchiveReport(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
 }
 
 // UnregisterArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
@@ -128,9 +118,6 @@ func (a *Admin) queryBackup(ctx context.Context, op string, rpc backupCall) erro
 		a.client.cluster.ObserveHeader(header)
 		return err
 	})
-	if errors.Is(err, cluster.ErrEarlierRelease) {
-		err = errEarlierNodes
-	}
 	if err != nil {
 		return &Error{Op: op, Err: err}
 	}

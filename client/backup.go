@@ -296,7 +296,7 @@ func (a *Admin) reopenIfRejected(ctx context.Context, closeErr error) error {
 }
 
 // checkNoPartialRestore returns errPartialRestore if a shard is closed for an unfinished import. The note alone does not
-// prove that, because a client of an earlier release may have finished the restore.
+// prove that, because stored data may hold the note of a finished restore.
 func (a *Admin) checkNoPartialRestore(ctx context.Context) error {
 	closed, err := a.hasClosedShard(ctx)
 	if err != nil || !closed {
@@ -370,18 +370,10 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 // revision. That never succeeds, but a shard with data rejects it with ErrRefused before it validates the revision.
 func (a *Admin) probeForData(ctx context.Context, sh *cluster.Shard) (hasData bool, err error) {
 	err = a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
-	hasData = errors.Is(err, ErrRefused)
-	if !errors.Is(err, ErrInvalid) {
-		return hasData, err
+	if errors.Is(err, ErrInvalid) {
+		return false, nil
 	}
-
-	// Earlier releases check the revision before the leases, so list those separately.
-	err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err := kvdpb.NewLeaseClient(conn.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: conn.Header, Limit: 1})
-		hasData = len(resp.GetLeases()) > 0
-		return resp.GetHeader(), err
-	})
-	return hasData, err
+	return errors.Is(err, ErrRefused), err
 }
 
 // awaitSlotMoves waits for running and planned slot moves to finish. It gives up after maxSlotMovesWait, because slots
@@ -426,7 +418,7 @@ func (a *Admin) openShards(ctx context.Context) error {
 }
 
 // Import writes keys with their original revisions into a closed cluster, without their leases. A key with an
-// Expiry that is not Leased expires at that time, which requires feature level 6. Version must be 1 if CreateRevision
+// Expiry that is not Leased expires at that time. Version must be 1 if CreateRevision
 // equals ModRevision, and higher otherwise. Any other key fails with ErrInvalid.
 func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))

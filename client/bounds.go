@@ -12,7 +12,7 @@ type minOption int64
 func (n minOption) applyPut(o *writeOptions) { o.Min = new(int64(n)) }
 
 // Min gives an increment a floor. If the sum would be below n, the increment and its transaction write nothing, and fail with a
-// *BoundError. Below feature level 8, they fail with ErrRefused.
+// *BoundError.
 func Min(n int64) PutOption { return minOption(n) }
 
 type maxOption int64

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
@@ -97,7 +98,7 @@ func newStatusError(code codes.Code, e *kvdpb.Error) error {
 func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error)) *Client {
 	t.Helper()
 	network := memnet.New()
-	m := &kvdpb.ClusterMap{Epoch: 1, ClusterId: "c"}
+	m := &kvdpb.ClusterMap{Epoch: 1, ClusterId: "c", FeatureLevel: level.Newest}
 	for _, name := range []string{"n1", "n2", "n3"} {
 		m.Nodes = append(m.Nodes, &kvdpb.Node{Id: name, ClientAddr: name + ":1"})
 		m.MetaReplicas = append(m.MetaReplicas, name)

@@ -74,7 +74,7 @@ var (
 	ErrLockHeld = errors.New("lock is held by another client")
 	// ErrRefused means that the cluster cannot perform the operation in its current state. The message gives the reason
 	// and the remedy. The request had no effect.
-	ErrRefused = errors.New("refused")
+	ErrRefused = cluster.ErrRefused
 	// ErrQuota means that a prefix has reached its quota. The message names the prefix and explains how to raise the
 	// quota. Deletes still work. The request had no effect.
 	ErrQuota = errors.New("quota exceeded")

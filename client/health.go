@@ -8,7 +8,7 @@ import (
 
 // Health describes the availability of a cluster and its problems.
 type Health struct {
-	// Healthy is true if all nodes are alive and ready, and all shards have leaders.
+	// Healthy is true if all nodes are alive and ready, all shards have leaders, and the feature level is high enough.
 	Healthy bool
 	// Serving is true if every shard has a leader that this client can reach.
 	Serving bool
@@ -38,6 +38,10 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 			h.Serving = false
 			h.Problems = append(h.Problems, s.leaderProblem())
 		}
+	}
+
+	if st.MigrationStep != "" {
+		h.Problems = append(h.Problems, st.MigrationStep)
 	}
 
 	h.Healthy = len(h.Problems) == 0

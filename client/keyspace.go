@@ -23,7 +23,7 @@ func (a *Admin) CreateKeyspace(ctx context.Context, name string, shard uint32) (
 		resp, err = cl.CreateSpace(ctx, &kvdpb.CreateSpaceRequest{Header: h, Name: name, Shard: shard})
 		return resp.GetHeader(), err
 	}
-	if err := a.queryCluster(ctx, "create keyspace "+name, create); err != nil {
+	if err := a.changeCluster(ctx, "create keyspace "+name, create); err != nil {
 		return Keyspace{}, err
 	}
 	return Keyspace{Name: resp.Space.GetName(), Tag: resp.Space.GetTag(), Shard: resp.Shard}, nil

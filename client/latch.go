@@ -40,7 +40,7 @@ type keyLatch struct {
 	requested map[latchTarget]cluster.ShardConn
 	// latestRevision is an upper bound on the revisions of all writes so far.
 	latestRevision uint64
-	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
+	// appliedRevision is the revision of the last applied write.
 	appliedRevision uint64
 	// firstGrant is when the first shard responded. The latch expires there first.
 	firstGrant time.Time

@@ -72,8 +72,7 @@ func (a *Admin) ClusterMap(ctx context.Context) (*Map, error) {
 }
 
 // LatestClusterMap returns a cluster map that includes all changes made before the call. Unlike ClusterMap, it fails with
-// ErrUnavailable if the meta shard has no quorum. The map can still be stale while the leader of the meta shard runs an
-// earlier release.
+// ErrUnavailable if the meta shard has no quorum.
 func (a *Admin) LatestClusterMap(ctx context.Context) (*Map, error) {
 	return a.addLeaders(a.newMap(a.client.cluster.GetNewestMap(ctx)))
 }

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"time"
 
@@ -35,8 +34,7 @@ type Member struct {
 	Wanted   int    // number of replicas that the node should have
 	Leads    int    // number of shards that the node leads
 	Bytes    uint64 // size of the node's data files
-	// MetaReplicas, MetaWanted and MetaLeads are the meta shard's contribution (0 or 1) to Replicas, Wanted and Leads. They
-	// are 0 while a node of an earlier release leads the meta shard.
+	// MetaReplicas, MetaWanted and MetaLeads are the meta shard's contribution (0 or 1) to Replicas, Wanted and Leads.
 	MetaReplicas, MetaWanted, MetaLeads int
 	// Heard is the time since the cluster last received something from the node.
 	Heard time.Duration
@@ -60,8 +58,7 @@ type Move struct {
 	Copied, Of uint64
 }
 
-// Members returns the nodes of the cluster and the changes in progress. Errors: ErrUnavailable, ErrClosed, and
-// ErrRefused if all nodes run the first release.
+// Members returns the nodes of the cluster and the changes in progress. Errors: ErrUnavailable and ErrClosed.
 func (a *Admin) Members(ctx context.Context) (Members, error) {
 	var state *kvdpb.ClusterState
 	err := a.queryCluster(ctx, "list nodes",
@@ -144,7 +141,7 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 	}
 
 	var work []Move
-	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.changeCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{
 			Header: h,
 			Nodes:  nodes,
@@ -160,7 +157,7 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 // FinishUpgrade finalizes a rolling upgrade: it enables all features that every node supports and returns the new
 // feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
 // It waits up to three seconds until every reachable node uses the new level.
-// It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
+// It returns ErrRefused if any other node supports a lower level than the rest. See SetNodeState for other errors.
 func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
 	err = a.queryCluster(ctx, "finish upgrade",
 		func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
@@ -171,7 +168,7 @@ func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int
 			}
 			if isOutdated(mapResp.GetMap(), mapResp.GetNode(), without) {
 				// This code makes queryCluster try the next node.
-				return nil, status.Error(codes.Unimplemented, "the node runs an earlier release")
+				return nil, status.Error(codes.Unimplemented, "the node is not upgraded yet")
 			}
 
 			resp, err := cl.FinishUpgrade(ctx, &kvdpb.FinishUpgradeRequest{Header: h, Without: without})
@@ -223,25 +220,26 @@ func isOutdated(m *kvdpb.ClusterMap, node string, lost []string) bool {
 	return nodeLevel < newest
 }
 
+// clusterCall makes an RPC to the Cluster service.
+type clusterCall = func(context.Context, kvdpb.ClusterClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error)
+
+// changeCluster is queryCluster for a change whose options all nodes must understand.
+func (a *Admin) changeCluster(ctx context.Context, op string, rpc clusterCall) error {
+	if err := a.client.cluster.NewRetry(ctx).AwaitOldestLevel(); err != nil {
+		return &Error{Op: op, Err: err}
+	}
+	return a.queryCluster(ctx, op, rpc)
+}
+
 // queryCluster makes a Cluster service RPC, which any node can serve.
-func (a *Admin) queryCluster(
-	ctx context.Context, op string, rpc func(context.Context, kvdpb.ClusterClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
-) error {
+func (a *Admin) queryCluster(ctx context.Context, op string, rpc clusterCall) error {
 	err := a.client.cluster.QueryAny(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		header, err := rpc(ctx, kvdpb.NewClusterClient(conn), a.client.cluster.Header(0))
 		a.client.cluster.ObserveHeader(header)
 		return err
 	})
-	if errors.Is(err, cluster.ErrEarlierRelease) {
-		err = errEarlierNodes
-	}
 	if err != nil {
 		return &Error{Op: op, Err: err}
 	}
 	return nil
-}
-
-var errEarlierNodes = &explainedError{
-	Kind:    ErrRefused,
-	Message: "the reachable nodes run an earlier release that does not support this operation: upgrade them first",
 }

@@ -11,7 +11,7 @@ import (
 // NodeMetrics contains a node's metrics for the last hour.
 type NodeMetrics struct {
 	Node string
-	// Err is set if the node did not respond. Nodes that run earlier releases have no samples.
+	// Err is set if the node did not respond.
 	Err     error
 	Every   time.Duration // sampling interval
 	Age     time.Duration // time since the last sample

@@ -63,18 +63,12 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 	}}
 
 	var resp *kvdpb.SetPolicyResponse
-	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err := a.changeCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header = h
 		resp, err = cl.SetPolicy(ctx, req)
 		return resp.GetHeader(), err
 	})
-
-	autoShardsIgnored := change.AutoShards != nil && *change.AutoShards != resp.GetPolicy().GetAutoShards()
-	if err == nil && autoShardsIgnored {
-		const msg = "the node runs an earlier release and ignored the auto-shards setting: upgrade all nodes, then run `kvctl upgrade finish`"
-		err = &Error{Op: op, Err: &explainedError{Kind: ErrRefused, Message: msg}}
-	}
 	return newPolicy(resp.GetPolicy()), newMoves(resp.GetWork()), err
 }
 

@@ -22,8 +22,8 @@ type Readable struct {
 // Readable looks up the keys that the user may currently read. Errors: ErrUnavailable, ErrClosed.
 func (in Internal) Readable(ctx context.Context) (*Readable, error) {
 	me, err := in.client.Admin().WhoAmI(ctx)
-	// Nodes of early releases know no users, and an invalid token is harmless while authentication is disabled.
-	if err != nil && !errors.Is(err, ErrRefused) && !errors.Is(err, ErrUnauthenticated) {
+	// An invalid token is harmless while authentication is disabled.
+	if err != nil && !errors.Is(err, ErrUnauthenticated) {
 		return nil, err
 	}
 

@@ -42,7 +42,7 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 
 	var resp *kvdpb.SetShardsResponse
 	sent := false // a node may have received the request
-	err = a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+	err = a.changeCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
 		req.Header = h
 		sent = true

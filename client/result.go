@@ -21,7 +21,7 @@ type KeyValue struct {
 	Version uint64
 	// Lease is the lease that the key is attached to, or 0. A key with a TTL also has one.
 	Lease uint64
-	// Expiry is set if the key was written with a TTL. Nodes before 1.2.0 do not report it.
+	// Expiry is set if the key was written with a TTL.
 	Expiry *Expiry
 }
 

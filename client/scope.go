@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -75,4 +76,26 @@ func (c *Client) rejectReservedKeys(ctx context.Context, d *kvdpb.DeleteRangeOp)
 		}
 	}
 	return nil
+}
+
+// confirmLevel reports whether the cluster has reached a level. The cached map may predate the end of an upgrade, so it fetches
+// the newest one before it returns false. If that fails, so does the call: a refusal would tell the caller of a retry that nothing
+// was applied, although a node with a newer map may have accepted an earlier attempt.
+func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, error) {
+	supported, err := c.cluster.HasLevel(ctx, featureLevel)
+	if err != nil || supported {
+		return supported, err
+	}
+
+	fetchCtx, cancel := context.WithTimeout(ctx, mapSpreadTimeout)
+	defer cancel()
+	_, fetchErr := c.cluster.GetNewestMap(fetchCtx)
+	supported, err = c.cluster.HasLevel(ctx, featureLevel)
+	if err != nil || supported || fetchErr == nil {
+		return supported, err
+	}
+	if ctx.Err() == nil && errors.Is(fetchErr, context.DeadlineExceeded) { // not the caller's deadline
+		fetchErr = &explainedError{Kind: ErrUnavailable, Message: fetchErr.Error()}
+	}
+	return false, fmt.Errorf("confirm the feature level: %w", fetchErr)
 }

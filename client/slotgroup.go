@@ -60,7 +60,7 @@ func (g slotGroup) encodedSlots() []byte {
 }
 
 // splitGroup returns the replacements for a group that its shard has rejected. It returns nil if the operation must
-// restart with a newer map, as with nodes of earlier releases, which do not report their slots.
+// restart with a newer map, for example because the rejection names no slots.
 func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 	owned, err := slot.ParseSet(rejection.GetOwnedSlots())
 	if err != nil || g.table == nil {

@@ -22,6 +22,8 @@ type Status struct {
 	Shards    []ShardStatus
 	// FeatureLevel determines which features the nodes use; see FinishUpgrade.
 	FeatureLevel int
+	// MigrationStep is set while that level is too low for this client to read or write, and says what to do.
+	MigrationStep string
 }
 
 // NodeStatus is the state of a node.
@@ -41,8 +43,7 @@ type NodeStatus struct {
 	NotReady string
 	// Warnings are problems of a node that is ready, such as a certificate that expires soon.
 	Warnings []string
-	// WarningAlerts maps each of the Warnings that belongs to an alerting rule to the name of that rule. It is empty for
-	// nodes before 1.2.
+	// WarningAlerts maps each of the Warnings that belongs to an alerting rule to the name of that rule.
 	WarningAlerts map[string]string
 	// Slow is why the node's disk counts as slow. It is "" if the disk is not slow.
 	Slow string
@@ -151,6 +152,12 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 			st.Nodes[i].merge(resp, m.FeatureLevel)
 		}
 	}
+	supported := make(map[string]int)
+	for _, n := range st.Nodes {
+		supported[n.ID] = n.FeatureLevel
+	}
+	st.MigrationStep, _ = cluster.MigrationStep(st.FeatureLevel, supported)
+
 	for _, ms := range m.Shards {
 		st.Shards = append(st.Shards, mergeShard(ms, m.Leaders[ms.ID], responses))
 	}

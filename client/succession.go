@@ -10,12 +10,12 @@ import (
 )
 
 // This file contains the requests that let one cluster take over from another. The writes among them require the admin
-// permission and feature level 5.
+// permission.
 
 // OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
 //
 // If kv has a version and an expiry, the key gets the remaining time as its TTL instead of the lease, but at least
-// MinLeaseTTL. That requires feature level 6. From level 7 on, a renewal restores kv.Expiry.TTL if that is longer.
+// MinLeaseTTL. A renewal restores kv.Expiry.TTL if that is longer.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func OpCopy(kv KeyValue) Op {
@@ -47,7 +47,7 @@ type fullTTLOption time.Duration
 func (ttl fullTTLOption) applyGrant(o *grantOptions) { o.fullTTL = time.Duration(ttl) }
 
 // WithFullTTL sets the TTL that a renewal restores, if the one that is passed to Grant is only what remains of it. It requires
-// CopyFor, and is ignored below feature level 7.
+// CopyFor.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func WithFullTTL(ttl time.Duration) GrantOption { return fullTTLOption(ttl) }
@@ -102,7 +102,7 @@ func (a *Admin) ConnectAsMirror() (*Client, error) {
 	return New(cfg)
 }
 
-// ChangeSwitchover takes a step in handing this cluster's role to a standby. It requires feature level 6, and fails with
+// ChangeSwitchover takes a step in handing this cluster's role to a standby. It fails with
 // ErrRefused if the step conflicts with another promotion.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.

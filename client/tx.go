@@ -142,7 +142,7 @@ func (tx *Tx) Context() context.Context { return tx.ctx }
 // Reject fails the attempt with err, unless that is nil, and returns err. If the function then returns nil, Transact returns the
 // first such error. A helper that adds several operations to a transaction calls it, so that it never leaves some of them out.
 //
-// Experimental: see [QueueConsumer].
+// Experimental: see [Internal].
 func (tx *Tx) Reject(err error) error {
 	if err == nil || tx.calls.begin() != nil {
 		return err

@@ -15,7 +15,7 @@ type Event struct {
 	// deletion as ModRevision.
 	KV      KeyValue
 	Deleted bool
-	// Expired is true if the key was deleted because its TTL or lease expired. It is reported from feature level 6 on.
+	// Expired is true if the key was deleted because its TTL or lease expired.
 	Expired bool
 	// Prev is the version that was replaced, with WithPrev. It is nil if there was none, if it is compacted, or if
 	// one revision replaced more than 4 MiB, as a DeleteRange may. To read it, use AtRevision(KV.ModRevision - 1).

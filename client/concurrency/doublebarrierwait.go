@@ -16,7 +16,7 @@ import (
 //
 //	\x00SIZE/RANDOM-OWNER  quiet keys: participants, in a group for each size of the barrier that they were given
 //	\x01}/                 the signal, which no client counts as a participant (see nestedMark)
-//	anything else          participants of releases up to 1.1, and the keys of nested barriers
+//	anything else          the keys of nested barriers, and participants that were stored without a group
 //
 // The participant that completes its group writes the signal in the same transaction. Enter watches only the signal and the
 // keys after it. Any other write there means that the group is not the whole barrier, and Enter falls back to counting events.

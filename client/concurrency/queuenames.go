@@ -48,7 +48,7 @@ func entryOf(kv client.KeyValue, err error) (queue.Entry, error) {
 
 // apply adds the operation to a transaction.
 func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error) {
-	if err := op.check(ctx); err != nil {
+	if err := op.check(); err != nil {
 		return res, err
 	}
 	q := op.queue
@@ -164,7 +164,7 @@ func (q *Queue) findJob(s jobStore, name string, location queue.Entry) (foundJob
 		return job, nil
 	case err != nil:
 		return job, err
-	case !exists: // a released consumer has just moved it again
+	case !exists: // it has just moved again without an update of its record
 		return foundJob{state: JobTaken}, nil
 	case state == queue.StateDead:
 		return job, nil
@@ -191,8 +191,8 @@ func (q *Queue) pushIDOf(job foundJob, location queue.Entry) string {
 	return queue.PushID(queue.PositionOf(m.ID))
 }
 
-// locate returns the current key of a message, and whether the transaction sees that key. Only if a released consumer has moved or
-// deleted the message does that take a scan. Errors: ErrNoMessage.
+// locate returns the current key of a message, and whether the transaction sees that key. Only if the stored record is outdated
+// does that take a scan. Errors: ErrNoMessage.
 func (q *Queue) locate(s jobStore, recorded queue.Message) (m queue.Message, exists bool, err error) {
 	if e, err := s.get(recorded.Key); e.Key != "" || err != nil {
 		return recorded, true, err

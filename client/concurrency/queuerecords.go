@@ -82,7 +82,7 @@ func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error
 			continue
 		}
 
-		// An older record is outdated, because a released consumer has moved the message.
+		// An older record is outdated: in stored data, a message may have moved without it.
 		if location := records[q.prefix.LocationKey(m.Name)]; location.ModRevision > m.ModRevision {
 			moved, _ := q.prefix.ParseLocation(location.Value) // NameOf has checked it
 			m.Key = moved.Key
@@ -107,7 +107,7 @@ func (q *Queue) readRecords(ctx context.Context, keys []string, records map[stri
 	return nil
 }
 
-// purgeRecords deletes the records that have no message in a snapshot. Released consumers and purges leave such records.
+// purgeRecords deletes the records that have no message in a snapshot. Stored data may hold such records.
 func (q *Queue) purgeRecords(ctx context.Context, read queue.Reader) error {
 	inUse := make(map[string]bool)
 	err := q.scanKeys(read, func(m queue.Message) bool {

@@ -102,7 +102,7 @@ func (q *Queue) findMessage(read queue.Reader, id string) (queue.Message, error)
 		return queue.Message{}, err
 	case len(found) == 0:
 		return queue.Message{}, ErrNoMessage
-	case len(found) > 1: // producers up to release 1.0 draw only 32 random bits
+	case len(found) > 1: // stored messages may have only 32 random bits
 		return queue.Message{}, fmt.Errorf("%w: several messages have this ID: use %s or %s instead", client.ErrInvalid, found[0].ID, found[1].ID)
 	}
 	return found[0], nil

@@ -49,8 +49,8 @@ func TestDurations(t *testing.T) {
 	}
 }
 
-// TestEmptyFlags: an unset shell variable in a flag does not select another cluster or another kind of backup. Empty values
-// that the first release accepted still work.
+// TestEmptyFlags: an unset shell variable in a flag does not select another cluster or another kind of backup. Other empty
+// values are accepted.
 func TestEmptyFlags(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()

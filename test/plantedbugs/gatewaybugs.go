@@ -94,10 +94,6 @@ var gatewayBugs = append([]bug{
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRepliesWaitForMemory$"}, []edit{{"server/gateway/zookeeper", `
 			- if r.TryResize(bytes) {
 			+ if BUG || r.TryResize(bytes) {`}}},
-	{"zookeeper-restored-key-blocks", "ZooKeeper clients cannot write after a restore, because a key without a lease reserves the tree.",
-		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRestoredExclusiveKey$"}, []edit{{"server/gateway/zookeeper", `
-			- t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
-			+ t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0 || BUG`}}},
 	{"consul-restored-lock-held", "A Consul lock is held for good after a restore, because it has no lease.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestRestoreWithLeased$", wantMessage: "wants the lock gets false"}, []edit{{"server/gateway/consul", `
 			  case lockHolderSuffix:

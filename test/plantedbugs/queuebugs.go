@@ -54,7 +54,7 @@ var queueBugs = []bug{
 			- if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 {
 			+ if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 && !BUG {`}}},
 	{"ack-deletes-shared-timer", "An ack ends the visibility timeout of other messages.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueueAcrossUpgrade$"}, []edit{{"proto/queue", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestStoredQueueIsDelivered$"}, []edit{{"proto/queue", `
 			- return p.Key(Timers, bucket), bucket == OwnBucket(delivery)
 			+ return p.Key(Timers, bucket), bucket == OwnBucket(delivery) || BUG`}}},
 	{"queue-wakeup-lost", "A message stays in the queue because the consumers that it wakes are gone.",

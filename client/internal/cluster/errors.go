@@ -12,6 +12,7 @@ import (
 var (
 	ErrUnavailable     = errors.New("unavailable")
 	ErrOverloaded      = errors.New("overloaded")
+	ErrRefused         = errors.New("refused")
 	ErrClusterReplaced = errors.New("the cluster was replaced by another one")
 	ErrClosed          = errors.New("client is closed")
 )

@@ -181,7 +181,7 @@ func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error 
 }
 
 // Route returns the shard and replica for the next attempt. The shard is pinned or, if that is nil, the owner of slotID.
-// Route blocks until a replica of the shard is known.
+// Route blocks until a replica of the shard is known. Every request for data passes it, so it also checks the feature level.
 func (r *Retry) Route(slotID uint16, pinned *Shard) (*Shard, *Replica, error) {
 	if invariant.Enabled && r.maybeExecuted && r.call != nil && r.call.isWrite() {
 		invariant.Check(r.call.hasIdentity(), "C1: a write that may have been executed is retried with its identity")
@@ -189,12 +189,11 @@ func (r *Retry) Route(slotID uint16, pinned *Shard) (*Shard, *Replica, error) {
 
 	for {
 		table := r.cluster.table.Load()
-		if table == nil {
-			var err error
-			table, err = r.cluster.WaitForTable(r.Ctx, r.TimeLeft())
-			if err != nil {
+		if !table.servesData() {
+			if err := r.AwaitOldestLevel(); err != nil {
 				return nil, nil, err
 			}
+			continue
 		}
 
 		sh := pinned

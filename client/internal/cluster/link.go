@@ -248,7 +248,7 @@ func (l *link) hasEnded() bool { return l.isVerified() && l.conn.GetState() != c
 type mapQuery uint8
 
 const (
-	onlyLeaders mapQuery = iota // the epoch of its map; nodes of earlier releases treat this as changedMap
+	onlyLeaders mapQuery = iota // the epoch of its map
 	changedMap                  // its map, unless that has the client's epoch
 	wholeMap                    // its map
 	newestMap                   // a map with all changes from before the request

@@ -10,9 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -247,14 +244,10 @@ func (l *link) abandonIfMisdirected(failed bool) bool {
 	}
 
 	n.path.mu.Lock()
-	// Earlier releases cannot relay, and another node of the cluster is better than none.
-	abandon := failed || status.Code(n.path.relayErr) != codes.Unimplemented
 	n.path.preferRelay = true
 	n.path.mu.Unlock()
-	if abandon {
-		n.dropLink(l)
-	}
-	return abandon
+	n.dropLink(l)
+	return true
 }
 
 func (n *Node) isDirect() bool {

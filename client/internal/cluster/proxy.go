@@ -16,7 +16,7 @@ import (
 )
 
 // A proxy sends the requests of many users with one routing table and one connection per node. The identity travels in the
-// metadata of each RPC and stream, which nodes of all releases read. The proxy itself is anonymous, so a request that has lost
+// metadata of each RPC and stream. The proxy itself is anonymous, so a request that has lost
 // its user gains no permissions.
 
 const (

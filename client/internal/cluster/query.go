@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// ErrEarlierRelease means that some nodes run an earlier release that lacks the RPC, and no other node has served it.
-var ErrEarlierRelease = errors.New("nodes run an earlier release")
+// errUnknownRPC means that some nodes lack the RPC, and no other node has served it.
+var errUnknownRPC = &ExplainedError{Kind: ErrRefused, Message: "the reachable nodes do not support this operation: upgrade them first"}
 
 // nodeCall makes an RPC on a connection to a node.
 type nodeCall = func(context.Context, *grpc.ClientConn) error
@@ -100,7 +100,7 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 
 		switch {
 		case unimplemented:
-			return ErrEarlierRelease
+			return errUnknownRPC
 		case len(candidates) > 0 && candidates[0].adminSocket != "":
 			return r.LastErr // there are no other nodes to try
 		}

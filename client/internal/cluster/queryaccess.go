@@ -36,6 +36,9 @@ func (c *Cluster) QueryAccess(ctx context.Context, kind ChangeKind, rpc accessCa
 		// A node that denies the map to an unauthenticated client still serves the Access RPCs that log in.
 		_, err := c.WaitForTable(ctx, r.TimeLeft())
 		fatal := kind != ReadOnly || errors.Is(err, ErrMixedClusters)
+		if err == nil && kind != ReadOnly {
+			err = r.AwaitOldestLevel()
+		}
 		if err != nil && fatal {
 			return err
 		}

@@ -99,7 +99,7 @@ func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 	case h == nil:
 		t.addPart("unanswered", now)
 		return
-	case took == nil: // a node of an older release
+	case took == nil: // not every response has the times
 		t.addPart("node", now)
 		return
 	}

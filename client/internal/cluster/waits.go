@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// Nodes of all releases allow 16,384 streams on a connection, and gRPC blocks further calls until one ends. So only
+	// Nodes allow 16,384 streams on a connection, and gRPC blocks further calls until one ends. So only
 	// the first maxWaitsOnMainLink waits share the connection of all other calls. The rest go to overflow connections,
 	// with maxWaitsOnOverflowLink each.
 	maxWaitsOnMainLink     = 1024

@@ -210,7 +210,7 @@ paths:
       summary: Get an idempotency key
       description: |
         Returns a key for one write by the same user, which then needs no extra commit. The final response to that write has the
-        key for the next one in the header Next-Idempotency-Key. It requires feature level 8.
+        key for the next one in the header Next-Idempotency-Key.
       parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The key, content: {application/json: {schema: {$ref: "#/components/schemas/IssuedKey"}}}}, default: {$ref: "#/components/responses/error"}}
   /latches:

@@ -288,7 +288,6 @@ func (t *tree) prepareBatch(queue []*writeRequest) ([]*writeRequest, *overlay, c
 func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, client.Txn) {
 	o := newOverlay(t)
 	o.login = t.loginOf(queue[0])
-	o.readRevisions[exclusiveKey] = t.exclusiveRevision
 
 	firstRead := slices.IndexFunc(queue, (*writeRequest).isRead)
 	n, size := 0, 0

@@ -6,7 +6,7 @@ import (
 )
 
 // TestBuiltInZnodes: the built-in znodes have empty data instead of null. /zookeeper/config stays empty and read-only,
-// also in a tree in which a client of an earlier release has written it.
+// also in a tree whose stored data has a client's write to it.
 func TestBuiltInZnodes(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c, kv := g.dial(0, nil), g.newKvdClient()

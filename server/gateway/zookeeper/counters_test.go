@@ -4,11 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-
-	"google.golang.org/protobuf/proto"
-
-	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 func newCountersWrite(path, counters string, acl []aclEntry) *writeRequest {
@@ -60,24 +55,6 @@ func TestSetCounters(t *testing.T) {
 	}
 	if got, want := reader.mustExecute(newCreateWrite("/ids/", "", modeSequential)), "/ids/1200000000"; got != want {
 		t.Errorf("created %s, want %s", got, want)
-	}
-}
-
-// nodeOfLevel3 is a node whose cluster may still have nodes that do not know countersScheme.
-type nodeOfLevel3 struct{ Node }
-
-func (n nodeOfLevel3) Map() *kvdpb.ClusterMap {
-	m := proto.CloneOf(n.Node.Map())
-	m.FeatureLevel = level.ZooKeeperCounters - 1
-	return m
-}
-
-// Until the upgrade is finished, a node rejects counters as earlier releases do.
-func TestSetCountersNeedsUpgrade(t *testing.T) {
-	c := startGateways(t, "", func(cfg *Config) { cfg.Node = nodeOfLevel3{cfg.Node} }).dial(1, nil)
-	c.mustExecute(newCreateWrite("/a", "", 0))
-	if code, _ := c.execute(newCountersWrite("/a", "7,0,5", openACL)); code != codeInvalidACL {
-		t.Errorf("got code %d, want %d", code, codeInvalidACL)
 	}
 }
 

@@ -171,7 +171,6 @@ func TestForwardingUnavailable(t *testing.T) {
 	}{
 		"no gateway":   {},
 		"another tree": {leader: &Config{Tree: "other"}},
-		"level 3":      {&Config{}, func(n *forwardingNode, _ string) { n.Node = nodeOfLevel3{n.Node} }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

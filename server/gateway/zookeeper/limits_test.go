@@ -172,7 +172,7 @@ func TestPendingWrites(t *testing.T) {
 // TestUnreadCommand: a client that does not read the response to a command cannot keep its connection.
 func TestUnreadCommand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Open(Config{Node: nodeOfOlderCluster{fakeNode{}}, Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}})
+		s, err := Open(Config{Node: fakeNode{}, Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -21,19 +20,17 @@ func dataEvents(paths string) (events []pathEvent) {
 	return events
 }
 
-// TestOrderFormat: the order record is a permanent format, and is only written from its feature level on.
+// TestOrderFormat: the order record is a permanent format.
 func TestOrderFormat(t *testing.T) {
-	for featureLevel, want := range map[uint32]string{level.ZooKeeperEventOrder - 1: "", level.ZooKeeperEventOrder: "\x03\x01\x02\x00\x01"} {
-		tree := newTree(&Server{cfg: Config{Node: nodeOfOlderCluster{fakeNode{}}}, maxTreeBytes: 1 << 20})
-		tree.featureLevel = featureLevel
-		var writes []*writeRequest
-		for _, e := range dataEvents("bcab") {
-			tree.nodes[e.path] = &znode{acl: openACL}
-			writes = append(writes, newSetWrite(e.path, ""))
-		}
-		if _, o, _ := tree.prepareBatch(writes); string(o.order) != want {
-			t.Errorf("level %d: got %q, want %q", featureLevel, o.order, want)
-		}
+	tree := newTree(&Server{cfg: Config{Node: fakeNode{}}, maxTreeBytes: 1 << 20})
+	var writes []*writeRequest
+	for _, e := range dataEvents("bcab") {
+		tree.nodes[e.path] = &znode{acl: openACL}
+		writes = append(writes, newSetWrite(e.path, ""))
+	}
+	const want = "\x03\x01\x02\x00\x01"
+	if _, o, _ := tree.prepareBatch(writes); string(o.order) != want {
+		t.Errorf("got %q, want %q", o.order, want)
 	}
 }
 

@@ -178,11 +178,6 @@ func (o *overlay) toTxn() client.Txn {
 	var t client.Txn
 	prefix := o.tree.server.prefix
 	for key, revision := range o.readRevisions {
-		if key == exclusiveKey {
-			// The tree may have been reserved since awaitTurn, so an unchanged key is not enough.
-			t.If = append(t.If, client.IfLease(prefix+key, client.Equal, 0))
-			continue
-		}
 		t.If = append(t.If, client.IfModRevision(prefix+key, client.Equal, revision))
 	}
 

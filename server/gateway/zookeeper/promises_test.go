@@ -1,7 +1,6 @@
 package zookeeper
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,8 +9,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // TestCallsInOrder: calls of a client take effect in the order in which it sends them, also if it does not wait for
@@ -216,12 +213,11 @@ func TestRestoredSession(t *testing.T) {
 	}
 }
 
-// TestRestoredExclusiveKey: a backup may contain a node's exclusive write reservation. Once it is restored without its
-// lease, no node holds it, so all clients can write. TestExclusiveKeyIsHonored covers a key with a lease.
-func TestRestoredExclusiveKey(t *testing.T) {
+// TestStoredExclusiveKey: stored data may contain a key that once reserved the tree for one node. It blocks no client.
+func TestStoredExclusiveKey(t *testing.T) {
 	g := startGateways(t, "", nil)
 	kv := g.newKvdClient()
-	key := g.servers[0].prefix + exclusiveKey
+	key := g.servers[0].prefix + sessionKind + "exclusive"
 	if _, err := kv.Put(t.Context(), key, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -478,15 +474,7 @@ func TestCloseRespondsToCalls(t *testing.T) {
 	}
 }
 
-// nodeOfOlderCluster is a node whose cluster still has the feature level of the last release.
-type nodeOfOlderCluster struct{ Node }
-
-func (nodeOfOlderCluster) Map() *kvdpb.ClusterMap {
-	return &kvdpb.ClusterMap{FeatureLevel: level.ZooKeeper - 1}
-}
-
-// TestFourLetterCommands: monitoring tools get responses to ZooKeeper's commands, and clients are rejected until the
-// upgrade is finalized.
+// TestFourLetterCommands: monitoring tools get responses to ZooKeeper's commands.
 func TestFourLetterCommands(t *testing.T) {
 	g := startGateways(t, "", nil)
 	g.dial(1, nil)
@@ -512,15 +500,6 @@ func TestFourLetterCommands(t *testing.T) {
 			}
 		}
 		_ = first.conn.Close()
-	}
-
-	s, err := Open(Config{Node: nodeOfOlderCluster{g.node}, Client: client.Config{Endpoints: g.node.ClientAddrs()}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	if err := s.checkReady(); !errors.Is(err, errUpgradeUnfinished) {
-		t.Errorf("a cluster with the level of the last release: %v", err)
 	}
 }
 

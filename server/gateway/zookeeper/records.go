@@ -18,7 +18,7 @@ import (
 //	n PATH      a znode: see encodeNode
 //	n PATH 0 c  its children: see encodeChildren. An order record may follow: see encodeOrder
 //	s ID        a session: the hash of its password. It is attached to the session's lease
-//	s exclusive see exclusiveKey
+//	s exclusive may be in stored data, and is ignored
 //
 // Children have their own record, so that creating a child does not conflict with writes to the parent's data. That record
 // sorts directly after the znode's key, so one permission covers both. Paths cannot contain a zero byte.

@@ -20,18 +20,11 @@ const (
 	contentionPeriod = 500 * time.Millisecond
 )
 
-// exclusiveKey is written by nodes of earlier releases after repeated conflicts. While it has a lease, no other node may
-// write to the tree. It uses the session prefix, which all writers may read.
-const exclusiveKey = sessionKind + "exclusive"
-
 // awaitTurn waits until this node may prepare a batch. It returns "" if the node needs no latch or cannot get one.
 //
 // lastRead is the read set of a failed attempt. Its keys are latched too, which blocks nodes that have won all their
 // conflicts and are therefore not taking turns yet.
 func (t *tree) awaitTurn(lastRead map[string]uint64) client.LatchHandle {
-	if err := t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }); err != nil {
-		return ""
-	}
 	if time.Since(t.lastConflict) > contentionPeriod {
 		return ""
 	}

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -33,7 +34,7 @@ func UnreachableDialer(dials *atomic.Int64) func(context.Context, string) (net.C
 
 // ClusterMap returns a cluster map with two shards. Each shard has a replica on every node, and owns half of the slots.
 func ClusterMap(epoch uint64, addrs ...string) *kvdpb.GetMapResponse {
-	m := &kvdpb.ClusterMap{Epoch: epoch, ClusterId: "c"}
+	m := &kvdpb.ClusterMap{Epoch: epoch, ClusterId: "c", FeatureLevel: level.Newest}
 	var ids []string
 	for i, addr := range addrs {
 		id := fmt.Sprintf("n%d", i+1)

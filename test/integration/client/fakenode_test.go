@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/test/harness/memnet"
@@ -36,7 +37,7 @@ type fakeNode struct {
 	creds        credentials.TransportCredentials // nil: plaintext
 	authenticate func(context.Context) error      // checks the login of each call and stream; nil: accepts all
 
-	// Nodes of the first release do not have these RPCs. A fake node has them only if the handlers are set.
+	// A fake node has these RPCs only if the handlers are set.
 	onSetWish      func(context.Context, *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error)
 	onChangeAccess func(context.Context, *kvdpb.AccessChange) (*kvdpb.ChangeAccessResponse, error)
 	recovery       kvdpb.RecoveryServer
@@ -138,9 +139,9 @@ func (f *fakeNetwork) connect(cfg client.Config, nodes ...string) (cl *client.Cl
 // newClusterMap returns the map of a cluster in which every node has a replica of every shard. Slot s belongs to shard
 // 1 + s % shards.
 func newClusterMap(cluster string, epoch uint64, shards int, nodes ...string) *kvdpb.GetMapResponse {
-	m := &kvdpb.ClusterMap{Epoch: epoch, ClusterId: cluster}
+	m := &kvdpb.ClusterMap{Epoch: epoch, ClusterId: cluster, FeatureLevel: level.Newest}
 	for _, name := range nodes {
-		m.Nodes = append(m.Nodes, &kvdpb.Node{Id: name, ClientAddr: net.JoinHostPort(name, sim.ClientPort)})
+		m.Nodes = append(m.Nodes, &kvdpb.Node{Id: name, ClientAddr: net.JoinHostPort(name, sim.ClientPort), FeatureLevel: level.Newest})
 	}
 	resp := &kvdpb.GetMapResponse{Header: &kvdpb.ResponseHeader{Revision: 1, Epoch: epoch}, Map: m, SlotOwners: make([]uint32, slot.Count), Node: nodes[0]}
 	for id := range uint32(shards) {

@@ -15,7 +15,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
@@ -62,14 +61,9 @@ func requireSum(t *testing.T, cl *client.Client, key string, want int64, opts ..
 	}
 }
 
-// TestKeyTTL: each kind of put restarts the TTL. It leaves no lease, or one per key below level.StoredTTL.
+// TestKeyTTL: each kind of put restarts the TTL. It leaves no lease.
 func TestKeyTTL(t *testing.T) {
-	testKeyTTL(t, level.KeyTTL, 2)
-	testKeyTTL(t, level.StoredTTL, 0)
-}
-
-func testKeyTTL(t *testing.T, featureLevel uint32, wantLeases int) {
-	runInCluster(t, sim.Config{Nodes: 1, Shards: 2, BootstrapLevel: &featureLevel}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx, ttl := t.Context(), client.WithTTL(5*time.Second)
@@ -84,7 +78,7 @@ func testKeyTTL(t *testing.T, featureLevel uint32, wantLeases int) {
 			requireErrorIs(t, err, client.ErrConditionFailed)
 
 			time.Sleep(4900 * time.Millisecond)
-			requireKeysAndLeases(t, cl, 2, wantLeases)
+			requireKeysAndLeases(t, cl, 2, 0)
 			if lease := leaseOfKey(t, cl, first); !lease.ForKey {
 				t.Errorf("got %+v, want a key lease", lease)
 			}
@@ -97,46 +91,34 @@ func testKeyTTL(t *testing.T, featureLevel uint32, wantLeases int) {
 	})
 }
 
-// TestKeyTTLOfCounter: a busy counter expires after the TTL of its first increment, at the current feature level and below.
+// TestKeyTTLOfCounter: a busy counter expires after the TTL of its first increment.
 func TestKeyTTLOfCounter(t *testing.T) {
-	for _, featureLevel := range []uint32{level.Increment - 1, level.Increment} {
-		seed := seeded.Seed(t)
-		t.Run(fmt.Sprint(featureLevel), func(t *testing.T) {
-			runInCluster(t, sim.Config{Nodes: 1, Shards: 2, BootstrapLevel: new(uint32(level.KeyTTL))}, func(t *testing.T, c *sim.Cluster) {
-				direct, closeDirect := connect(t, c, client.Config{})
-				defer closeDirect()
-				p := startProxies(t, c, seed)
-				defer p.close()
-				p.featureLevel = &featureLevel
-				cl, done := p.connect(t, "app", client.Config{Unary: true})
-				defer done()
-				key, ttl := keyOnShard(t, direct, 1), client.WithTTL(time.Second)
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+		cl, done := connect(t, c, client.Config{Unary: true})
+		defer done()
+		key, ttl := keyOnShard(t, cl, 1), client.WithTTL(time.Second)
 
-				for _, want := range []error{nil, client.ErrConditionFailed} {
-					_, err := cl.Put(t.Context(), "session", nil, ttl, client.CreateOnly())
-					requireErrorIs(t, err, want)
-				}
-				if lease := requireKeysAndLeases(t, direct, 1, 1)[0]; lease.ForKey != (featureLevel >= level.KeyTTL) {
-					t.Errorf("got %+v, want a key lease only from level %d on", lease, level.KeyTTL)
-				}
+		for _, want := range []error{nil, client.ErrConditionFailed} {
+			_, err := cl.Put(t.Context(), "session", nil, ttl, client.CreateOnly())
+			requireErrorIs(t, err, want)
+		}
+		requireKeysAndLeases(t, cl, 1, 0)
 
-				for i := range int64(9) {
-					requireSum(t, cl, key, i%3+1, ttl)
-					time.Sleep(450 * time.Millisecond)
-				}
-				_, err := cl.IncrementWith(t.Context(), key, 1, ttl, client.WithFence("lock", 5))
-				requireErrorIs(t, err, client.ErrFenced)
-				requireKeysAndLeases(t, direct, 0, 0)
+		for i := range int64(9) {
+			requireSum(t, cl, key, i%3+1, ttl)
+			time.Sleep(450 * time.Millisecond)
+		}
+		_, err := cl.IncrementWith(t.Context(), key, 1, ttl, client.WithFence("lock", 5))
+		requireErrorIs(t, err, client.ErrFenced)
+		requireKeysAndLeases(t, cl, 0, 0)
 
-				fence := acquireFence(t, direct, keyOnShard(t, direct, 2))
-				requireSum(t, cl, key, 1, ttl, client.WithFence(fence.Lock, fence.Token))
-				_, err = cl.Put(t.Context(), "session", nil, ttl, client.WithFence(fence.Lock, fence.Token))
-				requireErrorIs(t, err, nil)
-				time.Sleep(2 * time.Second)
-				requireKeysAndLeases(t, direct, 0, 1)
-			})
-		})
-	}
+		fence := acquireFence(t, cl, keyOnShard(t, cl, 2))
+		requireSum(t, cl, key, 1, ttl, client.WithFence(fence.Lock, fence.Token))
+		_, err = cl.Put(t.Context(), "session", nil, ttl, client.WithFence(fence.Lock, fence.Token))
+		requireErrorIs(t, err, nil)
+		time.Sleep(2 * time.Second)
+		requireKeysAndLeases(t, cl, 0, 1)
+	})
 }
 
 // TestKeyTTLSurvivesMovesAndFailover: counters stay exact, and expire on time, if their slots move and a node crashes.
@@ -357,26 +339,6 @@ func TestChangeTTL(t *testing.T) {
 		if got := fmt.Sprint(expired); got != "[true false]" {
 			t.Errorf("got deletions with Expired %s, want [true false]", got)
 		}
-	})
-}
-
-// TestChangeTTLBeforeUpgrade: below level.StoredTTL, the new options are rejected and write nothing.
-func TestChangeTTLBeforeUpgrade(t *testing.T) {
-	runInCluster(t, sim.Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.KeyTTL))}, func(t *testing.T, c *sim.Cluster) {
-		cl, done := connect(t, c, client.Config{})
-		defer done()
-
-		_, err := cl.Put(t.Context(), "k", nil, client.KeepTTL())
-		requireErrorIs(t, err, client.ErrRefused)
-		_, err = cl.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut("k", nil, client.KeepTTL())}})
-		requireErrorIs(t, err, client.ErrRefused)
-		_, err = cl.SetTTL(t.Context(), "k", time.Hour)
-		requireErrorIs(t, err, client.ErrRefused)
-		_, err = c.KV("n1").Put(t.Context(), &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("k"), KeepTtl: true}})
-		if !strings.Contains(fmt.Sprint(err), "upgrade finish") {
-			t.Errorf("got %v, want the advice to finish the upgrade", err)
-		}
-		requireKeysAndLeases(t, cl, 0, 0)
 	})
 }
 

@@ -20,15 +20,14 @@ func TestOlderMap(t *testing.T) {
 		"rolled back":  {func(m *kvdpb.GetMapResponse) { m.Map.Epoch-- }, true, 1},
 		"same epoch":   {func(m *kvdpb.GetMapResponse) { m.Map.Shards[0].Layout, m.Layouts = 9, 9 }, true, 1},
 		"lagging node": {func(m *kvdpb.GetMapResponse) { m.Map.Epoch-- }, false, 0},
-		"level 0":      {func(m *kvdpb.GetMapResponse) { m.Map.Epoch, m.Map.FeatureLevel = 4, 0 }, true, 0},
-		"level 2":      {func(m *kvdpb.GetMapResponse) { m.Map.Epoch, m.Map.FeatureLevel = 4, 2 }, true, 0},
+		"not migrated": {func(m *kvdpb.GetMapResponse) { m.Map.Epoch, m.Map.FeatureLevel = 4, 0 }, true, 0},
 		"given up":     {func(m *kvdpb.GetMapResponse) { m.Map.Epoch, m.Map.Generation = 4, 0 }, true, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 				newMap := func() *kvdpb.GetMapResponse {
 					m := newClusterMap("c", 5, 2, "n1", "n2")
-					m.Map.FeatureLevel, m.Map.Generation = 3, 1
+					m.Map.Generation = 1
 					return m
 				}
 				n1 := &fakeNode{clusterMap: newMap()}

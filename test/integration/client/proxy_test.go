@@ -44,8 +44,6 @@ type proxies struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 
-	// featureLevel replaces the level in cluster maps. It must be set before clients connect.
-	featureLevel *uint32
 	// rejectsTxns makes range deletes proceed in batches, as if they had too many keys. It must be set before the delete.
 	rejectsTxns bool
 
@@ -389,9 +387,6 @@ type forwardCluster struct {
 
 func (s forwardCluster) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (*kvdpb.GetMapResponse, error) {
 	resp, err := kvdpb.NewClusterClient(s.forwarder.proxies.nodes[s.forwarder.node]).GetMap(ctx, req)
-	if level := s.forwarder.proxies.featureLevel; level != nil && resp.GetMap() != nil {
-		resp.Map.FeatureLevel = *level
-	}
 	return resp, err
 }
 

@@ -10,23 +10,13 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
-
-// runWithBothTakes runs a test in a cluster that takes messages itself, and in one whose feature level leaves that to the client.
-func runWithBothTakes(t *testing.T, cfg sim.Config, test func(t *testing.T, c *sim.Cluster)) {
-	t.Helper()
-	for _, featureLevel := range []uint32{level.Newest, level.QueueTake - 1} {
-		cfg.BootstrapLevel = &featureLevel
-		t.Run(fmt.Sprint("level=", featureLevel), func(t *testing.T) { runInCluster(t, cfg, test) })
-	}
-}
 
 // TestQueueRedelivery: two consumers share a queue. If one gives a message back, or does not acknowledge it in time,
 // the other one gets it immediately, even if it has taken later messages before.
 func TestQueueRedelivery(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		const messages = 40
 		var queues [2]*concurrency.Queue
 		for i := range queues {
@@ -72,7 +62,7 @@ func TestQueueRedelivery(t *testing.T) {
 
 // TestEmptyPopLeavesNoLease: popping from an empty queue leaves no lease behind.
 func TestEmptyPopLeavesNoLease(t *testing.T) {
-	runWithBothTakes(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		for range 5 {
@@ -90,7 +80,7 @@ func TestEmptyPopLeavesNoLease(t *testing.T) {
 // message is still found quickly, and taken messages come back when their visibility timeout ends.
 func TestPopPastTakenMessages(t *testing.T) {
 	const takers = 300 // more than one read of the queue returns
-	runWithBothTakes(t, sim.Config{Shards: 2, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.Queue("q")
@@ -138,7 +128,7 @@ func TestPopPastTakenMessages(t *testing.T) {
 
 // TestPopTimeout: a pop times out at varying times. The message is then still in the queue.
 func TestPopTimeout(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.Queue("q")
@@ -180,9 +170,9 @@ func TestPopTimeout(t *testing.T) {
 }
 
 // TestConcurrentConsumers: many sessions push to a queue and pop from it at the same time, and give back some messages. Each
-// message is acknowledged once. A session needs no lease, or only one if the client takes the messages itself.
+// message is acknowledged once. A session needs no lease.
 func TestConcurrentConsumers(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 4, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 4, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		const sessions, messages = 5, 60
 		var (
 			working  sync.WaitGroup
@@ -232,17 +222,13 @@ func TestConcurrentConsumers(t *testing.T) {
 				t.Errorf("%s was acknowledged %d times", message, n)
 			}
 		}
-		wantLeases := 0
-		if consumer, _ := observer.Internal().QueueConsumer(t.Context(), "q"); consumer == nil {
-			wantLeases = sessions
-		}
-		expectLeases(t, observer, wantLeases)
+		expectLeases(t, observer, 0)
 	})
 }
 
 // TestPushBufferReuse: the caller may reuse its buffer as soon as Push returns, even if the push is still in progress.
 func TestPushBufferReuse(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Nodes: 1, Shards: 1, Latency: 10 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 1, Latency: 10 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.Queue("jobs")

@@ -15,7 +15,7 @@ import (
 // response to its pop was slow.
 func TestVisibilityAfterSlowPop(t *testing.T) {
 	const visibility, slow = 4 * time.Second, 4300 * time.Millisecond
-	runWithBothTakes(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSessionWithConfig(t, c, "a", client.Config{AttemptTimeout: time.Minute, Timeout: time.Minute})
 		defer done()
 		other, done := newSession(t, c, "b")
@@ -71,7 +71,7 @@ func TestVisibilityAfterSlowPop(t *testing.T) {
 // TestQueueIgnoresUnrelatedKeys: unrelated keys under a queue's prefix, and queues whose names extend its own, neither
 // disturb the queue nor are changed by it.
 func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		cl, ctx := s.Client(), t.Context()
@@ -137,7 +137,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 
 // TestQueueNamesLikeKeys: every name is a queue of its own, even if it looks like a key of another queue.
 func TestQueueNamesLikeKeys(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
@@ -182,7 +182,7 @@ func TestQueueNamesLikeKeys(t *testing.T) {
 
 // TestDepthIgnoresUnrelatedKeys: unrelated keys under a queue's prefix do not count as messages.
 func TestDepthIgnoresUnrelatedKeys(t *testing.T) {
-	runWithBothTakes(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.PriorityQueue("q")

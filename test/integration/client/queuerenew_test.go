@@ -16,7 +16,7 @@ import (
 // TestRenewMessage: a message that a slow worker renews is not delivered to others, and the worker can acknowledge it
 // at last. Messages that were taken at the same time and are not renewed come back.
 func TestRenewMessage(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		const visibility = 4 * time.Second
 		s, done := newSession(t, c, "a")
 		defer done()
@@ -79,10 +79,10 @@ func TestRenewMessage(t *testing.T) {
 	})
 }
 
-// TestRenewForReleasedClients: released clients take a message if the key t/L does not exist, where L is a 64-bit
-// hexadecimal number in the key p/L/... of the message. So a renewal has to keep such a key.
-func TestRenewForReleasedClients(t *testing.T) {
-	runWithBothTakes(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
+// TestRenewKeepsTimer: a message is available if the key t/L does not exist, where L is a 64-bit hexadecimal
+// number in the key p/L/... of the message. So a renewal has to keep such a key.
+func TestRenewKeepsTimer(t *testing.T) {
+	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx, q := t.Context(), s.Queue("q", concurrency.Visibility(2*time.Second))
@@ -129,7 +129,7 @@ func TestRenewForReleasedClients(t *testing.T) {
 // TestQueueDo: a message is acknowledged if the function succeeds, however long it takes, and given back if the
 // function fails.
 func TestQueueDo(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx, q := t.Context(), s.Queue("q", concurrency.Visibility(2*time.Second))
@@ -163,7 +163,7 @@ func TestQueueDo(t *testing.T) {
 
 // TestQueueDoPartitioned: a worker is partitioned. Its context is canceled before others get the message.
 func TestQueueDoPartitioned(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		other, done := newSession(t, c, "b")
@@ -205,7 +205,7 @@ func TestQueueDoPartitioned(t *testing.T) {
 // TestDeadLetters: a message that has failed too often becomes a dead letter, which can be put back into the queue or
 // deleted.
 func TestDeadLetters(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx, q := t.Context(), s.Queue("q", concurrency.MaxAttempts(2))

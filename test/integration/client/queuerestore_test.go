@@ -12,7 +12,7 @@ import (
 // TestQueueAfterRestore: 'kvctl backup restore --with-leased' restores keys without their leases. Messages that were taken
 // at the time of the backup must be delivered again.
 func TestQueueAfterRestore(t *testing.T) {
-	runWithBothTakes(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		cl, ctx := s.Client(), t.Context()
@@ -50,7 +50,7 @@ func TestQueueAfterRestore(t *testing.T) {
 
 // A delayed message is delivered on time even if a restore has lost its timer, or has made it permanent.
 func TestDelayedMessageWithoutTimer(t *testing.T) {
-	runWithBothTakes(t, sim.Config{Nodes: 1, SameDate: true}, func(t *testing.T, c *sim.Cluster) {
+	runInCluster(t, sim.Config{Nodes: 1, SameDate: true}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		cl, ctx := s.Client(), t.Context()

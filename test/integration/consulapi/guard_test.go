@@ -3,13 +3,7 @@ package consulapi
 import (
 	"encoding/json"
 	"net/http"
-	"net/http/httptest"
-	"strings"
 	"testing"
-
-	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/server/embed"
 )
 
 // TestForeignPages: web pages of other sites can neither read nor write, even if their host name leads to the port.
@@ -48,29 +42,4 @@ func TestAgentSelf(t *testing.T) {
 	}
 	a.get(t, "/status/leader").wantStatus(t, http.StatusOK, `"127.0.0.1:8300"`)
 	a.get(t, "/status/peers").wantStatus(t, http.StatusOK, `["127.0.0.1:8300"]`)
-}
-
-// nodeOfOlderCluster is a node whose cluster still has the feature level of an earlier release.
-type nodeOfOlderCluster struct{ *embed.Node }
-
-func (nodeOfOlderCluster) Map() *kvdpb.ClusterMap {
-	return &kvdpb.ClusterMap{FeatureLevel: level.Consul - 1}
-}
-
-// TestBeforeUpgradeIsFinished: Consul's clients cannot write before the upgrade is finished, because nodes of earlier
-// releases do not understand their records.
-func TestBeforeUpgradeIsFinished(t *testing.T) {
-	t.Parallel()
-	a := startAgent(t)
-	s, err := a.OpenConsul(nodeOfOlderCluster{a.Node})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	w := httptest.NewRecorder()
-	s.ServeHTTP(w, httptest.NewRequest(http.MethodPut, "/v1/kv/a", nil))
-	if w.Code != http.StatusInternalServerError || !strings.Contains(w.Body.String(), "kvctl upgrade finish") {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
-	a.get(t, "/kv/a").wantStatus(t, http.StatusNotFound)
 }

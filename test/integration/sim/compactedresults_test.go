@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // withCompactedResult runs a write from the host "worker" on the node n1. It drops the response, and compacts the history
@@ -29,13 +28,7 @@ func withCompactedResult(t *testing.T, c *Cluster, admin *client.Client, write f
 
 // TestQueueResultsCompacted: Ack and DropDead do not report a message as missing if they have deleted it.
 func TestQueueResultsCompacted(t *testing.T) {
-	// Below level.QueueTake, Renew moves the message, so the ack deletes it with a second write, whose result is not lost.
-	testQueueResultsCompacted(t, level.QueueTake-1, nil)
-	testQueueResultsCompacted(t, level.Newest, client.ErrAnswerLost)
-}
-
-func testQueueResultsCompacted(t *testing.T, featureLevel uint32, wantAfterRenew error) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: &featureLevel}
+	cfg := Config{Nodes: 1, Shards: 1}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		ctx, s := t.Context(), openSession(t, c.Connect("worker", client.Config{}))
 		defer s.Close(ctx)
@@ -55,8 +48,8 @@ func testQueueResultsCompacted(t *testing.T, featureLevel uint32, wantAfterRenew
 
 		id = deliver()
 		noError(t, q.Renew(ctx, id))
-		if err := withCompactedResult(t, c, cl, ack); !errors.Is(err, wantAfterRenew) {
-			t.Errorf("Ack after Renew: got %v, want %v", err, wantAfterRenew)
+		if err := withCompactedResult(t, c, cl, ack); !errors.Is(err, client.ErrAnswerLost) {
+			t.Errorf("Ack after Renew: got %v, want ErrAnswerLost", err)
 		}
 
 		noError(t, q.Nack(ctx, deliver()))

@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 func wantNumberAt(t *testing.T, cl *client.Client, key string, want int64) {
@@ -177,10 +176,9 @@ func TestCounterTxnRetries(t *testing.T) {
 	})
 }
 
-// TestCountersNeedLevel8: both the client and the leader reject what a replica of 1.3 could not apply.
-func TestCountersNeedLevel8(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.Counters - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+// TestIncrementsInEveryForm: an increment with bounds or in a transaction is applied once, from the client and over gRPC.
+func TestIncrementsInEveryForm(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		ctx, kv := t.Context(), c.KV("n1")
 		op := func(put *kvdpb.PutOp) *kvdpb.TxnOp { return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: put}} }
 		plain := op(&kvdpb.PutOp{Key: []byte("n"), Add: new(int64(1))})
@@ -197,16 +195,10 @@ func TestCountersNeedLevel8(t *testing.T) {
 			}
 		}
 
-		for i, err := range sendAll() {
-			if !strings.Contains(fmt.Sprint(err), "upgrade finish") {
-				t.Errorf("request %d: got %v, want the advice to finish the upgrade", i, err)
-			}
-		}
 		grant, err := cl.AcquireLock(ctx, "lock", client.LockRequest{TTL: time.Hour})
 		noError(t, err)
 		noError(t, errorOf(cl.IncrementFenced(ctx, "n", 1, client.Fence{Lock: "lock", Token: grant.Token})))
 
-		noError(t, errorOf(cl.Admin().FinishUpgrade(ctx)))
 		noError(t, errors.Join(sendAll()...))
 		wantNumberAt(t, cl, "n", 8)
 		wantOutOfBounds(t, errorOf(cl.IncrementWith(ctx, "n", 1, client.Max(8), client.WithFence("lock", grant.Token))), "n")

@@ -11,8 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/timing"
-	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -187,15 +185,6 @@ func TestEnsureTTL(t *testing.T) {
 		send("POST keys/rate?add=1&ensure_ttl=1s&ttl=1s", http.StatusBadRequest)
 		if _, err := l.client.Put(t.Context(), "rate", nil, client.EnsureTTL(time.Hour)); !strings.Contains(fmt.Sprint(err), "only to IncrementWith") {
 			t.Errorf("a put: got %v, want a rejection", err)
-		}
-	})
-
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.EnsureTTL - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
-		keyedRequest{line: "POST keys/rate?add=1&ensure_ttl=4s"}.want(t, c, "n1", http.StatusConflict)
-		op := &kvdpb.PutOp{Key: []byte("rate"), Add: new(int64(1)), TtlMs: 1000, KeepTtl: true}
-		if _, err := c.KV("n1").Put(t.Context(), &kvdpb.PutRequest{Op: op}); !strings.Contains(fmt.Sprint(err), "upgrade finish") {
-			t.Errorf("got %v, want the advice to finish the upgrade", err)
 		}
 	})
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/internal/issuedkey"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/shard"
@@ -228,8 +227,7 @@ func TestIssuedKeyOfAnotherUser(t *testing.T) {
 
 		// It is the leader that checks the owner.
 		direct := c.Connect("ben", client.Config{Token: ben})
-		req, err := direct.Internal().ResumeIssuedKey(t.Context(), client.IssuedRun{Key: stolen})
-		noError(t, err)
+		req := direct.Internal().ResumeIssuedKey(client.IssuedRun{Key: stolen})
 		if _, err := direct.Increment(req.Bind(t.Context()), "n", 1); !strings.Contains(fmt.Sprint(err), "not issued to") {
 			t.Errorf("a write over gRPC: got %v, want a denial", err)
 		}
@@ -373,22 +371,6 @@ func TestIssuedKeyInSuccessor(t *testing.T) {
 			})
 		})
 	}
-}
-
-// TestIssuedKeysNeedLevel8: until the upgrade is finished, a retry could reach a node that takes the key for an arbitrary one.
-func TestIssuedKeysNeedLevel8(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.IssuedKeys - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		keyedRequest{line: "POST idempotency-keys"}.wantReason(t, c, http.StatusConflict, "refused")
-		madeUp := issuedkey.New(0, put(t, cl, "other", "")).Encode(m.ClusterID)
-		keyedRequest{key: madeUp, line: incrementLine}.wantReason(t, c, http.StatusConflict, "refused")
-		arbitrary := keyedRequest{key: "k", line: incrementLine}
-		arbitrary.wantNumber(t, c, "1")
-
-		noError(t, errorOf(cl.Admin().FinishUpgrade(t.Context())))
-		arbitrary.wantNumber(t, c, "1")
-		keyedRequest{key: issueKey(t, c, ""), line: incrementLine}.wantNumber(t, c, "2")
-	})
 }
 
 // TestBusyClientsStayCounted: a user that keeps its records young by replacing them gets no second share.

@@ -103,27 +103,6 @@ func TestNamedJobOnFullDisks(t *testing.T) {
 	})
 }
 
-// TestNamedJobsNeedUpgrade: below feature level 8, names, due times and guards are rejected, and reasons are not stored.
-func TestNamedJobsNeedUpgrade(t *testing.T) {
-	withQueueConfig(t, Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.Jobs - 1))}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
-		ctx, q := t.Context(), s.Queue("jobs")
-		for _, line := range []string{"POST queues/jobs?name=job", "POST queues/jobs?at=2200-01-01T00:00:00Z", "POST queues/jobs/cancel?name=job"} {
-			keyedRequest{line: line}.wantReason(t, c, http.StatusConflict, "refused")
-		}
-		if _, err := s.Client().Txn(ctx, client.Txn{If: []client.Compare{client.Guard("key", 0)}}); !errors.Is(err, client.ErrRefused) {
-			t.Errorf("got %v for a guard, want ErrRefused", err)
-		}
-		noError(t, q.Push(ctx, []byte("job")))
-		if got := failTwice(t, s, "reason"); got != "" {
-			t.Errorf("got the reason %q, want none", got)
-		}
-
-		_, err := s.Client().Admin().FinishUpgrade(ctx)
-		noError(t, err)
-		pushNamed(t, q, "job", true)
-	})
-}
-
 // TestNamedJobsAreCopied: names, due times and reasons survive a restore, a failover to a standby and a slot move.
 func TestNamedJobsAreCopied(t *testing.T) {
 	for _, how := range []string{"restore", "mirror", "move"} {

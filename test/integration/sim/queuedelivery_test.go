@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"sync"
 	"testing"
@@ -11,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
@@ -28,15 +26,6 @@ func withQueueConfig(t *testing.T, cfg Config, test func(*testing.T, *Cluster, *
 		defer s.Close(t.Context())
 		test(t, c, s)
 	})
-}
-
-// atQueueLevels runs a test at each feature level at which queues work differently.
-func atQueueLevels(t *testing.T, test func(*testing.T, *Cluster, *concurrency.Session)) {
-	for _, featureLevel := range []uint32{level.QueueTake - 1, level.QueueTake, level.Newest} {
-		t.Run(fmt.Sprint("level", featureLevel), func(t *testing.T) {
-			withQueueConfig(t, Config{Nodes: 1, Shards: 1, BootstrapLevel: &featureLevel}, test)
-		})
-	}
 }
 
 func popFirstAttempt(t *testing.T, q *concurrency.Queue) concurrency.Message {
@@ -216,37 +205,33 @@ func TestQueueSlowNodeClock(t *testing.T) {
 // TestQueueRevisionsAhead: a message whose timer was lost is on time while revisions are ahead of the clock, as after a restore.
 func TestQueueRevisionsAhead(t *testing.T) {
 	const delay = 30 * time.Second
-	for _, featureLevel := range []uint32{level.QueueTake - 1, level.Newest} {
-		t.Run(fmt.Sprint("level", featureLevel), func(t *testing.T) {
-			cfg := Config{Nodes: 1, Shards: 1, SameDate: true, BootstrapLevel: &featureLevel}
-			withQueueConfig(t, cfg, func(t *testing.T, c *Cluster, s *concurrency.Session) {
-				ctx, q, pushed := timeoutContext(t, 2*delay), s.Queue("jobs"), time.Now()
-				noError(t, q.PushWith(ctx, nil, concurrency.PushDelay(delay)))
-				_, timers := concurrency.DelayKeys("jobs")
-				page, err := s.Client().RangePage(ctx, client.Prefix(timers))
-				noError(t, err)
+	cfg := Config{Nodes: 1, Shards: 1, SameDate: true}
+	withQueueConfig(t, cfg, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		ctx, q, pushed := timeoutContext(t, 2*delay), s.Queue("jobs"), time.Now()
+		noError(t, q.PushWith(ctx, nil, concurrency.PushDelay(delay)))
+		_, timers := concurrency.DelayKeys("jobs")
+		page, err := s.Client().RangePage(ctx, client.Prefix(timers))
+		noError(t, err)
 
-				c.JumpClock("n1", revision.SuccessorMargin)
-				res, err := s.Client().Txn(ctx, client.Txn{Then: []client.Op{client.OpDelete(page.KVs[0].Key)}})
-				noError(t, err)
-				c.JumpClock("n1", -revision.SuccessorMargin)
-				if ahead := time.Until(revision.Time(res.Revision)); ahead < delay {
-					t.Fatalf("revisions are %v ahead, want at least %v", ahead, delay)
-				}
+		c.JumpClock("n1", revision.SuccessorMargin)
+		res, err := s.Client().Txn(ctx, client.Txn{Then: []client.Op{client.OpDelete(page.KVs[0].Key)}})
+		noError(t, err)
+		c.JumpClock("n1", -revision.SuccessorMargin)
+		if ahead := time.Until(revision.Time(res.Revision)); ahead < delay {
+			t.Fatalf("revisions are %v ahead, want at least %v", ahead, delay)
+		}
 
-				_, err = q.Pop(ctx)
-				noError(t, err)
-				if waited := time.Since(pushed); waited < delay || waited > delay+maxDeliveryDelay {
-					t.Errorf("the message came after %v, want %v", waited, delay)
-				}
-			})
-		})
-	}
+		_, err = q.Pop(ctx)
+		noError(t, err)
+		if waited := time.Since(pushed); waited < delay || waited > delay+maxDeliveryDelay {
+			t.Errorf("the message came after %v, want %v", waited, delay)
+		}
+	})
 }
 
 // TestQueueRenewalKeepsTimeout: only a renewal with a duration shortens the visibility timeout.
 func TestQueueRenewalKeepsTimeout(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 		noError(t, s.Queue("jobs").Push(t.Context(), []byte("job")))
 		id := popJob(t, s.Queue("jobs", concurrency.Visibility(time.Minute)), "job").ID
 		for range 2 {
@@ -260,7 +245,7 @@ func TestQueueRenewalKeepsTimeout(t *testing.T) {
 
 // TestQueueShutdownKeepsAttempts: no way to stop a worker uses up an attempt, and its late ack does not end the next delivery.
 func TestQueueShutdownKeepsAttempts(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 		q := s.Queue("jobs", concurrency.MaxAttempts(1))
 		noError(t, q.Push(t.Context(), []byte("job")))
 		m := popFirstAttempt(t, q)
@@ -299,7 +284,7 @@ func TestQueueShutdownKeepsAttempts(t *testing.T) {
 
 // TestQueuePushID: a message keeps the ID of its push in all states, and a resent push returns the same one.
 func TestQueuePushID(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 		ctx, q := t.Context(), s.Queue("jobs", concurrency.MaxAttempts(2))
 		for _, query := range []string{"priority=3", "delay=1s"} {
 			push := keyedRequest{key: query, line: "POST queues/jobs?" + query + " job"}

@@ -62,7 +62,7 @@ func storeBacklog(t *testing.T, cl *client.Client, name string, revision uint64,
 
 // TestQueueOpsList: the pages of each state have each of its messages once, and none of a queue whose keys lie in between.
 func TestQueueOpsList(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		q, _ := fillAllStates(t, s, "jobs", 4)
 		fillAllStates(t, s, "{jobs}/p/8", 1)
 		for _, state := range []concurrency.MessageState{"waiting", "delayed", "taken", "dead"} {
@@ -96,7 +96,7 @@ func TestQueueOpsList(t *testing.T) {
 
 // TestQueueOpsCancel: the ID of a push cancels exactly its message, wherever that has moved, unless a consumer has it.
 func TestQueueOpsCancel(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		ctx, cl := t.Context(), s.Client()
 		q, pushIDs := fillAllStates(t, s, "jobs", 2)
 		for _, value := range []string{"waiting0", "delayed0", "dead0"} {
@@ -134,7 +134,7 @@ func TestQueueOpsCancel(t *testing.T) {
 
 // TestQueueOpsPurge: a purge deletes several batches, all states and the timers of delays, but nothing of another queue.
 func TestQueueOpsPurge(t *testing.T) {
-	atQueueLevels(t, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		cl := s.Client()
 		q, _ := fillAllStates(t, s, "jobs", 1)
 		nested, _ := fillAllStates(t, s, "{jobs}/p/8", 1)

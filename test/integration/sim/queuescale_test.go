@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"sync"
@@ -13,7 +12,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // consumeFunc pops and acknowledges one message.
@@ -202,44 +200,6 @@ func TestTakeAfterLostResponse(t *testing.T) {
 		m, err := q.TryPop(timeoutContext(t, time.Minute))
 		if err != nil || m.Attempts != 1 {
 			t.Errorf("got %+v and %v, want the first delivery", m, err)
-		}
-	})
-}
-
-// TestQueueAcrossUpgrade: messages that wait, are taken or are delayed below feature level 6 are delivered above it, and
-// consumers of both kinds share the queue.
-func TestQueueAcrossUpgrade(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.QueueTake - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
-		ctx, s := t.Context(), openSession(t, cl)
-		defer s.Close(ctx)
-		q := s.Queue("jobs", concurrency.Visibility(4*time.Second))
-		for _, value := range []string{"acked", "renewed", "expired", "waiting"} {
-			noError(t, q.Push(ctx, []byte(value)))
-		}
-		noError(t, q.PushWith(ctx, []byte("delayed"), concurrency.PushDelay(8*time.Second)))
-		acked, renewed := popJob(t, q, "acked"), popJob(t, q, "renewed")
-		popJob(t, q, "expired")
-
-		_, err := cl.Admin().FinishUpgrade(ctx)
-		noError(t, err)
-		upgraded := openSession(t, c.Connect("upgraded", client.Config{}))
-		defer upgraded.Close(ctx)
-		q = upgraded.Queue("jobs", concurrency.Visibility(time.Minute))
-
-		// The three messages share a timer, which this ack must not delete.
-		noError(t, q.Ack(ctx, acked.ID))
-		noError(t, q.Renew(ctx, renewed.ID))
-		popJob(t, q, "waiting")
-		if m, err := q.TryPop(ctx); !errors.Is(err, concurrency.ErrQueueEmpty) {
-			t.Fatalf("got %q and %v, want an empty queue", m.Value, err)
-		}
-
-		popJob(t, q, "expired")
-		popJob(t, q, "delayed")
-		noError(t, q.Ack(ctx, renewed.ID))
-		if requestCount(c, "Queue.Take") == 0 {
-			t.Error("the upgraded consumer has sent no Take request")
 		}
 	})
 }

@@ -75,9 +75,8 @@ func TestTakeAmongTxns(t *testing.T) {
 				})
 				time.Sleep(100 * time.Millisecond)
 
-				consumer, err := f.clients[0].Internal().QueueConsumer(f.ctx, f.queueNameOn(2))
-				noError(t, err)
-				if got, err := consumer.Take(timeoutContext(t, 250*time.Millisecond), 2, time.Minute, 0); len(got) != 2 {
+				resp, err := f.clients[0].Internal().Take(timeoutContext(t, 250*time.Millisecond), f.queueNameOn(2), 2, time.Minute, 0)
+				if got := resp.GetMessages(); len(got) != 2 {
 					t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
 				}
 			})

@@ -32,7 +32,7 @@ func rejectEmpty(flags *pflag.FlagSet) (err error) {
 	return err
 }
 
-// RejectEmptyPrefix rejects an empty --prefix, which would select all keys. Commands of the first release accept it.
+// RejectEmptyPrefix rejects an empty --prefix, which would select all keys.
 func RejectEmptyPrefix(cmd *cobra.Command) error {
 	if f := cmd.Flags().Lookup("prefix"); f.Changed && f.Value.String() == "" {
 		return Usagef("--prefix is empty: specify a value or omit the flag")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/proto/wire"
 )
@@ -60,10 +61,11 @@ type singleNode struct {
 
 func (n singleNode) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetMapResponse, error) {
 	m := &kvdpb.ClusterMap{
-		Epoch:     1,
-		ClusterId: "c",
-		Shards:    []*kvdpb.Shard{{Id: 1, Replicas: []string{"n1"}}},
-		Nodes:     []*kvdpb.Node{{Id: "n1", ClientAddr: n.addr}},
+		FeatureLevel: level.Newest,
+		Epoch:        1,
+		ClusterId:    "c",
+		Shards:       []*kvdpb.Shard{{Id: 1, Replicas: []string{"n1"}}},
+		Nodes:        []*kvdpb.Node{{Id: "n1", ClientAddr: n.addr}},
 	}
 	owners := make([]uint32, slot.Count)
 	for i := range owners {

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -295,8 +294,7 @@ func printDisk(a *cli.App, disks DiskJSON) error {
 		for _, r := range n.Replicas {
 			result := "ok"
 			if len(r.Faults) > 0 {
-				// Nodes up to release 1.2.0 do not send the path of the file.
-				result = fmt.Sprintf("corrupt: %s in %s", cli.CountText(len(r.Faults), "error"), cmp.Or(r.Path, n.Path, "its data file"))
+				result = fmt.Sprintf("corrupt: %s in %s", cli.CountText(len(r.Faults), "error"), r.Path)
 			}
 			t.AddRow(n.Node, r.Shard, r.Records, sync50, sync99, cli.State(result))
 		}

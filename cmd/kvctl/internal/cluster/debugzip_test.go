@@ -93,9 +93,7 @@ func TestNodePagesComeFromTheirNode(t *testing.T) {
 		wantMissing                           string
 	}{
 		{"the node", `{"node":"n1"}`, "c", "n1", "n1", len(nodePages), ""},
-		{"the node at 1.1.0", `{"node":"n1"}`, "", "", "", len(nodePages), ""},
 		{"another node", `{"node":"n2"}`, "c", "n2", "n2", 0, "leads to node n2"},
-		{"another node at 1.1.0", `{"node":"n2"}`, "", "", "", 0, "leads to node n2"},
 		{"another cluster", `{"node":"n1"}`, "d", "n1", "n1", 0, "leads to another cluster"},
 		{"another server", "<html>", "", "", "", 0, "did not identify itself"},
 		{"a load balancer", `{"node":"n1"}`, "c", "n1", "n2", len(nodePages) - 1, "log.txt: its HTTP address"},

@@ -75,6 +75,7 @@ func (f *fakeCluster) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetM
 		}
 	})
 
+	m.FeatureLevel = level.Newest
 	for i, level := range f.levels {
 		if i == 0 {
 			m.FeatureLevel = level
@@ -383,20 +384,19 @@ func TestRejectedNodeChange(t *testing.T) {
 }
 
 func TestUpgradeStatus(t *testing.T) {
-	if len(levelFeatures) != level.Newest+1 || slices.Contains(levelFeatures[1:], "") {
-		t.Errorf("levelFeatures describes not all levels from 1 to %d, or too many", level.Newest)
+	if len(levelFeatures) != level.Newest+1 || slices.Contains(levelFeatures[level.Oldest+1:], "") {
+		t.Errorf("levelFeatures describes not all levels from %d to %d, or too many", level.Oldest+1, level.Newest)
 	}
 
 	for _, c := range []struct {
 		levels []uint32
 		says   string
 	}{
-		{[]uint32{0, 1, 1, 1}, "finish' raises it to 1, which enables:\nadding, replacing"},
-		{[]uint32{1, 3, 3},
-			"finish' raises it to 3, which enables:\nthe Consul API; mirroring to a standby cluster; read-only mode; quotas;\nthe ZooKeeper API"},
-		{[]uint32{0, 1, 0, 0}, "before finalizing: n2 n3"},
-		{[]uint32{0, 0, 0}, "before finalizing: n1 n2"},
-		{[]uint32{1, 1, 2, 1}, "before finalizing: n1 n3"},
+		{[]uint32{8, 9, 9, 9}, "finish' raises it to 9, which enables:\nranges, watches"},
+		{[]uint32{8, 8, 9, 8}, "before finalizing: n1 n3"},
+		{[]uint32{0, 9, 0, 5}, "stop all nodes and start them with this release (not upgraded: n2, n3)"},
+		{[]uint32{5, 8, 8}, "needs level 8: run 'kvctl upgrade finish'."},
+		{[]uint32{5, 9, 8}, "the nodes raise it within seconds"},
 		{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
 		{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
 		{[]uint32{level.Newest, 99, 99}, "raises it to 99, which enables:\nthe features described in that release's manual"},

@@ -3,7 +3,6 @@ package cluster
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -115,7 +114,7 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 		if err != nil {
 			return nil, err
 		}
-		return content, p.checkSender(n, path, resp.Header, content)
+		return content, p.checkSender(n, resp.Header, content)
 	case http.StatusUnauthorized, http.StatusForbidden:
 		reason, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
 		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, reason)
@@ -126,22 +125,17 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 
 // checkSender returns an error if a page came from another node than n. An advertised address can lead elsewhere: with the
 // default --listen-http, all nodes advertise the same loopback address.
-func (p *pageReader) checkSender(n client.MapNode, path string, header http.Header, content []byte) error {
-	// Releases up to 1.1.0 send no headers, and are identified by their version page alone.
+func (p *pageReader) checkSender(n client.MapNode, header http.Header, content []byte) error {
 	sender := header.Get("Kvd-Node")
-	if sender == "" && path == versionPath {
-		var version struct{ Node string }
-		if json.Unmarshal(content, &version) != nil || version.Node == "" {
-			return fmt.Errorf("the server at %s did not identify itself as a node: %.100s", n.HTTPAddr, content)
-		}
-		sender = version.Node
+	if sender == "" {
+		return fmt.Errorf("the server at %s did not identify itself as a node: %.100s", n.HTTPAddr, content)
 	}
 
 	const advice = "run this command on the node's host, or set its --listen-http and --advertise-http to a reachable address"
 	switch {
 	case cmp.Or(header.Get("Kvd-Cluster"), p.clusterID) != p.clusterID:
 		return fmt.Errorf("its HTTP address %s leads to another cluster: %s", n.HTTPAddr, advice)
-	case cmp.Or(sender, n.ID) != n.ID:
+	case sender != n.ID:
 		return fmt.Errorf("its HTTP address %s leads to node %s: %s", n.HTTPAddr, sender, advice)
 	}
 	return nil

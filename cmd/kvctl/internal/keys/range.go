@@ -328,7 +328,7 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 		return err
 	}
 
-	// Scripts edit this output and pass it to 'kvctl import', whose earlier releases reject unknown fields.
+	// Scripts edit the value in this output and pass it to 'kvctl import', so it must appear only once.
 	object := view.NewKeyValue(kv, !w.flags.keysOnly)
 	object.ValueBase64 = nil
 	line, err := cli.MarshalJSON(object)

@@ -76,8 +76,8 @@ func StatusWarnings(st client.Status) []string {
 // maxArchiveWarningAge is how long the warning of a one-off backup is shown. It covers weekly jobs.
 const maxArchiveWarningAge = 8 * 24 * time.Hour
 
-// findNotices returns the warnings that are in no finding. Older nodes name no alerts, and newer ones may name unknown
-// alerts. It also returns what backups and mirrors report about their certificates.
+// findNotices returns the warnings that are in no finding. A newer node may name an unknown alert.
+// It also returns what backups and mirrors report about their certificates.
 func findNotices(c *Cluster) []string {
 	notices := []string{}
 	notices = append(notices, nodeWarnings(c.Health.Status, func(n *client.NodeStatus, text string) bool {

@@ -16,9 +16,8 @@ const charts = requestCharts()
 
 let hour // the latest response from /v1/samples
 
-// Behind a load balancer, an older node may respond. It sends neither notices nor runbooks.
 export async function draw(_, signal) {
-  const [{ cluster, findings, notices = cluster.warnings }, samples, plan, archives] = await Promise.all([
+  const [{ cluster, findings, notices }, samples, plan, archives] = await Promise.all([
     get("findings", {}, signal), cachedGet("samples", slowRefresh / 2), cachedGet("plan"), cachedGet("archives", slowRefresh),
   ])
   hour = samples.error ? null : samples.data ?? hour
