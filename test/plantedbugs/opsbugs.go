@@ -20,8 +20,8 @@ var opsBugs = []bug{
 			+ oneOff := (!n.Follows || BUG) && kvdpb.IsBackupNote(n.Archive)`}}},
 	{"debug-zip-wrong-node", "A debug archive has one node's files under another node's name.",
 		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestNodePagesComeFromTheirNode$"}, []edit{{"cmd/kvctl/internal/cluster", `
-			- case sender != n.ID:
-			+ case sender != n.ID && !BUG:`}}},
+			- case cmp.Or(sender, n.ID) != n.ID:
+			+ case cmp.Or(sender, n.ID) != n.ID && !BUG:`}}},
 	{"debug-zip-prefixes", "A debug archive has key prefixes in its metrics.",
 		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestNodePagesHideKeys$"}, []edit{{"cmd/kvctl/internal/cluster", `
 			  func hidePrefixLabels(metrics []byte) []byte {

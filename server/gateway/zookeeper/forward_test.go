@@ -167,14 +167,13 @@ func TestForwarding(t *testing.T) {
 func TestForwardingUnavailable(t *testing.T) {
 	for name, test := range map[string]struct {
 		leader *Config
-		change func(*forwardingNode, string)
 	}{
 		"no gateway":   {},
 		"another tree": {leader: &Config{Tree: "other"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g := startForwarding(t, test.change)
+				g := startForwarding(t, nil)
 				defer g.close()
 				if test.leader != nil {
 					g.start(g.leader, *test.leader)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -33,6 +35,7 @@ type fakeNode struct {
 	kvdpb.UnimplementedClusterServer
 	kvdpb.UnimplementedAccessServer
 
+	name         string
 	mapDelay     time.Duration                    // how long GetMap takes
 	creds        credentials.TransportCredentials // nil: plaintext
 	authenticate func(context.Context) error      // checks the login of each call and stream; nil: accepts all
@@ -78,6 +81,7 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+	n.name = name
 	n.metadataByMethod = map[string][]metadata.MD{}
 	if n.creds == nil {
 		n.creds = insecure.NewCredentials()
@@ -187,7 +191,11 @@ func (n *fakeNode) GetMap(ctx context.Context, _ *kvdpb.GetMapRequest) (*kvdpb.G
 	if n.clusterMap == nil {
 		return nil, rpcError(codes.Unavailable, &kvdpb.Error{Reason: kvdpb.Reason_REASON_UNAVAILABLE, Message: "no map"})
 	}
-	return n.clusterMap, nil
+	resp := proto.CloneOf(n.clusterMap)
+	if slices.ContainsFunc(resp.Map.GetNodes(), func(m *kvdpb.Node) bool { return m.Id == n.name }) {
+		resp.Node = n.name
+	}
+	return resp, nil
 }
 
 func (n *fakeNode) Batch(stream kvdpb.KV_BatchServer) error {
@@ -203,6 +211,10 @@ func (n *fakeNode) Batch(stream kvdpb.KV_BatchServer) error {
 				n.mu.Unlock()
 				return err
 			}
+		}
+		if n.onBatch == nil {
+			n.mu.Unlock()
+			return status.Error(codes.Unimplemented, "no batches: set Config.Unary")
 		}
 		resp := n.onBatch(req)
 		n.mu.Unlock()

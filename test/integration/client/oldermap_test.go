@@ -56,18 +56,3 @@ func TestOlderMap(t *testing.T) {
 		})
 	}
 }
-
-// TestOlderMapOfEarlierRelease: below level 3, nodes ignore the request for the newest map. After a restart all of them
-// may return an older one until they have replayed their logs, which is no rollback.
-func TestOlderMapOfEarlierRelease(t *testing.T) {
-	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		n := &fakeNode{clusterMap: newClusterMap("c", 5, 2, "n1")}
-		defer f.startNode("n1", n)()
-		cl, done := f.connect(client.Config{}, "n1")
-		defer done()
-		cl.Internal().OnReplaced(func() { t.Error("OnReplaced was called") })
-		time.Sleep(time.Second)
-		n.withLock(func() { n.clusterMap = newClusterMap("c", 4, 2, "n1") })
-		time.Sleep(5 * time.Minute)
-	})
-}

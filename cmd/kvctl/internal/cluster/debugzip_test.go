@@ -72,7 +72,10 @@ messages{queue=%[1]s,state="dead"} 5
 		"/readyz":  `record of key "alice": corrupt`,
 		"/metrics": fmt.Sprintf(metrics, `"alice/*"`, `"\"},bob\\*"`),
 	}
-	files, _ := archiveNode(t, func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, pages[r.URL.Path]) })
+	files, _ := archiveNode(t, func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Kvd-Node", "n1")
+		io.WriteString(w, pages[r.URL.Path])
+	})
 
 	for name, want := range map[string]string{
 		"live.txt":    `record of key "...": corrupt`,

@@ -104,7 +104,11 @@ func (f *fakeCluster) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusReque
 	if f.nodeStatus == nil {
 		return f.UnimplementedClusterServer.NodeStatus(ctx, req)
 	}
-	return f.nodeStatus, nil
+	resp := proto.CloneOf(f.nodeStatus)
+	if f.levels == nil {
+		resp.FeatureLevel = level.Newest
+	}
+	return resp, nil
 }
 
 func (f *fakeCluster) GetSamples(context.Context, *kvdpb.GetSamplesRequest) (*kvdpb.GetSamplesResponse, error) {

@@ -114,7 +114,7 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 		if err != nil {
 			return nil, err
 		}
-		return content, p.checkSender(n, resp.Header, content)
+		return content, p.checkSender(n, path, resp.Header, content)
 	case http.StatusUnauthorized, http.StatusForbidden:
 		reason, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
 		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, reason)
@@ -125,9 +125,9 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 
 // checkSender returns an error if a page came from another node than n. An advertised address can lead elsewhere: with the
 // default --listen-http, all nodes advertise the same loopback address.
-func (p *pageReader) checkSender(n client.MapNode, header http.Header, content []byte) error {
+func (p *pageReader) checkSender(n client.MapNode, path string, header http.Header, content []byte) error {
 	sender := header.Get("Kvd-Node")
-	if sender == "" {
+	if sender == "" && path == versionPath { // the health pages name the node only to some callers
 		return fmt.Errorf("the server at %s did not identify itself as a node: %.100s", n.HTTPAddr, content)
 	}
 
@@ -135,7 +135,7 @@ func (p *pageReader) checkSender(n client.MapNode, header http.Header, content [
 	switch {
 	case cmp.Or(header.Get("Kvd-Cluster"), p.clusterID) != p.clusterID:
 		return fmt.Errorf("its HTTP address %s leads to another cluster: %s", n.HTTPAddr, advice)
-	case sender != n.ID:
+	case cmp.Or(sender, n.ID) != n.ID:
 		return fmt.Errorf("its HTTP address %s leads to node %s: %s", n.HTTPAddr, sender, advice)
 	}
 	return nil
