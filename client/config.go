@@ -21,7 +21,6 @@ import (
 // Default values for Config.
 const (
 	DefaultTimeout         = timing.ClientRequest
-	DefaultAttemptTimeout  = timing.ClientAttempt
 	defaultMaxPending      = 65_536
 	defaultMaxPendingBytes = 64 << 20
 	defaultCloseTimeout    = 5 * time.Second
@@ -31,8 +30,6 @@ const (
 const (
 	MaxKeySize   = limits.MaxKeyBytes
 	MaxValueSize = limits.MaxValueBytes
-	// MaxSpaceValueSize replaces MaxValueSize for keys in etcd keyspaces, which begin with {etcd/.
-	MaxSpaceValueSize = limits.MaxSpaceValueBytes
 )
 
 const maxPort = 1<<16 - 1
@@ -91,7 +88,7 @@ type Config struct {
 
 	// AttemptTimeout is how long a node may be unresponsive before the operation is retried on another node. It grows up to
 	// fourfold while attempts time out, and with the latency of an overloaded node. If a node is alive but slow, the operation
-	// waits until its deadline. The default is DefaultAttemptTimeout.
+	// waits until its deadline. The default is 1 s.
 	AttemptTimeout time.Duration
 
 	// ConnectTimeout is how long operations wait while all nodes are unreachable before they fail with ErrUnavailable,
@@ -191,7 +188,7 @@ func (c Config) withDefaults() Config {
 		c.Timeout = DefaultTimeout
 	}
 	if c.AttemptTimeout == 0 {
-		c.AttemptTimeout = DefaultAttemptTimeout
+		c.AttemptTimeout = timing.ClientAttempt
 	}
 	if c.MaxPending == 0 {
 		c.MaxPending = defaultMaxPending

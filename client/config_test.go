@@ -9,6 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/timing"
 )
 
 func TestConfigValidate(t *testing.T) {
@@ -58,7 +60,7 @@ func TestConfigValidate(t *testing.T) {
 
 func TestConfigDefaults(t *testing.T) {
 	cfg := Config{Endpoints: []string{"a:1"}}.withDefaults()
-	if cfg.Dial == nil || cfg.Logger == nil || cfg.Timeout != DefaultTimeout || cfg.AttemptTimeout != DefaultAttemptTimeout ||
+	if cfg.Dial == nil || cfg.Logger == nil || cfg.Timeout != DefaultTimeout || cfg.AttemptTimeout != timing.ClientAttempt ||
 		cfg.MaxPending != defaultMaxPending || cfg.MaxPendingBytes != defaultMaxPendingBytes || cfg.CloseTimeout != defaultCloseTimeout {
 		t.Errorf("defaults are %+v", cfg)
 	}

@@ -7,7 +7,7 @@ import (
 )
 
 // Proxy creates clients that share one routing table and one connection to each node. It is intended for the gateways inside a
-// node; other proxies use [NewFor]. It is safe for concurrent use.
+// node. It is safe for concurrent use.
 //
 // Experimental: it may change in any release.
 type Proxy struct {
@@ -33,7 +33,8 @@ func NewProxy(node cluster.ProxyNode, cfg Config) (*Proxy, error) {
 	return &Proxy{cfg: cfg, cluster: conn}, nil
 }
 
-// Client is like [NewFor] with a token, which may be empty. It fails if the token is malformed. Closing the client leaves the
+// Client returns a client whose requests have the permissions of user, or of token. from is the address that the audit log records.
+// Each may be empty. It fails if the token is malformed. Closing the client leaves the
 // connections open. With maintainsStandby, the client may keep ZooKeeper sessions in a standby.
 func (p *Proxy) Client(user, from, token string, maintainsStandby bool) (*Client, error) {
 	cfg := p.cfg

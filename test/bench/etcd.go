@@ -15,6 +15,7 @@ import (
 
 	kvdclient "github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/test/harness/proxy"
 )
 
@@ -110,7 +111,7 @@ func (e *etcd) targetWithTimeout() (target, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.putTimeout = kvdclient.DefaultAttemptTimeout
+	t.putTimeout = timing.ClientAttempt
 	return t, nil
 }
 

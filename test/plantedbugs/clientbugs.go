@@ -2,6 +2,10 @@ package main
 
 // clientBugs are bugs in the responses that the client library gives after lost responses, moved slots and lost locks.
 var clientBugs = []bug{
+	{"old-cluster-gets-requests", "A cluster whose nodes may ignore a TTL gets a put that has one.",
+		testRun{pkg: "test/integration/client", pattern: "^TestOldClusterGetsNoRequest$"}, []edit{{"client/internal/cluster", `
+			- if !table.servesData() {
+			+ if table == nil || (!table.servesData() && !BUG) {`}}},
 	{"redialed-link-passed", "An endpoint's link counts as verified although it has reconnected since the response.",
 		testRun{pkg: "client/internal/cluster", pattern: "^TestLinkPassesOnlyToItsMember$", wantMessage: "redialed"}, []edit{{"client/internal/cluster", `
 			- if n.currentLink != l || l.dialCount != r.dials {

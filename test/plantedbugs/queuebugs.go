@@ -11,6 +11,10 @@ func queueRuleTest(name, wantMessage string) testRun {
 
 // queueBugs are bugs in queues.
 var queueBugs = []bug{
+	{"drained-message-taken-twice", "Two consumers of a queue with an odd name get the same message.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestOddQueueOnlyDrains$"}, []edit{{"client/concurrency", `
+			  txn.If = append(txn.If, client.IfModRevision(m.Key, client.Equal, m.ModRevision))
+			+ if BUG { txn.If = nil }`}}},
 	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
 		queuesSwarm, []edit{{"client/concurrency", `
 			  txn.Then = append(txn.Then, client.OpPut(timer, nil /* value */, client.WithTTL(hide)))

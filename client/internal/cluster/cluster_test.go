@@ -22,7 +22,7 @@ var testErrors = ErrorConstructors{
 
 func newCluster(t *testing.T, cfg Config) *Cluster {
 	t.Helper()
-	c, err := NewFor("", "", cfg, testErrors, nil)
+	c, err := New(cfg, testErrors, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -90,7 +90,7 @@ func (t *nameTest) listen(ip string) net.Listener {
 func (t *nameTest) connect(tlsConfig *tls.Config) *Cluster {
 	cfg := newTestConfig("kvd.test:7400", t.net.Host("client").Dial)
 	cfg.TLS = tlsConfig
-	c, err := NewFor("", "", cfg, testErrors, t.lookupHost)
+	c, err := New(cfg, testErrors, t.lookupHost)
 	if err != nil {
 		t.Fatal(err)
 	}

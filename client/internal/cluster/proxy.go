@@ -49,7 +49,7 @@ type userKey struct{ proxy *Cluster }
 
 // NewProxy returns a proxy Cluster. Use ForUser to send requests through it.
 func NewProxy(node ProxyNode, cfg Config, errs ErrorConstructors) (*Cluster, error) {
-	return open("" /* user */, proxyAddr, cfg, errs, nil /* lookupHost */, node)
+	return open(cfg, errs, nil /* lookupHost */, node)
 }
 
 // ForUser returns a view of the proxy for a user, identified by name or token. from is the user's address. The view has

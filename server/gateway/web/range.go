@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -126,8 +127,8 @@ func (c *call) scanQuota(limit int) client.RangeOption {
 	return client.PageQuota(func(shards, bytes int) error {
 		want := min(shards*shardScanBytes, c.memory.Responses.Max())
 		if bytes > shardScanBytes/2 {
-			maxValues := min(scanBytes/client.MaxSpaceValueSize, limit)
-			want = max(want, maxValues*client.MaxSpaceValueSize)
+			maxValues := min(scanBytes/limits.MaxSpaceValueBytes, limit)
+			want = max(want, maxValues*limits.MaxSpaceValueBytes)
 		}
 		growth := want - reserved
 		reserved = want

@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // routes are the methods of the API, with all the input that each honors. Any other input is rejected. openapi.yaml describes them.
@@ -38,7 +39,7 @@ var routes = []route{
 		hasName:      true,
 		accessesData: true,
 		params:       []string{"key", "ttl", "keep_ttl", "lease", "fence", "prev"},
-		maxBody:      client.MaxSpaceValueSize,
+		maxBody:      limits.MaxSpaceValueBytes,
 		headers:      []string{ifMatch, ifNoneMatch},
 		serve:        putKey,
 	},

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -226,7 +227,7 @@ func testLockErrors(t *testing.T, cl *client.Client) {
 	}
 
 	for name, req := range map[string]client.LockRequest{
-		"no lease": {}, "a long owner": {Lease: lease, Owner: string(make([]byte, client.MaxLockOwnerSize+1))},
+		"no lease": {}, "a long owner": {Lease: lease, Owner: string(make([]byte, limits.MaxLockOwnerBytes+1))},
 		"a long delay": {Lease: lease, Delay: 2 * time.Hour}, "a limit alone": {Lease: lease, Limit: 2},
 		"a long value": {Lease: lease, Value: make([]byte, client.MaxLockValueSize+1)},
 	} {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/integration/sim"
@@ -154,7 +155,7 @@ func TestOneEndpoint(t *testing.T) {
 // attempt.
 func TestCheckDistantNode(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
-		const oneWay = client.DefaultAttemptTimeout / 5 // connecting takes three round trips
+		const oneWay = timing.ClientAttempt / 5 // connecting takes three round trips
 		c.Net.SetLatency(clientHost, "n3", oneWay)
 		c.Net.SetLatency("n3", clientHost, oneWay)
 		cl, done := connect(t, c, client.Config{}, "n1")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -301,6 +302,7 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 				mapAt := func(epoch uint64) *kvdpb.GetMapResponse {
 					l := newClusterMap("c", epoch, 1, "n1")
 					l.Map.Shards[0].Layout = epoch
+					l.Map.FeatureLevel = level.Scopes - 1 // so that each request to the fake deletes a key
 					return l
 				}
 				n := &fakeNode{clusterMap: mapAt(1)}
@@ -352,7 +354,7 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 				}
 
 				defer f.startNode("n1", n)()
-				cl, done := f.connect(client.Config{Timeout: 5 * time.Second}, "n1")
+				cl, done := f.connect(client.Config{Unary: true, Timeout: 5 * time.Second}, "n1")
 				defer done()
 
 				moveSlots(3*time.Second, 2, -time.Second)

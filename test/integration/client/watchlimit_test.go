@@ -36,7 +36,7 @@ func TestTooManyWatches(t *testing.T) {
 		defer f.startNode("n1", n)()
 
 		var log strings.Builder
-		cl, done := f.connect(client.Config{Logger: slog.New(slog.NewTextHandler(&log, nil))}, "n1")
+		cl, done := f.connect(client.Config{Unary: true, Logger: slog.New(slog.NewTextHandler(&log, nil))}, "n1")
 		watch := func() (events int, err error) {
 			for u, err := range cl.Watch(timeoutContext(t, time.Minute)) {
 				if err != nil {

@@ -45,7 +45,7 @@ func TestWatchesTakeTurnsInOutage(t *testing.T) {
 		}
 
 		defer f.startNode("n1", n)()
-		cl, done := f.connect(client.Config{}, "n1")
+		cl, done := f.connect(client.Config{Unary: true}, "n1")
 		defer done()
 
 		ctx, cancel := context.WithCancel(t.Context())

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -381,7 +382,7 @@ func TestValidatedReadTimeout(t *testing.T) {
 				t.Errorf("%s: got %v, want a timeout", name, err)
 			}
 			// The client checks deadlines ten times per attempt.
-			if took := time.Since(began); took > timeout+2*client.DefaultAttemptTimeout/10 {
+			if took := time.Since(began); took > timeout+2*timing.ClientAttempt/10 {
 				t.Errorf("%s took %v, want %v", name, took, timeout)
 			}
 		}

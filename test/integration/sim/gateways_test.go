@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -17,9 +18,12 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/secure/ca"
@@ -333,21 +337,26 @@ func TestRemovedNodeCannotForward(t *testing.T) {
 	cfg := Config{Nodes: 4, Shards: 1, ClusterKeyFile: gatewayClusterKey(t)}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
 		admin, node := c.EnableAccessControl(t.Context()), c.Node("n4")
-		forwarder, err := client.NewFor("root", "app", client.Config{
-			Endpoints: []string{"n1:" + ClientPort},
-			Dial:      func(ctx context.Context, addr string) (net.Conn, error) { return node.DialClient(ctx, addr, true) },
-		})
-		noError(t, err)
-		defer forwarder.Close()
-		_, err = forwarder.Put(t.Context(), "before", nil)
-		noError(t, err)
+		// forwardPut sends a put from n4 on behalf of root, and follows no redirect.
+		forwardPut := func(to, key string) error {
+			conn, err := grpc.NewClient("passthrough:///"+net.JoinHostPort(to, ClientPort),
+				grpc.WithTransportCredentials(insecure.NewCredentials()),
+				grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return node.DialClient(ctx, addr, true) }))
+			noError(t, err)
+			defer conn.Close()
+			asRoot := metadata.AppendToOutgoingContext(t.Context(), "kvd-for", "root")
+			return errorOf(kvdpb.NewKVClient(conn).Put(asRoot, &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte(key)}}))
+		}
+		if !slices.ContainsFunc(c.Names(), func(to string) bool { return forwardPut(to, "before") == nil }) {
+			t.Fatalf("no node has accepted a put from n4 while it is a member: %v", forwardPut("n1", "before"))
+		}
 
-		_, err = admin.Admin().SetNodeState(t.Context(), client.NodeDecommissioned, false, "n4")
+		_, err := admin.Admin().SetNodeState(t.Context(), client.NodeDecommissioned, false, "n4")
 		noError(t, err)
 		poll.Eventually(t, time.Minute, time.Second, poll.True("n4 is removed", func() bool { return !node.IsMember() }))
 		time.Sleep(time.Second)
 
-		if _, err := forwarder.Put(t.Context(), "after", nil); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
+		if err := forwardPut("n1", "after"); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
 			t.Errorf("got %v, want a rejection of the node", err)
 		}
 
@@ -356,7 +365,7 @@ func TestRemovedNodeCannotForward(t *testing.T) {
 			c.StartNode(name)
 			c.WaitReady(time.Minute, name)
 		}
-		if _, err := forwarder.Put(t.Context(), "after", nil); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
+		if err := forwardPut("n1", "after"); !strings.Contains(fmt.Sprint(err), "n4 is not a member") {
 			t.Errorf("got %v after the members restarted, want a rejection of the node", err)
 		}
 		if res, err := admin.GetWithInfo(t.Context(), "after"); err != nil || res.Found {

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 )
@@ -57,7 +58,7 @@ func (l *loader) checkSize(e keyfile.Entry) error {
 	}
 	maxValueSize := client.MaxValueSize
 	if slot.InEtcdKeyspace([]byte(e.Key)) {
-		maxValueSize = client.MaxSpaceValueSize
+		maxValueSize = limits.MaxSpaceValueBytes
 	}
 
 	switch {

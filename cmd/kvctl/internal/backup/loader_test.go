@@ -6,6 +6,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // TestImportAcceptsLongValues: import accepts values of the same length as the cluster, which is larger for keys of
@@ -20,8 +21,8 @@ func TestImportAcceptsLongValues(t *testing.T) {
 		{"k", client.MaxValueSize, false, nil},
 		{"k", client.MaxValueSize + 1, false, client.ErrValueTooLarge},
 		{"k", client.MaxValueSize + 1, true, nil},
-		{"{etcd/default/1}k", client.MaxSpaceValueSize, false, nil},
-		{"{etcd/default/1}k", client.MaxSpaceValueSize + 1, false, client.ErrValueTooLarge},
+		{"{etcd/default/1}k", limits.MaxSpaceValueBytes, false, nil},
+		{"{etcd/default/1}k", limits.MaxSpaceValueBytes + 1, false, client.ErrValueTooLarge},
 	} {
 		l := &loader{flags: new(importFlags)}
 		entry := keyfile.Entry{Key: c.key, Value: make([]byte, c.size), Leased: c.leased}
