@@ -45,21 +45,12 @@ func (c Config) validateEtcd() error {
 	}
 
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
-		if !ports[a.name] && len(ports) > 0 {
+		if !ports[a.name] {
 			errs = append(errs, configErrorf("advertise-etcd",
 				"--listen-etcd has no port for the keyspace %s", keyspaceNameOrDefault(a.name)))
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// etcdWarning returns an error if an etcd address is advertised, but the port is closed. Validate accepts that, because
-// manifests of earlier releases have such settings.
-func (c Config) etcdWarning() error {
-	if c.AdvertiseEtcd == "" || c.ListenEtcd != "" {
-		return nil
-	}
-	return errors.New("--advertise-etcd has no effect without --listen-etcd: etcd clients cannot connect to this node")
 }
 
 func keyspaceNameOrDefault(space string) string { return cmp.Or(space, "default") }

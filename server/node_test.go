@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/http"
 	"os"
@@ -514,19 +513,5 @@ func TestCloseKeepsAcknowledgedWrites(t *testing.T) {
 	c.waitReady()
 	if stored := len(scanBothShards(t, c.kvClient("n1"), &kvdpb.RangeRequest{KeysOnly: true})); stored < n {
 		t.Errorf("%d writes were acknowledged, %d are there", n, stored)
-	}
-}
-
-// A node that advertises an etcd address warns if it does not open the port.
-func TestAdvertiseEtcdAlone(t *testing.T) {
-	for listen, want := range map[string]bool{"": true, "127.0.0.1:0": false} {
-		var log logText
-		cfg := singleNodeConfig(t.TempDir())
-		cfg.ListenEtcd, cfg.AdvertiseEtcd = listen, "127.0.0.1:2379"
-		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		openNode(t, cfg)
-		if got := log.contains("no effect without --listen-etcd"); got != want {
-			t.Errorf("--listen-etcd=%q: warned %v, want %v", listen, got, want)
-		}
 	}
 }

@@ -115,8 +115,11 @@ func TestPrecedence(t *testing.T) {
 			if c.name == "empty variable" && isSecuritySetting(s.name) {
 				continue // see TestEmptySecuritySettings
 			}
-			if s.name == "audit-level" {
+			switch s.name {
+			case "audit-level":
 				c.args = append(c.args, "--audit-log=/a")
+			case "advertise-etcd":
+				c.args = append(c.args, "--listen-etcd=127.0.0.1:1,127.0.0.1:2=events")
 			}
 			o, err := resolveOptions(t, c.args, c.env, c.file)
 			if err != nil {
@@ -222,6 +225,7 @@ func TestSettingErrors(t *testing.T) {
 		{"etcd on every interface", []string{"--listen-etcd", ":2379"}, nil, "", []string{"--listen-etcd", "--advertise-etcd"}},
 		{"etcd advertises another keyspace", []string{"--listen-etcd", "127.0.0.1:1", "--advertise-etcd", "a:1=x"},
 			nil, "", []string{"--advertise-etcd", "keyspace x"}},
+		{"etcd advertised without a port", []string{"--advertise-etcd", "a:1"}, nil, "", []string{"--advertise-etcd", "--listen-etcd has no port"}},
 		{"two ports for a keyspace", []string{"--listen-etcd", "127.0.0.1:1,127.0.0.1:2"}, nil, "", []string{"--listen-etcd", "default is listed twice"}},
 		{"etcd on the client port", []string{"--listen-etcd", "127.0.0.1:7400"}, nil, "", []string{"--listen-etcd", "--listen-client"}},
 		{"DNS without a port", []string{"--listen-consul-dns", "127.0.0.1"}, nil, "", []string{"--listen-consul-dns", "HOST:PORT"}},

@@ -66,7 +66,7 @@ func rerunInNamespaces(t *testing.T) {
 	for name, build := range map[string]func() string{
 		binEnv:         func() string { return cluster.Build(t) },
 		oldBinEnv:      func() string { return cluster.BuildAsReleased(t, oldCommit) },
-		releasedBinEnv: func() string { return cluster.BuildAsReleased(t, cluster.Releases[len(cluster.Releases)-1]) },
+		releasedBinEnv: func() string { return cluster.BuildAsReleased(t, cluster.LatestRelease) },
 	} {
 		bin := os.Getenv(name)
 		if bin == "" {

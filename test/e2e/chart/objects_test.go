@@ -54,7 +54,7 @@ func testObjects(parent *namespace) {
 			n.upgradeFrom(commit, func() { n.run("kubectl", "apply", "--warnings-as-errors", "--filename=deploy/kubernetes") })
 		})
 		run(commit+"/chart", func(n *namespace) {
-			if commit != cluster.Releases[len(cluster.Releases)-1] {
+			if commit != cluster.LatestRelease {
 				n.run("kubectl", "apply", "--filename="+n.extract(commit, "deploy/kubernetes"))
 				n.checkRejected("--take-ownership", strings.Join(stopAllPods, " "))
 				return

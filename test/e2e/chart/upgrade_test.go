@@ -19,7 +19,7 @@ const releasedLevel = 8
 // open, also through a pod that is rebuilt.
 func testUpgradeOpenCluster(n *namespace) {
 	n.createSecret()
-	n.run("helm", "install", "kvd", n.extract(cluster.Releases[len(cluster.Releases)-1], chartDir), "--set=image.repository=kvd,image.tag="+releasedTag)
+	n.run("helm", "install", "kvd", n.extract(cluster.LatestRelease, chartDir), "--set=image.repository=kvd,image.tag="+releasedTag)
 	n.awaitNodes(3)
 	load := n.startLoad()
 
@@ -64,7 +64,7 @@ func testUpgradeFromChart(n *namespace) {
 	n.run("kubectl", "create", "configmap", "kvd-ca", "--from-file=ca.crt="+n.dir+"/cluster.crt")
 	n.writeFile("values.yaml", "image: {repository: kvd}\nbackup: {enabled: true}\n")
 	values := "--values=" + n.dir + "/values.yaml"
-	n.run("helm", "install", "kvd", n.extract(cluster.Releases[len(cluster.Releases)-1], chartDir), values, "--set=image.tag="+releasedTag)
+	n.run("helm", "install", "kvd", n.extract(cluster.LatestRelease, chartDir), values, "--set=image.tag="+releasedTag)
 	n.awaitNodes(3)
 
 	n.writeFile("admin.token", n.addUserInPod("admin"))
@@ -93,7 +93,7 @@ func testUpgradeFromChart(n *namespace) {
 // testUpgradeFromManifests: one installation takes over the pods of the previous manifests, upgrades them and finalizes.
 func testUpgradeFromManifests(n *namespace) {
 	n.createSecret()
-	manifest, err := os.ReadFile(n.extract(cluster.Releases[len(cluster.Releases)-1], "deploy/kubernetes") + "/kvd.yaml")
+	manifest, err := os.ReadFile(n.extract(cluster.LatestRelease, "deploy/kubernetes") + "/kvd.yaml")
 	noError(n.t, err)
 	n.writeFile("kvd.yaml", regexp.MustCompile(`image: .*`).ReplaceAllString(string(manifest), "image: kvd:"+releasedTag))
 	n.run("kubectl", "apply", "--filename="+n.dir+"/kvd.yaml")

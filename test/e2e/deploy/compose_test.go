@@ -126,7 +126,7 @@ func TestComposeUpgrade(t *testing.T) {
 	released := *c
 	released.env = append(slices.Clone(c.env), "KVD_IMAGE="+buildReleasedImage(t))
 	released.file = filepath.Join(t.TempDir(), "compose.yaml")
-	if err := os.WriteFile(released.file, []byte(c.run(t, "git", "show", cluster.Releases[len(cluster.Releases)-1]+":"+composeFile)), 0o600); err != nil {
+	if err := os.WriteFile(released.file, []byte(c.run(t, "git", "show", cluster.LatestRelease+":"+composeFile)), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	c.down(t, "--volumes")

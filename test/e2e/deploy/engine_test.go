@@ -85,7 +85,7 @@ func buildReleasedImage(t *testing.T) string {
 	}
 
 	p := podmanEnvironment(t)
-	p.run(t, "podman", "build", "--layers=false", "-f", file, "-t", name, filepath.Dir(cluster.BuildAsReleased(t, cluster.Releases[len(cluster.Releases)-1])))
+	p.run(t, "podman", "build", "--layers=false", "-f", file, "-t", name, filepath.Dir(cluster.BuildAsReleased(t, cluster.LatestRelease)))
 	t.Cleanup(func() { p.run(t, "podman", "rmi", "--force", name) })
 	return name
 }
