@@ -35,6 +35,7 @@ func TestCopyTree(t *testing.T) {
 	for _, addrs := range [][2]string{{old, node}, {node, other}} {
 		kvctl := command(t, filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"),
 			"zookeeper", "copy", addrs[0], addrs[1], "--from-logins", logins, "--to-logins", logins)
+		kvctl.Env = append(os.Environ(), "KVCTL_CONFIG="+filepath.Join(t.TempDir(), "contexts"))
 		var out strings.Builder
 		kvctl.Stdout = &out
 		if err := kvctl.Run(); err != nil {
@@ -42,8 +43,8 @@ func TestCopyTree(t *testing.T) {
 		}
 
 		remark := "; skipped 1 ephemeral znode"
-		if addrs[1] == other { // with --to-logins, kvctl sets each ACL once; only /readonly had that happen in the source, too
-			remark = fmt.Sprintf("\nnot preserved: ACL versions of %d znodes", len(want)-1)
+		if addrs[1] == other { // kvctl sets each protected ACL once; only /readonly had that happen in the source, too
+			remark = "\nnot preserved: ACL versions of 2 znodes"
 		}
 		if wantOutput := fmt.Sprintf("copied %d znodes%s\n", len(want), remark); out.String() != wantOutput {
 			t.Errorf("kvctl printed %q, want %q", &out, wantOutput)

@@ -1,7 +1,13 @@
 package process
 
 import (
+	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -9,6 +15,116 @@ import (
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
+
+// newCopyKvctl returns a kvctl that keeps the login of its copies in a temporary directory.
+func newCopyKvctl(t *testing.T) *kvctl {
+	k := newKvctl(t)
+	k.env = append(k.env, "KVCTL_CONFIG="+filepath.Join(t.TempDir(), "contexts"))
+	return k
+}
+
+// TestCopyNeverExposesZnodes: no other client can read a protected znode or write a read-only one while 'kvctl zookeeper copy' runs,
+// after it has stopped half-way, or during its rerun.
+func TestCopyNeverExposesZnodes(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
+	addr := c.Node(0).ZooKeeperAddr
+	owner, stranger := dialZooKeeper(t, c), dialZooKeeper(t, c)
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(errors.Join(owner.AddAuth("digest", []byte("app:password")), owner.AddAuth("digest", []byte("other:password"))))
+
+	createZnodes(t, owner, "/old", "/old/a", "/old/a/b")
+	acls := map[string][]zk.ACL{
+		"/secret":    zk.DigestACL(zk.PermAll, "app", "password"),
+		"/readonly":  zk.WorldACL(zk.PermRead),
+		"/a/b/other": zk.DigestACL(zk.PermAll, "other", "password"),
+	}
+	for path, acl := range acls {
+		_, err := owner.Create("/old"+path, []byte("hunter2"), zk.FlagPersistent, acl)
+		check(err)
+	}
+
+	probe := func() {
+		if data, _, err := stranger.Get("/new/secret"); err == nil {
+			t.Errorf("a stranger has read %q", data)
+		}
+		if _, err := stranger.Set("/new/readonly", nil, -1); err == nil {
+			t.Error("a stranger has written a read-only znode")
+		}
+	}
+	done := make(chan struct{})
+	var prober sync.WaitGroup
+	defer prober.Wait()
+	defer close(done)
+	prober.Go(func() {
+		for !t.Failed() {
+			select {
+			case <-done:
+				return
+			default:
+				probe()
+			}
+		}
+	})
+
+	// The first run lacks a login for the last znode, and stops before it has finished any.
+	k, logins := newCopyKvctl(t), filepath.Join(t.TempDir(), "logins")
+	args := []string{"zookeeper", "copy", addr + "/old", addr + "/new", "--from-logins", logins}
+	check(os.WriteFile(logins, []byte("app:password\n"), 0o600))
+	k.run(t, args...).wantStatus(t, statusFailed, "stopped after copying 5 znodes")
+	probe()
+
+	check(os.WriteFile(logins, []byte("app:password\nother:password\n"), 0o600))
+	wantEqual(t, "rerun", k.runOK(t, args...), "copied 6 znodes\n")
+
+	// Once a protected znode is complete, only its own users can overwrite it.
+	k.run(t, args...).wantStatus(t, statusFailed, "--to-logins")
+	_, err := owner.Set("/old/secret", []byte("hunter2"), -1)
+	check(err)
+	wantEqual(t, "second rerun", k.runOK(t, append(args, "--to-logins", logins)...), "copied 6 znodes\n")
+
+	for path, want := range acls {
+		data, _, err := owner.Get("/new" + path)
+		check(err)
+		wantEqual(t, "data of "+path, string(data), "hunter2")
+		acl, _, err := owner.GetACL("/new" + path)
+		check(err)
+		if !slices.Equal(acl, want) {
+			t.Errorf("%s has the ACL %v, want %v", path, acl, want)
+		}
+	}
+}
+
+// TestCopyZnodesWithAuthentication: a cluster with authentication rejects the copy's own login, so the copy uses that of its user.
+func TestCopyZnodesWithAuthentication(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, TLS: true, ZooKeeper: true})
+	token := adminKvctl(t, c).runOK(t, "user", "add", "root", "--role", "admin", "--token")
+	k := newTLSKvctl(t, c)
+	k.env = append(k.env, "KVCTL_TOKEN="+token, "KVCTL_CONFIG="+filepath.Join(t.TempDir(), "contexts"))
+	k.runOK(t, "auth", "on")
+
+	logins, root := filepath.Join(t.TempDir(), "logins"), dialZooKeeper(t, c)
+	login := []byte("root:" + strings.TrimSpace(token))
+	if err := errors.Join(os.WriteFile(logins, login, 0o600), root.AddAuth("digest", login)); err != nil {
+		t.Fatal(err)
+	}
+	want := zk.WorldACL(zk.PermRead)
+	if _, err := root.Create("/old", nil, zk.FlagPersistent, want); err != nil {
+		t.Fatal(err)
+	}
+
+	addr := "tls:" + c.Node(0).ZooKeeperAddr
+	k.runOK(t, "zookeeper", "copy", addr+"/old", addr+"/new", "--from-logins", logins, "--to-logins", logins)
+	if acl, _, err := root.GetACL("/new"); !slices.Equal(acl, want) {
+		t.Errorf("the copy has the ACL %v (%v), want %v", acl, err, want)
+	}
+}
 
 // TestCopyZnodesAgain: 'kvctl zookeeper copy' can be run again after it has set ACLs that forbid writes.
 func TestCopyZnodesAgain(t *testing.T) {
@@ -36,7 +152,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 	setACL("/old/readonly", zk.PermRead|zk.PermAdmin)
 	setACL("/old/final", zk.PermRead)
 	setACL("/old/writable", zk.PermRead|zk.PermWrite)
-	k := newKvctl(t, c.Endpoints()...)
+	k := newCopyKvctl(t)
 	k.runOK(t, "zookeeper", "copy", addr+"/old", addr+"/new")
 
 	setACL("/old/readonly", zk.PermAll)
@@ -112,7 +228,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 		return fmt.Sprintf("version %d, cversion %d, aversion %d", stat.Version, stat.Cversion, stat.Aversion)
 	}
 
-	k := newKvctl(t, c.Endpoints()...)
+	k := newCopyKvctl(t)
 	args := []string{"zookeeper", "copy", addr + "/old", addr + "/new", "--max-replay", "0"}
 	for range 2 {
 		wantEqual(t, "output", k.runOK(t, args...), "copied 5 znodes\n")

@@ -42,6 +42,8 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			"Stop all applications that write to the tree first. Ephemeral znodes belong to sessions, so they are counted but\n" +
 			"skipped. Container and TTL znodes become persistent znodes, because clients cannot distinguish them. Existing znodes\n" +
 			"are overwritten but never deleted. If the copy is interrupted, rerun the command.\n\n" +
+			"Each znode is created with its ACL. Until it is complete, the ACL also admits a random login, which kvctl keeps for\n" +
+			"reruns in the file " + copyLoginFile + " next to its contexts.\n\n" +
 			"kvd sets a znode's versions and sequence counter in a single write, whereas ZooKeeper requires one write per\n" +
 			"increment, up to --max-replay. The output lists anything that was not preserved, and the command fails if a version\n" +
 			"or sequence counter ends up too low.\n\n" +
@@ -61,13 +63,13 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 				return err
 			}
 			defer from.Close()
-			to, err := openTree(ctx, a, args[1], toLogins)
+			to, ownACL, err := openTarget(ctx, a, args[1], toLogins)
 			if err != nil {
 				return err
 			}
 			defer to.Close()
 
-			copier := newTreeCopy(from, to, maxReplay)
+			copier := &treeCopy{from: from, to: to, ownACL: ownACL, maxReplay: maxReplay}
 			bar := cli.NewProgressBar(a.Stderr, "copying")
 			err = copier.run(ctx, func() {
 				bar.Show(-1 /* unknown total */, cli.CountText(copier.copiedZnodes(), "znode"))
@@ -125,9 +127,8 @@ func printCopyResult(a *cli.App, result copyResult) error {
 // zkTree is a connection to a znode tree in either ZooKeeper or kvd.
 type zkTree struct {
 	*zk.Conn
-	root     string // empty for the whole tree
-	loggedIn bool
-	close    func()
+	root  string // empty for the whole tree
+	close func()
 }
 
 func (t *zkTree) Close() { t.close() }
@@ -195,9 +196,11 @@ func (t *zkTree) logIn(file string) error {
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
+	return t.addLogins(logins)
+}
 
+func (t *zkTree) addLogins(logins []string) error {
 	for _, login := range logins {
-		t.loggedIn = true
 		if err := t.AddAuth("digest", []byte(login)); err != nil {
 			user, _, _ := strings.Cut(login, ":")
 			return fmt.Errorf("authenticate as %q: %w", user, err)

@@ -23,15 +23,15 @@ const anyZnodeVersion = -1
 
 // treeCopy copies a tree of znodes through the ZooKeeper protocol, in two passes:
 //
-//  1. copyZnode creates the znodes level by level, so that parents exist before their children. Each gets openACL, because
-//     its real ACL might forbid creating the children.
+//  1. copyZnode creates the znodes level by level, so that parents exist before their children. Each gets its ACL and
+//     an entry for the copy: see workingACL.
 //  2. finishZnode sets the real ACLs, versions and sequence counters. The counters have to wait for this pass, because
 //     creating a child advances its parent's sequence counter.
 //
 // No progress is stored. A rerun visits the whole tree again, and overwrites the znodes that exist.
 type treeCopy struct {
 	from, to   *zkTree
-	openACL    []zk.ACL    // grants all permissions to the copying user
+	ownACL     copierACL
 	maxReplay  uint32      // see replayCounters
 	mustReplay atomic.Bool // the target has rejected countersScheme
 
@@ -54,19 +54,6 @@ type followUp struct {
 	counters znodeCounters
 	acl      []zk.ACL
 	hasACL   bool // the destination znode already has acl
-}
-
-func newTreeCopy(from, to *zkTree, maxReplay uint32) *treeCopy {
-	c := &treeCopy{
-		from:      from,
-		to:        to,
-		openACL:   zk.WorldACL(zk.PermAll),
-		maxReplay: maxReplay,
-	}
-	if to.loggedIn {
-		c.openACL = zk.AuthACL(zk.PermAll)
-	}
-	return c
 }
 
 // run copies the tree breadth-first, calling progress periodically.
@@ -137,16 +124,27 @@ func (c *treeCopy) copyZnode(path string) error {
 		return fmt.Errorf("list %s: %w", source, err)
 	}
 
+	working, err := c.workingACL(acl)
+	if err != nil {
+		return fmt.Errorf("write %s: %w", target, err)
+	}
 	pending := followUp{
 		path:     target,
 		counters: countersOf(stat),
 		acl:      acl,
-		hasACL:   slices.Equal(acl, c.openACL),
+		hasACL:   slices.Equal(acl, working),
 	}
-	_, err = c.to.Create(target, data, zk.FlagPersistent, c.openACL)
+	_, err = c.to.Create(target, data, zk.FlagPersistent, working)
 	existed := errors.Is(err, zk.ErrNodeExists)
 	if existed {
-		pending.hasACL, err = c.overwrite(target, data, acl)
+		pending.hasACL, err = c.overwrite(target, data, acl, working)
+	}
+	if errors.Is(err, zk.ErrInvalidACL) && slices.Contains(working, zk.AuthACL(zk.PermAll)[0]) {
+		err = fmt.Errorf("%w: its scheme is not supported, or %w", err, errNoCopyIdentity)
+	}
+	if errors.Is(err, zk.ErrNoAuth) {
+		return fmt.Errorf("write %s: %w: if an earlier run has completed it or its parent, --to-logins needs credentials that its ACL admits",
+			target, err)
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", target, err)
@@ -182,26 +180,48 @@ func (c *treeCopy) readSourceACL(path string) ([]zk.ACL, error) {
 	return acl, nil
 }
 
-// overwrite sets the data of an existing znode. Before that, it opens the ACL, because an earlier copy may have set one that
+// workingACL returns the ACL that a znode has until the copy has finished it. It gives other clients exactly what acl does.
+func (c *treeCopy) workingACL(acl []zk.ACL) ([]zk.ACL, error) {
+	if slices.Contains(acl, zk.WorldACL(zk.PermAll)[0]) {
+		return acl, nil
+	}
+	own, err := c.ownACL()
+	return slices.Concat(acl, own), err
+}
+
+// overwrite sets the data of an existing znode. Before that, it changes the ACL, because an earlier copy may have set one that
 // forbids writes and new children. It skips writes that change nothing, because they would raise the versions above those
 // of the source. It reports whether the znode has acl afterwards.
-func (c *treeCopy) overwrite(path string, data []byte, acl []zk.ACL) (hasACL bool, err error) {
+func (c *treeCopy) overwrite(path string, data []byte, acl, working []zk.ACL) (hasACL bool, err error) {
 	current, _, err := c.to.GetACL(path)
 	if err != nil {
 		return false, err
 	}
-	if !slices.Equal(current, c.openACL) {
-		_, err := c.to.SetACL(path, c.openACL, anyZnodeVersion)
+	old, _, readErr := c.to.Get(path)
+	differs := readErr != nil || !bytes.Equal(old, data)
+
+	if !slices.Equal(current, working) {
+		// The old ACL must not apply to the new data, nor the new ACL to the old data.
+		next := working
+		if differs {
+			next, err = c.ownACL()
+			if err != nil {
+				return false, err
+			}
+		}
+		_, err := c.to.SetACL(path, next, anyZnodeVersion)
 		lacksAdmin := errors.Is(err, zk.ErrNoAuth) && slices.Equal(current, acl) // an earlier copy has set acl
 		if err != nil && !lacksAdmin {
 			return false, err
 		}
 		if err == nil {
-			current = c.openACL
+			current = next
 		}
 	}
 
-	old, _, err := c.to.Get(path)
+	if readErr != nil {
+		old, _, err = c.to.Get(path)
+	}
 	if err == nil && !bytes.Equal(old, data) {
 		_, err = c.to.Set(path, data, anyZnodeVersion)
 	}

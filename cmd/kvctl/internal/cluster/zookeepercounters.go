@@ -89,7 +89,7 @@ func (c *treeCopy) finishZnode(f followUp) error {
 }
 
 // setCounters sets a znode's counters and ACL in a single write. It returns errors.ErrUnsupported if the target is
-// ZooKeeper or an earlier kvd release, or if the znode's ACL cannot be changed.
+// ZooKeeper, or if the znode's ACL cannot be changed.
 func (c *treeCopy) setCounters(f followUp) (*zk.Stat, error) {
 	if c.mustReplay.Load() {
 		return nil, errors.ErrUnsupported
@@ -126,7 +126,7 @@ func (c *treeCopy) replayCounters(f followUp) (*zk.Stat, error) {
 
 	// Creating and deleting a child advances the sequence counter by one.
 	child := strings.TrimSuffix(f.path, "/") + "/kvctl-sequence"
-	create := &zk.CreateRequest{Path: child, Acl: c.openACL}
+	create := &zk.CreateRequest{Path: child, Acl: zk.WorldACL(zk.PermAll)}
 	remove := &zk.DeleteRequest{Path: child, Version: anyZnodeVersion}
 	err = c.replay(c.replaySteps(current.sequence, f.counters.sequence), 2*len(child), create, remove)
 	if err != nil && !errors.Is(err, zk.ErrNoAuth) {
