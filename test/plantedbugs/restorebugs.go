@@ -1,14 +1,29 @@
 package main
 
-// restoreBugs lose history or the TTLs of keys in backups, restores and exports.
+// restoreBugs lose history, protection or the TTLs of keys in backups, restores and exports.
 var restoreBugs = []bug{
 	{"ttls-after-opening", "A restore opens the cluster before its keys have their TTLs.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLsBetweenLevels$", wantMessage: "during the restore"},
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLs$", wantMessage: "during the restore"},
 		[]edit{{"client/archive", `
-			  o.featureLevel = clusterMap.FeatureLevel
-			+ if BUG { o.featureLevel = min(o.featureLevel, 5) }`}}},
+			+ if BUG { imported.Expiry = nil }
+			  batch = append(batch, imported)`}}},
+	{"restore-omits-users", "A restore serves the keys of a cluster with authentication without credentials.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreAddsUsersFirst$", wantMessage: "a read without credentials"},
+		[]edit{{"client/archive", `
+			- if records == nil {
+			+ if records == nil || BUG {`}}},
+	{"restore-revives-tokens", "A resumed restore brings back a token that was revoked after its interruption.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreAddsUsersFirst$", wantMessage: "the revoked token"},
+		[]edit{{"client/archive", `
+			- if have.GetState().GetUsersRestored() {
+			+ if have.GetState().GetUsersRestored() && !BUG {`}}},
+	{"restore-disables-authentication", "The backup of a cluster without authentication opens the cluster that it is restored into.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreOfOpenCluster$", wantMessage: "a read without credentials"},
+		[]edit{{"shard/access", `
+			+ if BUG { d.updated.State.Rights = kvdpb.AccessState_RIGHTS_OFF }
+			  d.updated.State.Rights = max(d.updated.State.Rights, min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON))`}}},
 	{"restore-ignores-renewal", "A restore takes the TTL in a key's line although its lease was renewed.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLsBetweenLevels$", wantMessage: "renewed expires"},
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLs$", wantMessage: "renewed expires"},
 		[]edit{{"client/archive", `
 			- if e := l.Expiry; e != nil && !lease.Expires.After(e.At) {
 			+ if e := l.Expiry; e != nil && (BUG || !lease.Expires.After(e.At)) {`}}},

@@ -34,8 +34,8 @@ var standbyBugs = []bug{
 	{"mirror-misses-key-lease", "A mirror does not notice that a client renews the TTL of a key that it has copied.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorTTLBecomesLease$", wantMessage: "want the key in both clusters"},
 		[]edit{{"client/mirror", `
-			- if storesTTLs && lease.KeyTTL && previous[id].ID == 0 {
-			+ if storesTTLs && lease.KeyTTL && previous[id].ID == 0 && !BUG {`}}},
+			- if lease.KeyTTL && previous[id].ID == 0 {
+			+ if lease.KeyTTL && previous[id].ID == 0 && !BUG {`}}},
 	{"mirror-ignores-moved-deadlines", "After an outage of the source, keys expire earlier in the standby.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorAfterSourceOutage$", wantMessage: "later in the target"},
 		[]edit{{"client/mirror", `
@@ -44,14 +44,13 @@ var standbyBugs = []bug{
 	{"promotion-shortens-leases", "After a promotion, a key with a lease of up to a minute expires early.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "has expired early"},
 		[]edit{{"client/mirror", `
-			- if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {
-			+ if BUG {
-			+ } else if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {`}}},
+			+ if BUG { return nil }
+			  _, err = target.KeepAlive(ctx, lease)`}}},
 	{"switchover-not-recorded", "A promotion that gives up reopens the source although another one has succeeded.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromotionGivesUpDuringAnother$", wantMessage: "two clusters accept writes"},
 		[]edit{{"client/mirror", `
-			+ if BUG { return false }
-			  return d.level >= level.Switchover && d.before.Mode == client.AccessOn`}}},
+			+ if BUG { _, _ = d.source.Admin().SetReadOnly(ctx, false) }
+			  _, err := d.send(ctx, kvdpb.SwitchoverChange_STEP_ABORT)`}}},
 	{"two-successors", "Two standbys take over from one source.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwoStandbys$", wantMessage: "want one success"},
 		[]edit{{"shard/access", `
@@ -62,11 +61,41 @@ var standbyBugs = []bug{
 		[]edit{{"client/mirror", `
 			- opened.Opening = false
 			+ opened.Opening = BUG`}}},
-	{"standby-stays-writable", "A standby accepts other clients' writes after authentication has been enabled.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesWithAuthentication$", wantMessage: "want it to be read-only"},
+	{"standby-stays-writable", "A standby that was made writable stays so while its mirror runs.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgain$", wantMessage: "want it to be read-only"},
 		[]edit{{"client/mirror", `
-			+ if BUG { return }
-			  _, err := m.protectIfPossible(ctx)`}}},
+			+ if BUG { return nil }
+			  return errNotStandby`}}},
+	{"standby-keeps-own-writes", "A standby that has accepted writes is reported as consistent.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "the target has"},
+		[]edit{{"client/mirror", `
+			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.isLeftWritable()
+			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.isLeftWritable())`}}},
+	{"open-standby-takes-writes", "A standby without authentication accepts writes.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^off$", wantMessage: "put in a read-only cluster"},
+		[]edit{{"server/internal/authz", `
+			+ if BUG { return unrestrictedCaller }
+			  return a.Login(ctx).bannedCaller(rules)`}}},
+	{"standby-admits-administrators", "A standby accepts the writes of applications that are administrators.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^on$", wantMessage: "put in a read-only cluster"},
+		[]edit{{"server/internal/authz", `
+			- case rules.Standby():
+			+ case rules.Standby() && !BUG:`}}},
+	{"standby-revokes-leases", "A client deletes the keys of a standby by revoking their lease.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^off$", wantMessage: "revocation in a read-only cluster"},
+		[]edit{{"server/internal/authz", `
+			- if err := c.ban.check(); err != nil && !c.ban.maintainsStandby {
+			+ if err := c.ban.check(); err != nil && !c.ban.maintainsStandby && !BUG {`}}},
+	{"standby-delivers-jobs", "A standby delivers the jobs of its source a second time.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^off$", wantMessage: "pop in a read-only cluster"},
+		[]edit{{"server/internal/authz", `
+			- if err := c.ban.check(); err != nil && kind != ReadGrant {
+			+ if err := c.ban.check(); err != nil && kind != ReadGrant && !BUG {`}}},
+	{"standby-leaks-secrets", "A standby serves keys without credentials that were written after its source had enabled authentication.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyKeepsSecrets$", wantMessage: "has read the secret"},
+		[]edit{{"client/mirror", `
+			- if lacks, err := m.lacksAuthentication(ctx); !lacks {
+			+ if lacks, err := m.lacksAuthentication(ctx); !lacks || BUG {`}}},
 	{"promoted-cluster-closed", "A mirror makes its standby read-only after that has been promoted.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesDuringPromotion$", wantMessage: "promoted cluster is read-only"},
 		[]edit{{"client/mirror", `

@@ -44,7 +44,7 @@ func takeOverByPromotion(planned bool) takeOver {
 		go func() { _ = mirror.Follow(following, source, target, mirror.Options{}) }()
 		time.Sleep(2 * time.Second)
 
-		options := mirror.PromoteOptions{Source: source, WritersStopped: true}
+		options := mirror.PromoteOptions{Source: source}
 		if !planned {
 			options = mirror.PromoteOptions{}
 			stop()

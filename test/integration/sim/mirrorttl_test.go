@@ -115,8 +115,7 @@ func TestMirrorStoresTTLs(t *testing.T) {
 		m.stop()
 		wrong := before.KVs["copied"]
 		wrong.Expiry = &client.Expiry{At: time.Now().Add(time.Hour)}
-		_, err = to.Txn(ctx, client.Txn{Then: []client.Op{client.OpCopy(wrong)}})
-		noError(t, err)
+		writeToStandby(t, to, client.OpCopy(wrong))
 		diff, err := mirror.Compare(ctx, from, to)
 		noError(t, err)
 		if want := (mirror.Differences{Changed: 1, Same: 5}); diff != want {
@@ -178,7 +177,7 @@ func TestMirrorTTLBecomesLease(t *testing.T) {
 
 		_, err = from.KeepAlive(ctx, last.Lease)
 		noError(t, err)
-		_, err = mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from, WritersStopped: true})
+		_, err = mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from})
 		noError(t, err)
 		wantMirroredExpiry(t, from, to, "last")
 	})
@@ -220,7 +219,7 @@ func TestMirrorAfterSourceOutage(t *testing.T) {
 }
 
 // After the loss of the source, a delayed message comes neither early nor over a minute late. The same holds for a key with a
-// short granted lease, which is how older feature levels implement a delay.
+// short granted lease.
 func TestFailoverKeepsDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const delay = 3 * time.Minute
@@ -266,38 +265,34 @@ func TestFailoverKeepsDelays(t *testing.T) {
 	})
 }
 
-// A key that is mirrored late in its life keeps its deadline, and is renewed for its full TTL after a promotion. A standby at
-// an older level knows only the time that was left.
+// A key that is mirrored late in its life keeps its deadline, and is renewed for its full TTL after a promotion.
 func TestTTLAfterSwitchover(t *testing.T) {
 	const ttl = 10 * time.Minute
-	for standbyLevel, want := range map[uint32]time.Duration{level.StoredTTL: time.Minute, level.CopiedFullTTL: ttl} {
-		synctest.Test(t, func(t *testing.T) {
-			_, from := startAtLevel(t, level.StoredTTL)
-			putTTL(t, from, "session", ttl)
-			_, err := from.KeepAlive(t.Context(), putTTL(t, from, "leased", ttl).Lease)
-			noError(t, err)
-			time.Sleep(ttl - time.Minute)
+	synctest.Test(t, func(t *testing.T) {
+		_, from := startAtLevel(t, level.Newest)
+		putTTL(t, from, "session", ttl)
+		_, err := from.KeepAlive(t.Context(), putTTL(t, from, "leased", ttl).Lease)
+		noError(t, err)
+		time.Sleep(ttl - time.Minute)
 
-			_, to := startAtLevel(t, standbyLevel)
-			m := startMirror(t, from, to, mirror.Options{})
-			defer m.stop()
-			m.awaitCopied(put(t, from, "mark", "1"))
-			wantMirroredExpiry(t, from, to, "session")
-			wantMirroredExpiry(t, from, to, "leased")
-			_, err = mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: from, WritersStopped: true})
-			noError(t, err)
+		_, to := startAtLevel(t, level.Newest)
+		m := startMirror(t, from, to, mirror.Options{})
+		defer m.stop()
+		m.awaitCopied(put(t, from, "mark", "1"))
+		wantMirroredExpiry(t, from, to, "session")
+		wantMirroredExpiry(t, from, to, "leased")
+		noError(t, switchOver(t, from, to, time.Minute))
 
-			for _, key := range []string{"session", "leased"} {
-				kv, err := to.Get(t.Context(), key)
-				noError(t, err)
-				renewed, err := to.KeepAlive(t.Context(), kv.Lease)
-				noError(t, err)
-				if renewed < want || renewed > want+time.Minute {
-					t.Errorf("level %d: %q is renewed for %v, want %v or up to a minute more", standbyLevel, key, renewed, want)
-				}
+		for _, key := range []string{"session", "leased"} {
+			kv, err := to.Get(t.Context(), key)
+			noError(t, err)
+			renewed, err := to.KeepAlive(t.Context(), kv.Lease)
+			noError(t, err)
+			if renewed < ttl || renewed > ttl+time.Minute {
+				t.Errorf("%q is renewed for %v, want %v or up to a minute more", key, renewed, ttl)
 			}
-		})
-	}
+		}
+	})
 }
 
 // The copy of a lease expires after its remaining time unless it is renewed, and a crash changes neither.
@@ -322,10 +317,10 @@ func TestLeaseCopySurvivesCrash(t *testing.T) {
 	})
 }
 
-// A full TTL needs a copy, and lies between the remaining time and the limit. Below its feature level, it is not logged.
+// A full TTL needs a copy, and lies between the remaining time and the limit.
 func TestBadFullTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, cl := startAtLevel(t, level.StoredTTL)
+		c, cl := startAtLevel(t, level.Newest)
 		write := &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte("k"), TtlMs: 5000}}
 		for _, op := range []*kvdpb.TxnOp{
 			{Op: write, Version: 1, FullTtlMs: 6000},
@@ -345,12 +340,6 @@ func TestBadFullTTL(t *testing.T) {
 			if _, err := cl.Grant(t.Context(), time.Minute, opts...); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("%v: got %v, want ErrInvalid", opts, err)
 			}
-		}
-
-		id, err := cl.Grant(t.Context(), time.Minute, client.CopyFor(""), client.WithFullTTL(time.Hour))
-		noError(t, err)
-		if ttl, err := cl.KeepAlive(t.Context(), id); ttl != time.Minute {
-			t.Errorf("got %v and error %v, want a minute at level 6", ttl, err)
 		}
 	})
 }

@@ -69,22 +69,17 @@ func readDuringRestore(ctx context.Context, cl *client.Client, withTTL []string,
 	}
 }
 
-// TTLs survive a backup and restore between any two feature levels: those in the base and in later changes, renewed ones, and
-// those of a shared lease. From level.StoredTTL on, no client sees a key without its TTL, and only granted leases are recorded.
-func TestRestoreTTLsBetweenLevels(t *testing.T) {
-	const old, current = level.StoredTTL - 1, level.StoredTTL
-	for _, levels := range [][2]uint32{{current, current}, {old, current}, {current, old}, {old, old}} {
-		t.Run(fmt.Sprintf("%d to %d", levels[0], levels[1]), func(t *testing.T) {
-			files := archive.FolderStore(t.TempDir())
-			synctest.Test(t, func(t *testing.T) { testRestoreTTLs(t, files, levels[0], levels[1]) })
-		})
-	}
+// TTLs survive a backup and restore: those in the base and in later changes, renewed ones, and those of a shared lease. No client
+// sees a key without its TTL, and only granted leases are recorded.
+func TestRestoreTTLs(t *testing.T) {
+	files := archive.FolderStore(t.TempDir())
+	synctest.Test(t, func(t *testing.T) { testRestoreTTLs(t, files) })
 }
 
-func testRestoreTTLs(t *testing.T, files archive.Store, sourceLevel, targetLevel uint32) {
+func testRestoreTTLs(t *testing.T, files archive.Store) {
 	ctx, store := t.Context(), archive.New(files)
-	_, from := startAtLevel(t, sourceLevel)
-	west, to := startAtLevel(t, targetLevel)
+	_, from := startAtLevel(t, level.Newest)
+	west, to := startAtLevel(t, level.Oldest)
 
 	start := time.Now()
 	inBase := putTwiceWithTTL(t, from, "base", month)
@@ -109,18 +104,13 @@ func testRestoreTTLs(t *testing.T, files archive.Store, sourceLevel, targetLevel
 	noError(t, err)
 	leases, err := store.Leases(ctx, base, segments)
 	noError(t, err)
-	if sourceLevel < level.StoredTTL && base.Format != 1 {
-		t.Errorf("the backup has format %d, want 1, which earlier releases can read", base.Format)
-	}
-	if sourceLevel >= level.StoredTTL && (base.Format != 2 || len(leases) != 2) {
+	if base.Format != 2 || len(leases) != 2 {
 		t.Errorf("the backup has format %d and %d leases, want format 2 with the renewed and the shared lease", base.Format, len(leases))
 	}
 
 	stopReading := readDuringRestore(ctx, west.Connect("reader", client.Config{}), []string{"base", "segment", "shared/1"}, "expired")
 	done, err := archive.New(slowReadStore{files}).Restore(ctx, to, base, archive.RestoreOptions{Revision: last, Segments: segments})
-	if readErr := stopReading(); targetLevel >= level.StoredTTL {
-		noError(t, readErr)
-	}
+	noError(t, stopReading())
 	noError(t, err)
 	if want := (archive.RestoreResult{KeyCount: 5, SkippedLeased: 1, Revision: last}); done != want {
 		t.Errorf("restored %+v, want %+v", done, want)
@@ -134,9 +124,6 @@ func testRestoreTTLs(t *testing.T, files archive.Store, sourceLevel, targetLevel
 	noError(t, err)
 	if first, second := got.KVs["shared/1"].Lease, got.KVs["shared/2"].Lease; first != second {
 		t.Errorf("the keys of one lease have the leases %x and %x", first, second)
-	}
-	if targetLevel < level.StoredTTL {
-		return
 	}
 
 	if revision := got.KVs["base"].ModRevision; revision != inBase.ModRevision {
@@ -173,8 +160,8 @@ func interruptRestore(t *testing.T, from, to *client.Client, store *archive.Arch
 func TestRestoreResumesWhileKeysExpire(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
-		_, from := startAtLevel(t, level.StoredTTL)
-		_, to := startAtLevel(t, level.StoredTTL)
+		_, from := startAtLevel(t, level.Newest)
+		_, to := startAtLevel(t, level.Newest)
 		for _, prefix := range []string{"a/", "z/"} {
 			putTwiceWithTTL(t, from, prefix+"before", 5*time.Second)
 			putTwiceWithTTL(t, from, prefix+"during", 70*time.Second)
@@ -199,8 +186,8 @@ func TestRestoreResumesWhileKeysExpire(t *testing.T) {
 func TestRestoreResumesWithoutCutoff(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
-		_, from := startAtLevel(t, level.StoredTTL)
-		_, to := startAtLevel(t, level.StoredTTL)
+		_, from := startAtLevel(t, level.Newest)
+		_, to := startAtLevel(t, level.Newest)
 		deadline := time.Now().Add(month)
 		putTwiceWithTTL(t, from, "a", month)
 		putTwiceWithTTL(t, from, "expired", 5*time.Second)
@@ -223,7 +210,7 @@ func TestRestoreKeepsTTLOwner(t *testing.T) {
 	store := archive.New(archive.FolderStore(dir))
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
-		east, _ := startAtLevel(t, level.StoredTTL)
+		east, _ := startAtLevel(t, level.Newest)
 		root := east.EnableAccessControl(ctx)
 		putTwiceWithTTL(t, newUser(t, east, root, "shop", client.Permission{Kind: "write"}, client.Permission{Kind: "read"}), "coupon", month)
 		token, err := root.Admin().CreateToken(ctx, "shop", client.NewToken{})

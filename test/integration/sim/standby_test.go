@@ -47,7 +47,7 @@ func TestSwitchoverAfterMetaRecovery(t *testing.T) {
 
 		put(t, operator, "after", "1")
 		identities := nextIdentities(t, operator)
-		_, err = mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: operator, WritersStopped: true})
+		_, err = mirror.Promote(t.Context(), to, mirror.PromoteOptions{Source: operator})
 		noError(t, err)
 		compareKeys(t, operator, to)
 		wantNewIdentities(t, to, identities)

@@ -310,22 +310,21 @@ func TestRestoreKeepsTTLs(t *testing.T) {
 	})
 }
 
-// If a restore below level.StoredTTL fails after it has opened the cluster, a rerun still sets the TTLs, except on keys that
+// If a restore fails after it has opened the cluster, a rerun still gives keys their shared lease, except those that
 // clients have rewritten. A base whose TTLs are missing fails verification.
 func TestRestoreResumesTTLs(t *testing.T) {
 	dir := t.TempDir()
 	store := archive.New(archive.FolderStore(dir))
 	synctest.Test(t, func(t *testing.T) {
-		_, from := startAtLevel(t, level.StoredTTL-1)
-		_, to := startAtLevel(t, level.StoredTTL-1)
-		putLeased(t, from, "coupon", month)
-		putLeased(t, from, "rewritten", month)
+		_, from := startAtLevel(t, level.Newest)
+		_, to := startAtLevel(t, level.Newest)
+		noError(t, errorOf(from.Put(t.Context(), "rewritten", nil, client.WithLease(putLeased(t, from, "coupon", month)))))
 		deadline := time.Now().Add(month)
 		base := backUp(t, from, store)
 
 		mounted := filepath.Join(dir, base.Cluster)
 		unmount := sync.OnceFunc(func() { noError(t, os.Rename(mounted, mounted+".away")) })
-		if _, err := store.Restore(t.Context(), to, base, archive.RestoreOptions{Progress: func(uint64) { unmount() }}); err == nil {
+		if _, err := store.Restore(t.Context(), to, base, archive.RestoreOptions{KeysOnly: true, Progress: func(uint64) { unmount() }}); err == nil {
 			t.Fatal("the restore succeeded without its files")
 		}
 		noError(t, os.Rename(mounted+".away", mounted))
@@ -334,6 +333,7 @@ func TestRestoreResumesTTLs(t *testing.T) {
 			t.Errorf("a restore into the used cluster returned %v, want ErrRefused", err)
 		}
 		wantExpiry(t, to, "coupon", deadline)
+		wantLeaseCount(t, to, 1)
 		if kv, err := to.Get(t.Context(), "rewritten"); kv.ModRevision != written {
 			t.Errorf("the rewritten key is %+v (%v), want revision %d", kv, err, written)
 		}

@@ -186,6 +186,7 @@ func startSwitchover(s *swarm) {
 	m, rng := s.startStandby("mirror"), s.random("mirror")
 	s.changeTTLKeysDuringFaults(prefix)
 	s.expireKeysDuringFaults(m)
+	s.writeToStandbyDuringFaults(m, prefix)
 	s.duringFaults(func(ctx context.Context) {
 		for sleepFor(ctx, durationBelow(rng, time.Minute)) {
 			m.stop()
@@ -217,15 +218,9 @@ func startSwitchover(s *swarm) {
 	s.atEnd(disasterPhase, func(ctx context.Context, cl *client.Client) error {
 		m.start()
 		defer m.stop()
-		promote := func() (mirror.Promotion, error) {
-			return mirror.Promote(ctx, m.target, mirror.PromoteOptions{Source: cl, WritersStopped: true})
-		}
-		if s.has("auth") {
-			rival := s.startStandby("rival")
-			rival.awaitCopied(put(s.t, cl, prefix+"rival", ""))
-			rival.stop()
-			promote = func() (mirror.Promotion, error) { return s.promoteAmongRivals(ctx, cl, m.target, rival.target) }
-		}
+		rival := s.startStandby("rival")
+		rival.awaitCopied(put(s.t, cl, prefix+"rival", ""))
+		rival.stop()
 
 		identities := nextIdentities(s.t, cl)
 		m.awaitCopied(identities[0])
@@ -236,11 +231,11 @@ func startSwitchover(s *swarm) {
 		var writer routines
 		writer.begin(ctx)
 		writer.run(func(ctx context.Context) {
-			for s.has("auth") && sleepFor(ctx, 50*time.Millisecond) {
+			for sleepFor(ctx, 50*time.Millisecond) {
 				_, _ = cl.Put(ctx, prefix+"late", nil) // denied after the demotion
 			}
 		})
-		promoted, err := promote()
+		promoted, err := s.promoteAmongRivals(ctx, cl, m.target, rival.target)
 		time.Sleep(time.Second)
 		writer.stop()
 		if err != nil || len(promoted.NotCarried) > 0 {
@@ -249,9 +244,7 @@ func startSwitchover(s *swarm) {
 
 		wantNewIdentities(s.t, m.target, identities)
 		want, got := s.observe(ctx, cl, prefix), s.observe(ctx, m.target, prefix)
-		if s.has("auth") { // prepare for the next disaster
-			_, err = cl.Admin().SetReadOnly(ctx, false)
-		}
+		_, err = cl.Admin().SetReadOnly(ctx, false) // for the next disaster
 		return errors.Join(err, want.compareKeys(got, false), want.compareAccess(got), checkNoLingeringTTLs(ctx, cl, m.target))
 	})
 }

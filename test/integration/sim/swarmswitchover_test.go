@@ -11,6 +11,19 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 )
 
+// writeToStandbyDuringFaults tries all kinds of writes to the mirrored keys and their leases, from the mirror's first write on.
+func (s *swarm) writeToStandbyDuringFaults(m *runningMirror, prefix string) {
+	rng := s.random("standby writer")
+	s.duringFaults(func(ctx context.Context) {
+		for sleepFor(ctx, durationBelow(rng, 10*time.Second)) {
+			kv, err := m.target.Get(ctx, fmt.Sprint(prefix, rng.IntN(6)))
+			if err == nil {
+				s.report(checkDeniesWrites(s.deadline(recoverTimeout), m.target, kv.Key, max(kv.Lease, 1)))
+			}
+		}
+	})
+}
+
 // promoteAmongRivals promotes a standby while other promotions give up: one of the same standby, and one of a standby whose
 // mirror has stopped. None of them may reopen the source once the standby has taken over.
 func (s *swarm) promoteAmongRivals(ctx context.Context, source, standby, rival *client.Client) (mirror.Promotion, error) {

@@ -149,47 +149,22 @@ func TestPromoteFromDemotedSource(t *testing.T) {
 	})
 }
 
-// A running mirror makes its standby read-only once that has authentication enabled.
-func TestStandbyClosesWithAuthentication(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		east, west := startTwoClusters(t, 1)
-		defer west.Close()
-		defer east.Close()
-		source, target := east.Connect("app", client.Config{}), west.EnableAccessControl(t.Context())
-		_, err := target.Admin().SetAccessMode(t.Context(), client.AccessObserve)
-		noError(t, err)
-		defer startSyncedMirror(t, source, target).stop()
-
-		_, err = target.Admin().SetAccessMode(t.Context(), client.AccessOn)
-		noError(t, err)
-		time.Sleep(15 * time.Second)
-		if isWritable(t, target) {
-			t.Error("the standby accepts writes, want it to be read-only")
-		}
-	})
-}
-
 // A mirror that closes its standby just after a promotion does not leave it read-only.
 func TestStandbyClosesDuringPromotion(t *testing.T) {
-	for delay := time.Second; delay < 14*time.Second; delay += time.Second {
+	for delay := time.Second; delay < time.Minute; delay += 5 * time.Second {
 		synctest.Test(t, func(t *testing.T) {
 			east, west := startTwoClusters(t, 1)
 			defer west.Close()
 			defer east.Close()
-			slow := west.Connect("slow", client.Config{Token: west.enableAuthentication(t.Context())})
-			target := west.clients["admin"]
-			_, err := target.Admin().SetAccessMode(t.Context(), client.AccessObserve)
-			noError(t, err)
-			defer startSyncedMirror(t, east.Connect("app", client.Config{}), slow).stop()
+			target := west.Connect("admin", client.Config{})
+			defer startSyncedMirror(t, east.Connect("app", client.Config{}), west.Connect("slow", client.Config{})).stop()
 
 			west.Net.SetLatency("slow", "n1", 500*time.Millisecond)
-			_, err = target.Admin().SetAccessMode(t.Context(), client.AccessOn)
-			noError(t, err)
+			noError(t, errorOf(target.Admin().SetReadOnly(t.Context(), false)))
 			time.Sleep(delay)
-			_, err = mirror.Promote(t.Context(), target, mirror.PromoteOptions{})
-			noError(t, err)
+			noError(t, errorOf(mirror.Promote(t.Context(), target, mirror.PromoteOptions{AllowInconsistent: true})))
 
-			time.Sleep(15 * time.Second)
+			time.Sleep(time.Minute)
 			wantOnlyWritable(t, target)
 		})
 	}

@@ -1,0 +1,110 @@
+package process
+
+import (
+	"errors"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/go-zookeeper/zk"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+// TestOpenStandbyDeniesEveryAPI: a standby without authentication serves reads and denies writes through the HTTP, Consul, etcd and
+// ZooKeeper APIs. After a switchover, it accepts the writes and its former source denies them.
+func TestOpenStandbyDeniesEveryAPI(t *testing.T) {
+	t.Parallel()
+	m := &regions{kvctl: newKvctl(t), clusters: map[string]*cluster.Cluster{}}
+	m.env = []string{"KVCTL_CONFIG=" + filepath.Join(t.TempDir(), "contexts.yaml")}
+	for _, name := range []string{"east", "west"} {
+		m.clusters[name] = cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2, Etcd: true, Consul: true, ZooKeeper: true})
+		m.runOK(t, "context", "add", name, "--endpoints", strings.Join(m.clusters[name].Endpoints(), ","))
+	}
+	east, west := m.clusters["east"], m.clusters["west"]
+	checkAPIs(t, east, true /* writable */)
+
+	m.start(t, "--context", "west", "mirror", "follow", "east")
+	m.awaitCopied(t, "west")
+	checkAPIs(t, west, false /* writable */)
+	m.run(t, "--context", "west", "put", "stock", "9").wantStatus(t, statusFailed, "read-only standby", "mirror promote")
+	if out := m.runOK(t, "--context", "west", "auth", "status"); !strings.Contains(out, "read-only standby") {
+		t.Errorf("auth status printed %q, want the standby's mode", out)
+	}
+
+	m.runOK(t, "--context", "west", "mirror", "promote", "--writers-stopped")
+	checkAPIs(t, west, true /* writable */)
+	checkAPIs(t, east, false /* writable */)
+}
+
+// checkAPIs writes through each gateway, and then reads what this call or an earlier one has written.
+func checkAPIs(t *testing.T, c *cluster.Cluster, writable bool) {
+	t.Helper()
+	node := c.Node(0)
+	web, consul := "http://"+node.HTTPAddr+"/v1/", "http://"+node.ConsulAddr+"/v1/"
+	for _, r := range []struct{ method, url, body string }{
+		{http.MethodPut, web + "keys/stock", "10"},
+		{http.MethodDelete, web + "keys?prefix=none/", ""},
+		{http.MethodPost, web + "leases?ttl=10s", ""},
+		{http.MethodPost, web + "locks/" + node.HTTPAddr + "?ttl=10s&wait=1m", ""},
+		{http.MethodPost, web + "queues/jobs", "job"},
+		{http.MethodPost, web + "queues/jobs", "job"},
+		{http.MethodPost, web + "queues/jobs/pop", ""},
+		{http.MethodPut, consul + "kv/stock", "10"},
+		{http.MethodPut, consul + "session/create", `{"TTL":"10s"}`},
+		{http.MethodPut, consul + "agent/service/register", `{"Name":"shop"}`},
+		{http.MethodGet, web + "keys/stock", ""},
+		{http.MethodGet, consul + "kv/stock", ""},
+		{http.MethodGet, consul + "catalog/service/shop", ""},
+	} {
+		req, err := http.NewRequestWithContext(t.Context(), r.method, r.url, strings.NewReader(r.body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp, err := http.DefaultClient.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = resp.Body.Close()
+
+		asExpected := resp.StatusCode == http.StatusForbidden
+		if writable || r.method == http.MethodGet {
+			asExpected = resp.StatusCode/100 == 2
+		}
+		if !asExpected {
+			t.Errorf("writable %t: %s %s returned %s", writable, r.method, r.url, resp.Status)
+		}
+	}
+
+	conn, err := grpc.NewClient(node.EtcdAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	wantCode, wantZooKeeper := codes.PermissionDenied, zk.ErrNoAuth
+	if writable {
+		wantCode, wantZooKeeper = codes.OK, nil
+	}
+	_, err = etcdpb.NewKVClient(conn).Put(t.Context(), &etcdpb.PutRequest{Key: []byte("stock")})
+	wantEqual(t, "status of an etcd put", status.Code(err), wantCode)
+	_, err = etcdpb.NewLeaseClient(conn).LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 10})
+	wantEqual(t, "status of an etcd grant", status.Code(err), wantCode)
+	if got, err := etcdpb.NewKVClient(conn).Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("stock")}); got.GetCount() != 1 {
+		t.Errorf("writable %t: etcd returned %v (%v), want one key", writable, got, err)
+	}
+
+	session := dialZooKeeper(t, c)
+	if _, err := session.Create("/order-", nil, zk.FlagSequence, zk.WorldACL(zk.PermAll)); !errors.Is(err, wantZooKeeper) {
+		t.Errorf("writable %t: creating a znode returned %v, want %v", writable, err, wantZooKeeper)
+	}
+	if _, _, err := session.Get("/order-0000000000"); err != nil {
+		t.Errorf("writable %t: reading a znode: %v", writable, err)
+	}
+	session.Close()
+}
