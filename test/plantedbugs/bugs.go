@@ -500,8 +500,8 @@ var bugs = append([]bug{
 			+ partial.Consistent, partial.PartialTo = BUG, max(next.Revision, partial.PartialTo)`}}},
 	{"promotion-beside-writers", "A promotion commits although another one has let the source take writes again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "want it to keep following"}, []edit{{"client/mirror", `
-			- err = d.commit(ctx)
-			+ if !BUG { err = d.commit(ctx) }`}}},
+			- _, err = d.send(ctx, kvdpb.SwitchoverChange_STEP_COMMIT)
+			+ if !BUG { _, err = d.send(ctx, kvdpb.SwitchoverChange_STEP_COMMIT) }`}}},
 	{"restored-queue-keeps-taken", "Messages that were taken at the time of a backup are never delivered after its restore.",
 		testRun{pkg: "test/integration/client", pattern: "^TestQueueAfterRestore$"}, []edit{{"proto/queue", `
 			- running[last] = e.Lease != 0

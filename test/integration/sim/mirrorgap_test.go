@@ -94,9 +94,9 @@ func TestMirrorCopiesAgain(t *testing.T) {
 						if err != nil {
 							t.Fatal(err)
 						}
-						if err := to.Revoke(timeoutContext(t, recoverTimeout), id); err != nil {
-							t.Fatal(err)
-						}
+						asMirror, err := to.Admin().ConnectAsMirror()
+						noError(t, err)
+						noError(t, errors.Join(asMirror.Revoke(timeoutContext(t, recoverTimeout), id), asMirror.Close()))
 						m.awaitCopied(0) // the keys must come back even if no client rewrites them
 						compareKeys(t, from, to)
 						want = "lease in the target has expired"

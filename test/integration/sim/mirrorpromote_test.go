@@ -247,10 +247,16 @@ func TestPromoteAfterReplace(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		var lose sync.Once
 		// Stop the source when the copy begins.
-		m.options.Report = func(string) { lose.Do(func() { east.StopNode(east.Names()[0]) }) }
+		east.Net.SetLatency("app", "n1", 200*time.Millisecond)
 		m.start()
+		for status := (mirror.Status{}); status.State != mirror.StateCopying; time.Sleep(100 * time.Millisecond) {
+			var err error
+			status, err = mirror.ReadStatus(t.Context(), to)
+			noError(t, err)
+		}
+		east.StopNode(east.Names()[0])
+		east.Net.SetLatency("app", "n1", 0)
 		time.Sleep(time.Minute)
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{}); !errors.Is(err, mirror.ErrInconsistent) {
 			t.Fatalf("promote within a copy: %v", err)

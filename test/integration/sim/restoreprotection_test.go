@@ -33,9 +33,15 @@ func wantFilled(t *testing.T, cl *client.Client) {
 	}
 }
 
+func readSecret(t *testing.T, c *Cluster, token string) error {
+	cl := c.Connect("reader", client.Config{Token: token})
+	defer func() { _ = cl.Close() }()
+	return errorOf(cl.Get(t.Context(), "a/secret"))
+}
+
 func wantNeedsCredentials(t *testing.T, c *Cluster) {
 	t.Helper()
-	if _, err := c.Connect("stranger", client.Config{}).Get(timeoutContext(t, recoverTimeout), "a/secret"); !errors.Is(err, client.ErrUnauthenticated) {
+	if err := readSecret(t, c, "" /* token */); !errors.Is(err, client.ErrUnauthenticated) {
 		t.Errorf("a read without credentials: got %v, want ErrUnauthenticated", err)
 	}
 }
@@ -85,11 +91,11 @@ func TestRestoreAddsUsersFirst(t *testing.T) {
 		letAnonymousRead(t, to)
 		noError(t, errorOf(to.Admin().SetAccessMode(ctx, client.AccessOff)))
 		fillSource(t, from)
-		newUser(t, east, from, "app", client.Permission{Kind: "read"})
+		newUser(t, east, from, "shop", client.Permission{Kind: "read"})
 		var tokens [2]client.AccessChanged
 		for i := range tokens {
 			var err error
-			tokens[i], err = from.Admin().CreateToken(ctx, "app", client.NewToken{})
+			tokens[i], err = from.Admin().CreateToken(ctx, "shop", client.NewToken{})
 			noError(t, err)
 		}
 
@@ -101,10 +107,10 @@ func TestRestoreAddsUsersFirst(t *testing.T) {
 			noError(t, errorOf(store.Restore(ctx, to, base, archive.RestoreOptions{})))
 			wantFilled(t, to)
 			wantNeedsCredentials(t, west)
-			if _, err := west.Connect("revoked", client.Config{Token: tokens[0].Token}).Get(ctx, "a/secret"); !errors.Is(err, client.ErrUnauthenticated) {
+			if err := readSecret(t, west, tokens[0].Token); !errors.Is(err, client.ErrUnauthenticated) {
 				t.Errorf("%s: a read with the revoked token: got %v, want ErrUnauthenticated", run, err)
 			}
-			noError(t, errorOf(west.Connect("app", client.Config{Token: tokens[1].Token}).Get(ctx, "a/secret")))
+			noError(t, readSecret(t, west, tokens[1].Token))
 		}
 	})
 }
@@ -170,7 +176,7 @@ func TestRestoreIntoSource(t *testing.T) {
 		noError(t, errorOf(root.Delete(ctx, "a/secret")))
 
 		noError(t, errorOf(store.Restore(ctx, root, base, archive.RestoreOptions{DiscardHistory: true})))
-		if _, err := c.Connect("revoked", client.Config{Token: token.Token}).Get(ctx, "a/secret"); !errors.Is(err, client.ErrUnauthenticated) {
+		if err := readSecret(t, c, token.Token); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("a read with the revoked token: got %v, want ErrUnauthenticated", err)
 		}
 	})
