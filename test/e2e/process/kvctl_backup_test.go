@@ -57,7 +57,8 @@ func TestBackupAndRestore(t *testing.T) {
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 3, Shards: 2})
 	restored := newKvctl(t, fresh.Endpoints()...)
-	report := restored.runJSON(t, "backup", "restore", dir)
+	restored.run(t, "backup", "restore", dir).wantStatus(t, statusConditionFailed, "the backup has users")
+	report := restored.runJSON(t, "backup", "restore", dir, "--keys-only")
 	wantEqual(t, "restored keys", report["keys"], "27")
 	wantEqual(t, "keys on leases", report["left_out"], "0")
 	if jsonString(t, restored.runJSON(t, "get", "service")["lease"]) == "" {

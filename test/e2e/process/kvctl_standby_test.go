@@ -1,6 +1,7 @@
 package process
 
 import (
+	"crypto/rand"
 	"errors"
 	"net/http"
 	"path/filepath"
@@ -8,13 +9,12 @@ import (
 	"testing"
 
 	"github.com/go-zookeeper/zk"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
 
 // TestOpenStandbyDeniesEveryAPI: a standby without authentication serves reads and denies writes through the HTTP, Consul, etcd and
@@ -58,7 +58,7 @@ func checkAPIs(t *testing.T, c *cluster.Cluster, writable bool) {
 		{http.MethodPost, web + "queues/jobs/pop", ""},
 		{http.MethodPut, consul + "kv/stock", "10"},
 		{http.MethodPut, consul + "session/create", `{"TTL":"10s"}`},
-		{http.MethodPut, consul + "agent/service/register", `{"Name":"shop"}`},
+		{http.MethodPut, consul + "agent/service/register", `{"Name":"shop","ID":"` + rand.Text() + `"}`},
 		{http.MethodGet, web + "keys/stock", ""},
 		{http.MethodGet, consul + "kv/stock", ""},
 		{http.MethodGet, consul + "catalog/service/shop", ""},
@@ -82,7 +82,7 @@ func checkAPIs(t *testing.T, c *cluster.Cluster, writable bool) {
 		}
 	}
 
-	conn, err := grpc.NewClient(node.EtcdAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := etcdclient.New(node.EtcdAddr)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,11 +91,11 @@ func checkAPIs(t *testing.T, c *cluster.Cluster, writable bool) {
 	if writable {
 		wantCode, wantZooKeeper = codes.OK, nil
 	}
-	_, err = etcdpb.NewKVClient(conn).Put(t.Context(), &etcdpb.PutRequest{Key: []byte("stock")})
+	_, err = conn.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("stock")})
 	wantEqual(t, "status of an etcd put", status.Code(err), wantCode)
-	_, err = etcdpb.NewLeaseClient(conn).LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 10})
+	_, err = conn.Lease.LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 10})
 	wantEqual(t, "status of an etcd grant", status.Code(err), wantCode)
-	if got, err := etcdpb.NewKVClient(conn).Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("stock")}); got.GetCount() != 1 {
+	if got, err := conn.KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("stock")}); got.GetCount() != 1 {
 		t.Errorf("writable %t: etcd returned %v (%v), want one key", writable, got, err)
 	}
 

@@ -105,9 +105,9 @@ func TestCopyZnodesWithAuthentication(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, TLS: true, ZooKeeper: true})
 	token := adminKvctl(t, c).runOK(t, "user", "add", "root", "--role", "admin", "--token")
-	k := newTLSKvctl(t, c)
-	k.env = append(k.env, "KVCTL_TOKEN="+token, "KVCTL_CONFIG="+filepath.Join(t.TempDir(), "contexts"))
-	k.runOK(t, "auth", "on")
+	k := newCopyKvctl(t).withToken(strings.TrimSpace(token))
+	k.env = append(k.env, "KVCTL_CA="+filepath.Join(c.TLSDir, "ca.crt"))
+	k.runOK(t, "--endpoints", c.Node(0).ClientAddr, "auth", "on")
 
 	logins, root := filepath.Join(t.TempDir(), "logins"), dialZooKeeper(t, c)
 	login := []byte("root:" + strings.TrimSpace(token))
