@@ -370,10 +370,17 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 // revision. That never succeeds, but a shard with data rejects it with ErrRefused before it validates the revision.
 func (a *Admin) probeForData(ctx context.Context, sh *cluster.Shard) (hasData bool, err error) {
 	err = a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
-	if errors.Is(err, ErrInvalid) {
-		return false, nil
+	if !errors.Is(err, ErrInvalid) {
+		return errors.Is(err, ErrRefused), err
 	}
-	return errors.Is(err, ErrRefused), err
+
+	// That response does not tell an empty shard from a closed one. A closed shard rejects a list, because it has no slots.
+	err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err := kvdpb.NewLeaseClient(conn.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: conn.Header, Limit: 1})
+		hasData = len(resp.GetLeases()) > 0
+		return resp.GetHeader(), err
+	})
+	return hasData, err
 }
 
 // awaitSlotMoves waits for running and planned slot moves to finish. It gives up after maxSlotMovesWait, because slots
