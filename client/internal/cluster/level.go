@@ -66,7 +66,8 @@ func (r *Retry) AwaitOldestLevel() error {
 	step, isAutomatic := MigrationStep(int(table.clusterMap.FeatureLevel), supportedLevels(table.clusterMap))
 	for {
 		_, err := c.GetNewestMap(ctx)
-		if table = c.table.Load(); table.servesData() {
+		table = c.table.Load()
+		if table.servesData() {
 			return nil
 		}
 		if _, timedOut := errors.AsType[*DeadlineError](err); timedOut {
