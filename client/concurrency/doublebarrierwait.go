@@ -16,10 +16,10 @@ import (
 //
 //	\x00SIZE/RANDOM-OWNER  quiet keys: participants, in a group for each size of the barrier that they were given
 //	\x01}/                 the signal, which no client counts as a participant (see nestedMark)
-//	anything else          the keys of nested barriers, and participants that were stored without a group
+//	anything else          the keys of nested barriers
 //
-// The participant that completes its group writes the signal in the same transaction. Enter watches only the signal and the
-// keys after it. Any other write there means that the group is not the whole barrier, and Enter falls back to counting events.
+// The participant that completes its group writes the signal in the same transaction. Enter watches only the signal.
+// Any other write to it means that the group is not the whole barrier, and Enter falls back to counting events.
 //
 // A participant that dies cannot write a signal, so Leave instead waits for the deletion of the first quiet key, and repeats
 // that until no key is left. The keys are in random order, so that takes at most about ln(n) waits.
@@ -44,7 +44,6 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 		client.OpPut(b.key, enterID, client.WithLease(lease)),
 		client.OpCount(client.Prefix(b.groupPrefix())),
 		client.OpCount(client.Prefix(b.quietPrefix())),
-		client.OpCount(client.Prefix(b.prefix), client.From(b.signalKey()+"\x00")),
 	}
 	othersHaveEntered := client.IfNoneNewer(math.MaxUint64, client.Prefix(b.groupPrefix())).Exactly(uint64(b.size - 1))
 	res, err := b.session.client.Txn(ctx, client.Txn{
@@ -60,7 +59,7 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 		return count, nil
 	}
 
-	group, quiet, others := res.Results[1], res.Results[2], res.Results[3]
+	group, quiet := res.Results[1], res.Results[2]
 	if quiet.Count > group.Count {
 		// Make the other groups count events, because they do not see this one. Enter must not return the error of this write,
 		// which undoEnter would attribute to the participant's key.
@@ -70,7 +69,7 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 		return count, nil
 	}
 
-	onlyGroup := errors.Join(group.Err, quiet.Err, others.Err) == nil && quiet.Count == group.Count && others.Count == 0
+	onlyGroup := errors.Join(group.Err, quiet.Err) == nil && quiet.Count == group.Count
 	if onlyGroup {
 		if full, err := b.awaitSignal(ctx, &count); err != nil || full {
 			return count, err
@@ -80,10 +79,10 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 	return count, err
 }
 
-// awaitSignal waits for a write to the signal or to a key after it, and advances the revision of count up to that write. It
+// awaitSignal waits for a write to the signal, and advances the revision of count up to that write. It
 // reports whether the write says that the barrier is full.
 func (b DoubleBarrier) awaitSignal(ctx context.Context, count *participantCount) (full bool, err error) {
-	updates := b.session.client.Watch(ctx, client.Prefix(b.prefix), client.From(b.signalKey()), client.PutsOnly(),
+	updates := b.session.client.Watch(ctx, client.Key(b.signalKey()), client.PutsOnly(),
 		client.FromRevision(count.revision+1), client.Progress(countProgressInterval))
 	for update, err := range updates {
 		if err != nil {
@@ -92,7 +91,7 @@ func (b DoubleBarrier) awaitSignal(ctx context.Context, count *participantCount)
 		if len(update.Events) > 0 {
 			kv := update.Events[0].KV
 			count.revision = kv.ModRevision
-			return kv.Key == b.signalKey() && string(kv.Value) == b.fullSignal(), nil
+			return string(kv.Value) == b.fullSignal(), nil
 		}
 		count.revision = max(count.revision, update.Revision)
 	}

@@ -25,7 +25,7 @@ func TestMessagesForMistakes(t *testing.T) {
 		"put k -5":              "use -- before a value that starts with '-'",
 		"put k v --from-file f": "VALUE and --from-file are mutually exclusive - ",
 		"import nosuch.csv":     "no such file",
-		"import testdata":       "testdata is a directory: specify a file - ",
+		"import internal":       "internal is a directory: specify a file - ",
 		"export keys":           "use a .jsonl or .csv extension",
 		"quota delete shop/":    "did you mean 'kvctl quota remove'?",
 		"user remove alice":     "did you mean 'kvctl user delete'?",

@@ -120,10 +120,6 @@ var growthBugs = []bug{
 		recipeCostTest, []edit{{"client/concurrency", `
 			- if onlyGroup {
 			+ if onlyGroup && !BUG {`}}},
-	{"barrier-ignores-released", "A double barrier does not open if a client of release 1.1 has entered it first.",
-		testRun{pkg: "test/integration/client", pattern: "^TestBarrierWithReleasedClients$"}, []edit{{"client/concurrency", `
-			  group, quiet, others := res.Results[1], res.Results[2], res.Results[3]
-			+ if BUG { others.Count = 0 }`}}},
 	{"leave-follows-next-use", "Leave waits for a participant that has entered the double barrier again.",
 		testRun{pkg: "test/integration/client", pattern: "^TestLeaveBeforeNextUse$"}, []edit{{"client/concurrency", `
 			- if !canFollow {

@@ -2,7 +2,6 @@ package client_test
 
 import (
 	"context"
-	"errors"
 	"strconv"
 	"strings"
 	"testing"
@@ -80,8 +79,7 @@ func TestTxnRetriesAfterSlotMove(t *testing.T) {
 }
 
 // TestOldLayouts: after slots have moved, nodes reject ranges from clients with an old map, because the response would
-// miss keys. Clients of the first release get an error that tells them to upgrade. Requests within one slot succeed with
-// an old map, too, if they reach the right shard.
+// miss keys. Requests within one slot succeed with an old map, too, if they reach the right shard.
 func TestOldLayouts(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
@@ -114,7 +112,7 @@ func TestOldLayouts(t *testing.T) {
 
 		for message, h := range map[string]*kvdpb.Header{
 			"refresh the cluster map": {Shard: 1, Cluster: kvdpb.ClusterHash(m.ClusterID)},
-			"upgrade the client":      {Shard: 1}, // clients of the first release do not send the hash of the cluster
+			"upgrade the client":      {Shard: 1}, // a plain gRPC caller does not send the hash of the cluster
 		} {
 			for name, do := range map[string]func() error{
 				"a range": func() error {
@@ -150,35 +148,12 @@ func TestOldLayouts(t *testing.T) {
 			}
 		}
 
-		firstRelease, end := &kvdpb.Header{Shard: 1}, []byte(moved+"\x00")
-		for name, do := range map[string]func() error{
-			"a watch": func() error {
-				stream, err := kv.Watch(ctx)
-				if err != nil {
-					return err
-				}
-				if err := stream.Send(&kvdpb.WatchRequest{Header: firstRelease, Request: &kvdpb.WatchRequest_Create{
-					Create: &kvdpb.WatchCreate{Watch: 1, Start: []byte(moved), End: end},
-				}}); err != nil {
-					return err
-				}
-				resp, err := stream.Recv()
-				if err == nil && resp.Error.GetReason() == kvdpb.Reason_REASON_INVALID { // the old client retries forever after other reasons
-					err = errors.New(resp.Error.Message)
-				}
-				return err
-			},
-			"a range": func() error {
-				stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: firstRelease, Start: []byte(moved), End: end})
-				if err == nil {
-					_, err = stream.Recv()
-				}
-				return err
-			},
-		} {
-			if err := do(); err == nil || !strings.Contains(status.Convert(err).Message(), "upgrade the client") {
-				t.Errorf("%s of a moved key by a client of the first release: %v", name, err)
-			}
+		stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: &kvdpb.Header{Shard: 1}, Start: []byte(moved), End: []byte(moved + "\x00")})
+		if err == nil {
+			_, err = stream.Recv()
+		}
+		if !strings.Contains(status.Convert(err).Message(), "does not own the key's slot") {
+			t.Errorf("a range of a moved key: got %v, want a rejection", err)
 		}
 
 		res, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteAll()}})
