@@ -13,7 +13,6 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
 
-	kvdclient "github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/test/harness/proxy"
