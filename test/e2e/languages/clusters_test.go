@@ -24,7 +24,7 @@ console.log(await new Client(process.argv.slice(1)).lock("leader", 60).catch((er
 
 	current := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
 	released := cluster.New(t, cluster.Options{Nodes: 1, Shards: 1})
-	released.Node(0).Program = cluster.BuildAsReleased(t, cluster.Releases[len(cluster.Releases)-1])
+	released.Node(0).Program = cluster.BuildLatest(t)
 	released.StartNode(0)
 	released.WaitHealthy(cluster.WaitTimeout)
 

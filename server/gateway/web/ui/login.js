@@ -96,7 +96,7 @@ addEventListener("pagehide", () => root.classList.add("hidden"))
 addEventListener("pageshow", e => e.persisted && location.reload())
 
 // askForLogin shows a dialog. It returns only if the user enters the same token again, which keeps the text in the page's
-// forms. It fails if a user without a login cancels. It does not show the node's error, which can name a key or
+// forms. It fails if an unauthenticated user cancels. It does not show the node's error, which can name a key or
 // the user.
 export function askForLogin(signal) {
   submitted ??= new Promise((done, fail) => {
