@@ -75,9 +75,10 @@ test("another host gets a token only if that is allowed", async (t) => {
     tokens.push(headers.authorization);
     res.end('{"value": ""}');
   });
-  const original = Object.getOwnPropertyDescriptor(Socket.prototype, "remoteAddress") as PropertyDescriptor;
-  Object.defineProperty(Socket.prototype, "remoteAddress", { get: () => "192.0.2.1" });
-  t.after(() => Object.defineProperty(Socket.prototype, "remoteAddress", original));
+  const { connect } = Socket.prototype;
+  t.mock.method(Socket.prototype, "connect", function (this: Socket, ...args: Parameters<typeof connect>) {
+    return connect.apply(Object.defineProperty(this, "remoteAddress", { value: "192.0.2.1" }), args);
+  });
 
   await fails(new Client([url], "secret").get("k"), "token_in_clear");
   await fails(new Client([url, url], "secret").put("k", ""), "token_in_clear");
