@@ -29,7 +29,7 @@ type machine struct {
 	index        uint64 // index of the last log record
 	term         uint64
 	nextRevision uint64 // base of the next entry
-	clockMs      uint64 // lease clock of the next entry; 0 is a cluster below level.StoredTTL
+	clockMs      uint64 // lease clock of the next entry; 0 is an entry from before feature level 6
 }
 
 // newMachine returns a machine that owns all slots.

@@ -8,7 +8,7 @@ import (
 )
 
 // A key lease is a lease for the TTL of one key. It lives in the key's slot, so the two move together, and the command that
-// overwrites or deletes the key removes it. It expires like any other lease. Below level.StoredTTL, every put with a TTL
+// overwrites or deletes the key removes it. It expires like any other lease. Below feature level 6, every put with a TTL
 // grants one. From then on, it is granted only when a client uses the key's lease ID (see ttl.go).
 //
 // For example, a put with a TTL grants lease A and attaches the key to it. A second such put grants lease B and moves the key

@@ -33,7 +33,7 @@ const (
 	longSlotList = 64
 	// revisionShift fits a revision (53 bits) into the number of a lease (50 bits).
 	revisionShift = 3
-	// Below level.Succession, lease numbers are a plain counter. Quorum-loss recovery may lose the latest leases, and advances
+	// Below feature level 5, lease numbers are a plain counter. Quorum-loss recovery may lose the latest leases, and advances
 	// the Raft term to the next multiple of 2^termEraBits. Lease numbers then skip to the next multiple of 2^numberEraBits, so
 	// that a client cannot mistake a new lease for its lost one.
 	termEraBits   = 32

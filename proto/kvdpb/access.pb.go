@@ -185,7 +185,7 @@ const (
 	Grant_KIND_OPERATE     Grant_Kind = 6
 	Grant_KIND_ADMIN       Grant_Kind = 7 // Implies all other permissions.
 	Grant_KIND_BACKUP      Grant_Kind = 8
-	Grant_KIND_CREATE      Grant_Kind = 9 // Allows creating new keys under a prefix. Ignored by older nodes.
+	Grant_KIND_CREATE      Grant_Kind = 9 // Allows creating new keys under a prefix.
 )
 
 // Enum value maps for Grant_Kind.
@@ -254,11 +254,11 @@ type AccessState struct {
 	// Only administrators can write or acquire locks. Unless authentication is enabled, only mirrors can, which requires
 	// feature level 9.
 	ReadOnly        bool          `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	Quotas          []*Quota      `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix. Requires feature level 2.
-	Demoted         bool          `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors. Requires feature level 5.
-	AwaitingRestore bool          `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
+	Quotas          []*Quota      `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix.
+	Demoted         bool          `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors.
+	AwaitingRestore bool          `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap.
 	UsersRestored   bool          `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // The users of a backup have been added, and the restore of its keys is not complete.
-	Switchover      *Switchover   `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared. Requires feature level 6.
+	Switchover      *Switchover   `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared.
 	Standby         bool          `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                       // Extends read_only to administrators and leases, except for mirrors. Requires feature level 9.
 	Deleted         *DeletedNames `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
 	unknownFields   protoimpl.UnknownFields
@@ -1339,7 +1339,7 @@ type AccessChange_Demote struct {
 
 type AccessChange_Replace struct {
 	// Replaces all users, roles and tokens. state.changes must equal the cluster's current count, and the caller must
-	// remain an administrator. Requires feature level 5.
+	// remain an administrator.
 	Replace *AccessRecords `protobuf:"bytes,14,opt,name=replace,proto3,oneof"`
 }
 
@@ -1348,7 +1348,7 @@ type AccessChange_CompleteRestore struct {
 }
 
 type AccessChange_Switchover struct {
-	Switchover *SwitchoverChange `protobuf:"bytes,16,opt,name=switchover,proto3,oneof"` // Requires feature level 6.
+	Switchover *SwitchoverChange `protobuf:"bytes,16,opt,name=switchover,proto3,oneof"` //
 }
 
 type AccessChange_Standby struct {

@@ -251,7 +251,7 @@ func (x *CloseShardResponse) GetHeader() *ResponseHeader {
 type ImportRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Header        *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`     // The shard is required.
-	Versions      []*KeyValue            `protobuf:"bytes,2,rep,name=versions,proto3" json:"versions,omitempty"` // Leases are not imported. An expiry requires feature level 6.
+	Versions      []*KeyValue            `protobuf:"bytes,2,rep,name=versions,proto3" json:"versions,omitempty"` // Leases are not imported.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -86,7 +86,7 @@ type KVClient interface {
 	// guarantees that it never will be.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Memo reads or sets a write-once value that belongs to the caller and expires with the deduplication records. The
-	// HTTP API uses it for idempotency keys. It requires feature level 5.
+	// HTTP API uses it for idempotency keys.
 	Memo(ctx context.Context, in *MemoRequest, opts ...grpc.CallOption) (*MemoResponse, error)
 }
 
@@ -317,7 +317,7 @@ type KVServer interface {
 	// guarantees that it never will be.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	// Memo reads or sets a write-once value that belongs to the caller and expires with the deduplication records. The
-	// HTTP API uses it for idempotency keys. It requires feature level 5.
+	// HTTP API uses it for idempotency keys.
 	Memo(context.Context, *MemoRequest) (*MemoResponse, error)
 	mustEmbedUnimplementedKVServer()
 }
@@ -1898,7 +1898,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Queue delivers the messages of queues. It requires feature level 6. Messages are pushed and acknowledged with
+// Queue delivers the messages of queues. Messages are pushed and acknowledged with
 // KV.Txn, so most clients use the Go package concurrency or the HTTP API instead.
 type QueueClient interface {
 	// Take delivers the next messages, and hides them from other consumers for a while.
@@ -1939,7 +1939,7 @@ func (c *queueClient) Await(ctx context.Context, in *QueueAwaitRequest, opts ...
 // All implementations must embed UnimplementedQueueServer
 // for forward compatibility.
 //
-// Queue delivers the messages of queues. It requires feature level 6. Messages are pushed and acknowledged with
+// Queue delivers the messages of queues. Messages are pushed and acknowledged with
 // KV.Txn, so most clients use the Go package concurrency or the HTTP API instead.
 type QueueServer interface {
 	// Take delivers the next messages, and hides them from other consumers for a while.

@@ -2510,7 +2510,6 @@ type ShardRequest struct {
 	//	*ShardRequest_Turn
 	Op            isShardRequest_Op `protobuf_oneof:"op"`
 	ClientLatch   uint64            `protobuf:"fixed64,7,opt,name=client_latch,json=clientLatch,proto3" json:"client_latch,omitempty"` // with prepare: the transaction's own latch
-	LimitsWait    bool              `protobuf:"varint,17,opt,name=limits_wait,json=limitsWait,proto3" json:"limits_wait,omitempty"`    // with prepare: limit the wait for a latch; only release 1.2 reads this
 	User          []byte            `protobuf:"bytes,15,opt,name=user,proto3" json:"user,omitempty"`                                   // whose share of the proposer's queue the request uses; empty: the cluster's
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2682,13 +2681,6 @@ func (x *ShardRequest) GetClientLatch() uint64 {
 	return 0
 }
 
-func (x *ShardRequest) GetLimitsWait() bool {
-	if x != nil {
-		return x.LimitsWait
-	}
-	return false
-}
-
 func (x *ShardRequest) GetUser() []byte {
 	if x != nil {
 		return x.User
@@ -2741,11 +2733,11 @@ type ShardRequest_Slots struct {
 }
 
 type ShardRequest_Round struct {
-	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"` // requires feature level 4
+	Round *RoundRequest `protobuf:"bytes,14,opt,name=round,proto3,oneof"`
 }
 
 type ShardRequest_Turn struct {
-	Turn *TurnRequest `protobuf:"bytes,18,opt,name=turn,proto3,oneof"` // requires feature level 7
+	Turn *TurnRequest `protobuf:"bytes,18,opt,name=turn,proto3,oneof"`
 }
 
 func (*ShardRequest_Prepare) isShardRequest_Op() {}
@@ -4237,7 +4229,7 @@ func (x *AccessAwait) GetRevision() uint64 {
 	return 0
 }
 
-// AccessFetch requests AccessRecords. Releases up to 1.1 send an empty message, and ignore the one that they receive.
+// AccessFetch requests AccessRecords.
 type AccessFetch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Since         uint64                 `protobuf:"varint,1,opt,name=since,proto3" json:"since,omitempty"` // the revision that the caller has
@@ -4553,8 +4545,8 @@ func (x *PrepareReply) GetRejections() *logpb.BranchRejections {
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Resolves      []*logpb.Resolve       `protobuf:"bytes,1,rep,name=resolves,proto3" json:"resolves,omitempty"`
-	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // latches to release; from feature level 7, also without resolves
-	Lazy          bool                   `protobuf:"varint,3,opt,name=lazy,proto3" json:"lazy,omitempty"`                                                // the resolves may wait for a log entry that is needed anyway; older nodes ignore this
+	ClientLatches []uint64               `protobuf:"fixed64,2,rep,packed,name=client_latches,json=clientLatches,proto3" json:"client_latches,omitempty"` // latches to release, also without resolves
+	Lazy          bool                   `protobuf:"varint,3,opt,name=lazy,proto3" json:"lazy,omitempty"`                                                // the resolves may wait for a log entry that is needed anyway
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4713,7 +4705,6 @@ type RoundReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One reply per prepare, or none if the participant declined them all.
 	Prepares      []*PrepareReply `protobuf:"bytes,1,rep,name=prepares,proto3" json:"prepares,omitempty"`
-	ServedNs      int64           `protobuf:"varint,2,opt,name=served_ns,json=servedNs,proto3" json:"served_ns,omitempty"` // how long the participant has worked on the round; only release 1.2 reads this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4753,13 +4744,6 @@ func (x *RoundReply) GetPrepares() []*PrepareReply {
 		return x.Prepares
 	}
 	return nil
-}
-
-func (x *RoundReply) GetServedNs() int64 {
-	if x != nil {
-		return x.ServedNs
-	}
-	return 0
 }
 
 // TurnRequest waits for a latch on the keys of a transaction's part. The transaction's next prepare names it as its own latch.
@@ -5144,7 +5128,7 @@ type TxnResultsRequest struct {
 	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // the commit revision; 0: read the latest state instead
 	Ops      []*kvdpb.TxnOp         `protobuf:"bytes,2,rep,name=ops,proto3" json:"ops,omitempty"`
 	Layout   *uint64                `protobuf:"varint,3,opt,name=layout,proto3,oneof" json:"layout,omitempty"` // as in kvd.log.v1.DeleteRange
-	// Memory that the sender has reserved for the results; 0: the maximum. Older nodes ignore it, and return all results.
+	// Memory that the sender has reserved for the results; 0: the maximum.
 	MaxBytes      uint32 `protobuf:"varint,4,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5260,8 +5244,8 @@ func (x *TxnResultsReply) GetExceedsMaxBytes() bool {
 	return false
 }
 
-// IntegrityRequest is sent to another replica of a shard, to compare the two or to repair one. Nodes before 1.2.0 reject
-// its method as unknown. Without an op, it only queries the state of the replica.
+// IntegrityRequest is sent to another replica of a shard, to compare the two or to repair one.
+// Without an op, it only queries the state of the replica.
 type IntegrityRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -6086,7 +6070,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bconsumed\x18\x01 \x01(\x03R\bconsumed\"@\n" +
 	"\x10SnapshotResponse\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x18\n" +
-	"\asuccess\x18\x02 \x01(\bR\asuccess\"\x91\x06\n" +
+	"\asuccess\x18\x02 \x01(\bR\asuccess\"\xf6\x05\n" +
 	"\fShardRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12/\n" +
@@ -6106,11 +6090,9 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05slots\x18\r \x01(\bH\x00R\x05slots\x121\n" +
 	"\x05round\x18\x0e \x01(\v2\x19.kvd.peer.v1.RoundRequestH\x00R\x05round\x12.\n" +
 	"\x04turn\x18\x12 \x01(\v2\x18.kvd.peer.v1.TurnRequestH\x00R\x04turn\x12!\n" +
-	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x1f\n" +
-	"\vlimits_wait\x18\x11 \x01(\bR\n" +
-	"limitsWait\x12\x12\n" +
+	"\fclient_latch\x18\a \x01(\x06R\vclientLatch\x12\x12\n" +
 	"\x04user\x18\x0f \x01(\fR\x04userB\x04\n" +
-	"\x02opJ\x04\b\x10\x10\x11\"\xf7\x05\n" +
+	"\x02opJ\x04\b\x10\x10\x11J\x04\b\x11\x10\x12\"\xf7\x05\n" +
 	"\n" +
 	"ShardReply\x12\x1d\n" +
 	"\n" +
@@ -6266,11 +6248,10 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\fRoundRequest\x125\n" +
 	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
 	"\bprepares\x18\x02 \x01(\fR\bprepares\x12'\n" +
-	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"`\n" +
+	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"I\n" +
 	"\n" +
 	"RoundReply\x125\n" +
-	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bprepares\x12\x1b\n" +
-	"\tserved_ns\x18\x02 \x01(\x03R\bservedNs\"\x9d\x01\n" +
+	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bpreparesJ\x04\b\x02\x10\x03\"\x9d\x01\n" +
 	"\vTurnRequest\x12\x14\n" +
 	"\x05latch\x18\x01 \x01(\x06R\x05latch\x12!\n" +
 	"\x03age\x18\x02 \x01(\v2\x0f.kvd.log.v1.AgeR\x03age\x124\n" +

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -22,11 +21,7 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 		err := t.resolve(ctx, op.Resolve)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
 	case *peerpb.ShardRequest_Round:
-		start := time.Now()
 		reply, err := t.serveRound(ctx, op.Round)
-		if reply != nil {
-			reply.ServedNs = int64(time.Since(start))
-		}
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: reply}}, err
 	case *peerpb.ShardRequest_Turn:
 		reply, err := t.serveTurn(ctx, op.Turn)

@@ -18,8 +18,7 @@ import (
 // of participants. The outcome records the sum of that increment. The other sums are computed from the history, like all other
 // results, so a retry gets them too.
 
-// numberIncrements sets t.increments, and gives them their ordinals. A single leading increment needs none, and so works below
-// level.Counters.
+// numberIncrements sets t.increments, and gives them their ordinals. A single leading increment needs none.
 func (t *txn) numberIncrements() error {
 	for w := range t.command.Writes() {
 		if put := w.GetPut(); put != nil && put.Add != nil {
