@@ -64,7 +64,10 @@ func (r *recording) writeFirstHalf() {
 	r.writeKeys("first")
 	r.holdLock("first")
 
-	r.QueuePrefixes = append([]string{""}, oddQueuePrefixes...)
+	r.QueuePrefixes = []string{""}
+	if r.Level <= withJobs { // later releases reject a push to such a queue
+		r.QueuePrefixes = append(r.QueuePrefixes, oddQueuePrefixes...)
+	}
 	for _, prefix := range r.QueuePrefixes {
 		r.kvctl("queue", "push", prefix+"ready", "first")
 		r.writeDeadLetter(prefix + "dead")
