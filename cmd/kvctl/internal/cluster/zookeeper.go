@@ -43,7 +43,7 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			"skipped. Container and TTL znodes become persistent znodes, because clients cannot distinguish them. Existing znodes\n" +
 			"are overwritten but never deleted. If the copy is interrupted, rerun the command.\n\n" +
 			"Each znode is created with its ACL. Until it is complete, the ACL also admits a random login, which kvctl keeps for\n" +
-			"reruns in the file " + copyLoginFile + " next to its contexts.\n\n" +
+			"reruns in the file zookeeper-copy.logins next to its contexts.\n\n" +
 			"kvd sets a znode's versions and sequence counter in a single write, whereas ZooKeeper requires one write per\n" +
 			"increment, up to --max-replay. The output lists anything that was not preserved, and the command fails if a version\n" +
 			"or sequence counter ends up too low.\n\n" +

@@ -27,7 +27,7 @@ const (
 )
 
 // errNoCopyIdentity means that no ACL entry could allow the copy alone to write a znode.
-var errNoCopyIdentity = errors.New("protected znodes cannot be copied without a login for the destination: pass --to-logins")
+var errNoCopyIdentity = errors.New("copying protected znodes requires credentials for the destination: pass --to-logins")
 
 // copierACL returns an ACL that grants all permissions to the copy, and none to other clients.
 type copierACL func() ([]zk.ACL, error)
