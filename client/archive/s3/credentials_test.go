@@ -82,7 +82,7 @@ func (f *fakeAWS) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch path := r.URL.Path; {
 	case r.URL.Query().Has("location"):
 		fmt.Fprintf(w, "<LocationConstraint>%s</LocationConstraint>", f.region)
-	case strings.Contains(path, "/backups/"):
+	case strings.Contains(path, "/backups"):
 		_, scope, _ := strings.Cut(r.Header.Get("Authorization"), "Credential=")
 		signer := "unsigned"
 		if parts := strings.Split(scope, "/"); len(parts) > 2 {
