@@ -226,7 +226,7 @@ func (f sharedFile) findProfiles(ctx context.Context, names ...string) (foundAny
 // header, or that a second access key has replaced the first, as happens if it misses the header of the next profile.
 func (f sharedFile) findProfile(ctx context.Context, name string) (found bool, err error) {
 	var logged strings.Builder
-	_, err = config.LoadSharedConfigProfile(ctx, name, func(o *config.LoadSharedConfigOptions) {
+	profile, err := config.LoadSharedConfigProfile(ctx, name, func(o *config.LoadSharedConfigOptions) {
 		o.Logger = logging.NewStandardLogger(&logged)
 		o.ConfigFiles, o.CredentialsFiles = []string{}, []string{f.path} // nil selects the default
 		if f.isConfig {
@@ -235,6 +235,12 @@ func (f sharedFile) findProfile(ctx context.Context, name string) (found bool, e
 	})
 	missing, isMissing := errors.AsType[config.SharedConfigProfileNotExistError](err)
 	found = !isMissing || missing.Profile != name
+
+	// In the credentials file, a profile without an identity is what remains if the SDK skips the lines of its keys.
+	hasIdentity := profile.Credentials.HasKeys() || cmp.Or(profile.RoleARN, profile.CredentialProcess, profile.SSOAccountID) != ""
+	if err == nil && !f.isConfig && !hasIdentity {
+		found = false
+	}
 
 	rightHeader, wrongHeader := name, "profile "+name
 	if f.isConfig {

@@ -63,6 +63,8 @@ func TestSkippedCredentials(t *testing.T) {
 		{"header in capitals, and a process", "", "[default]" + process, "[Default]" + profileKeys, noKeys},
 		{"unclosed header, and a process", "AWS_PROFILE=p", "[profile p]" + process, defaultKeys + "[p" + profileKeys, "second access key"},
 		{"carriage returns, and a process", "AWS_PROFILE=p", "[profile p]" + process, strings.ReplaceAll("[p]"+profileKeys, "\n", "\r"), "LF or CRLF"},
+		{"unreadable keys, and a process", "", "[default]" + process, "[default]" + strings.ReplaceAll(profileKeys, " =", ""), noKeys},
+		{"unclosed header after no keys, and a process", "AWS_PROFILE=p", "[profile p]" + process, "[default]\nregion = r\n[p", "no credentials"},
 		{"blank", "", "", "\n", noKeys},
 		{"continued key", "", "", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B", "contains a line break"},
 		{"continued region", "AWS_REGION=", "[default]\nregion = a\n  b", defaultKeys, "invalid input region"},
