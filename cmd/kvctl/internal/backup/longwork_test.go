@@ -19,20 +19,38 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// emptyNode is a node without keys that reports whether reads have a deadline.
-type emptyNode struct {
+// oneKeyNode is a node with one key that reports whether reads have a deadline.
+type oneKeyNode struct {
 	kvdpb.UnimplementedKVServer
 	kvdpb.UnimplementedBackupServer
 	readHasDeadline chan bool
 }
 
-func (n *emptyNode) Range(_ *kvdpb.RangeRequest, s grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
+func (n *oneKeyNode) Range(_ *kvdpb.RangeRequest, s grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
 	_, limited := s.Context().Deadline()
 	n.readHasDeadline <- limited
 	return s.Send(&kvdpb.RangeResponse{Header: &kvdpb.ResponseHeader{Revision: 2, Epoch: 1, Shard: 1}})
 }
 
-func (*emptyNode) HoldHistory(context.Context, *kvdpb.HoldHistoryRequest) (*kvdpb.HoldHistoryResponse, error) {
+// Batch returns a truncated first page, so that the client continues with Range.
+func (*oneKeyNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
+	for {
+		req, err := s.Recv()
+		if err != nil {
+			return err
+		}
+		resp := &kvdpb.BatchResponse{Id: req.Id, Header: &kvdpb.ResponseHeader{Revision: 2, Epoch: 1, Shard: 1}}
+		for _, read := range req.Reads {
+			first := &kvdpb.KeyValue{Key: []byte("a"), CreateRevision: 1, ModRevision: 1, Version: 1}
+			resp.Reads = append(resp.Reads, &kvdpb.ShardReadResult{Kvs: []*kvdpb.KeyValue{first}, More: true, Revision: max(read.Revision, 2)})
+		}
+		if err := s.Send(resp); err != nil {
+			return err
+		}
+	}
+}
+
+func (*oneKeyNode) HoldHistory(context.Context, *kvdpb.HoldHistoryRequest) (*kvdpb.HoldHistoryResponse, error) {
 	return &kvdpb.HoldHistoryResponse{Header: &kvdpb.ResponseHeader{Revision: 2, Epoch: 1, Shard: 1}}, nil
 }
 
@@ -40,7 +58,7 @@ func (*emptyNode) HoldHistory(context.Context, *kvdpb.HoldHistoryRequest) (*kvdp
 func TestReadAllWithoutLimit(t *testing.T) {
 	t.Parallel()
 	for _, args := range []string{"export - --format csv", "backup restore --from-history 5m --prefix a --dry-run"} {
-		node := &emptyNode{readHasDeadline: make(chan bool, 10)}
+		node := &oneKeyNode{readHasDeadline: make(chan bool, 10)}
 		addr := clitest.StartNode(t, func(s *grpc.Server) {
 			kvdpb.RegisterKVServer(s, node)
 			kvdpb.RegisterBackupServer(s, node)
