@@ -31,7 +31,7 @@ func checkDeniesWrites(ctx context.Context, cl *client.Client, key string, lease
 	var errs []error
 	check := func(request string, err error) {
 		if !errors.Is(err, client.ErrDenied) {
-			errs = append(errs, fmt.Errorf("%s in a read-only cluster: got %w, want ErrDenied", request, err))
+			errs = append(errs, fmt.Errorf("%s in a read-only cluster: got %s, want ErrDenied", request, fmt.Sprint(err)))
 		}
 	}
 	check("put", errorOf(cl.Put(ctx, key, nil)))
