@@ -104,9 +104,6 @@ func (m *mirror) copyKeys(
 			return 0, nil, err
 		}
 	}
-	if err := m.protectTarget(ctx); err != nil {
-		return 0, nil, err
-	}
 
 	copying := Cursor{
 		SourceID:     m.sourceID,
@@ -118,6 +115,17 @@ func (m *mirror) copyKeys(
 		Versions:     true,
 		RenewalsUpTo: rev,
 		StoredTTLs:   true,
+	}
+
+	// Once the target is read-only, only its cursor can tell the next process that it may have keys of its own.
+	if first := m.partitions[0]; first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {
+		if err := first.writeWithCursor(ctx, m.target, nil /* ops */, copying); err != nil {
+			return 0, nil, err
+		}
+		m.phase = phaseActive
+	}
+	if err := m.protectTarget(ctx); err != nil {
+		return 0, nil, err
 	}
 
 	// Readers use the first partition's cursor to tell whether the whole target is consistent. So change this cursor first

@@ -71,6 +71,11 @@ var standbyBugs = []bug{
 		[]edit{{"client/mirror", `
 			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.isLeftWritable()
 			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.isLeftWritable())`}}},
+	{"interrupted-mirror-keeps-own-writes", "A mirror that stops just after it has closed a writable standby never syncs it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgainAfterInterruption$", wantMessage: "the target has"},
+		[]edit{{"client/mirror", `
+			- if first := m.partitions[0]; first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {
+			+ if first := m.partitions[0]; !BUG && first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {`}}},
 	{"open-standby-takes-writes", "A standby without authentication accepts writes.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^off$", wantMessage: "put in a read-only cluster"},
 		[]edit{{"server/internal/authz", `

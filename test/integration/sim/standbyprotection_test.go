@@ -132,6 +132,37 @@ func TestStandbyClosesAgain(t *testing.T) {
 	})
 }
 
+// A mirror that stops just after it has closed a writable standby still removes the standby's own keys in its next run.
+func TestStandbyClosesAgainAfterInterruption(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, from := startAtLevel(t, level.Newest)
+		west, to, _ := startWithClient(t, Config{Nodes: 1, Shards: 2, Latency: 10 * time.Millisecond})
+		defer west.Close()
+		put(t, from, "stock", "10")
+		m := startSyncedMirror(t, from, to)
+		m.stop()
+		noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), false)))
+		put(t, to, "stray", "1")
+
+		// The observer learns of the change before the mirror does.
+		west.Net.SetLatency("observer", "n1", 0)
+		west.Net.SetLatency("n1", "observer", 0)
+		observer, ctx := west.Connect("observer", client.Config{}), timeoutContext(t, time.Minute)
+		m.start()
+		for closed := false; !closed; time.Sleep(time.Millisecond) {
+			me, err := observer.Admin().WhoAmI(ctx)
+			noError(t, err)
+			closed = me.Standby
+		}
+		m.stop()
+
+		m.start()
+		defer m.stop()
+		m.awaitCopied(put(t, from, "last", "1"))
+		compareKeys(t, from, to)
+	})
+}
+
 // Until its upgrade is finalized, a cluster without authentication cannot become a standby or be demoted. One that is a standby
 // already keeps following, and becomes read-only afterwards.
 func TestStandbyBeforeUpgrade(t *testing.T) {
