@@ -120,8 +120,8 @@ func (n *Node) checkClusterSecurity() error {
 
 	rules := n.shardNode.KnownAccess()
 	if n.cfg.InitialUsers != "" && rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON {
-		return configErrorf("initial-users", "%s applies only to a new cluster, and this one does not require authentication: start the "+
-			"node without the flag and the file, then see docs/operations/security.md#enable-authentication", n.cfg.InitialUsers)
+		return configErrorf("initial-users", "%s applies only to a new cluster, and this one does not require authentication: omit the "+
+			"flag and pass --insecure, then see docs/operations/security.md#enable-authentication", n.cfg.InitialUsers)
 	}
 	if n.certificates == nil && rules.TLS() == kvdpb.AccessState_TLS_REQUIRE {
 		return configErrorf("cluster-key-file", "this node's cluster requires TLS: pass this flag or --tls-dir; to turn TLS off, "+
