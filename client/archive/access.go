@@ -11,8 +11,11 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protojson"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // accessDir holds a record of the users and roles for each change between two bases.
@@ -33,7 +36,46 @@ func (a *Archive) UsersAndRoles(ctx context.Context, m *Manifest) ([]byte, error
 
 // UsersAndRolesAt returns the users and roles as of a revision, or the newest ones with 0, for client.RestoreAccess. since is
 // the revision at which they were stored. The error is ErrGap if the archive has none that are old enough.
+//
+// Users that have been deleted after the revision are included, but their certificates remain invalid.
 func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint64) (data []byte, since uint64, err error) {
+	data, since, err = a.storedAccessAt(ctx, cluster, rev)
+	if err != nil || rev == 0 {
+		return data, since, err
+	}
+
+	newest, err := a.newestAccess(ctx, cluster)
+	if err != nil {
+		return nil, since, err
+	}
+	data, err = withLaterDeletions(data, newest)
+	return data, since, err
+}
+
+// withLaterDeletions makes the users in data reject the certificates of those that a later version has deleted.
+func withLaterDeletions(data []byte, later *kvdpb.AccessRecords) ([]byte, error) {
+	deleted := later.GetState().GetDeleted()
+	records, err := decodeAccess(data)
+	if err != nil || records.GetState().GetDeleted().Covers(deleted) {
+		return data, err
+	}
+
+	remains := make(map[uint64]bool)
+	for _, user := range later.GetUsers() {
+		remains[user.GetId()] = true
+	}
+	for _, user := range records.Users {
+		if !remains[user.GetId()] {
+			user.CertificatesSinceMs = max(user.CertificatesSinceMs, deleted.SinceMs("user:"+user.Name))
+		}
+	}
+	records.State = cmp.Or(records.State, new(kvdpb.AccessState))
+	records.State.Deleted = deleted // a cluster never forgets a deletion
+	return protojson.Marshal(records)
+}
+
+// storedAccessAt is UsersAndRolesAt without the later deletions.
+func (a *Archive) storedAccessAt(ctx context.Context, cluster string, rev uint64) (data []byte, since uint64, err error) {
 	bases, err := a.baseRevisions(ctx, cluster)
 	if err != nil {
 		return nil, 0, err

@@ -18,6 +18,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 	minute := revision.FromDuration(time.Minute)
 	f.currentRevision -= 60 * minute
 	first := f.currentRevision
+	const changed = `{"users":[{"name":"new"}]}`
 	want := func(rev uint64, text string, since uint64) {
 		t.Helper()
 		if data, got, err := a.UsersAndRolesAt(t.Context(), "c1", rev); err != nil || string(data) != text || got != since {
@@ -28,15 +29,15 @@ func TestUsersAndRolesAt(t *testing.T) {
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	if err := a.putRecord(t.Context(), "c1", accessDir, first+2*minute, []byte("changed")); err != nil {
+	if err := a.putRecord(t.Context(), "c1", accessDir, first+2*minute, []byte(changed)); err != nil {
 		t.Fatal(err)
 	}
 
 	want(first, "{}", first)
 	want(revision.FromTime(revision.Time(first)), "{}", first) // users give times in milliseconds, which are slightly before the revision
 	want(first+minute, "{}", first)
-	want(first+2*minute, "changed", first+2*minute)
-	want(0, "changed", first+2*minute)
+	want(first+2*minute, changed, first+2*minute)
+	want(0, changed, first+2*minute)
 	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first-minute); !errors.Is(err, ErrGap) {
 		t.Errorf("before the first base: %v", err)
 	}
@@ -45,7 +46,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	want(first+3*minute, "changed", first+2*minute)
+	want(first+3*minute, changed, first+2*minute)
 	want(0, "{}", f.currentRevision)
 
 	files, err := filepath.Glob(filepath.Join(dir, "c1", accessDir, "*"))

@@ -41,8 +41,8 @@ func (a *Archive) CheckProtection(ctx context.Context, c *client.Client, m *Mani
 		return err
 	}
 	// Users are stored later than keys, and a key that is a secret today may have been written before.
-	newest, err := a.accessAt(ctx, m.Cluster, 0 /* rev */)
-	if err != nil && !errors.As(err, new(*CorruptError)) { // that may be why an older backup is restored
+	newest, err := a.newestAccess(ctx, m.Cluster)
+	if err != nil {
 		return err
 	}
 
@@ -62,6 +62,15 @@ func (a *Archive) accessFor(ctx context.Context, m *Manifest, o RestoreOptions) 
 		return a.accessAt(ctx, m.Cluster, 0 /* rev */)
 	}
 	return a.accessAt(ctx, m.Cluster, max(o.Revision, m.Revision))
+}
+
+// newestAccess returns the newest access records. They are empty if they are damaged, which may be why an older backup is restored.
+func (a *Archive) newestAccess(ctx context.Context, cluster string) (*kvdpb.AccessRecords, error) {
+	records, err := a.accessAt(ctx, cluster, 0 /* rev */)
+	if errors.As(err, new(*CorruptError)) || errors.As(err, new(KeyError)) {
+		return new(kvdpb.AccessRecords), nil
+	}
+	return records, err
 }
 
 func (a *Archive) accessAt(ctx context.Context, cluster string, rev uint64) (*kvdpb.AccessRecords, error) {

@@ -14,10 +14,20 @@ var permissionBugs = []bug{
 		testRun{pkg: "shard/access", pattern: "^TestDeletedNamesInCopies$", wantMessage: "is accepted"}, []edit{{"shard/access", `
 			- d.mergeDeleted(from.GetState().GetDeleted())
 			+ if !BUG { d.mergeDeleted(from.GetState().GetDeleted()) }`}}},
+	{"earlier-restore-revives-certificates", "A restore to a time before a user's deletion accepts that user's certificate.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserInEarlierRestore$", wantMessage: "want accepted=false"},
+		[]edit{{"client/archive", `
+			- if !remains[user.GetId()] {
+			+ if !BUG && !remains[user.GetId()] {`}}},
 	{"mirror-skips-deletions", "A standby does not learn of a user who was created and deleted between two copies.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnStandby$", wantMessage: "want accepted=false"}, []edit{{"client/mirror", `
-			- p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())
-			+ (BUG || p.target.State.GetDeleted().Covers(p.source.State.GetDeleted()))`}}},
+			- return p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())
+			+ return BUG || p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())`}}},
+	{"unfinalized-standby-keeps-users", "A standby whose upgrade is not finalized keeps a user that its source has deleted.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnUnfinalizedStandby$", wantMessage: "deleted user's token"},
+		[]edit{{"client/mirror", `
+			- if clusterMap.FeatureLevel < level.DeletedNames {
+			+ if !BUG && clusterMap.FeatureLevel < level.DeletedNames {`}}},
 	{"acl-matches-deleted-user", "A ZooKeeper connection that has added a token keeps the identity of a deleted user's certificate.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestPermissions$", wantMessage: "of a deleted user"}, []edit{{"server/gateway/zookeeper", `
 			  func (c *conn) recheckCertificate() {

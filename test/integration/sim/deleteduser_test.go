@@ -5,12 +5,14 @@ import (
 	"errors"
 	"net/http"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/level"
@@ -163,6 +165,71 @@ func TestDeletedUserOnStandby(t *testing.T) {
 		holder := connectWithCertificate(t, west, old)
 		defer holder.close()
 		holder.want(t, false)
+	})
+}
+
+// TestDeletedUserOnUnfinalizedStandby: a standby that cannot record deletions yet still loses the user, and gets the record later.
+func TestDeletedUserOnUnfinalizedStandby(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		east, _ := startAtLevel(t, level.Newest)
+		west, _ := startAtLevel(t, level.Oldest)
+		token := east.enableAuthentication(ctx)
+		from := east.Connect("mirror", client.Config{Token: token})
+		addGatewayUser(t, from, "alex", "admin")
+		alex, err := from.Admin().CreateToken(ctx, "alex", client.NewToken{})
+		noError(t, err)
+		users, err := from.Admin().BackupAccess(ctx)
+		noError(t, err)
+		noError(t, seedAccess(ctx, west, users))
+		to := west.Connect("mirror", client.Config{Token: token})
+		m := startMirror(t, from, to, mirror.Options{})
+		defer m.stop()
+		m.awaitCopied(put(t, from, "a/secret", "hunter2"))
+		noError(t, readSecret(t, west, alex.Token))
+
+		noError(t, errorOf(from.Admin().DeleteUser(ctx, "alex")))
+		time.Sleep(time.Minute)
+		if err := readSecret(t, west, alex.Token); !errors.Is(err, client.ErrUnauthenticated) {
+			t.Errorf("a read with the deleted user's token: got %v, want ErrUnauthenticated", err)
+		}
+
+		noError(t, errorOf(to.Admin().FinishUpgrade(ctx)))
+		time.Sleep(time.Minute)
+		users, err = to.Admin().BackupAccess(ctx)
+		noError(t, err)
+		wantTexts(t, string(users), "user:alex")
+	})
+}
+
+// TestDeletedUserInEarlierRestore: a restore to a time before a deletion brings back the user, but not the user's certificates.
+func TestDeletedUserInEarlierRestore(t *testing.T) {
+	store := archive.New(archive.FolderStore(t.TempDir()))
+	cfg := Config{Nodes: 1, Shards: 1, Etcd: true, Consul: true, ClusterKeyFile: gatewayClusterKey(t)}
+	withSettledCluster(t, cfg, func(t *testing.T, east *Cluster, _ *client.Client, _ *client.Map) {
+		from := east.EnableAccessControl(t.Context())
+		put(t, from, "payroll", "1")
+		certificates := make(map[string]tls.Certificate)
+		for _, name := range []string{"alex", "kim"} {
+			addGatewayUser(t, from, name, "admin")
+			var err error
+			certificates[name], err = issueCertificate(east, name, time.Now())
+			noError(t, err)
+		}
+		earlier := backUp(t, from, store)
+		time.Sleep(time.Minute)
+		noError(t, errorOf(from.Admin().DeleteUser(t.Context(), "alex")))
+		put(t, from, "payroll", "2")
+		backUp(t, from, store)
+
+		west, _, _ := startWithClient(t, cfg)
+		defer west.Close()
+		noError(t, errorOf(store.Restore(t.Context(), west.EnableAccessControl(t.Context()), earlier, archive.RestoreOptions{})))
+		for name, certificate := range certificates {
+			holder := connectWithCertificate(t, west, certificate)
+			holder.want(t, name == "kim")
+			holder.close()
+		}
 	})
 }
 
