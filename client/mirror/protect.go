@@ -87,7 +87,7 @@ func (m *mirror) pollTargetMode(ctx context.Context) error {
 
 	mode, err := readTargetMode(ctx, m.target)
 	if err != nil || !mode.needsChange() {
-		return nil //nolint:nilerr // the next poll tries again
+		return nil // the next poll tries again
 	}
 	if cursor, _, _ := readCursor(ctx, m.target, CursorKey); cursor.State == StatePromoted {
 		return ErrPromoted

@@ -2,7 +2,6 @@ package main
 
 var (
 	latchStoriesTest = testRun{pkg: "shard/latch", pattern: "^TestLatchStories$", wantMessage: `line \d+: `}
-	nextStepTest     = testRun{pkg: "shard/twophase", pattern: "^TestNextStepAfterConflict$"}
 	shardOrderTest   = testRun{pkg: "shard/twophase", pattern: "^TestTurnTakesShardsInOrder$", wantMessage: "during the wait"}
 	turnEndsTest     = testRun{pkg: "shard/twophase", pattern: "^TestTurnEnds$", wantMessage: "latches on the first shard"}
 )

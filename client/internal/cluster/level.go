@@ -43,7 +43,8 @@ func MigrationStep(clusterLevel int, supported map[string]int) (step string, isA
 	switch {
 	case len(behind) > 0:
 		return state + fmt.Sprintf("stop all nodes and start them with this release (not upgraded: %s); "+
-			"if a node is permanently lost, then run 'kvctl upgrade finish --without NODE'", strings.Join(behind, ", ")), false
+			"if a node is permanently lost, then run 'kvctl upgrade finish --without NODE', or 'kvctl recover' if most are",
+			strings.Join(behind, ", ")), false
 	case !hasNewNode:
 		return state + "run 'kvctl upgrade finish'", false
 	}
@@ -63,7 +64,7 @@ func (r *Retry) AwaitOldestLevel() error {
 	ctx, cancel := context.WithDeadline(r.Ctx, r.Deadline)
 	defer cancel()
 
-	step, isAutomatic := MigrationStep(int(table.clusterMap.FeatureLevel), supportedLevels(table.clusterMap))
+	step, _ := MigrationStep(int(table.clusterMap.FeatureLevel), supportedLevels(table.clusterMap))
 	for {
 		_, err := c.GetNewestMap(ctx)
 		table = c.table.Load()
@@ -78,6 +79,7 @@ func (r *Retry) AwaitOldestLevel() error {
 			return err
 		}
 
+		var isAutomatic bool
 		step, isAutomatic = MigrationStep(int(table.clusterMap.FeatureLevel), c.querySupportedLevels(ctx, table))
 		if !isAutomatic {
 			return &ExplainedError{Kind: ErrRefused, Message: step}
