@@ -17,8 +17,13 @@ var permissionBugs = []bug{
 	{"earlier-restore-revives-certificates", "A restore to a time before a user's deletion accepts that user's certificate.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserInEarlierRestore$", wantMessage: "want accepted=false"},
 		[]edit{{"client/archive", `
-			- if !remains[user.GetId()] {
-			+ if !BUG && !remains[user.GetId()] {`}}},
+			+ if BUG && remaining == nil { continue }
+			  if remaining == nil {`}}},
+	{"earlier-restore-revives-tokens", "A restore to a time before a token was revoked accepts that token.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRevokedTokenInEarlierRestore$", wantMessage: "revoked token"},
+		[]edit{{"client/archive", `
+			- records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] })
+			+ records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] && !BUG })`}}},
 	{"mirror-skips-deletions", "A standby does not learn of a user who was created and deleted between two copies.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnStandby$", wantMessage: "want accepted=false"}, []edit{{"client/mirror", `
 			- return p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())

@@ -233,6 +233,42 @@ func TestDeletedUserInEarlierRestore(t *testing.T) {
 	})
 }
 
+// TestRevokedTokenInEarlierRestore: a restore to an earlier time accepts only the tokens that were valid then, and still are.
+func TestRevokedTokenInEarlierRestore(t *testing.T) {
+	store := archive.New(archive.FolderStore(t.TempDir()))
+	cfg := Config{Nodes: 1, Shards: 1}
+	withSettledCluster(t, cfg, func(t *testing.T, east *Cluster, _ *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		from := east.EnableAccessControl(ctx)
+		put(t, from, "payroll", "1")
+		tokens := make(map[string]client.AccessChanged)
+		for _, name := range []string{"kept", "revoked", "disabled", "deleted"} {
+			tokens[name] = addGatewayUser(t, from, name, "admin")
+		}
+		earlier := backUp(t, from, store)
+
+		time.Sleep(time.Minute)
+		noError(t, errorOf(from.Admin().RevokeToken(ctx, tokens["revoked"].TokenID)))
+		noError(t, errorOf(from.Admin().UpdateUser(ctx, client.UserChange{Name: "disabled", Disabled: new(true)})))
+		noError(t, errorOf(from.Admin().DeleteUser(ctx, "deleted")))
+		var err error
+		tokens["later"], err = from.Admin().CreateToken(ctx, "kept", client.NewToken{})
+		noError(t, err)
+		put(t, from, "payroll", "2")
+		backUp(t, from, store)
+
+		west, _, _ := startWithClient(t, cfg)
+		defer west.Close()
+		noError(t, errorOf(store.Restore(ctx, west.EnableAccessControl(ctx), earlier, archive.RestoreOptions{})))
+		for name, token := range tokens {
+			_, err := west.Connect(name, client.Config{Token: token.Token}).Get(ctx, "payroll")
+			if (err == nil) != (name == "kept") {
+				t.Errorf("a read with the %s token returned %v, want only the kept one to succeed", name, err)
+			}
+		}
+	})
+}
+
 // TestDeleteUserNeedsLevel: while a node of 1.4 could revive the certificates, a user cannot be deleted.
 func TestDeleteUserNeedsLevel(t *testing.T) {
 	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.Oldest))}
