@@ -247,21 +247,28 @@ func (s *optionScene) noteChanges(watch func(context.Context) iter.Seq2[client.U
 	written := make(chan error)
 	time.AfterFunc(time.Second, func() {
 		var err error
-		for _, op := range slices.Repeat([]client.Op{client.OpPut(s.watchedKey, make([]byte, 1000)), client.OpDelete(s.watchedKey)}, 3) {
+		for _, op := range slices.Repeat([]client.Op{client.OpPut(s.watchedKey, make([]byte, 1000)), client.OpDelete(s.watchedKey)}, 4) {
 			err = errors.Join(err, errorOf(s.other.Txn(s.ctx, client.Txn{Then: []client.Op{op}})))
 			time.Sleep(100 * time.Millisecond)
 		}
 		written <- err
 	})
 
+	// Where one update ends depends on when the idle shard reports its progress, so only the largest one counts.
+	mostBytes := 0
 	for u, err := range updates {
-		s.note(err, "update")
+		if len(u.Events) == 0 {
+			s.note(err, "no events")
+		}
+		bytes := 0
 		for _, e := range u.Events {
 			s.note(e.KV.Key, e.Deleted, e.Prev)
+			bytes += len(e.KV.Value)
 		}
+		mostBytes = max(mostBytes, bytes)
 		time.Sleep(time.Second)
 	}
-	s.note(<-written)
+	s.note(mostBytes > 1000, <-written)
 }
 
 // abandonHolds holds the history twice, and notes whether the first hold still protects it after its process has died.

@@ -74,8 +74,9 @@ func TestRemoteFollowersDelayNoWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		east, _, _ := startWithClient(t, Config{Nodes: 1, Shards: 3})
 		defer east.Close()
-		west, to, _ := startWithClient(t, Config{Nodes: 1, Shards: 1})
+		west, _, _ := startWithClient(t, Config{Nodes: 1, Shards: 1})
 		defer west.Close()
+		to := west.EnableAccessControl(t.Context())
 		root := east.EnableAccessControl(t.Context())
 		app := newUser(t, east, root, "writer", client.Permission{Kind: "write"})
 		remoteUser := func(name string) *client.Client {
