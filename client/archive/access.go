@@ -37,7 +37,7 @@ func (a *Archive) UsersAndRoles(ctx context.Context, m *Manifest) ([]byte, error
 // UsersAndRolesAt returns the users and roles as of a revision, or the newest ones with 0, for client.RestoreAccess. since is
 // the revision at which they were stored. The error is ErrGap if the archive has none that are old enough.
 //
-// Users that have been deleted after the revision are included, but no credential that has been revoked since is valid.
+// Users that have been deleted after the revision are included, but their certificates remain invalid.
 func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint64) (data []byte, since uint64, err error) {
 	data, since, err = a.storedAccessAt(ctx, cluster, rev)
 	if err != nil || rev == 0 {
@@ -48,45 +48,33 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint6
 	if err != nil {
 		return nil, since, err
 	}
-	data, err = withLaterRevocations(data, newest)
+	data, err = withLaterDeletions(data, newest)
 	return data, since, err
 }
 
-// withLaterRevocations invalidates the credentials in data that a later version no longer accepts. It adds none, because the restore
-// may be meant to undo an intruder's changes.
-func withLaterRevocations(data []byte, later *kvdpb.AccessRecords) ([]byte, error) {
+// withLaterDeletions makes the users in data reject the certificates of those that a later version has deleted.
+func withLaterDeletions(data []byte, later *kvdpb.AccessRecords) ([]byte, error) {
+	deleted := later.GetState().GetDeleted()
 	records, err := decodeAccess(data)
-	if err != nil || later.GetState() == nil {
+	if err != nil || records.GetState().GetDeleted().Covers(deleted) {
 		return data, err
 	}
 
-	laterTokens := make(map[string]bool)
-	for _, token := range later.Tokens {
-		laterTokens[token.GetId()] = true
+	remains := make(map[uint64]bool)
+	for _, user := range later.GetUsers() {
+		remains[user.GetId()] = true
 	}
-	records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] })
-
-	laterUsers := make(map[uint64]*kvdpb.User)
-	for _, user := range later.Users {
-		laterUsers[user.GetId()] = user
-	}
-	deleted := later.State.Deleted
 	for _, user := range records.Users {
-		remaining := laterUsers[user.GetId()]
-		if remaining == nil {
+		if !remains[user.GetId()] {
 			user.CertificatesSinceMs = max(user.CertificatesSinceMs, deleted.SinceMs("user:"+user.Name))
-			continue
 		}
-		user.CertificatesSinceMs = max(user.CertificatesSinceMs, remaining.CertificatesSinceMs)
-		user.Disabled = user.Disabled || remaining.Disabled
 	}
-
 	records.State = cmp.Or(records.State, new(kvdpb.AccessState))
 	records.State.Deleted = deleted // a cluster never forgets a deletion
 	return protojson.Marshal(records)
 }
 
-// storedAccessAt is UsersAndRolesAt without the later revocations.
+// storedAccessAt is UsersAndRolesAt without the later deletions.
 func (a *Archive) storedAccessAt(ctx context.Context, cluster string, rev uint64) (data []byte, since uint64, err error) {
 	bases, err := a.baseRevisions(ctx, cluster)
 	if err != nil {

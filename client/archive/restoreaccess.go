@@ -61,7 +61,40 @@ func (a *Archive) accessFor(ctx context.Context, m *Manifest, o RestoreOptions) 
 	if o.RevisionIsDefault {
 		return a.accessAt(ctx, m.Cluster, 0 /* rev */)
 	}
-	return a.accessAt(ctx, m.Cluster, max(o.Revision, m.Revision))
+
+	records, err := a.accessAt(ctx, m.Cluster, max(o.Revision, m.Revision))
+	if err != nil {
+		return nil, err
+	}
+	newest, err := a.newestAccess(ctx, m.Cluster)
+	if err != nil {
+		return nil, err
+	}
+	applyRevocations(records, newest)
+	return records, nil
+}
+
+// applyRevocations invalidates the credentials that a later version no longer accepts. It adds none, because the restore may be meant
+// to undo an intruder's changes.
+func applyRevocations(records, later *kvdpb.AccessRecords) {
+	if later.GetState() == nil { // see newestAccess
+		return
+	}
+
+	laterTokens := make(map[string]bool)
+	for _, token := range later.Tokens {
+		laterTokens[token.GetId()] = true
+	}
+	records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] })
+
+	laterUsers := make(map[uint64]*kvdpb.User)
+	for _, user := range later.Users {
+		laterUsers[user.GetId()] = user
+	}
+	for _, user := range records.Users {
+		user.CertificatesSinceMs = max(user.CertificatesSinceMs, laterUsers[user.Id].GetCertificatesSinceMs())
+		user.Disabled = user.Disabled || laterUsers[user.Id].GetDisabled()
+	}
 }
 
 // newestAccess returns the newest access records. They are empty if they are damaged, which may be why an older backup is restored.

@@ -17,8 +17,8 @@ var permissionBugs = []bug{
 	{"earlier-restore-revives-certificates", "A restore to a time before a user's deletion accepts that user's certificate.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserInEarlierRestore$", wantMessage: "want accepted=false"},
 		[]edit{{"client/archive", `
-			+ if BUG && remaining == nil { continue }
-			  if remaining == nil {`}}},
+			- if !remains[user.GetId()] {
+			+ if !BUG && !remains[user.GetId()] {`}}},
 	{"earlier-restore-revives-tokens", "A restore to a time before a token was revoked accepts that token.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRevokedTokenInEarlierRestore$", wantMessage: "revoked token"},
 		[]edit{{"client/archive", `
