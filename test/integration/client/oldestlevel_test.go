@@ -50,7 +50,8 @@ func TestOldClusterGetsNoRequest(t *testing.T) {
 			cl, done := f.connect(client.Config{}, "n1")
 			defer done()
 
-			ctx := t.Context()
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a wait for the fake node would never end
+			defer cancel()
 			firstError := func(name string) error {
 				if name == "watch" {
 					for _, err := range cl.Watch(ctx, client.Prefix("k")) {
