@@ -158,10 +158,6 @@ func methodFor(req *peerpb.ShardRequest) (method uint8, timeout time.Duration) {
 	switch req.Op.(type) {
 	case *peerpb.ShardRequest_TxnResults:
 		return methodShardResults, shardCallTimeout
-	case *peerpb.ShardRequest_Round:
-		if req.GetRound().Resolve != nil {
-			return methodShardEnd, shardCallTimeout
-		}
 	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
 		*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
 		return methodShardEnd, shardCallTimeout

@@ -4639,10 +4639,10 @@ func (*ResolveReply) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
 }
 
-// RoundRequest carries resolves and prepares, which the participant proposes as one group.
+// RoundRequest carries prepares, which the participant proposes as one group.
 type RoundRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Resolve        *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`
+	Resolve        *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`                                              // sent only by 1.4; executed before the prepares
 	Prepares       []byte                 `protobuf:"bytes,2,opt,name=prepares,proto3" json:"prepares,omitempty"`                                            // a kvd.log.v1.Group of Prepare commands
 	PrepareLatches []uint64               `protobuf:"fixed64,3,rep,packed,name=prepare_latches,json=prepareLatches,proto3" json:"prepare_latches,omitempty"` // for each prepare: the transaction's own latch, or 0
 	unknownFields  protoimpl.UnknownFields

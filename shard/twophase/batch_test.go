@@ -64,15 +64,6 @@ func (s *shards) executeBatch(t *testing.T, txns ...*Txn) []Result {
 	return anchor.ExecuteBatch(ctx, anchor.BatchKeyOf(txns[0].Parts), txns)
 }
 
-// shareRounds makes all later batches use shared rounds, as if another batch were in flight.
-func (s *shards) shareRounds() {
-	synctest.Wait()
-	v := s.coordinators[1].resolver
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	v.activeCalls[2]++
-}
-
 // resolveEagerly makes the next message to shard 2 wait for the resolves in flight, as if too many lazy ones were pending.
 func (s *shards) resolveEagerly() {
 	v := s.coordinators[1].resolver
@@ -152,61 +143,42 @@ func TestBatchKey(t *testing.T) {
 	})
 }
 
-// Batches that arrive during a round share the next one, and each transaction gets its own outcome.
-func TestSharedRound(t *testing.T) {
+// The transactions of a batch share one round, and each gets its own outcome.
+func TestRoundOutcomes(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		// A decision that took no virtual time would race with the next round, which could then carry its resolve too.
-		const arrivalInterval = time.Microsecond
-		s.onStep = func(_ uint32, step string) {
-			if step == StepDecided {
-				time.Sleep(arrivalInterval / 2)
-			}
-		}
-
 		rounds := s.recordRounds()
-		var clients sync.WaitGroup
-		for i, want := range []fsm.Code{fsm.OK, fsm.OK, fsm.OK, fsm.ElseExecuted, fsm.Fenced, fsm.OK} {
-			x := s.txnOn(i)
-			switch want {
-			case fsm.ElseExecuted:
-				x.Parts[2].Compares = []*logpb.Compare{{Key: s.KeyOnShard(2, i), Target: &logpb.Compare_Version{Version: 7}}}
-			case fsm.Fenced:
-				x.Parts[2].Fences = []*logpb.Fence{{Name: s.KeyOnShard(2, i), Token: 7}}
-			}
-			clients.Go(func() { expectCode(t, s.executeBatch(t, x)[0], want) })
-			time.Sleep(arrivalInterval)
+		codes := []fsm.Code{fsm.OK, fsm.ElseExecuted, fsm.Fenced, fsm.OK}
+		txns := []*Txn{s.txnOn(0), s.txnOn(1), s.txnOn(2), s.txnOn(3)}
+		txns[1].Parts[2].Compares = []*logpb.Compare{{Key: s.KeyOnShard(2, 1), Target: &logpb.Compare_Version{Version: 7}}}
+		txns[2].Parts[2].Fences = []*logpb.Fence{{Name: s.KeyOnShard(2, 2), Token: 7}}
+		for i, res := range s.executeBatch(t, txns...) {
+			expectCode(t, res, codes[i])
 		}
-		clients.Wait()
 
-		s.expectValues(t, "x", "x", "x", "", "", "x")
-		var got [][2]int
-		for _, r := range rounds() {
-			got = append(got, [2]int{len(r.Resolve.GetResolves()), len(r.PrepareLatches)})
-		}
-		if want := [][2]int{{0, 1}, {0, 1}, {1, 4}}; !slices.Equal(got, want) {
-			t.Errorf("got rounds with %v resolves and prepares, want %v", got, want)
+		s.expectValues(t, "x", "", "", "x")
+		if n := len(rounds()); n != 1 {
+			t.Errorf("got %d rounds, want 1", n)
 		}
 	})
 }
 
-// Neither a lone batch nor one that overflows the shared round waits for the message in flight.
-func TestUnsharedRounds(t *testing.T) {
+// A batch waits neither for the rounds of other batches nor for the resolves in flight.
+func TestRoundsOverlap(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.recordRounds()
 		s.resolveEagerly()
-		for i := range 4 {
-			x := s.txnOn(i)
-			if i >= 2 {
-				s.shareRounds()
-				x.Parts[2].Then[0].GetPut().Value = make([]byte, maxSharedRoundBytes)
-			}
-			synctest.Wait() // the previous resolve is now in flight
-			start := time.Now()
-			expectCode(t, s.executeBatch(t, x)[0], fsm.OK)
-			if took := time.Since(start); took != time.Millisecond {
-				t.Errorf("transaction %d took %v, want one round trip of 1ms", i, took)
-			}
+		var clients sync.WaitGroup
+		for i := range 6 {
+			clients.Go(func() {
+				start := time.Now()
+				expectCode(t, s.executeBatch(t, s.txnOn(i))[0], fsm.OK)
+				if took := time.Since(start); took != time.Millisecond {
+					t.Errorf("transaction %d took %v, want one round trip of 1ms", i, took)
+				}
+			})
+			time.Sleep(300 * time.Microsecond)
 		}
+		clients.Wait()
 	})
 }
 
@@ -214,7 +186,7 @@ func TestUnsharedRounds(t *testing.T) {
 func TestConflictLeavesBatch(t *testing.T) {
 	for _, shard := range []uint32{1, 2} {
 		withShards(t, func(t *testing.T, s *shards) {
-			s.shareRounds()
+			synctest.Wait() // until the resolver runs
 			latches := s.Shard(shard).Latches(1)
 			younger, client := latches.NewWriteID(), latch.ID{ClientLatch: 9}
 			latches.Grant(latch.Request{ID: younger, Age: youngest, Accesses: []conflict.Access{conflict.Key(s.KeyOnShard(shard, 0), true)}})
@@ -256,7 +228,7 @@ func TestBatchReleasesClientLatches(t *testing.T) {
 			return s.coordinators[2].Serve(ctx, req)
 		}
 
-		s.shareRounds()
+		synctest.Wait() // until the resolver runs
 		for _, res := range s.executeBatch(t, blocked, holder) {
 			expectCode(t, res, fsm.OK)
 		}
@@ -277,7 +249,7 @@ func TestBatchSurvivesLeaderChange(t *testing.T) {
 					}
 				}
 
-				s.shareRounds()
+				synctest.Wait() // until the resolver runs
 				txns := []*Txn{s.txnOn(0), s.txnOn(1)}
 				s.executeBatch(t, txns...)
 				time.Sleep(time.Second)
@@ -315,34 +287,55 @@ func TestUnknownBatchStaysLive(t *testing.T) {
 	})
 }
 
-// A put that a full disk rejects blocks neither the resolves nor the deletes in its round.
+// A put that a participant's full disk rejects does not block the deletes in its round.
 func TestRoundOnFullDisk(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		rounds := s.recordRounds()
+		expectCode(t, s.executeBatch(t, s.txnOn(0))[0], fsm.OK)
+		synctest.Wait() // for the resolve
 		deleting := s.txnOn(0)
 		deleting.Seq = 9
 		for id, part := range deleting.Parts {
 			part.Then[0].Op = &logpb.Write_Delete{Delete: &logpb.Delete{Key: s.KeyOnShard(id, 0)}}
 		}
-		// The resolve of the first transaction is in flight while the second one is decided.
-		s.resolveEagerly()
-		go s.executeBatch(t, s.txnOn(0))
-		s.shareRounds()
-		large := s.txnOn(1)
-		large.Parts[2].Otherwise = []*logpb.Write{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, 1), Value: make([]byte, maxSharedRoundBytes)}}}}
-		time.Sleep(time.Microsecond)
-		expectCode(t, s.executeBatch(t, large)[0], fsm.OK)
 
 		s.replica(2).diskFull.Store(true)
-		results := s.executeBatch(t, s.txnOn(2), deleting)
+		results := s.executeBatch(t, s.txnOn(1), deleting)
 		if results[0].Err == nil {
 			t.Errorf("the put returned %+v, want an error", results[0].Outcome)
 		}
 		expectCode(t, results[1], fsm.OK)
-		if n := len(rounds()[2].Resolve.GetResolves()); n != 1 {
-			t.Errorf("the rejected round has %d resolves, want 1", n)
+		s.expectValues(t, "", "")
+	})
+}
+
+// A participant executes the resolves that an anchor on 1.4 sends in a round, even if it declines the prepares.
+func TestRoundWithResolves(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		send := func(i int, resolves ...*logpb.Resolve) (*logpb.TxnID, []*peerpb.PrepareReply) {
+			prepare := &logpb.Prepare{Id: fsm.TxnID{AnchorShard: 1, Term: 1, Seq: uint64(i + 1)}.PB(), Age: new(logpb.Age), Txn: s.txnOn(i).Parts[2]}
+			group, _ := (&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Prepare{Prepare: prepare}}}}).MarshalVT()
+			req := &peerpb.RoundRequest{Resolve: &peerpb.ResolveRequest{Resolves: resolves}, Prepares: group, PrepareLatches: []uint64{0}}
+			reply, err := s.coordinators[2].serveRound(t.Context(), req)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return prepare.Id, reply.Prepares
 		}
-		s.expectValues(t, "", "x", "")
+
+		id, replies := send(0)
+		for i, isFull := range []bool{false, true} {
+			if len(replies) != 1 || fsm.Code(replies[0].Code) != fsm.OK {
+				t.Fatalf("got %v for prepare %d, want it to succeed", replies, i)
+			}
+			s.replica(2).diskFull.Store(isFull)
+			id, replies = send(i+1, &logpb.Resolve{Id: id, Committed: true, Revision: replies[0].Revision + 1})
+			if got := s.Shard(2).Get(t, s.KeyOnShard(2, i)); got != "x" {
+				t.Errorf("key %d of shard 2 is %q after its resolve, want x", i, got)
+			}
+		}
+		if len(replies) != 0 {
+			t.Errorf("got %v on a full disk, want the prepare to be declined", replies)
+		}
 	})
 }
 

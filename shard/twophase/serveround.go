@@ -13,15 +13,18 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// serveRound proposes the resolves of a round, and those prepares whose latches are free, as one group. Repeating
-// a round is harmless.
+// serveRound proposes those prepares of a round whose latches are free as one group. Repeating a round is harmless.
 //
-// This is the participant's side of round.go. For example, a round has the resolves R0 and R1 and the prepares P0, P1 and
-// P2, and another transaction has latched a key of P1. Then latched is [0, 2], and the group is [R0, R1, P0, P2]. All replies
-// start as fsm.Blocked, and those of P0 and P2 are replaced by the outcomes at positions 2 and 3.
+// This is the participant's side of batchprepare.go. For example, a round has the prepares P0, P1 and P2, and another
+// transaction has latched a key of P1. Then latched is [0, 2], and the group is [P0, P2]. All replies start as fsm.Blocked,
+// and those of P0 and P2 are replaced by the two outcomes.
 func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerpb.RoundReply, error) {
 	prepares, err := decodePrepares(req)
 	if err != nil {
+		return nil, err
+	}
+	// Only anchors on 1.4 send resolves in a round. Any reply confirms them.
+	if err := t.resolve(ctx, req.Resolve); err != nil {
 		return nil, err
 	}
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
@@ -30,27 +33,22 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	}
 
 	latches := t.cfg.Replica.Latches(term)
-	resolves := req.Resolve.GetResolves()
-	releaseLatches(latches, req.Resolve)
 	replies, latched := tryLatches(ctx, latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
-		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, req.Resolve)
+		return &peerpb.RoundReply{Prepares: replies}, nil
 	}
 
-	group, above := t.resolveGroup(resolves)
+	group := new(logpb.Group)
 	for _, i := range latched {
 		group.Commands = append(group.Commands, prepares[i])
 	}
 
-	if len(resolves) > 0 {
-		t.cfg.OnStep(StepResolve)
-	}
 	t.cfg.OnStep(StepPrepare)
-	outcomes, err := t.cfg.Replica.ProposeStep(ctx, group, above, nil /* onQueued */)
+	outcomes, err := t.cfg.Replica.ProposeStep(ctx, group, 0 /* above */, nil /* onQueued */)
 
 	for pos, i := range latched {
 		if err == nil {
-			out := &outcomes[len(resolves)+pos]
+			out := &outcomes[pos]
 			replies[i].Code = uint32(out.Code)
 			replies[i].Revision = out.Revision
 		}
@@ -65,16 +63,13 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		if interrupted || !t.cfg.Replica.Leads(term) {
 			return nil, err
 		}
-		// A full disk rejects the whole group if any prepare has a put. That must not block resolves or deletes, so decline
-		// the prepares, which the coordinator then sends individually.
-		return &peerpb.RoundReply{}, t.resolve(ctx, req.Resolve)
+		// A full disk rejects the whole group if any prepare has a put. That must not block deletes, so decline the prepares,
+		// which the coordinator then sends individually.
+		return &peerpb.RoundReply{}, nil
 	}
 
-	if len(resolves) > 0 {
-		t.cfg.OnStep(StepResolved)
-	}
 	t.cfg.OnStep(StepPrepared)
-	return &peerpb.RoundReply{Prepares: replies}, t.checkResolved(resolves, outcomes)
+	return &peerpb.RoundReply{Prepares: replies}, nil
 }
 
 // decodePrepares returns the Prepare commands of a round. They share memory with the request.

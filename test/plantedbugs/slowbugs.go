@@ -61,7 +61,7 @@ var slowDiskBugs = []bug{
 	{"slow-shard-cut-off", "A request to a shard with slow disks is given up after 2 s, and sent again.",
 		testRun{pkg: "shard/twophase", pattern: "^TestSlowParticipant$", wantMessage: "got the decision"}, []edit{{"shard/twophase", `
 			+ if BUG { var end func(); ctx, end = context.WithTimeout(ctx, 2*time.Second); defer end() }
-			  _, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: req}})`}}},
+			  _, err := v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: req}})`}}},
 	{"slow-shard-asked-again", "A request to the leader of another shard is sent again after a second, although the leader is alive.",
 		testRun{pkg: "shard", pattern: "^TestPrepareOnSlowDisks$", wantMessage: "has prepared its part"}, []edit{{"shard", `
 			+ if BUG { return context.DeadlineExceeded }

@@ -113,12 +113,4 @@ var turnBugs = []bug{
 		testRun{pkg: "shard/replica", pattern: "^TestEntryKeepsOrderOfArrival$"}, []edit{{"shard/replica", `
 			  p.arrival = q.arrivals
 			+ if BUG { p.arrival = 0 }`}}},
-	{"steps-not-paced", "The first step of two-phase commit to arrive gets a log entry of its own.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestTxnCosts$/^busy$", wantMessage: "entries per operation"}, []edit{{"shard/replica", `
-			- if steps <= 1 {
-			+ if steps <= 1 || BUG {`}}},
-	{"stall-repeats-as-pause", "After a stalled log entry, transactions pause for as long again.",
-		testRun{pkg: "shard/replica", pattern: "^TestPause$"}, []edit{{"shard/replica", `
-			  previous := time.Duration(p.lastTook.Swap(int64(took)))
-			+ if BUG { previous = took }`}}},
 }

@@ -173,6 +173,3 @@ func (s *Shard) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest
 func (s *Shard) Notify(shard uint32, req *peerpb.ShardRequest) {
 	_, _ = s.cluster.Shard(shard).Serve(context.Background(), req)
 }
-
-// TracePrepare does nothing, because these shards do not trace requests.
-func (s *Shard) TracePrepare(context.Context) (end func()) { return func() {} }

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestRoundLatency compares rounds with individual prepares when only the network takes time. A lone client must not be
-// slower. With more clients, a transaction may wait for one round in flight, which takes two round trips.
+// TestRoundLatency compares rounds with individual prepares when only the network takes time. Rounds must not be slower,
+// however many clients there are.
 func TestRoundLatency(t *testing.T) {
 	const latency, txns = time.Millisecond, 10
 	synctest.Test(t, func(t *testing.T) {
@@ -49,9 +49,6 @@ func TestRoundLatency(t *testing.T) {
 			individual, rounds := meanLatency(clients, true), meanLatency(clients, false)
 			t.Logf("%d clients: %v individually, %v in rounds", clients, individual, rounds)
 			limit := individual + latency/2 // allows for background entries
-			if clients > 1 {
-				limit += 4 * latency
-			}
 			if rounds > limit {
 				t.Errorf("%d clients: a transaction takes %v in rounds, want at most %v", clients, rounds, limit)
 			}

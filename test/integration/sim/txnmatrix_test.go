@@ -51,17 +51,16 @@ type txnCase struct {
 
 // prepareMessages are the ways in which a part is prepared. All but the last are values of the label "via" of
 // kvd_txn_prepares_total.
-var prepareMessages = []string{viaIndividual, viaRound, viaSharedRound, viaTurn}
+var prepareMessages = []string{viaIndividual, viaRound, viaTurn}
 
 const (
-	viaIndividual  = "individual" // the transaction has a range
-	viaRound       = "round"
-	viaSharedRound = "shared_round" // several clients commit transactions until the fault occurs
-	viaTurn        = "turn"         // they also write a common key
+	viaIndividual = "individual" // the transaction has a range
+	viaRound      = "round"
+	viaTurn       = "turn" // several clients commit transactions on a common key until the fault occurs
 )
 
 // writersVia is the number of clients whose prepares take a message. With more than one, they repeat their transactions.
-var writersVia = map[string]int{viaIndividual: 1, viaRound: 1, viaSharedRound: 4, viaTurn: 4}
+var writersVia = map[string]int{viaIndividual: 1, viaRound: 1, viaTurn: 4}
 
 func (c txnCase) String() string {
 	location := "on this node"
