@@ -3,15 +3,15 @@
 from ._arguments import Duration, Json, Value
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._client import AsyncClient, Client
-from ._deferred import Deferred
+from ._deferred import AsyncCancellation, Cancellation, Deferred
 from ._errors import Error
 from ._results import Contender, Depth, JobState, KeyValue, Lease, Listing, Lock, Message, Revision, TxnResult
 from ._transaction import AsyncTransaction, Transaction
 
 __all__ = [
-    "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Client", "Contender", "Deferred", "Depth", "Duration", "Error",
-    "HeldLock", "Job", "JobState", "Json", "KeyValue", "Lease", "Listing", "Lock", "Message", "REQUEST_TIMEOUT",
-    "RETRY_TIMEOUT", "Revision", "Transaction", "TxnResult", "Value",
+    "AsyncCancellation", "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Cancellation", "Client", "Contender",
+    "Deferred", "Depth", "Duration", "Error", "HeldLock", "Job", "JobState", "Json", "KeyValue", "Lease", "Listing",
+    "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Revision", "Transaction", "TxnResult", "Value",
 ]
 
 REQUEST_TIMEOUT: float = 5  # seconds without a response until a small request is retried, in addition to any wait

@@ -4,7 +4,7 @@ import base64
 import math
 import operator
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from typing import Any, Union
 from urllib.parse import quote, urlencode
@@ -99,6 +99,17 @@ def _key_bytes(name: str, key: str) -> bytes:
 def _key_text(key: bytes) -> str:
     """As in os.fsdecode, bytes that are not UTF-8 become surrogates, so that the key can be passed back."""
     return key.decode(errors="surrogateescape")
+
+
+def _canonical_key(key: str) -> str:
+    """Returns the key as a read would name it."""
+    return _key_text(_key_bytes("key", key))
+
+
+def _distinct_keys(keys: Iterable[str]) -> list[str]:
+    if isinstance(keys, (str, bytes)):
+        raise TypeError(f"keys must be a list of keys, not one {type(keys).__name__}")
+    return list(dict.fromkeys(map(_canonical_key, keys)))
 
 
 class _Base64(str):

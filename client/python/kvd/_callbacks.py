@@ -7,6 +7,8 @@ from concurrent.futures import Future
 from multiprocessing.pool import AsyncResult
 from typing import Any
 
+from ._deferred import Deferred
+
 _NEEDS_ASYNC_CLIENT = "Client needs a plain function: use AsyncClient for async functions"
 _COLLECTIONS = (list, tuple, set, dict, ValuesView)
 
@@ -63,7 +65,7 @@ async def _complete_one(result: Any, is_async: bool) -> Any:
         outcome = await asyncio.wrap_future(result) if is_async else result.result()
     elif isinstance(result, AsyncResult):
         outcome = await asyncio.to_thread(result.get) if is_async else result.get()
-    elif not inspect.isawaitable(result):
+    elif isinstance(result, Deferred) or not inspect.isawaitable(result):
         return result
     elif is_async:
         outcome = await result

@@ -5,13 +5,14 @@ import functools
 import inspect
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
-from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamSpec
+from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamSpec, overload
 
 from ._aiohttp import _AsyncRuntime
 from ._arguments import Duration
 from ._blocking import _BlockingRuntime
 from ._callbacks import _to_completion
 from ._claims import AsyncHeldLock, HeldLock, Job
+from ._deferred import AsyncCancellation, Cancellation
 from ._keys import _KeyCalls
 from ._locks import _LockCalls
 from ._nodes import _Nodes
@@ -61,10 +62,18 @@ class AsyncClient(_AllCalls):
         """See Client.hold."""
         return self._hold(AsyncHeldLock, name, ttl, wait, owner, shared)
 
-    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
+    @overload
+    async def transact(  # type: ignore
+        self, fn: Callable[[AsyncTransaction], Awaitable[AsyncCancellation]], *, fences: Sequence[Lock] = ()
+    ) -> bool: ...
+
+    @overload
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T: ...
+
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[Any]], *, fences: Sequence[Lock] = ()) -> Any:
         """See Client.transact."""
 
-        def start(tx: AsyncTransaction) -> Awaitable[_T]:
+        def start(tx: AsyncTransaction) -> Awaitable[Any]:
             # A plain function cannot await its reads, and would take each of them for a key that exists.
             result = fn(tx)
             if not inspect.isawaitable(result):
@@ -161,13 +170,21 @@ class Client:
         """
         return _Holding(self._calls._hold(HeldLock, name, ttl, wait, owner, shared))
 
-    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
+    @overload
+    def transact(  # type: ignore
+        self, fn: Callable[[Transaction], Cancellation], *, fences: Sequence[Lock] = ()
+    ) -> bool: ...
+
+    @overload
+    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T: ...
+
+    def transact(self, fn: Callable[[Transaction], Any], *, fences: Sequence[Lock] = ()) -> Any:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
 
         Returns the result of fn. Nothing is written if fn raises an exception or returns before its reads, or if a call
         on the transaction has failed.
         """
-        call: Callable[[Transaction], Awaitable[_T]] = _to_completion(fn, is_async=False)
+        call = _to_completion(fn, is_async=False)
         return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
 
     def work(
@@ -190,6 +207,7 @@ class Client:
 
     request = _method(_AllCalls.request)
     get = _method(_AllCalls.get)
+    get_many = _method(_AllCalls.get_many)
     count = _method(_AllCalls.count)
     children = _method(_AllCalls.children)
     search = _method(_AllCalls.search)

@@ -2,18 +2,19 @@
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, cast
 
 from ._arguments import Duration, Json, Value, _bytes, _check_deleted_range, _integer, _mark_base64, _path
-from ._arguments import _point_in_time, _text, _txn_item, _without_none
+from ._arguments import _distinct_keys, _point_in_time, _text, _txn_item, _without_none
 from ._errors import Error
 from ._request import _Request
 from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _Change, _key_of, _key_value, _previous
 from ._transport import _Transport
 
 _MAX_PAGE = 10_000
+_MAX_TXN_ITEMS = 10_000  # operations, and also comparisons
 
 
 class _Calls:
@@ -58,6 +59,32 @@ class _KeyCalls(_Calls):
         request = _Request("GET", "keys", key=_text("key", key), **_snapshot(revision, as_of, stale))
         found = await self._transport.send_unless("not_found", request)
         return _key_value(found) if found else None
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, KeyValue]:
+        """Reads up to 10,000 keys from one snapshot. The result is in their order, and omits the missing ones."""
+        unread = _distinct_keys(keys)
+        _check_size(len(unread), "keys")
+        calls = _KeyCalls(self._transport.within(self._transport.timeout))
+        found: dict[str, KeyValue | None] = dict.fromkeys(unread)
+        snapshot = None
+
+        # A response has room for 8 MiB. The keys that it leaves out may change before the next request.
+        while unread:
+            body = _txn_body([{"get": {"key": key}} for key in unread], (), ())
+            response = await calls._transport.send(_Request("POST", "txn", body).repeatable())
+            results = dict(zip(unread, response["results"], strict=True))
+            unread = [key for key, result in results.items() if "get" not in result]
+            for key, result in results.items():
+                if "get" not in result:
+                    continue
+                kv = result["get"]["kv"]
+                if snapshot is None or (kv and kv["mod_revision"] <= snapshot):
+                    found[key] = _key_value(kv) if kv else None
+                else:
+                    found[key] = await calls.get(key, revision=snapshot)
+            if snapshot is None:
+                snapshot = response["revision"]
+        return {key: kv for key, kv in found.items() if kv}
 
     async def count(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
@@ -193,6 +220,12 @@ class _KeyCalls(_Calls):
             return None
         keys, locks = found.get("keys") or [], found.get("locks") or []
         return Lease(found.get("ttl_s", 0), found["left_s"], keys, locks, found.get("more", False))
+
+
+def _check_size(count: int, items: str) -> None:
+    """Fails as a node would, but before any request."""
+    if count > _MAX_TXN_ITEMS:
+        raise Error("invalid", f"{count} {items}, the limit is {_MAX_TXN_ITEMS}")
 
 
 def _limit(limit: int | None) -> int | None:

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ._arguments import Json, _path
+from ._deferred import _CancelResult
 from ._errors import Error, _Dismissed, _NotSent
 from ._keys import _fences, _txn_body
 from ._request import _Request
@@ -16,7 +17,7 @@ from ._transport import _Transport
 
 async def _transact(
     transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Lock]
-) -> _T:
+) -> _T | bool:
     _fences(fences)
     transport = transport.within(transport.call_timeout)
     latch, conflicts = None, 0
@@ -39,10 +40,12 @@ async def _transact(
             results = await _commit(transport, state.ops(), state.compares, fences, latch)
             if results is not None:
                 state.record_commit(results)
-                return result
+                return result.value if isinstance(result, _CancelResult) else result
             # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
-            for queue, message in state.acks:
-                await state.queues.renew_message(queue, message)
+            # That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
+            if conflicts or len(state.acks) == 1:
+                for queue, message in state.acks:
+                    await state.queues.renew_message(queue, message)
 
         conflicts += 1
         # Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
@@ -105,7 +108,8 @@ async def _await_turn(transport: _Transport, state: _TransactionState, took: flo
     increments = [{"delete": {"key": key}} if had_latch else inc.op() for key, inc in state.increments.items()]
     # Likewise, cancels stand in for replacements. Other pushes are omitted, because their caller may lack a permission.
     replaced = [op["push"] for op in state.queue_ops if op.get("push", {}).get("replace")]
-    jobs = [{"cancel": {"queue": push["queue"], "name": push["name"]}} for push in replaced]
+    jobs: list[Json] = [{"cancel": {"queue": push["queue"], "name": push["name"]}} for push in replaced]
+    jobs += [op for op in state.queue_ops if "cancel" in op]
     body = _txn_body([*writes, *increments, *jobs], state.compares, ())
     node = transport.nodes.current
     for _ in transport.nodes.addresses:

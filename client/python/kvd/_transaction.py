@@ -3,18 +3,18 @@
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from ._arguments import Duration, Json, Value, _bytes, _delivery, _integer, _job_name, _key_bytes, _key_text, _seconds
-from ._arguments import _path, _text, _txn_item, _without_none
+from ._arguments import Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _integer, _job_name
+from ._arguments import _key_bytes, _path, _seconds, _text, _txn_item, _without_none
 from ._claims import _mark_settled, _require_not_lost
 from ._counters import _Increment
-from ._deferred import Deferred
-from ._keys import _KeyCalls, _limit
+from ._deferred import AsyncCancellation, Cancellation, Deferred, _CancelResult
+from ._keys import _KeyCalls, _check_size, _limit
 from ._queues import _QueueCalls
 from ._ranges import _KeyRange
 from ._results import JobState, KeyValue, Message
@@ -23,6 +23,7 @@ from ._transport import _Transport
 
 _Arguments = ParamSpec("_Arguments")
 _Tx = TypeVar("_Tx", bound="_Writes")
+_Cancel = TypeVar("_Cancel", bound=_CancelResult)
 
 
 class _TransactionState:
@@ -39,7 +40,7 @@ class _TransactionState:
         self._overwritten: list[_Increment] = []  # a write has replaced them, but their bounds must still hold
         self.rejection: Exception | None = None  # of a call; it fails the attempt even if the function catches it
         self.queue_ops: list[Json] = []
-        self.named_pushes: dict[int, Deferred[bool]] = {}  # by their index in queue_ops
+        self.job_results: dict[int, Deferred[bool]] = {}  # of named pushes and cancels, by their index in queue_ops
         self.sums: list[Deferred[int]] = []
         self._jobs: dict[tuple[str, str], Json] = {}  # before the transaction, by queue and name
         self.acks: list[tuple[str, Message]] = []
@@ -69,12 +70,19 @@ class _TransactionState:
 
         async def run() -> _T:
             with self.rejecting():
-                return await call()
+                result = await call()
+                self.check_size()
+                return result
 
         with self.active():
             read = run()
             self._reads.append(read)
         return read
+
+    def check_size(self) -> None:
+        """Stops an attempt that cannot commit before it reads any more."""
+        _check_size(len(self.writes) + len(self.increments) + len(self.queue_ops), "operations")
+        _check_size(len(self.compares), "reads")
 
     def end(self) -> None:
         with self._lock:
@@ -92,9 +100,23 @@ class _TransactionState:
         self.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
         return kv
 
+    async def get_many(self, keys: Sequence[str]) -> dict[str, KeyValue]:
+        _check_size(len(keys), "keys")
+        for key, kv in (await self._get_many_stored([key for key in keys if key not in self.known])).items():
+            self.known.setdefault(key, kv)
+        found = {key: await self.get(key) for key in keys}
+        return {key: kv for key, kv in found.items() if kv}
+
+    async def _get_many_stored(self, keys: Sequence[str]) -> dict[str, KeyValue | None]:
+        _check_size(len(self.compares) + len(keys), "reads")
+        stored = dict.fromkeys(keys) | await self.keys.get_many(keys)
+        self.compares += [{"key": key, "mod_revision": kv.revision if kv else 0} for key, kv in stored.items()]
+        return stored
+
     async def scan(self, keys: _KeyRange, limit: int | None, reverse: bool, keys_only: bool) -> Sequence[KeyValue]:
         if keys.is_empty():
             return []
+        await self.get_many([key for key in self.increments if key in keys])
         own = {key: await self.get(key) for key in {*self.known, *self.increments} if key in keys}
         deleted = sum(kv is None for kv in own.values())  # each may hide one of the listed keys
         start, end = keys.bounds()
@@ -115,31 +137,36 @@ class _TransactionState:
         self.compares.append({"start": start, "end": end, "none_newer": listing.revision, "count": count})
         return [replace(kv, value=b"") for kv in found] if keys_only else found
 
-    async def cancel_job(self, queue: str, name: str) -> bool:
+    def cancel_job(self, queue: str, name: str, result_type: type[_Cancel]) -> _Cancel:
+        op = {"cancel": {"queue": _text("queue", queue), "name": _job_name(name)}}
+        with self.active():
+            index = len(self.queue_ops)
+            self.queue_ops.append(_txn_item(op))
+            canceled = result_type(lambda: self.read(lambda: self._will_cancel(queue, name, index)))
+            self.job_results[index] = canceled
+        return canceled
+
+    async def _will_cancel(self, queue: str, name: str, index: int) -> bool:
+        """Returns what the commit will report for the cancel at an index of queue_ops."""
         if (queue, name) not in self._jobs:
-            job = await self._transport.call("GET", _path("queues", queue, "job"), name=_job_name(name))
+            job = await self._transport.call("GET", _path("queues", queue, "job"), name=name)
             self.compares.append({"job": {"queue": queue, "name": name, "state": job["state"]}})
             self._jobs[queue, name] = job
+        return self._job_state(queue, name, self.queue_ops[:index]) == "pending"
 
-        with self.active():
-            if self._job_state(queue, name) != "pending":
-                return False
-            self.queue_ops.append({"cancel": {"queue": queue, "name": name}})
-        return True
-
-    def _job_state(self, queue: str, name: str) -> JobState:
-        """Returns the state of a job that has been read, after the buffered operations."""
+    def _job_state(self, queue: str, name: str, ops: Sequence[Json]) -> JobState:
+        """Returns the state of a job that has been read, after some of the buffered operations."""
         job = self._jobs[queue, name]
         deliveries = {message.id for _, message in self.acks if message.push_id == job.get("push_id")}
         state: JobState = job["state"]
-        for op in self.queue_ops:
+        for op in ops:
             [(kind, fields)] = op.items()
             is_same_job = fields.get("name") == name or fields.get("id") in deliveries
             if fields["queue"] != queue or not is_same_job:
                 continue
-            if kind != "push":
+            if kind == "ack" or (kind == "cancel" and state == "pending"):
                 state = "none"
-            elif state == "none":
+            elif kind == "push" and state == "none":
                 state = "pending"
         return state
 
@@ -169,8 +196,9 @@ class _TransactionState:
         self.write(key, {"put": {"key": key, "value": kv.value, **(expiry or _without_none({"ttl": ttl}))}}, kv)
 
     async def check_unsent_increments(self) -> None:
+        stored = await self._get_many_stored([increment.key for increment in self._overwritten])
         for increment in self._overwritten:
-            increment.applied_to(await self._get_stored(increment.key))
+            increment.applied_to(stored[increment.key])
 
     def ops(self) -> list[Json]:
         return [*self.writes.values(), *(increment.op() for increment in self.increments.values()), *self.queue_ops]
@@ -188,10 +216,12 @@ class _TransactionState:
             total._is_committed = True
 
         results = results[len(self.increments):]
-        for index, pushed in self.named_pushes.items():
+        for index, is_done in self.job_results.items():
             if "push" in results[index]:
-                pushed._value = bool(results[index]["push"]["pushed"])
-            pushed._is_committed = True
+                is_done._value = bool(results[index]["push"]["pushed"])
+            elif "cancel" in results[index]:
+                is_done._value = results[index]["cancel"]["canceled"]
+            is_done._is_committed = True
 
 
 def _operation(method: Callable[Concatenate[_Tx, _Arguments], _T]) -> Callable[Concatenate[_Tx, _Arguments], _T]:
@@ -199,7 +229,9 @@ def _operation(method: Callable[Concatenate[_Tx, _Arguments], _T]) -> Callable[C
 
     def operation(tx: _Tx, /, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _T:
         with tx._state.rejecting():
-            return method(tx, *args, **kwargs)
+            result = method(tx, *args, **kwargs)
+            tx._state.check_size()
+            return result
 
     functools.update_wrapper(operation, method)
     return operation
@@ -288,7 +320,7 @@ class _Writes:
         pushed: Deferred[bool] = Deferred()
         with self._state.active() as state:
             state.queue_ops.append(_txn_item({"push": push}))
-            state.named_pushes[len(state.queue_ops) - 1] = pushed
+            state.job_results[len(state.queue_ops) - 1] = pushed
         return pushed
 
     @_operation
@@ -309,9 +341,15 @@ class AsyncTransaction(_Writes):
         return self._state.read(lambda: self._state.get(key))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> Coroutine[Any, Any, bool]:
-        """See Transaction.cancel_job."""
-        return self._state.read(lambda: self._state.cancel_job(queue, name))
+    def get_many(self, keys: Iterable[str]) -> Coroutine[Any, Any, dict[str, KeyValue]]:
+        """See Transaction.get_many."""
+        distinct = _distinct_keys(keys)
+        return self._state.read(lambda: self._state.get_many(distinct))
+
+    @_operation
+    def cancel_job(self, queue: str, name: str) -> AsyncCancellation:
+        """Calls Client.cancel_job at the commit. Awaiting the result reads the job, so a pop of it then conflicts."""
+        return self._state.cancel_job(queue, name, AsyncCancellation)
 
     @_operation
     def list(
@@ -331,9 +369,14 @@ class Transaction(_Writes):
         return _run(AsyncTransaction(self._state).get(key))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> bool:
-        """Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict."""
-        return _run(AsyncTransaction(self._state).cancel_job(queue, name))
+    def get_many(self, keys: Iterable[str]) -> dict[str, KeyValue]:
+        """Like get for each key, but in one request. The result omits the missing keys."""
+        return _run(AsyncTransaction(self._state).get_many(keys))
+
+    @_operation
+    def cancel_job(self, queue: str, name: str) -> Cancellation:
+        """Calls Client.cancel_job at the commit. Using the result earlier reads the job, so a pop then conflicts."""
+        return self._state.cancel_job(queue, name, Cancellation)
 
     @_operation
     def list(
@@ -343,11 +386,6 @@ class Transaction(_Writes):
         """Returns the keys with a prefix, from start to before end. Keys beyond the limit cannot cause a conflict."""
         tx = AsyncTransaction(self._state)
         return _run(tx.list(prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=keys_only))
-
-
-def _canonical_key(key: str) -> str:
-    """Returns the key as a read would name it."""
-    return _key_text(_key_bytes("key", key))
 
 
 def _ttl_conflict(key: str) -> ValueError:

@@ -183,6 +183,13 @@ function toKey(name, value) {
     const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
     return isEscaped ? value : toName(name, value);
 }
+/** Returns each key once. A string is iterable too, but is a mistake. */
+function toKeys(keys) {
+    const isList = typeof keys === "object" && keys !== null && Symbol.iterator in keys && !node_util_1.types.isUint8Array(keys);
+    if (!isList)
+        throw invalid("the list of keys", keys, "an array of strings");
+    return [...new Set(Array.from(keys, (key) => toKey("a key", key)))];
+}
 function toCount(name, value) {
     const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : value;
     if (!Number.isSafeInteger(number) || number < 0)
@@ -434,7 +441,7 @@ function itemsOf(result) {
 }
 /** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
 function isPromise(value) {
-    const awaitsCommit = value instanceof CommitResult || value instanceof PushResult;
+    const awaitsCommit = value instanceof CommitResult || value instanceof JobResult;
     return !awaitsCommit && typeof Object(value).then === "function";
 }
 /** It also recognizes what a compiler emits for a generator, which has the same methods. */
@@ -1694,8 +1701,41 @@ async function* streamLeaders(cluster, route, scope) {
     }
 }
 // The reads that the client and its transactions share.
+/** The limit on the operations of a transaction, and also on its comparisons. */
+const MAX_TXN_ITEMS = 10_000;
+/** Fails as a node would, but before any request. */
+function checkSize(count, items) {
+    if (count > MAX_TXN_ITEMS)
+        throw new KvdError("invalid", `${count} ${items}, the limit is ${MAX_TXN_ITEMS}`);
+}
 function readKey(cluster, params, scope) {
     return cluster.send({ method: "GET", route: "/v1/keys", params }, scope).catch(ignoring("not_found"));
+}
+/** Reads distinct keys from one snapshot. */
+async function readKeys(cluster, keys, scope) {
+    checkSize(keys.length, "keys");
+    const found = new Map();
+    let snapshot;
+    // A response has room for 8 MiB. The keys that it leaves out may change before the next request.
+    for (let unread = keys; unread.length > 0; unread = unread.filter((key) => !found.has(key))) {
+        const gets = unread.map((key) => ({ get: { key } }));
+        const call = { method: "POST", route: "/v1/txn", body: encodeTxn(gets, {}), isRepeatable: true };
+        const { results, revision } = await cluster.send(call, scope);
+        for (const [index, key] of unread.entries()) {
+            const result = results[index]?.get;
+            if (!result)
+                continue;
+            const kv = result.kv ?? undefined;
+            const isInSnapshot = snapshot === undefined || (kv && kv.mod_revision <= snapshot);
+            found.set(key, isInSnapshot ? kv : await readKey(cluster, { key, revision: snapshot }, scope));
+        }
+        snapshot ??= revision;
+    }
+    return byKey(keys.map((key) => found.get(key)));
+}
+/** Omits the missing keys. */
+function byKey(kvs) {
+    return new Map(kvs.flatMap((kv) => (kv ? [[kv.key, kv]] : [])));
 }
 /** Reads one page if there is a limit, and otherwise all. */
 async function readRange(cluster, params, scope) {
@@ -1843,8 +1883,8 @@ class SumResult extends CommitResult {
         };
     }
 }
-/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
-class PushResult {
+/** The result of an operation on a named job. It reads the job only if it is awaited before the commit. */
+class JobResult {
     committed;
     #run;
     #awaits;
@@ -1874,6 +1914,18 @@ class PushResult {
     }
     toJSON() {
         return this.value;
+    }
+}
+class PushResult extends JobResult {
+}
+/** Unlike a PushResult, it is a whole promise, so a function that returns it awaits it. */
+class CancelResult extends JobResult {
+    [Symbol.toStringTag] = "Promise";
+    catch(onError) {
+        return this.then(undefined, onError);
+    }
+    finally(onSettled) {
+        return this.then().finally(onSettled);
     }
 }
 const INT64_MIN = -(2n ** 63n);
@@ -1933,6 +1985,7 @@ function outOfBounds(increment) {
 }
 const OPERATIONS = [
     "get",
+    "getMany",
     "list",
     "put",
     "delete",
@@ -1957,7 +2010,7 @@ class TransactionRun {
     /** The increments of stored values. If a key is also in #writes, that write came later. */
     #increments = new Map();
     #queueOps = [];
-    #namedPushes = new Map();
+    #jobResults = new Map();
     /** Each job before the transaction, by jobId. */
     #jobs = new Map();
     /** The errors of calls. They fail the run even if the function catches them. */
@@ -2005,10 +2058,10 @@ class TransactionRun {
             throw new TypeError('an async function has returned the result of a named push, so nothing was written: use "return await", which gives a boolean');
         }
         // An overwritten increment is not sent, but its bounds must still hold.
-        for (const [key, increment] of this.#increments) {
-            if (this.#writes.has(key))
-                applyIncrement(increment, await this.#stored(key));
-        }
+        const overwritten = [...this.#increments.values()].filter(({ key }) => this.#writes.has(key));
+        this.#prefetch(overwritten.map(({ key }) => key));
+        for (const increment of overwritten)
+            applyIncrement(increment, await this.#stored(increment.key));
         return result;
     }
     /** Returns the methods that fn may call. The failure of any of them fails the run. */
@@ -2016,6 +2069,7 @@ class TransactionRun {
         const guarded = OPERATIONS.map((name) => {
             const operation = (...args) => {
                 try {
+                    this.#checkSize();
                     const result = Reflect.apply(this[name], this, args);
                     return result instanceof Promise ? this.#guard(result) : result;
                 }
@@ -2027,6 +2081,11 @@ class TransactionRun {
             return [name, operation];
         });
         return Object.fromEntries(guarded);
+    }
+    /** Stops a run that cannot commit before it reads any more. A key in both maps is one operation. */
+    #checkSize() {
+        checkSize(Math.max(this.#writes.size, this.#increments.size) + this.#queueOps.length, "operations");
+        checkSize(this.compares.length, "reads");
     }
     #guard(read) {
         // The run reports the error, so it is not unhandled.
@@ -2045,6 +2104,14 @@ class TransactionRun {
         const kv = await this.#stored(key);
         return increment ? ownKeyValue(key, applyIncrement(increment, kv)) : kv;
     }
+    async getMany(names, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.getMany", extra);
+        const keys = toKeys(names);
+        checkSize(keys.length, "keys");
+        this.#prefetch(keys.filter((key) => !this.#writes.has(key)));
+        return byKey(await Promise.all(keys.map((key) => this.get(key))));
+    }
     async list(range, options = {}) {
         this.#requireActive();
         const params = toTxParams(options, "limit", "reverse", "keysOnly");
@@ -2055,10 +2122,10 @@ class TransactionRun {
         if (bounds.end && compareKeys(String(bounds.end), String(bounds.start ?? "")) <= 0)
             return [];
         const own = new Map(this.#writes);
-        for (const [key, increment] of [...this.#increments]) {
-            if (own.has(key) || !isWithin(bounds, key))
-                continue;
-            own.set(key, { value: applyIncrement(increment, await this.#stored(key)) });
+        const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
+        this.#prefetch(increments.map(({ key }) => key));
+        for (const increment of increments) {
+            own.set(increment.key, { value: applyIncrement(increment, await this.#stored(increment.key)) });
         }
         const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
         this.compares.push(compare);
@@ -2115,15 +2182,16 @@ class TransactionRun {
     replaceJob(queue, name, value, options = {}) {
         return this.#pushNamed(queue, name, value, options, { replace: true });
     }
-    async cancelJob(queue, name, ...extra) {
+    cancelJob(queue, name, ...extra) {
         this.#requireActive();
         rejectExtraOptions("tx.cancelJob", extra);
         const job = { queue: toName("the queue", queue), name: toJobName(name) };
-        const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-        if (this.#jobState(job, stored, this.#queueOps) !== "pending")
-            return false;
-        this.#queueOps.push({ cancel: job });
-        return true;
+        const op = { cancel: job };
+        const predict = async () => (await this.#stateBefore(job, op)) === "pending";
+        const canceled = new CancelResult(this, this.#awaits, () => this.#guard(predict()));
+        this.#queueOps.push(op);
+        this.#jobResults.set(op, canceled.committed);
+        return canceled;
     }
     ack(queue, message, ...extra) {
         this.#requireActive();
@@ -2152,9 +2220,11 @@ class TransactionRun {
                 setSum(increment, BigInt(result.number));
         }
         for (const op of this.#queueOps) {
-            const result = results[next++]?.push;
-            if (result)
-                this.#namedPushes.get(op)?.set(Boolean(result.pushed));
+            const { push, cancel } = results[next++] ?? {};
+            if (push)
+                this.#jobResults.get(op)?.set(Boolean(push.pushed));
+            if (cancel)
+                this.#jobResults.get(op)?.set(cancel.canceled);
         }
     }
     get #sentIncrements() {
@@ -2166,15 +2236,20 @@ class TransactionRun {
         const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
         const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
         this.#queueOps.push(op);
-        this.#namedPushes.set(op, pushed.committed);
+        this.#jobResults.set(op, pushed.committed);
         return pushed;
     }
     /** Returns what the commit will report for a named push. */
     async #willPush(job, op) {
-        this.#requireActive();
-        const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-        const state = this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+        const state = await this.#stateBefore(job, op);
         return op.push.replace ? state !== "taken" : state === "none";
+    }
+    /** Returns the state in which a buffered operation will find its job. */
+    async #stateBefore(job, op) {
+        this.#requireActive();
+        this.#checkSize();
+        const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
+        return this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
     }
     #requireActive() {
         if (!this.hasEnded)
@@ -2206,7 +2281,7 @@ class TransactionRun {
         for (const op of ops) {
             if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery)
                 state = "none";
-            if ("cancel" in op && isSameJob(op.cancel))
+            if ("cancel" in op && isSameJob(op.cancel) && state === "pending")
                 state = "none";
             if ("push" in op && isSameJob(op.push) && state === "none")
                 state = "pending";
@@ -2217,6 +2292,22 @@ class TransactionRun {
         const read = this.#reads.get(key) ?? this.#track(this.#read(key));
         this.#reads.set(key, read);
         return read;
+    }
+    /** Starts one request for those of the keys that the run has not read. */
+    #prefetch(keys) {
+        const unread = keys.filter((key) => !this.#reads.has(key));
+        if (unread.length === 0)
+            return;
+        checkSize(this.compares.length + unread.length, "reads");
+        const found = this.#track(this.#readMany(unread));
+        for (const key of unread)
+            this.#reads.set(key, this.#guard(found.then((kvs) => kvs.get(key))));
+    }
+    async #readMany(keys) {
+        const kvs = await readKeys(this.#cluster, keys, this.#scope);
+        for (const key of keys)
+            this.compares.push({ key, mod_revision: kvs.get(key)?.mod_revision ?? 0 });
+        return kvs;
     }
     async #read(key) {
         const kv = await readKey(this.#cluster, { key }, this.#scope);
@@ -2269,8 +2360,10 @@ async function runTransaction(cluster, fn, options) {
         // Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
         const tookMs = (latch ? performance.now() : returned) - started;
         // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
-        for (const { queue, message } of acks) {
-            await cluster.send(messageCall(queue, message, "renew"), scope);
+        // That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
+        if (conflicts > 0 || acks.length === 1) {
+            for (const { queue, message } of acks)
+                await cluster.send(messageCall(queue, message, "renew"), scope);
         }
         // A latch omits increments. If one did not suffice, the commit may have given it up to queue for a counter.
         const latched = latch ? encodeTxn(ops.map(withoutIncrement), { compares: tx.compares, fences }) : body;
@@ -2332,6 +2425,11 @@ class Client {
     async get(key, options = {}) {
         const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
         return readKey(this.#cluster, params, this.#cluster.scope(options));
+    }
+    /** Reads up to 10,000 keys from one snapshot. The result is in their order, and omits the missing ones. */
+    async getMany(keys, options = {}) {
+        toParams(options);
+        return readKeys(this.#cluster, toKeys(keys), this.#cluster.scope(options));
     }
     /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
     async list(range, options = {}) {

@@ -430,6 +430,8 @@ export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
  */
 export type Transaction = {
     get(key: string): Promise<KeyValue | undefined>;
+    /** Like `get` for each key, but in one request. The result omits the missing keys. */
+    getMany(keys: readonly string[]): Promise<Map<string, KeyValue>>;
     list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
     put(key: string, value: Value, options?: Expiry): void;
     delete(key: string): void;
@@ -440,7 +442,7 @@ export type Transaction = {
     pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
     /** The result is false if a worker had the job, which does not fail the commit. */
     replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
-    /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
+    /** The result is whether the commit deletes the job. Awaiting it reads the job, so a pop then causes a conflict. */
     cancelJob(queue: string, name: string): Promise<boolean>;
     ack(queue: string, message: Delivered): void;
 };
@@ -480,6 +482,8 @@ export declare class Client {
     constructor(endpoints: string[], options?: ClientOptions | string, ...extra: never[]);
     /** Returns undefined if the key does not exist. */
     get(key: string, options?: ReadOptions): Promise<KeyValue | undefined>;
+    /** Reads up to 10,000 keys from one snapshot. The result is in their order, and omits the missing ones. */
+    getMany(keys: readonly string[], options?: CallOptions): Promise<Map<string, KeyValue>>;
     /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */
     list(range: KeyRange, options?: ListOptions): Promise<Listing>;
     count(range: KeyRange, options?: ReadOptions): Promise<number>;

@@ -52,6 +52,13 @@ export function toKey(name: string, value: unknown): string {
   return isEscaped ? value : toName(name, value);
 }
 
+/** Returns each key once. A string is iterable too, but is a mistake. */
+export function toKeys(keys: unknown): string[] {
+  const isList = typeof keys === "object" && keys !== null && Symbol.iterator in keys && !types.isUint8Array(keys);
+  if (!isList) throw invalid("the list of keys", keys, "an array of strings");
+  return [...new Set(Array.from(keys as Iterable<unknown>, (key) => toKey("a key", key)))];
+}
+
 export function toCount(name: string, value: unknown): number {
   const number = typeof value === "string" && /^\d+$/.test(value) ? Number(value) : (value as number);
   if (!Number.isSafeInteger(number) || number < 0) throw invalid(name, value, "a non-negative integer");

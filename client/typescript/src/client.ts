@@ -11,6 +11,7 @@ import {
   toDuration,
   toJobName,
   toKey,
+  toKeys,
   toName,
   toOptions,
   toParams,
@@ -20,7 +21,7 @@ import {
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
-import { type Page, readJob, readKey, readPages, readRange } from "./reads.js";
+import { type Page, readJob, readKey, readKeys, readPages, readRange } from "./reads.js";
 import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
 import { runTransaction } from "./transact.js";
 import type { TransactionBody } from "./transaction.js";
@@ -104,6 +105,12 @@ export class Client {
   async get(key: string, options: ReadOptions = {}): Promise<KeyValue | undefined> {
     const params = { key: toKey("the key", key), ...toParams(options, "revision", "asOf", "stale") };
     return readKey(this.#cluster, params, this.#cluster.scope(options));
+  }
+
+  /** Reads up to 10,000 keys from one snapshot. The result is in their order, and omits the missing ones. */
+  async getMany(keys: readonly string[], options: CallOptions = {}): Promise<Map<string, KeyValue>> {
+    toParams(options);
+    return readKeys(this.#cluster, toKeys(keys), this.#cluster.scope(options));
   }
 
   /** Returns all keys of a range in order, from one snapshot. With a limit, it returns one page. */

@@ -85,8 +85,8 @@ export class SumResult extends CommitResult<number | bigint> {
   }
 }
 
-/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
-export class PushResult implements JobPush {
+/** The result of an operation on a named job. It reads the job only if it is awaited before the commit. */
+export class JobResult implements JobPush {
   readonly committed: CommitResult<boolean>;
   readonly #run: Run;
   readonly #awaits: AwaitTracker;
@@ -123,5 +123,20 @@ export class PushResult implements JobPush {
 
   toJSON(): boolean {
     return this.value;
+  }
+}
+
+export class PushResult extends JobResult {}
+
+/** Unlike a PushResult, it is a whole promise, so a function that returns it awaits it. */
+export class CancelResult extends JobResult implements Promise<boolean> {
+  readonly [Symbol.toStringTag] = "Promise";
+
+  catch<B = never>(onError?: ((error: unknown) => B | PromiseLike<B>) | null): Promise<boolean | B> {
+    return this.then(undefined, onError);
+  }
+
+  finally(onSettled?: (() => void) | null): Promise<boolean> {
+    return this.then().finally(onSettled);
   }
 }

@@ -1,13 +1,49 @@
 // The reads that the client and its transactions share.
 
-import { toJobName, toRoute } from "./arguments.js";
+import { encodeTxn, toJobName, toRoute } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { ignoring, KvdError } from "./errors.js";
 import type { Scope } from "./scope.js";
-import type { JobState, KeyValue, Listing, Params } from "./types.js";
+import type { JobState, KeyValue, Listing, Params, TxnResult } from "./types.js";
+
+/** The limit on the operations of a transaction, and also on its comparisons. */
+const MAX_TXN_ITEMS = 10_000;
+
+/** Fails as a node would, but before any request. */
+export function checkSize(count: number, items: string): void {
+  if (count > MAX_TXN_ITEMS) throw new KvdError("invalid", `${count} ${items}, the limit is ${MAX_TXN_ITEMS}`);
+}
 
 export function readKey(cluster: Cluster, params: Params, scope: Scope): Promise<KeyValue | undefined> {
   return cluster.send<KeyValue>({ method: "GET", route: "/v1/keys", params }, scope).catch(ignoring("not_found"));
+}
+
+/** Reads distinct keys from one snapshot. */
+export async function readKeys(cluster: Cluster, keys: string[], scope: Scope): Promise<Map<string, KeyValue>> {
+  checkSize(keys.length, "keys");
+  const found = new Map<string, KeyValue | undefined>();
+  let snapshot: number | undefined;
+
+  // A response has room for 8 MiB. The keys that it leaves out may change before the next request.
+  for (let unread = keys; unread.length > 0; unread = unread.filter((key) => !found.has(key))) {
+    const gets = unread.map((key) => ({ get: { key } }));
+    const call = { method: "POST", route: "/v1/txn", body: encodeTxn(gets, {}), isRepeatable: true };
+    const { results, revision } = await cluster.send<TxnResult>(call, scope);
+    for (const [index, key] of unread.entries()) {
+      const result = results[index]?.get;
+      if (!result) continue;
+      const kv = result.kv ?? undefined;
+      const isInSnapshot = snapshot === undefined || (kv && kv.mod_revision <= snapshot);
+      found.set(key, isInSnapshot ? kv : await readKey(cluster, { key, revision: snapshot }, scope));
+    }
+    snapshot ??= revision;
+  }
+  return byKey(keys.map((key) => found.get(key)));
+}
+
+/** Omits the missing keys. */
+export function byKey(kvs: (KeyValue | undefined)[]): Map<string, KeyValue> {
+  return new Map(kvs.flatMap((kv) => (kv ? [[kv.key, kv]] : [])));
 }
 
 /** Reads one page if there is a limit, and otherwise all. */

@@ -50,8 +50,9 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     const tookMs = (latch ? performance.now() : returned) - started;
 
     // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
-    for (const { queue, message } of acks) {
-      await cluster.send(messageCall(queue, message, "renew"), scope);
+    // That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
+    if (conflicts > 0 || acks.length === 1) {
+      for (const { queue, message } of acks) await cluster.send(messageCall(queue, message, "renew"), scope);
     }
 
     // A latch omits increments. If one did not suffice, the commit may have given it up to queue for a counter.

@@ -1,11 +1,20 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { rangeParams, rejectExtraOptions, toBuffer, toJobName, toKey, toName, toTxParams } from "./arguments.js";
+import {
+  rangeParams,
+  rejectExtraOptions,
+  toBuffer,
+  toJobName,
+  toKey,
+  toKeys,
+  toName,
+  toTxParams,
+} from "./arguments.js";
 import { completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { applyIncrement, type Increment, incrementOp, mergeIncrements, newIncrement, setSum } from "./counters.js";
-import { AwaitTracker, type CommitResult, PushResult, SumResult } from "./deferred.js";
+import { AwaitTracker, CancelResult, type CommitResult, PushResult, SumResult } from "./deferred.js";
 import { compareKeys } from "./keys.js";
-import { readJob, readKey, type StoredJob } from "./reads.js";
+import { byKey, checkSize, readJob, readKey, readKeys, type StoredJob } from "./reads.js";
 import type { Scope } from "./scope.js";
 import { isWithin, ownKeyValue, readMerged } from "./txrange.js";
 import type {
@@ -34,6 +43,7 @@ type JobName = { queue: string; name: string };
 
 const OPERATIONS = [
   "get",
+  "getMany",
   "list",
   "put",
   "delete",
@@ -59,7 +69,7 @@ export class TransactionRun implements Transaction {
   /** The increments of stored values. If a key is also in #writes, that write came later. */
   readonly #increments = new Map<string, Increment>();
   readonly #queueOps: Op[] = [];
-  readonly #namedPushes = new Map<Op, CommitResult<boolean>>();
+  readonly #jobResults = new Map<Op, CommitResult<boolean>>();
   /** Each job before the transaction, by jobId. */
   readonly #jobs = new Map<string, StoredJob>();
   /** The errors of calls. They fail the run even if the function catches them. */
@@ -114,9 +124,9 @@ export class TransactionRun implements Transaction {
     }
 
     // An overwritten increment is not sent, but its bounds must still hold.
-    for (const [key, increment] of this.#increments) {
-      if (this.#writes.has(key)) applyIncrement(increment, await this.#stored(key));
-    }
+    const overwritten = [...this.#increments.values()].filter(({ key }) => this.#writes.has(key));
+    this.#prefetch(overwritten.map(({ key }) => key));
+    for (const increment of overwritten) applyIncrement(increment, await this.#stored(increment.key));
     return result as T;
   }
 
@@ -125,6 +135,7 @@ export class TransactionRun implements Transaction {
     const guarded = OPERATIONS.map((name) => {
       const operation = (...args: unknown[]) => {
         try {
+          this.#checkSize();
           const result = Reflect.apply(this[name], this, args);
           return result instanceof Promise ? this.#guard(result) : result;
         } catch (error) {
@@ -135,6 +146,12 @@ export class TransactionRun implements Transaction {
       return [name, operation];
     });
     return Object.fromEntries(guarded);
+  }
+
+  /** Stops a run that cannot commit before it reads any more. A key in both maps is one operation. */
+  #checkSize(): void {
+    checkSize(Math.max(this.#writes.size, this.#increments.size) + this.#queueOps.length, "operations");
+    checkSize(this.compares.length, "reads");
   }
 
   #guard<T>(read: Promise<T>): Promise<T> {
@@ -156,6 +173,15 @@ export class TransactionRun implements Transaction {
     return increment ? ownKeyValue(key, applyIncrement(increment, kv)) : kv;
   }
 
+  async getMany(names: readonly string[], ...extra: never[]): Promise<Map<string, KeyValue>> {
+    this.#requireActive();
+    rejectExtraOptions("tx.getMany", extra);
+    const keys = toKeys(names);
+    checkSize(keys.length, "keys");
+    this.#prefetch(keys.filter((key) => !this.#writes.has(key)));
+    return byKey(await Promise.all(keys.map((key) => this.get(key))));
+  }
+
   async list(range: KeyRange, options: TxListOptions = {}): Promise<KeyValue[]> {
     this.#requireActive();
     const params = toTxParams(options, "limit", "reverse", "keysOnly");
@@ -165,9 +191,10 @@ export class TransactionRun implements Transaction {
     if (bounds.end && compareKeys(String(bounds.end), String(bounds.start ?? "")) <= 0) return [];
 
     const own = new Map(this.#writes);
-    for (const [key, increment] of [...this.#increments]) {
-      if (own.has(key) || !isWithin(bounds, key)) continue;
-      own.set(key, { value: applyIncrement(increment, await this.#stored(key)) });
+    const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
+    this.#prefetch(increments.map(({ key }) => key));
+    for (const increment of increments) {
+      own.set(increment.key, { value: applyIncrement(increment, await this.#stored(increment.key)) });
     }
     const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
     this.compares.push(compare);
@@ -232,14 +259,16 @@ export class TransactionRun implements Transaction {
     return this.#pushNamed(queue, name, value, options, { replace: true });
   }
 
-  async cancelJob(queue: string, name: string, ...extra: never[]): Promise<boolean> {
+  cancelJob(queue: string, name: string, ...extra: never[]): Promise<boolean> {
     this.#requireActive();
     rejectExtraOptions("tx.cancelJob", extra);
     const job = { queue: toName("the queue", queue), name: toJobName(name) };
-    const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-    if (this.#jobState(job, stored, this.#queueOps) !== "pending") return false;
-    this.#queueOps.push({ cancel: job });
-    return true;
+    const op = { cancel: job };
+    const predict = async () => (await this.#stateBefore(job, op)) === "pending";
+    const canceled = new CancelResult(this, this.#awaits, () => this.#guard(predict()));
+    this.#queueOps.push(op);
+    this.#jobResults.set(op, canceled.committed);
+    return canceled;
   }
 
   ack(queue: string, message: Delivered, ...extra: never[]): void {
@@ -269,8 +298,9 @@ export class TransactionRun implements Transaction {
       if (result) setSum(increment, BigInt(result.number));
     }
     for (const op of this.#queueOps) {
-      const result = results[next++]?.push;
-      if (result) this.#namedPushes.get(op)?.set(Boolean(result.pushed));
+      const { push, cancel } = results[next++] ?? {};
+      if (push) this.#jobResults.get(op)?.set(Boolean(push.pushed));
+      if (cancel) this.#jobResults.get(op)?.set(cancel.canceled);
     }
   }
 
@@ -284,16 +314,22 @@ export class TransactionRun implements Transaction {
     const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
     const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
     this.#queueOps.push(op);
-    this.#namedPushes.set(op, pushed.committed);
+    this.#jobResults.set(op, pushed.committed);
     return pushed;
   }
 
   /** Returns what the commit will report for a named push. */
   async #willPush(job: JobName, op: Op & { push: { replace?: boolean } }): Promise<boolean> {
-    this.#requireActive();
-    const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-    const state = this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+    const state = await this.#stateBefore(job, op);
     return op.push.replace ? state !== "taken" : state === "none";
+  }
+
+  /** Returns the state in which a buffered operation will find its job. */
+  async #stateBefore(job: JobName, op: Op): Promise<JobState> {
+    this.#requireActive();
+    this.#checkSize();
+    const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
+    return this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
   }
 
   #requireActive(): void {
@@ -327,7 +363,7 @@ export class TransactionRun implements Transaction {
     let { state } = stored;
     for (const op of ops) {
       if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery) state = "none";
-      if ("cancel" in op && isSameJob(op.cancel)) state = "none";
+      if ("cancel" in op && isSameJob(op.cancel) && state === "pending") state = "none";
       if ("push" in op && isSameJob(op.push) && state === "none") state = "pending";
     }
     return state;
@@ -337,6 +373,21 @@ export class TransactionRun implements Transaction {
     const read = this.#reads.get(key) ?? this.#track(this.#read(key));
     this.#reads.set(key, read);
     return read;
+  }
+
+  /** Starts one request for those of the keys that the run has not read. */
+  #prefetch(keys: string[]): void {
+    const unread = keys.filter((key) => !this.#reads.has(key));
+    if (unread.length === 0) return;
+    checkSize(this.compares.length + unread.length, "reads");
+    const found = this.#track(this.#readMany(unread));
+    for (const key of unread) this.#reads.set(key, this.#guard(found.then((kvs) => kvs.get(key))));
+  }
+
+  async #readMany(keys: string[]): Promise<Map<string, KeyValue>> {
+    const kvs = await readKeys(this.#cluster, keys, this.#scope);
+    for (const key of keys) this.compares.push({ key, mod_revision: kvs.get(key)?.mod_revision ?? 0 });
+    return kvs;
   }
 
   async #read(key: string): Promise<KeyValue | undefined> {

@@ -206,6 +206,8 @@ export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
  */
 export type Transaction = {
   get(key: string): Promise<KeyValue | undefined>;
+  /** Like `get` for each key, but in one request. The result omits the missing keys. */
+  getMany(keys: readonly string[]): Promise<Map<string, KeyValue>>;
   list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
   put(key: string, value: Value, options?: Expiry): void;
   delete(key: string): void;
@@ -216,7 +218,7 @@ export type Transaction = {
   pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
   /** The result is false if a worker had the job, which does not fail the commit. */
   replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
-  /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
+  /** The result is whether the commit deletes the job. Awaiting it reads the job, so a pop then causes a conflict. */
   cancelJob(queue: string, name: string): Promise<boolean>;
   ack(queue: string, message: Delivered): void;
 };

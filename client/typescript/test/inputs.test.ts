@@ -21,6 +21,7 @@ const CLIENT_CALLS = [
   ...methods("grantLease", 1),
   ...methods("compareAndSwap", "k", "v", 1),
   ...methods("txn", []),
+  ...methods("getMany", ["k", "l"]),
   ...methods("transact", (tx: Transaction) => tx.put("k", "v")),
   ...methods("renew unlock", LOCK),
   ...methods("work", "work", () => assert.fail("the job has failed")),
@@ -29,6 +30,7 @@ const CLIENT_CALLS = [
 ];
 const TX_CALLS = [
   ...methods("get list delete", "k"),
+  ...methods("getMany", ["k", "l"]),
   ...methods("put push cancelJob", "k", "v"),
   ...methods("increment", "k", 1),
   ...methods("pushJob replaceJob", "q", "n", "v"),

@@ -99,7 +99,7 @@ describe("jobs", { concurrency: 4, timeout: 240_000 }, () => {
       () => client.txn([{ push: { queue: name, text: "", at: new Date(NaN) } }]),
       () => client.pushJob(name, "", ""),
       () => client.pushJob(name, undefined as never, ""),
-      () => client.transact((tx) => void tx.cancelJob(name, "not awaited")),
+      () => client.transact((tx) => void tx.cancelJob(name, "not awaited").then(() => {})),
     ];
     for (const mistake of mistakes) await assert.rejects(mistake, TypeError);
   });

@@ -109,6 +109,7 @@ describe("results before the commit", { concurrency: 4, timeout: 240_000 }, () =
   test("every rejected call fails its transaction", async ({ name }) => {
     const mistakes: Record<keyof Transaction, unknown[]> = {
       get: [""],
+      getMany: ["k"],
       list: [null],
       put: ["k", "", { ttl: "soon" }],
       delete: [null],
