@@ -22,8 +22,21 @@ const (
 	checkoutDuration = 4 * time.Second
 )
 
-// checkoutProducts has the number of products in each row.
-var checkoutProducts = []int{1, 10_000}
+// checkoutProducts is the size of the catalog.
+const checkoutProducts = 10_000
+
+// checkoutLoad is what the buyers of a row order.
+type checkoutLoad struct {
+	name string
+	// cart returns one or two products, in ascending order.
+	cart func() []int
+}
+
+var checkoutLoads = []checkoutLoad{
+	{"1 of 10,000", func() []int { return []int{rand.N(checkoutProducts)} }},
+	{"1 hot", func() []int { return []int{0} }},
+	{"2 hot", func() []int { return []int{0, 1} }},
+}
 
 // shop is a cluster that stores stock, orders and jobs.
 type shop interface {
@@ -34,13 +47,13 @@ type shop interface {
 	settle(ctx context.Context) error
 }
 
-// shopTotals must all equal the number of confirmed orders.
+// shopTotals must match the confirmed orders.
 type shopTotals struct{ sold, orders, jobs int64 }
 
 // buyer has its own connections, and makes one request at a time.
 type buyer interface {
-	// buy decrements the stock unless it is 0, stores an order and enqueues its ID. It returns once a quorum has synced all that.
-	buy(ctx context.Context, product int, order string, details []byte) error
+	// buy decrements each product unless its stock is 0, stores an order and enqueues its ID. It returns once a quorum has synced all that.
+	buy(ctx context.Context, cart []int, order string, details []byte) error
 	close() error
 }
 
@@ -56,10 +69,10 @@ type checkoutRun struct {
 	options
 	systems   []checkoutSystem
 	runs      int
-	confirmed map[shop]int64
+	confirmed map[shop]shopTotals
 }
 
-// runCheckout compares a transaction that sells an item with the same one in PostgreSQL, under the delays of the zones profile.
+// runCheckout compares a transaction that sells items with the same one in PostgreSQL, under the delays of the zones profile.
 func runCheckout(ctx context.Context, o options) (err error) {
 	if o.quick {
 		o.rounds = cmp.Or(o.rounds, 1)
@@ -74,14 +87,15 @@ func runCheckout(ctx context.Context, o options) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, pg.close()) }()
-	k, err := startKvdShop(ctx, o)
+	k, err := startShopCluster(ctx, o)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, k.close()) }()
 
-	for _, s := range []shop{pg, k} {
-		if err := s.stock(ctx, slices.Max(checkoutProducts)); err != nil {
+	tagged, untagged := kvdShop{k, "{shop}/"}, kvdShop{k, ""}
+	for _, s := range []shop{pg, tagged, untagged} {
+		if err := s.stock(ctx, checkoutProducts); err != nil {
 			return err
 		}
 		if err := s.settle(ctx); err != nil {
@@ -91,15 +105,17 @@ func runCheckout(ctx context.Context, o options) (err error) {
 	processes := slices.Concat(pg.processes, k.processes)
 	zonesProfile.apply(o.distance, processes)
 
-	r := &checkoutRun{options: o, confirmed: make(map[shop]int64), systems: []checkoutSystem{
+	r := &checkoutRun{options: o, confirmed: make(map[shop]shopTotals), systems: []checkoutSystem{
 		{"PostgreSQL", pg, pg.connectBuyer},
 		{"PostgreSQL, early unlock", pg, pg.connectEarlyUnlocker},
-		{"kvd, Go", k, k.connectBuyer},
-		{"kvd, HTTP", k, k.connectHTTPBuyer},
+		{"kvd, one tag, Go", tagged, tagged.connectBuyer},
+		{"kvd, one tag, HTTP", tagged, tagged.connectHTTPBuyer},
+		{"kvd, no tag, Go", untagged, untagged.connectBuyer},
+		{"kvd, no tag, HTTP", untagged, untagged.connectHTTPBuyer},
 	}}
 	table := markdownTable{{"products", "system", "orders/s", "ratio (range)", "p50", "p99"}}
-	for _, products := range checkoutProducts {
-		lines, err := r.compare(ctx, products)
+	for _, load := range checkoutLoads {
+		lines, err := r.compare(ctx, load)
 		if err != nil {
 			return err
 		}
@@ -114,15 +130,15 @@ func runCheckout(ctx context.Context, o options) (err error) {
 }
 
 // compare interleaves the rounds of the systems, and returns a line for each. Ratios refer to the first system.
-func (r *checkoutRun) compare(ctx context.Context, products int) (lines [][]string, err error) {
+func (r *checkoutRun) compare(ctx context.Context, load checkoutLoad) (lines [][]string, err error) {
 	samples := make([][]sample, len(r.systems))
 	for range r.rounds {
 		for i, sys := range r.systems {
-			s, err := r.measure(ctx, sys, products)
+			s, err := r.measure(ctx, sys, load)
 			if err != nil {
-				return nil, fmt.Errorf("%s with %d products: %w", sys.name, products, err)
+				return nil, fmt.Errorf("%s with %s products: %w", sys.name, load.name, err)
 			}
-			r.printProgress("%s, %d products: %.0f orders/s\n", sys.name, products, s.OpsPerSecond)
+			r.printProgress("%s, %s products: %.0f orders/s\n", sys.name, load.name, s.OpsPerSecond)
 			samples[i] = append(samples[i], s)
 		}
 	}
@@ -130,7 +146,7 @@ func (r *checkoutRun) compare(ctx context.Context, products int) (lines [][]stri
 	for i, sys := range r.systems {
 		ratio := ratioOf(samples[i], samples[0], throughput)
 		lines = append(lines, []string{
-			formatNumber(float64(products)),
+			load.name,
 			sys.name,
 			formatNumber(medianBy(samples[i], throughput)),
 			fmt.Sprintf("%s (%s–%s)", formatRatio(ratio.Median), formatRatio(ratio.Min), formatRatio(ratio.Max)),
@@ -142,7 +158,7 @@ func (r *checkoutRun) compare(ctx context.Context, products int) (lines [][]stri
 }
 
 // measure runs one round, and leaves the shop idle.
-func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, products int) (s sample, err error) {
+func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load checkoutLoad) (s sample, err error) {
 	var buyers []buyer
 	defer func() {
 		for _, b := range buyers {
@@ -157,11 +173,11 @@ func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, products 
 		buyers = append(buyers, b)
 	}
 
-	if _, err := r.sell(ctx, sys.shop, buyers, products, checkoutWarmUp); err != nil {
+	if _, err := r.sell(ctx, sys.shop, buyers, load, checkoutWarmUp); err != nil {
 		return s, err
 	}
 	began := time.Now()
-	latencies, err := r.sell(ctx, sys.shop, buyers, products, r.duration)
+	latencies, err := r.sell(ctx, sys.shop, buyers, load, r.duration)
 	if err != nil {
 		return s, err
 	}
@@ -174,7 +190,7 @@ func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, products 
 }
 
 // sell returns the latency of each order. It lets the last orders finish, so that every outcome is known. No order may fail.
-func (r *checkoutRun) sell(ctx context.Context, s shop, buyers []buyer, products int, duration time.Duration) ([]time.Duration, error) {
+func (r *checkoutRun) sell(ctx context.Context, s shop, buyers []buyer, load checkoutLoad, duration time.Duration) ([]time.Duration, error) {
 	r.runs++
 	details := randomValue(valueSize)
 	end := time.Now().Add(duration)
@@ -184,7 +200,7 @@ func (r *checkoutRun) sell(ctx context.Context, s shop, buyers []buyer, products
 		group.Go(func() error {
 			for n := 0; n == 0 || time.Now().Before(end); n++ {
 				began := time.Now()
-				if err := b.buy(ctx, rand.N(products), fmt.Sprintf("%03d-%02d-%06d", r.runs, i, n), details); err != nil {
+				if err := b.buy(ctx, load.cart(), fmt.Sprintf("%03d-%02d-%06d", r.runs, i, n), details); err != nil {
 					return err
 				}
 				latencies[i] = append(latencies[i], time.Since(began))
@@ -195,7 +211,11 @@ func (r *checkoutRun) sell(ctx context.Context, s shop, buyers []buyer, products
 	err := group.Wait()
 
 	all := slices.Concat(latencies...)
-	r.confirmed[s] += int64(len(all))
+	totals := r.confirmed[s]
+	totals.sold += int64(len(all) * len(load.cart()))
+	totals.orders += int64(len(all))
+	totals.jobs += int64(len(all))
+	r.confirmed[s] = totals
 	return all, err
 }
 
@@ -205,8 +225,8 @@ func (r *checkoutRun) checkTotals(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if got != (shopTotals{want, want, want}) {
-			return fmt.Errorf("%T has the totals %+v after %d confirmed orders", s, got, want)
+		if got != want {
+			return fmt.Errorf("%T has the totals %+v, but the confirmed orders add up to %+v", s, got, want)
 		}
 	}
 	r.printProgress("the stock, the orders and the jobs of both systems match the confirmed orders\n")

@@ -13,21 +13,14 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
 )
 
-const (
-	stockPrefix   = "stock/"
-	orderPrefix   = "orders/"
-	checkoutQueue = "shipments"
-)
-
-func stockKey(product int) string { return stockPrefix + strconv.Itoa(product) }
-
-type kvdShop struct {
+// shopCluster is the cluster that all kvdShops share.
+type shopCluster struct {
 	*kvd
 	admin       goQueue
 	distantHTTP []string // the HTTP ports, behind the delay
 }
 
-func startKvdShop(ctx context.Context, o options) (_ *kvdShop, err error) {
+func startShopCluster(ctx context.Context, o options) (_ *shopCluster, err error) {
 	sys, err := launchSlowable(ctx, o, kvdName, filepath.Join(o.dir, kvdName))
 	defer func() {
 		if err != nil && sys != nil {
@@ -44,28 +37,38 @@ func startKvdShop(ctx context.Context, o options) (_ *kvdShop, err error) {
 		return nil, err
 	}
 
-	s := &kvdShop{kvd: sys.(*kvd)}
+	s := &shopCluster{kvd: sys.(*kvd)}
 	s.distantHTTP, err = o.distance.reach(s.httpAddrs)
 	if err != nil {
 		return nil, err
 	}
-	s.admin, err = s.newGoQueue(checkoutQueue)
+	s.admin, err = s.newGoQueue(kvdShop{}.queue())
 	return s, err
 }
 
-func (s *kvdShop) close() error { return errors.Join(s.admin.close(), s.processes.kill()) }
+func (s *shopCluster) close() error { return errors.Join(s.admin.close(), s.processes.kill()) }
 
-func (s *kvdShop) stock(ctx context.Context, count int) error {
+type kvdShop struct {
+	*shopCluster
+	prefix string // of the keys and the queue; a tag in it keeps them on one shard
+}
+
+func (s kvdShop) stockPrefix() string         { return s.prefix + "stock/" }
+func (s kvdShop) stockKey(product int) string { return s.stockPrefix() + strconv.Itoa(product) }
+func (s kvdShop) orderPrefix() string         { return s.prefix + "orders/" }
+func (s kvdShop) queue() string               { return s.prefix + "shipments" }
+
+func (s kvdShop) stock(ctx context.Context, count int) error {
 	keys := make([]string, count)
 	for product := range keys {
-		keys[product] = stockKey(product)
+		keys[product] = s.stockKey(product)
 	}
 	return storeKeys(ctx, kvdTarget{bench.Client{KV: s.admin.session.Client()}}, keys, fmt.Append(nil, checkoutStock))
 }
 
-func (s *kvdShop) totals(ctx context.Context) (t shopTotals, err error) {
+func (s kvdShop) totals(ctx context.Context) (t shopTotals, err error) {
 	c := s.admin.session.Client()
-	for kv, err := range c.Range(ctx, client.Prefix(stockPrefix)) {
+	for kv, err := range c.Range(ctx, client.Prefix(s.stockPrefix())) {
 		if err != nil {
 			return t, err
 		}
@@ -76,51 +79,63 @@ func (s *kvdShop) totals(ctx context.Context) (t shopTotals, err error) {
 		t.sold += checkoutStock - left
 	}
 
-	orders, err := c.Count(ctx, client.Prefix(orderPrefix))
+	orders, err := c.Count(ctx, client.Prefix(s.orderPrefix()))
 	if err != nil {
 		return t, err
 	}
 	t.orders = int64(orders.Count)
-	depth, err := s.admin.queue.Depth(ctx)
+	depth, err := s.admin.session.Queue(s.queue()).Depth(ctx)
 	t.jobs = int64(depth.Waiting)
 	return t, err
 }
 
-func (s *kvdShop) settle(ctx context.Context) error {
+func (s kvdShop) settle(ctx context.Context) error {
 	_, err := waitQuiet(ctx, s.kvd, quietWindow)
 	return err
 }
 
-type goBuyer struct{ goQueue }
-
-func (s *kvdShop) connectBuyer(context.Context, int) (buyer, error) {
-	q, err := s.newGoQueue(checkoutQueue)
-	return goBuyer{q}, err
+type goBuyer struct {
+	goQueue
+	shop kvdShop
 }
 
-func (b goBuyer) buy(ctx context.Context, product int, order string, details []byte) error {
+func (s kvdShop) connectBuyer(context.Context, int) (buyer, error) {
+	q, err := s.newGoQueue(s.queue())
+	return goBuyer{q, s}, err
+}
+
+func (b goBuyer) buy(ctx context.Context, cart []int, order string, details []byte) error {
 	_, err := b.session.Client().Transact(ctx, func(tx *client.Tx) error {
-		return errors.Join(
-			tx.Increment(stockKey(product), -1, client.Min(0)),
-			tx.Put(orderPrefix+order, details),
-			b.queue.PushTx(tx, []byte(order)))
+		for _, product := range cart {
+			if err := tx.Increment(b.shop.stockKey(product), -1, client.Min(0)); err != nil {
+				return err
+			}
+		}
+		return errors.Join(tx.Put(b.shop.orderPrefix()+order, details), b.queue.PushTx(tx, []byte(order)))
 	})
 	return err
 }
 
-type httpBuyer struct{ httpCaller }
-
-func (s *kvdShop) connectHTTPBuyer(_ context.Context, number int) (buyer, error) {
-	return httpBuyer{newHTTPCaller(s.distantHTTP[number%len(s.distantHTTP)], "txn")}, nil
+type httpBuyer struct {
+	httpCaller
+	shop kvdShop
 }
 
-func (b httpBuyer) buy(ctx context.Context, product int, order string, details []byte) error {
+func (s kvdShop) connectHTTPBuyer(_ context.Context, number int) (buyer, error) {
+	return httpBuyer{newHTTPCaller(s.distantHTTP[number%len(s.distantHTTP)], "txn"), s}, nil
+}
+
+func (b httpBuyer) buy(ctx context.Context, cart []int, order string, details []byte) error {
 	type object = map[string]any
-	body, err := json.Marshal(object{"then": []object{
-		{"increment": object{"key": stockKey(product), "add": -1, "min": 0}},
-		{"put": object{"key": orderPrefix + order, "value_base64": details}},
-		{"push": object{"queue": checkoutQueue, "text": order}},
-	}})
+	var ops []object
+	for _, product := range cart {
+		ops = append(ops, object{"increment": object{"key": b.shop.stockKey(product), "add": -1, "min": 0}})
+	}
+	ops = append(ops,
+		object{"put": object{"key": b.shop.orderPrefix() + order, "value_base64": details}},
+		object{"push": object{"queue": b.shop.queue(), "text": order}})
+
+	body, err := json.Marshal(object{"then": ops})
 	if err != nil {
 		return err
 	}

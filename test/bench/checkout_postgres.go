@@ -14,12 +14,26 @@ CREATE TABLE orders (id text PRIMARY KEY, details bytea NOT NULL);
 CREATE TABLE jobs (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, payload text NOT NULL);
 INSERT INTO stock SELECT product, %d FROM generate_series(0, %d) product`
 
-// checkoutStatement updates the stock last, so that its row is locked only during the commit. pgx prepares it once per connection,
-// and then executes and commits it in one round trip.
-const checkoutStatement = `
-WITH placed AS (INSERT INTO orders VALUES ($2, $3) RETURNING id),
-     queued AS (INSERT INTO jobs (payload) SELECT id FROM placed RETURNING id)
-UPDATE stock SET items = items - 1 FROM queued WHERE product = $1`
+const placeOrder = `
+WITH placed AS (INSERT INTO orders VALUES ($1, $2) RETURNING id),
+     queued AS (INSERT INTO jobs (payload) SELECT id FROM placed RETURNING id)`
+
+// These statements update the stock last, so that its rows are locked only during the commit, and in a fixed order, so that no carts
+// deadlock. pgx prepares each once per connection, and then executes and commits it in one round trip.
+const (
+	buyOneProduct = placeOrder + `
+UPDATE stock SET items = items - 1 FROM queued WHERE product = $3`
+	buyTwoProducts = placeOrder + `,
+     reserved AS (UPDATE stock SET items = items - 1 FROM queued WHERE product = $3 RETURNING id)
+UPDATE stock SET items = items - 1 FROM reserved WHERE product = $4`
+)
+
+func checkoutStatement(cart []int, order string, details []byte) (statement string, args []any) {
+	if len(cart) == 1 {
+		return buyOneProduct, []any{order, details, cart[0]}
+	}
+	return buyTwoProducts, []any{order, details, cart[0], cart[1]}
+}
 
 func (p *postgres) stock(ctx context.Context, count int) error {
 	_, err := p.admin.Exec(ctx, fmt.Sprintf(shopSchema, checkoutStock, count-1))
@@ -44,8 +58,9 @@ func (p *postgres) connectBuyer(ctx context.Context, _ int) (buyer, error) {
 	return postgresBuyer{conn}, err
 }
 
-func (b postgresBuyer) buy(ctx context.Context, product int, order string, details []byte) error {
-	_, err := b.conn.Exec(ctx, checkoutStatement, product, order, details)
+func (b postgresBuyer) buy(ctx context.Context, cart []int, order string, details []byte) error {
+	statement, args := checkoutStatement(cart, order, details)
+	_, err := b.conn.Exec(ctx, statement, args...)
 	return err
 }
 
@@ -60,11 +75,12 @@ func (p *postgres) connectEarlyUnlocker(ctx context.Context, _ int) (buyer, erro
 	return earlyUnlocker{postgresBuyer{conn}}, err
 }
 
-func (b earlyUnlocker) buy(ctx context.Context, product int, order string, details []byte) error {
+func (b earlyUnlocker) buy(ctx context.Context, cart []int, order string, details []byte) error {
+	statement, args := checkoutStatement(cart, order, details)
 	var batch pgx.Batch
 	batch.Queue("BEGIN")
 	batch.Queue("SET LOCAL synchronous_commit = off")
-	batch.Queue(checkoutStatement, product, order, details)
+	batch.Queue(statement, args...)
 	batch.Queue("COMMIT")
 	batch.Queue("SELECT pg_logical_emit_message(true, '', '')") // a commit waits only if it has written to the log
 	return b.conn.SendBatch(ctx, &batch).Close()
