@@ -68,7 +68,7 @@ func openShop(t *testing.T) shop {
 	session, err := concurrency.NewSession(cluster.Client())
 	noError(t, err)
 	t.Cleanup(func() { _ = session.Close(context.WithoutCancel(t.Context())) })
-	return shop{t: t, cluster: cluster, client: cluster.Client(), jobs: session.Queue("shipping", concurrency.Backoff(0, 0))}
+	return shop{t: t, cluster: cluster, client: cluster.Client(), jobs: session.Queue("{shop}/shipping", concurrency.Backoff(0, 0))}
 }
 
 func (s shop) put(key, value string) (revision uint64) {
@@ -113,7 +113,7 @@ func (s shop) race(f func(ctx context.Context, i int) error) {
 // TestTxn: a repeated order takes no stock, and an order without stock is not stored.
 func TestTxn(t *testing.T) {
 	s := openShop(t)
-	s.put("stock/tea", "1")
+	s.put("{shop}/stock/tea", "1")
 	for _, want := range []bool{true, false} {
 		if placed, err := placeOrder(t.Context(), s.client, "17"); placed != want || err != nil {
 			t.Errorf("got %t (%v), want %t", placed, err, want)
@@ -122,13 +122,13 @@ func TestTxn(t *testing.T) {
 	if _, err := placeOrder(t.Context(), s.client, "18"); !errors.Is(err, client.ErrOutOfBounds) {
 		t.Errorf("got %v, want ErrOutOfBounds", err)
 	}
-	s.wantKeys("", "orders/17=unpaid", "stock/tea=0")
+	s.wantKeys("", "{shop}/orders/17=unpaid", "{shop}/stock/tea=0")
 }
 
 // TestJSONTxn: the JSON listing commits its order, stock and job once.
 func TestJSONTxn(t *testing.T) {
 	s := openShop(t)
-	s.put("stock/tea", "5")
+	s.put("{shop}/stock/tea", "5")
 	for range 2 {
 		body := strings.NewReader(listings(t, "transactions", "json")[0])
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+s.cluster.Addrs(0).HTTP+"/v1/txn", body)
@@ -140,8 +140,8 @@ func TestJSONTxn(t *testing.T) {
 			t.Fatalf("got the status %d, want 200", resp.StatusCode)
 		}
 	}
-	s.wantKeys("orders/", "orders/17=paid")
-	s.wantKeys("stock/", "stock/tea=4")
+	s.wantKeys("{shop}/orders/", "{shop}/orders/17=paid")
+	s.wantKeys("{shop}/stock/", "{shop}/stock/tea=4")
 	s.wantWaitingJobs(1)
 }
 

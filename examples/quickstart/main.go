@@ -49,13 +49,13 @@ func run(ctx context.Context, endpoint, order string, out io.Writer) (err error)
 }
 
 func checkout(ctx context.Context, c *client.Client, session *concurrency.Session, order string) error {
-	return session.Mutex("carts/alice").Do(ctx, func(ctx context.Context, token uint64) error {
+	return session.Mutex("{shop}/carts/alice").Do(ctx, func(ctx context.Context, token uint64) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error {
 			return errors.Join(
-				tx.Fence("carts/alice", token),                      // a lock that must be held
-				tx.Increment("stock/tea", -1, client.Min(0)),        // a counter with a floor
-				tx.Put("orders/"+order, []byte("1 tea")),            // state
-				session.Queue("shipping").PushTx(tx, []byte(order)), // a job
+				tx.Fence("{shop}/carts/alice", token),                      // a lock that must be held
+				tx.Increment("{shop}/stock/tea", -1, client.Min(0)),        // a counter with a floor
+				tx.Put("{shop}/orders/"+order, []byte("1 tea")),            // state
+				session.Queue("{shop}/shipping").PushTx(tx, []byte(order)), // a job
 			)
 		})
 		return err

@@ -23,7 +23,7 @@ func TestCheckout(t *testing.T) {
 	}
 	cluster := kvdtest.Start(t, kvdtest.Shards(4))
 	ctx, c := t.Context(), cluster.Client()
-	_, err := c.Put(ctx, "stock/tea", []byte("1"))
+	_, err := c.Put(ctx, "{shop}/stock/tea", []byte("1"))
 	check(err)
 
 	var out strings.Builder
@@ -34,7 +34,7 @@ func TestCheckout(t *testing.T) {
 	}
 
 	var state []string
-	for _, prefix := range []string{"orders/", "stock/"} {
+	for _, prefix := range []string{"{shop}/orders/", "{shop}/stock/"} {
 		for kv, err := range c.Range(ctx, client.Prefix(prefix)) {
 			check(err)
 			state = append(state, kv.Key+"="+string(kv.Value))
@@ -43,11 +43,11 @@ func TestCheckout(t *testing.T) {
 	session, err := concurrency.NewSession(c)
 	check(err)
 	defer session.Close(ctx)
-	for job, err := range session.Queue("shipping").WaitingMessages(ctx) {
+	for job, err := range session.Queue("{shop}/shipping").WaitingMessages(ctx) {
 		check(err)
 		state = append(state, "job "+string(job.Value))
 	}
-	if want := []string{"orders/17=1 tea", "stock/tea=0", "job 17"}; !slices.Equal(state, want) {
+	if want := []string{"{shop}/orders/17=1 tea", "{shop}/stock/tea=0", "job 17"}; !slices.Equal(state, want) {
 		t.Errorf("got %q, want %q", state, want)
 	}
 }

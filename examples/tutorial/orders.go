@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	orderPrefix = "shop/orders/"
-	queueName   = "shipments"
+	orderPrefix = "shop/{orders}/"
+	queueName   = "{orders}/shipments"
 )
 
 func init() {
