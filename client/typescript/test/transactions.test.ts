@@ -196,7 +196,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
       ...methods("setTtl increment", "k", 1),
       ...methods("grantLease", 1),
       ...methods("compareAndSwap", "k", "v", 1),
-      ...methods("txn", []),
+      ...methods("txn getMany", []),
       ...methods("transact", work),
       ...methods("renew unlock", lock),
       ...methods("work", "q", work),
@@ -224,6 +224,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
 
     const txCalls = [
       ...methods("get list delete", "k"),
+      ...methods("getMany", []),
       ...methods("put push cancelJob", "k", "v"),
       ...methods("increment", "k", 1),
       ...methods("pushJob replaceJob", "q", "n", "v"),
