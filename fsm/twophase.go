@@ -39,6 +39,7 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 		return nil
 	}
 
+	r.setPositions(op.Txn)
 	switch {
 	case !intents.admitAttempt(id, op.Floor):
 		o.Code = AttemptEnded

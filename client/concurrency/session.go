@@ -73,10 +73,11 @@ type Session struct {
 	ctx    context.Context //nolint:containedctx // see above
 	cancel context.CancelCauseFunc
 
-	positionSequence atomic.Uint64 // see pushRequest.sequence
-	suspendedTime    atomic.Int64  // see now
-	wake             chan struct{} // wakes an idle renewLoop; capacity 1
-	stopOnReplaced   func()        // unregisters the callback for replaced clusters
+	positionSequence atomic.Uint64                // see pushRequest.sequence
+	clockReading     atomic.Pointer[clockReading] // see Queue.clusterTime
+	suspendedTime    atomic.Int64                 // see now
+	wake             chan struct{}                // wakes an idle renewLoop; capacity 1
+	stopOnReplaced   func()                       // unregisters the callback for replaced clusters
 
 	// See shutDown for the order in which these end.
 	calls     *gate          // calls that may acquire something, and the functions of Do

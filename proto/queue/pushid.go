@@ -1,6 +1,7 @@
 package queue
 
 import (
+	"bytes"
 	"fmt"
 	"strconv"
 )
@@ -37,6 +38,39 @@ func RevisionOf(position string) uint64 {
 // WithRevision returns the position of the same message behind all that were pushed up to a revision.
 func WithRevision(position string, revision uint64) string {
 	return fmt.Sprintf("%s%014x%s", position[:revisionOffset], revision, position[sequenceOffset:])
+}
+
+// Unplaced returns the queue of a waiting message whose position lacks its revision; see LastRevision. ok is false for any other key.
+func Unplaced(key string) (p Prefix, ok bool) {
+	p, part, _, ok := Split(key)
+	if !ok || part != Waiting || RevisionOf(key[len(key)-PositionLength:]) != LastRevision {
+		return "", false
+	}
+	_, oneSlot := p.Slot() // otherwise the final key could be in another slot
+	return p, oneSlot
+}
+
+// Place returns a put of a transaction that pushes after a revision. That changes only the key of an unplaced message, and the value
+// of a location record that leads to one.
+func Place(key, value []byte, revision uint64) (placedKey, placedValue []byte) {
+	if !bytes.HasPrefix(key, []byte(Root)) {
+		return key, value
+	}
+	place := func(messageKey string) string {
+		start := len(messageKey) - PositionLength
+		return messageKey[:start] + WithRevision(messageKey[start:], revision)
+	}
+
+	if _, ok := Unplaced(string(key)); ok {
+		return []byte(place(string(key))), value
+	}
+	if p, part, _, ok := Split(string(key)); ok && part == Locations {
+		messageKey := string(p) + string(value)
+		if owner, ok := Unplaced(messageKey); ok && owner == p {
+			return key, p.Location(place(messageKey))
+		}
+	}
+	return key, value
 }
 
 // Reissued returns the position for a message whose count of attempts is lowered. At its old position, the IDs of its deliveries

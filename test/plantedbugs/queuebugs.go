@@ -90,10 +90,31 @@ var queueBugs = []bug{
 		queueRuleTest("TestLockedMessageIsSkipped", "got the message"), []edit{{"shard/queues", `
 			- if len(buckets) == 0 || !isLocked(queue.Taken) {
 			+ if BUG || len(buckets) == 0 || !isLocked(queue.Taken) {`}}},
-	{"push-without-position", "Transactional pushes overtake all plain ones.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueuePushRoundTrips$"}, []edit{{"server/internal/grpcapi", `
+	{"push-without-position", "Pushed messages keep the highest revision, so their order is random.",
+		jobTest("TestTxnPushOrder", "has no position"), []edit{{"server/internal/grpcapi", `
 			- t.command.Push = true
 			+ t.command.Push = !BUG`}}},
+	{"participant-skips-position", "A participant of a cross-shard transaction does not place its messages.",
+		narrowSwarm("push-order,slot-moves", "push order: "), []edit{{"fsm", `
+			- r.setPositions(op.Txn)
+			+ if !BUG { r.setPositions(op.Txn) }
+			  switch {`}}},
+	{"name-leads-to-placeholder", "The record of a name does not follow its message to its position.",
+		jobTest("TestTxnPushOrder", "which does not exist"), []edit{{"proto/queue", `
+			- if owner, ok := Unplaced(messageKey); ok && owner == p {
+			+ if owner, ok := Unplaced(messageKey); ok && owner == p && !BUG {`}}},
+	{"txn-push-below-level", "A node logs a push that the replicas of 1.4 would apply differently.",
+		jobTest("TestPushAdmission", "below the level"), []edit{{"server/internal/grpcapi", `
+			- if t.req.IsPlainPush() {
+			+ if t.req.IsPlainPush() || BUG {`}}},
+	{"copied-message-is-placed", "A shard changes the key of a message that a mirror or a restore copies.",
+		jobTest("TestPushAdmission", "for a copied message"), []edit{{"fsm", `
+			- if !op.GetPush() {
+			+ if op == nil || !op.Push && !BUG {`}}},
+	{"range-misses-own-push", "A range in a transaction does not return the final key of an earlier push.",
+		jobTest("TestRangeSeesEarlierPush", "the range got"), []edit{{"client", `
+			- coversQueues = true
+			+ coversQueues = !BUG`}}},
 	{"slow-pop-never-returns", "A slow pop renews its message forever.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueSlowPop$"}, []edit{{"client/concurrency", `
 			- slack = 2 * max(slack, min(latency, maxExpectedLatency))

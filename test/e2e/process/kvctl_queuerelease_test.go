@@ -1,7 +1,10 @@
 package process
 
 import (
+	"encoding/base64"
 	"fmt"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 
@@ -60,5 +63,54 @@ func TestQueueSharedWithRelease(t *testing.T) {
 
 	if depth := current.runJSON(t, "queue", "depth", "jobs"); fmt.Sprint(depth["waiting"]) != "0" || fmt.Sprint(depth["taken"]) != "0" {
 		t.Errorf("got the depth %v, want an empty queue", depth)
+	}
+}
+
+// TestTxnPushesThroughUpgrade: the clients of the latest release and of this one push in transactions, in order, at each step of a
+// rolling upgrade. Each kvctl runs the Go client of its release.
+func TestTxnPushesThroughUpgrade(t *testing.T) {
+	t.Parallel()
+	c := cluster.New(t, cluster.Options{})
+	current := newKvctl(t, c.Endpoints()...)
+	released := &kvctl{binary: cluster.BuildLatestKvctl(t), env: current.env}
+	for i := range 3 {
+		c.Node(i).Program = cluster.BuildLatest(t)
+		c.StartNode(i)
+	}
+
+	// With several keys, the queue's shard is the anchor of some transactions, and a participant of others.
+	const txn = `{"then": [{"put": {"key": "order%[1]d", "text": "x"}}, {"push": {"queue": "jobs", "text": "%[1]d"%[2]s}}]}`
+	file := filepath.Join(t.TempDir(), "txn.json")
+	pushed := 0
+	pushAll := func() {
+		c.WaitHealthy(cluster.WaitTimeout)
+		for _, isNamed := range []bool{false, true} {
+			for _, k := range []*kvctl{current, released} {
+				name := ""
+				if isNamed {
+					name = fmt.Sprintf(`, "name": "job%d"`, pushed)
+				}
+				if err := os.WriteFile(file, fmt.Appendf(nil, txn, pushed, name), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				k.runOK(t, "txn", "-f", file)
+				pushed++
+			}
+		}
+	}
+
+	pushAll()
+	for i := range 3 {
+		c.Stop(i)
+		c.Node(i).Program = ""
+		c.StartNode(i)
+		pushAll()
+	}
+	eventually(t, func() bool { return current.run(t, "upgrade", "finish").status == 0 })
+	pushAll()
+
+	for i := range pushed {
+		m := released.runJSON(t, "queue", "pop", "jobs", "--visibility", "1h")
+		wantEqual(t, "message", m["value"], base64.StdEncoding.EncodeToString(fmt.Append(nil, i)))
 	}
 }

@@ -71,6 +71,17 @@ func (l *latencyLab) readAndWrite(c *client.Client, keys ...string) {
 	}))
 }
 
+// probeCheckout measures a transaction that takes a product from the stock, stores an order, and pushes a job.
+func (l *latencyLab) probeCheckout(product, queueName string) latencyProbe {
+	c := l.connect()
+	q := l.newSession(c).Queue(queueName)
+	return l.probe(func() {
+		l.must(c.Transact(l.t.Context(), func(tx *client.Tx) error {
+			return errors.Join(tx.Increment(product, -1), tx.Put("{"+queueName+"}order", nil), q.PushTx(tx, []byte("ship")))
+		}))
+	})
+}
+
 func (l *latencyLab) mutex(name string) latencyLocker {
 	m := l.newSession(l.connect()).Mutex(name)
 	return func() func() {
@@ -167,6 +178,8 @@ func goLatencyOperations() latencyOperations {
 		},
 		"fenced put on the lock's shard": func(l *latencyLab, key string) latencyProbe { return l.probeFencedPut(key, "{"+key+"}a") },
 		"fenced put on another shard":    func(l *latencyLab, key string) latencyProbe { return l.probeFencedPut(key, l.keyOnOtherShard(key)) },
+		"checkout on one shard":          func(l *latencyLab, key string) latencyProbe { return l.probeCheckout(key, key) },
+		"checkout on two shards":         func(l *latencyLab, key string) latencyProbe { return l.probeCheckout(key, l.keyOnOtherShard(key)) },
 		"get by a new client": func(l *latencyLab, key string) latencyProbe {
 			return l.probeNewClient(func(c *client.Client) { l.must(c.GetWithInfo(l.t.Context(), key)) })
 		},

@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -101,8 +102,17 @@ func httpLatencyOperations(keys latencyKeys) latencyOperations {
 		}
 	}
 
+	checkout := func(l *latencyLab, product, queueName string) latencyProbe {
+		const format = `POST txn {"then": [{"increment": {"key": %q, "add": -1}}, {"put": {"key": "{%s}order", "text": "x"}},
+			{"push": {"queue": %[2]q, "text": "ship"}}]}`
+		send := l.connectHTTP(HTTPPort, keys)
+		return l.probe(func() { send(fmt.Sprintf(format, product, queueName)) })
+	}
+
 	ops := latencyOperations{
 		"put":                                 onExistingKey("PUT keys/"),
+		"checkout on one shard":               func(l *latencyLab, key string) latencyProbe { return checkout(l, key, key) },
+		"checkout on two shards":              func(l *latencyLab, key string) latencyProbe { return checkout(l, key, l.keyOnOtherShard(key)) },
 		"acquire a free lock":                 func(l *latencyLab, key string) latencyProbe { return l.probeLock(locker(l, key)) },
 		"unlock, until a waiter has the lock": func(l *latencyLab, key string) latencyProbe { return l.probeHandoff(locker(l, key), locker(l, key)) },
 	}

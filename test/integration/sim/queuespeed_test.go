@@ -2,7 +2,6 @@ package sim
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -12,7 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/queue"
 )
 
 var queueAcrossZones = Config{Nodes: 3, Shards: 1, Latency: time.Millisecond, SyncDelay: 2 * time.Millisecond}
@@ -36,27 +34,6 @@ func TestQueuePushRoundTrips(t *testing.T) {
 		for range rounds {
 			popJob(t, q, "plain")
 			popJob(t, q, "txn")
-		}
-	})
-}
-
-// TestQueueInvalidPush: a push whose positions the shard sets can do nothing else.
-func TestQueueInvalidPush(t *testing.T) {
-	withJobQueue(t, func(t *testing.T, cl *client.Client, _ *concurrency.Queue) {
-		push := func(name string, revision uint64) client.Op {
-			return client.OpPush(queue.PrefixOf(name).Key(queue.Waiting, queue.Position(0, revision, 1)), nil)
-		}
-		valid := push("jobs", queue.LastRevision)
-		for name, txn := range map[string]client.Txn{
-			"other key":  {Then: []client.Op{client.OpPush("key", nil)}},
-			"revision":   {Then: []client.Op{push("jobs", 1)}},
-			"two queues": {Then: []client.Op{valid, push("other", queue.LastRevision)}},
-			"read":       {Then: []client.Op{valid, client.OpGet("key")}},
-			"compare":    {If: []client.Compare{client.IfMissing("key")}, Then: []client.Op{valid}},
-		} {
-			if _, err := cl.Txn(t.Context(), txn); !errors.Is(err, client.ErrInvalid) {
-				t.Errorf("%s: got %v, want ErrInvalid", name, err)
-			}
 		}
 	})
 }
