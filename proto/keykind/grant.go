@@ -53,7 +53,7 @@ func GrantArgs(kind kvdpb.Grant_Kind, grant string) (permission, target string) 
 	}
 
 	// This is the key that concurrency.PushKeys needs to read.
-	isPushKey := isExactKey && strings.HasSuffix(grant, "}/t/")
+	isPushKey := isExactKey && name == string(queue.PrefixOf(owner))+queue.Timers
 	if kind == kvdpb.Grant_KIND_READ && isPushKey {
 		return "queue-push", owner
 	}
@@ -71,12 +71,21 @@ func queueName(prefix string) string {
 	if !ok || tagEnd < 0 {
 		return ""
 	}
-	after, _, ok := strings.Cut(rest[tagEnd:], "/")
+	after, below, ok := strings.Cut(rest[tagEnd:], "/")
 	if !ok {
 		return ""
 	}
 
+	// A name can have slashes. It ends before the part, which is one character.
 	name := rest[:tagEnd] + after
+	for dir := range strings.SplitAfterSeq(below, "/") {
+		segment, isComplete := strings.CutSuffix(dir, "/")
+		if !isComplete || len(segment) == 1 {
+			break
+		}
+		name += "/" + segment
+	}
+
 	if tag := slot.Tag([]byte(name)); len(tag) == len(name)-len("{}") {
 		return string(tag)
 	}
