@@ -166,7 +166,11 @@ func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSe
 		return GetManyResult{}, err
 	}
 
-	// Large values can truncate a result. Fetch the remaining keys individually, at the same revision.
+	return c.completeReads(ctx, reads, getOptions{ReadOptions: cluster.ReadOptions{AtRevision: rev}})
+}
+
+// completeReads returns the keys of batched reads. Large values can truncate a result, so it fetches the remaining keys individually.
+func (c *Client) completeReads(ctx context.Context, reads []*cluster.ShardRead, o getOptions) (GetManyResult, error) {
 	var unread []string
 	for _, read := range reads {
 		if !read.Result.More {
@@ -179,15 +183,74 @@ func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSe
 			}
 		}
 	}
-	res, err := c.getParallel(ctx, unread, getOptions{ReadOptions: cluster.ReadOptions{AtRevision: rev}})
+	res, err := c.getParallel(ctx, unread, o)
 
 	for _, read := range reads {
 		for _, encoded := range read.Result.Kvs {
 			kv := newKeyValue(encoded, "")
-			res.KVs[kv.Key] = kv
+			res.KVs[kv.Key] = o.withNeededValue(kv)
 		}
 	}
 	return res, err
+}
+
+// GetEach reads any number of keys concurrently, and omits the missing ones. Each read is linearizable, or else at a nonzero revision,
+// but together they are no snapshot, which saves its validation. A key has its value only if needsValue holds.
+func (in Internal) GetEach(ctx context.Context, keys []string, revision uint64, needsValue func(key string) bool) (map[string]KeyValue, error) {
+	for _, key := range keys {
+		if err := checkKeyValue(key, nil /* value */); err != nil {
+			return nil, &Error{Op: "get", Key: key, Err: err}
+		}
+	}
+
+	o := getOptions{ReadOptions: cluster.ReadOptions{AtRevision: revision}, needsValue: needsValue}
+	res, err := in.client.getEach(ctx, slices.Compact(slices.Sorted(slices.Values(keys))), o)
+	if err != nil {
+		return nil, &Error{Op: "get many", Err: err}
+	}
+	return res.KVs, nil
+}
+
+func (c *Client) getEach(ctx context.Context, sortedKeys []string, o getOptions) (res GetManyResult, err error) {
+	if len(sortedKeys) == 0 || !c.cluster.BatchesReads() {
+		return c.getParallel(ctx, sortedKeys, o)
+	}
+	deadline := c.cluster.Deadline(ctx)
+	table, err := c.cluster.WaitForTable(ctx, time.Until(deadline))
+	if err != nil {
+		return res, err
+	}
+
+	var reads []*cluster.ShardRead
+	for _, keysOnly := range []bool{false, true} {
+		keys := slices.DeleteFunc(slices.Clone(sortedKeys), func(key string) bool { return o.needsValue(key) == keysOnly })
+		set, err := newKeyReadSet(table, slices.Values(keys))
+		if err != nil {
+			return res, err
+		}
+		for _, read := range set.shardReads() {
+			read.Request.Revision = o.AtRevision
+			read.Request.KeysOnly = keysOnly
+			reads = append(reads, read)
+		}
+	}
+
+	err = c.cluster.ReadShards(ctx, deadline, reads)
+	switch {
+	case cluster.NeedsUnbatchedRead(err):
+		return c.getParallel(ctx, sortedKeys, o)
+	case err != nil:
+		return res, err
+	}
+	return c.completeReads(ctx, reads, o)
+}
+
+// withNeededValue drops a value that the caller does not need, so that a result does not accumulate them.
+func (o *getOptions) withNeededValue(kv KeyValue) KeyValue {
+	if o.needsValue != nil && !o.needsValue(kv.Key) {
+		kv.Value = nil
+	}
+	return kv
 }
 
 // getParallel reads each key with a separate get, up to maxParallelGets at a time.
@@ -211,7 +274,7 @@ func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (
 			mu.Lock()
 			defer mu.Unlock()
 			if got.Found {
-				res.KVs[key] = got.KV
+				res.KVs[key] = o.withNeededValue(got.KV)
 			}
 			res.Staleness = max(res.Staleness, got.Staleness)
 			return nil

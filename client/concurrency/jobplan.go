@@ -1,7 +1,6 @@
 package concurrency
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -24,7 +23,17 @@ type jobPlan struct {
 }
 
 func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
-	reads.entries = make(map[string]queue.Entry)
+	if n := max(len(t.If)+len(t.IfJobs), len(t.Then)+len(t.Else)+len(t.ThenJobs)+len(t.ElseJobs)); n > client.MaxTxnOps {
+		return plan, fmt.Errorf("%w: %d operations or compares, the limit is %d", client.ErrInvalid, n, client.MaxTxnOps)
+	}
+	ops := slices.Concat(t.ThenJobs, t.ElseJobs)
+	for _, compare := range t.IfJobs {
+		ops = append(ops, compare.inspect)
+	}
+	if err := reads.prefetch(ops); err != nil {
+		return plan, err
+	}
+
 	then, otherwise := newJobBranch(&reads), newJobBranch(&reads)
 	holds := true
 	for _, compare := range t.IfJobs {
@@ -74,89 +83,6 @@ func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
 		plan.txn.If = append(plan.txn.If, client.IfVersion(reads.keys[0], client.Less, 0)) // it never holds
 	}
 	return plan, nil
-}
-
-// jobReads are the reads of a plan.
-type jobReads struct {
-	ctx        context.Context //nolint:containedctx // scoped to one call of JobTxn.Commit
-	client     *client.Client
-	assumeFree bool   // all keys count as missing, without a read
-	revision   uint64 // 0: each read is of the present
-	rejections uint64 // of earlier attempts; all runs of an idempotent request agree on it
-
-	keys    []string // in the order of the reads
-	entries map[string]queue.Entry
-	missing []string // see AssumeMissing
-	pushes  uint64
-}
-
-func (r *jobReads) read(key string) (e queue.Entry, err error) {
-	e, known := r.entries[key]
-	switch {
-	case known:
-		return e, nil
-	case r.revision != 0:
-		e, err = entryOf(r.client.Get(r.ctx, key, client.AtRevision(r.revision)))
-	case !r.assumeFree:
-		e, err = entryOf(r.client.Get(r.ctx, key))
-	}
-	e = withoutPayload(e)
-	r.keys = append(r.keys, key)
-	r.entries[key] = e
-	return e, err
-}
-
-// withoutPayload drops the payload of a message. A plan needs none, and would otherwise hold one for each of its jobs.
-func withoutPayload(e queue.Entry) queue.Entry {
-	_, _, isMessage := queue.StateOf(e.Key)
-	if attempts, _, err := queue.Decode(e.Value); isMessage && err == nil {
-		e.Value = queue.Encode(attempts, nil /* payload */)
-	}
-	return e
-}
-
-// maxRereadKeys bounds the messages that scan holds at a time.
-const maxRereadKeys = 8
-
-func (r *jobReads) AssumeMissing(key string) error {
-	r.missing = append(r.missing, key)
-	return nil
-}
-
-func (r *jobReads) scan(q *Queue, use func(queue.Reader) error) error {
-	if r.revision != 0 {
-		return use(q.reader(r.ctx, client.AtRevision(r.revision)))
-	}
-
-	// A message that has only moved between two reads needs no scan.
-	for keys := range slices.Chunk(r.keys, maxRereadKeys) {
-		current, err := r.client.GetMany(r.ctx, keys)
-		if err != nil {
-			return err
-		}
-		for _, key := range keys {
-			if current.KVs[key].ModRevision != r.entries[key].ModRevision {
-				return errJobChanged
-			}
-		}
-	}
-	return q.withSnapshot(r.ctx, use)
-}
-
-func (r *jobReads) peek(q *Queue) queue.Reader {
-	if r.revision != 0 {
-		return q.reader(r.ctx, client.AtRevision(r.revision))
-	}
-	return q.reader(r.ctx)
-}
-
-func (r *jobReads) sequence(next uint64) uint64 {
-	seed, ok := client.IdempotentSeed(r.ctx)
-	if !ok {
-		return next
-	}
-	r.pushes++
-	return seed + r.rejections*client.MaxTxnOps + r.pushes
 }
 
 // jobBranch is the jobStore of one branch.

@@ -18,7 +18,7 @@ const maxJobAttempts = 100
 var jobBackoff = backoff.Policy{Min: time.Millisecond, Max: 200 * time.Millisecond}
 
 // JobTxn is a client.Txn with conditions and operations on named jobs. Each operation sees the effects of those before it. If it
-// only pushes jobs, and their names are free, it needs no read of a name.
+// only pushes jobs, and their names are free, it needs no read of a name. Otherwise it reads all its jobs together, in two rounds.
 type JobTxn struct {
 	client.Txn
 	IfJobs   []JobCompare

@@ -19,8 +19,10 @@ type jobStore interface {
 	get(key string) (queue.Entry, error)
 	// scan calls use with a snapshot of the whole queue, whose reads are not validated.
 	scan(q *Queue, use func(queue.Reader) error) error
-	// peek returns a reader whose reads are not validated.
-	peek(q *Queue) queue.Reader
+	// mayRead reports whether the user may read the whole queue.
+	mayRead(q *Queue) (bool, error)
+	// lacks reports whether a key of the queue is not stored. That read is not validated.
+	lacks(q *Queue, key string) (bool, error)
 	// sequence returns the sequence number for a new job, given the session's next one.
 	sequence(next uint64) uint64
 }
@@ -34,7 +36,15 @@ func (s txStore) scan(q *Queue, use func(queue.Reader) error) error {
 	return q.withSnapshot(s.Context(), use)
 }
 
-func (s txStore) peek(q *Queue) queue.Reader { return q.reader(s.Context()) }
+func (s txStore) mayRead(q *Queue) (bool, error) {
+	readable, err := q.session.client.Internal().Readable(s.Context())
+	return err == nil && readable.IsGranted(string(q.prefix)), err
+}
+
+func (s txStore) lacks(q *Queue, key string) (bool, error) {
+	found, _, err := q.reader(s.Context())(key, key+"\x00", 1 /* limit */, false /* withValues */)
+	return len(found) == 0, err
+}
 
 func (txStore) sequence(next uint64) uint64 { return next }
 
@@ -71,7 +81,7 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 		return res, err
 	}
 	if op.action == pushJob && location.Key != "" {
-		if isMissing, err := q.lacksMessage(ctx, s, location); !isMissing || err != nil {
+		if isMissing, err := q.lacksMessage(s, location); !isMissing || err != nil {
 			return res, err
 		}
 	}
@@ -103,17 +113,18 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 
 // lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, adds nothing
 // to the transaction, and needs no more permissions than a push.
-func (q *Queue) lacksMessage(ctx context.Context, s jobStore, location queue.Entry) (bool, error) {
-	readable, err := q.session.client.Internal().Readable(ctx)
-	if err != nil || !readable.IsGranted(string(q.prefix)) {
+func (q *Queue) lacksMessage(s jobStore, location queue.Entry) (bool, error) {
+	if isOwnWrite := location.ModRevision == 0; isOwnWrite {
+		return false, nil
+	}
+	if granted, err := s.mayRead(q); !granted {
 		return false, err
 	}
 	m, ok := q.prefix.ParseLocation(location.Value)
 	if !ok {
 		return true, nil
 	}
-	found, _, err := s.peek(q)(m.Key, m.Key+"\x00", 1 /* limit */, false /* withValues */)
-	return len(found) == 0, err
+	return s.lacks(q, m.Key)
 }
 
 // putJob writes a job under a name that is free.
@@ -227,11 +238,15 @@ func (q *Queue) moveName(s jobStore, id, movedTo string) error {
 
 // nameKeys returns the records of a message's name. They are its own for as long as it exists, so a transaction may delete them
 // on that condition.
-func (q *Queue) nameKeys(ctx context.Context, id string) (keys []string, err error) {
-	get := func(key string) (queue.Entry, error) { return entryOf(q.session.client.Get(ctx, key)) }
+func (q *Queue) nameKeys(get queue.Getter, id string) (keys []string, err error) {
 	name, err := q.prefix.NameOf(get, id)
 	for _, e := range q.prefix.NameUpdates(&queue.Message{ID: id, Name: name}, "" /* movedTo */) {
 		keys = append(keys, e.Key)
 	}
 	return keys, err
+}
+
+// getter reads outside a transaction.
+func (q *Queue) getter(ctx context.Context) queue.Getter {
+	return func(key string) (queue.Entry, error) { return entryOf(q.session.client.Get(ctx, key)) }
 }

@@ -55,7 +55,7 @@ func (q *Queue) tryCancel(ctx context.Context, read queue.Reader, id string) (ca
 		return false, err
 	}
 
-	records, err := q.nameKeys(ctx, m.ID)
+	records, err := q.nameKeys(q.getter(ctx), m.ID)
 	if err != nil {
 		return false, err
 	}

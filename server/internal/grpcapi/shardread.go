@@ -333,7 +333,7 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 
 	page, err := addResult(ctx, s.responseLimit, func() (page store.RangePage, size int, err error) {
 		if len(op.Keys) > 0 {
-			page, err = s.getKeys(ctx, op.Keys, res.Revision)
+			page, err = s.getKeys(ctx, op, res.Revision)
 		} else {
 			page, err = firstPageReader{s.service, s.replica.Store()}.Range(ctx, opts)
 		}
@@ -351,10 +351,10 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 }
 
 // getKeys reads keys until they fill a first page.
-func (s *shardReader) getKeys(ctx context.Context, keys [][]byte, rev uint64) (page store.RangePage, err error) {
-	s.longReads.countSmallOps(len(keys))
+func (s *shardReader) getKeys(ctx context.Context, op *kvdpb.ShardRead, rev uint64) (page store.RangePage, err error) {
+	s.longReads.countSmallOps(len(op.Keys))
 	size := 0
-	for _, key := range keys {
+	for _, key := range op.Keys {
 		if size >= maxFirstPageBytes {
 			page.More = true
 			break
@@ -363,6 +363,9 @@ func (s *shardReader) getKeys(ctx context.Context, keys [][]byte, rev uint64) (p
 		v, found, err := s.replica.Store().Get(ctx, key, rev)
 		if err != nil {
 			return page, err
+		}
+		if op.KeysOnly {
+			v.Value = nil
 		}
 		if found {
 			page.Versions = append(page.Versions, v)

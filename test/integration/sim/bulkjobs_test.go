@@ -1,0 +1,249 @@
+package sim
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/level"
+)
+
+// maxBulkSlowdown is how much longer a transaction of jobs may take than one of as many puts.
+const maxBulkSlowdown = 6
+
+type jsonObject = map[string]any
+
+// bulkLab measures transactions with size operations.
+type bulkLab struct {
+	t       *testing.T
+	cluster *Cluster
+	session *concurrency.Session
+	gateway string
+	size    int
+	puts    time.Duration
+}
+
+func withBulkLab(t *testing.T, cfg Config, size int, test func(*bulkLab)) {
+	withQueueConfig(t, cfg, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		time.Sleep(15 * time.Second) // leaders move to their preferred nodes
+		l := &bulkLab{t: t, cluster: c, session: s, gateway: "n1", size: size}
+		if c.Metric("n1", "kvd_shard_leader", "1") == 1 {
+			l.gateway = "n2"
+		}
+		put := func(i int) jsonObject { return jsonObject{"put": jsonObject{"key": fmt.Sprint("k", i), "text": "x"}} }
+		l.post(http.StatusOK, 10, put) // opens the gateway's connections
+		_, l.puts = l.post(http.StatusOK, size, put)
+		test(l)
+	})
+}
+
+func (l *bulkLab) post(status, size int, op func(i int) jsonObject) (body string, took time.Duration) {
+	l.t.Helper()
+	ops := make([]jsonObject, size)
+	for i := range ops {
+		ops[i] = op(i)
+	}
+	request, err := json.Marshal(jsonObject{"then": ops})
+	noError(l.t, err)
+	began := time.Now()
+	resp := keyedRequest{line: "POST txn " + string(request)}.want(l.t, l.cluster, l.gateway, status)
+	return resp.body, time.Since(began)
+}
+
+func (l *bulkLab) wantFast(what string, took time.Duration) {
+	l.t.Helper()
+	l.t.Logf("%d %s: %v; puts: %v", l.size, what, took, l.puts)
+	if took > maxBulkSlowdown*l.puts {
+		l.t.Errorf("%d %s took %v, want at most %d times the %v of as many puts", l.size, what, took, maxBulkSlowdown, l.puts)
+	}
+}
+
+// overHTTP commits a JSON transaction, in whose response each operation must have a result.
+func (l *bulkLab) overHTTP(what, result string, op func(i int) jsonObject) {
+	l.t.Helper()
+	body, took := l.post(http.StatusOK, l.size, op)
+	l.wantFast(what, took)
+	if got := strings.Count(strings.Join(strings.Fields(body), ""), result); got != l.size {
+		l.t.Errorf("%s: got %d times %s, want %d: %.200s", what, got, result, l.size, body)
+	}
+}
+
+func (l *bulkLab) inJobTxn(what string, op func(i int) concurrency.JobOp) {
+	l.t.Helper()
+	var txn concurrency.JobTxn
+	for i := range l.size {
+		txn.ThenJobs = append(txn.ThenJobs, op(i))
+	}
+	began := time.Now()
+	res, err := txn.Commit(l.t.Context(), l.session.Client())
+	if err != nil || !res.Succeeded {
+		l.t.Fatalf("%s: got succeeded=%t and the error %v, want success", what, res.Succeeded, err)
+	}
+	l.wantFast(what, time.Since(began))
+}
+
+// takeAll returns the IDs of size deliveries.
+func (l *bulkLab) takeAll(name string) []string {
+	q := l.session.Queue(name, concurrency.Visibility(time.Hour))
+	ids := make([]string, l.size)
+	var pops errgroup.Group
+	for i := range ids {
+		pops.Go(func() error {
+			m, err := q.Pop(timeoutContext(l.t, time.Minute))
+			ids[i] = m.ID
+			return err
+		})
+	}
+	noError(l.t, pops.Wait())
+	return ids
+}
+
+// pushOf returns the operations that push to a queue. With more fields, each has a name.
+func pushOf(name string, fields ...jsonObject) func(int) jsonObject {
+	return func(i int) jsonObject {
+		push := jsonObject{"queue": name, "text": "x"}
+		for _, more := range fields {
+			push["name"] = strconv.Itoa(i)
+			maps.Copy(push, more)
+		}
+		return jsonObject{"push": push}
+	}
+}
+
+func cancelOf(name string) func(int) jsonObject {
+	return func(i int) jsonObject {
+		return jsonObject{"cancel": jsonObject{"queue": name, "name": strconv.Itoa(i)}}
+	}
+}
+
+func ackOf(name string, ids []string) func(int) jsonObject {
+	return func(i int) jsonObject { return jsonObject{"ack": jsonObject{"queue": name, "id": ids[i]}} }
+}
+
+// TestBulkJobs: the round trips of a transaction do not grow with its operations, names or queues.
+func TestBulkJobs(t *testing.T) {
+	const regions, sync = 15 * time.Millisecond, 2 * time.Millisecond
+	for name, cfg := range map[string]Config{
+		"zones":       queueAcrossZones,
+		"regions":     {Nodes: 3, Shards: 3, Latency: regions, SyncDelay: sync},
+		"unfinalized": {Nodes: 3, Shards: 3, Latency: regions, SyncDelay: sync, BootstrapLevel: new(uint32(level.TxnPush - 1))},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBulkLab(t, cfg, 600, func(l *bulkLab) {
+				l.checkHTTP()
+				l.checkGo()
+			})
+		})
+	}
+}
+
+func (l *bulkLab) checkHTTP() {
+	const pushed, duplicate, pending, acked = `"pushed":1`, `"pushed":0`, `"pending"`, `"ack":`
+	l.overHTTP("pushes", pushed, pushOf("mail"))
+	l.overHTTP("acks", acked, ackOf("mail", l.takeAll("mail")))
+	wantQueueDepth(l.t, l.session.Queue("mail"), concurrency.Depth{})
+	l.overHTTP("pushes to as many queues", pushed, func(i int) jsonObject { return pushOf(fmt.Sprint("tenant", i))(i) })
+	l.overHTTP("overdue jobs", pushed, pushOf("overdue", jsonObject{"at": "1999-01-01T00:00:00Z"}))
+
+	timer := pushOf("timers", jsonObject{"delay": "1h"})
+	l.overHTTP("new timers", pushed, timer)
+	l.overHTTP("timers that exist", duplicate, timer)
+	l.overHTTP("replacements", pending, pushOf("timers", jsonObject{"replace": true}))
+	l.overHTTP("cancels", pending, cancelOf("timers"))
+
+	l.overHTTP("named jobs", pushed, pushOf("named", nil))
+	ids := l.takeAll("named")
+	l.overHTTP("cancels of taken jobs", `"taken"`, cancelOf("named"))
+	l.overHTTP("acks of named jobs", acked, ackOf("named", ids))
+	l.overHTTP("cancels of free names", `"none"`, cancelOf("named"))
+}
+
+func (l *bulkLab) checkGo() {
+	began := time.Now()
+	_, err := l.session.Client().Transact(l.t.Context(), func(tx *client.Tx) error {
+		err := tx.Put("k", nil)
+		for i := range l.size {
+			err = errors.Join(err, l.session.Queue(fmt.Sprint("tenant", i)).PushTx(tx, nil))
+		}
+		return err
+	})
+	noError(l.t, err)
+	l.wantFast("calls of PushTx", time.Since(began))
+
+	replace := func(i int) concurrency.JobOp {
+		return l.session.Queue(fmt.Sprint("tenant", i)).ReplaceJobOp("job", nil)
+	}
+	l.inJobTxn("jobs in as many queues", replace)
+	l.inJobTxn("replacements in as many queues", replace)
+
+	q := l.session.Queue("jobs")
+	l.inJobTxn("pushes of PushJobOp", func(i int) concurrency.JobOp { return q.PushJobOp(strconv.Itoa(i), nil) })
+	ids := l.takeAll("jobs")
+	l.inJobTxn("acks of AckJobOp", func(i int) concurrency.JobOp { return q.AckJobOp(ids[i]) })
+	wantQueueDepth(l.t, q, concurrency.Depth{})
+}
+
+// TestOversizedBulkJobs: a transaction with too many jobs is rejected before any read.
+func TestOversizedBulkJobs(t *testing.T) {
+	const size = client.MaxTxnOps + 1
+	withBulkLab(t, queueAcrossZones, 1, func(l *bulkLab) {
+		_, puts := l.post(http.StatusBadRequest, size, func(int) jsonObject { return jsonObject{"put": jsonObject{"key": "k", "text": "x"}} })
+		for what, op := range map[string]func(int) jsonObject{
+			"pushes":  pushOf("jobs"),
+			"cancels": cancelOf("jobs"),
+			"acks":    ackOf("jobs", slices.Repeat([]string{"1-1"}, size)),
+		} {
+			if _, took := l.post(http.StatusBadRequest, size, op); took > puts {
+				l.t.Errorf("rejecting the %s took %v, want the %v of puts", what, took, puts)
+			}
+		}
+
+		began := time.Now()
+		txn := concurrency.JobTxn{ThenJobs: slices.Repeat([]concurrency.JobOp{l.session.Queue("jobs").CancelJobOp("job")}, size)}
+		if _, err := txn.Commit(l.t.Context(), l.session.Client()); !errors.Is(err, client.ErrInvalid) || time.Since(began) > 0 {
+			l.t.Errorf("got %v after %v, want ErrInvalid immediately", err, time.Since(began))
+		}
+	})
+}
+
+// TestGetEach: the reads of many jobs return the values that they need, even beyond one response, and no others.
+func TestGetEach(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		value := strings.Repeat("x", 200<<10)
+		keys := []string{"missing"}
+		var revision uint64
+		for i := range 12 {
+			keys = append(keys, fmt.Sprint("{a}value", i), fmt.Sprint("bare", i))
+			put(t, cl, keys[len(keys)-2], value)
+			revision = put(t, cl, keys[len(keys)-1], value)
+		}
+		needsValue := func(key string) bool { return strings.Contains(key, "value") }
+		check := func(revision uint64) {
+			found, err := cl.Internal().GetEach(t.Context(), keys, revision, needsValue)
+			noError(t, err)
+			if len(found) != len(keys)-1 {
+				t.Errorf("at revision %d: got %d keys, want %d", revision, len(found), len(keys)-1)
+			}
+			for key, kv := range found {
+				if hasValue := len(kv.Value) > 0; hasValue != needsValue(key) {
+					t.Errorf("%s: got %d bytes, want a value: %t", key, len(kv.Value), needsValue(key))
+				}
+			}
+		}
+
+		check(0)
+		put(t, cl, "missing", "")
+		check(revision)
+	})
+}
