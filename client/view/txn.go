@@ -133,6 +133,13 @@ func ParseTxn(data []byte) (*Txn, error) {
 	return t, nil
 }
 
+func decodeJSON(data []byte, into *Txn) error {
+	if err := textfile.DecodeJSON(data, into); err != nil {
+		return err
+	}
+	return textfile.RejectJSONNulls(data)
+}
+
 // ToClient returns the transaction in the types of package client. The caller must complete it with ResolveQueueOps.
 func (t *Txn) ToClient() (client.Txn, error) {
 	var txn client.Txn

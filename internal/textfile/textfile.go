@@ -6,14 +6,17 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"unicode/utf8"
 
-	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
 
 // decode removes a byte-order mark, and converts the text to UTF-8 if the mark says UTF-16.
 func decode(data []byte) ([]byte, error) {
+	if len(data) > 0 && data[0] < utf8.RuneSelf { // no mark begins with an ASCII character
+		return data, nil
+	}
 	text, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), data)
 	return text, err
 }
@@ -25,18 +28,20 @@ func HasByteOrderMark(data []byte) bool {
 }
 
 // ToUTF8 returns a text file as UTF-8, without a byte-order mark. It converts UTF-16, and rejects other
-// encodings, because a guess would change letters silently.
+// encodings, because a guess would change letters silently. The result may share memory with data.
 func ToUTF8(data []byte) ([]byte, error) {
 	text, err := decode(data)
 	if err != nil {
 		return nil, err
 	}
 
-	// NUL is valid UTF-8, but occurs only in binary files, and in UTF-16 without a mark.
-	valid, _, _ := transform.Bytes(encoding.UTF8Validator, text) // it stops at the first invalid byte
-	valid, _, _ = bytes.Cut(valid, []byte{0})
-	if len(valid) < len(text) {
-		return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", 1+bytes.Count(valid, []byte("\n")))
+	number := 0
+	for line := range bytes.Lines(text) {
+		number++
+		// NUL is valid UTF-8, but occurs only in binary files, and in UTF-16 without a mark.
+		if !utf8.Valid(line) || bytes.IndexByte(line, 0) >= 0 {
+			return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", number)
+		}
 	}
 	return text, nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/textfile"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
@@ -79,7 +80,7 @@ func decodedJSONBytes(data []byte) (size, longestString int) {
 	for i := 0; i < len(data) && size <= memory.MaxDecodedBytes; i++ {
 		switch c := data[i]; {
 		case c == '"':
-			end, length := scanJSONString(data[i:])
+			end, length := textfile.ScanJSONString(data[i:])
 			i += end
 			longestString = max(longestString, length)
 		case c == '[':
@@ -97,22 +98,4 @@ func decodedJSONBytes(data []byte) (size, longestString int) {
 		}
 	}
 	return size, longestString
-}
-
-// scanJSONString returns the index of the closing quote of the string that data starts with, and the string's length, in which
-// an escape sequence counts as one byte.
-func scanJSONString(data []byte) (end, length int) {
-	end = 1
-	for end < len(data) && data[end] != '"' {
-		length++
-		switch {
-		case data[end] != '\\':
-			end++
-		case end+1 < len(data) && data[end+1] == 'u':
-			end += len(`\u0000`)
-		default:
-			end += len(`\n`)
-		}
-	}
-	return end, length
 }
