@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/duration"
@@ -171,7 +172,7 @@ func (t *Txn) ToClient() (client.Txn, error) {
 
 // convertBranch converts the operations of one branch. name identifies the branch in errors.
 func convertBranch(name string, branch []Op, allowAck bool) ([]client.Op, error) {
-	var ops []client.Op
+	ops := slices.Grow([]client.Op(nil), len(branch))
 	for i := range branch {
 		op, err := branch[i].toClient()
 		if branch[i].Ack != nil && !allowAck {

@@ -36,13 +36,13 @@ type seqSpace struct {
 	lastUnsettled    uint64     // the highest number of a write that has ended with an unknown outcome
 	stuckAt          uint64     // lowestUnfinished, when needsReplacement last found it at or below lastUnsettled
 	stuckSince       time.Time  // when it first found that value
-	// finished is a circular bitmap of the numbers in [lowestUnfinished, next), indexed modulo seqWindow.
-	finished [seqWindow / 64]uint64
+	// finished is a circular bitmap of the numbers in [lowestUnfinished, next), indexed modulo seqWindow. It is nil if isShared.
+	finished *[seqWindow / 64]uint64
 }
 
 // newSeqSpace returns a space with a random client id.
 func newSeqSpace() *seqSpace {
-	s := &seqSpace{next: 1, lowestUnfinished: 1}
+	s := &seqSpace{next: 1, lowestUnfinished: 1, finished: new([seqWindow / 64]uint64)}
 	for s.clientID == 0 { // 0 means that there is no identity
 		var b [8]byte
 		_, _ = rand.Read(b[:]) // it never fails

@@ -46,6 +46,9 @@ func (r *route) hasParam(name string) bool {
 	return name == "timeout" || slices.Contains(r.params, name)
 }
 
+// mayWait reports whether a request may block beyond its timeout, so that a server that stops has to interrupt it.
+func (r *route) mayWait() bool { return r.isLongLived || slices.Contains(r.params, "wait") }
+
 // isTimed reports whether the route counts toward the latency metric: it neither scans nor waits. Several POST requests for
 // queues do either, so none counts.
 func (r *route) isTimed() bool {
@@ -53,7 +56,7 @@ func (r *route) isTimed() bool {
 		return false
 	}
 	isPointRequest := r.hasName || r.method == http.MethodPost
-	return isPointRequest && !slices.Contains(r.params, "wait")
+	return isPointRequest && !r.mayWait()
 }
 
 // findRoute returns the route for a path below /v1/, and the decoded name at its end. If hasKey is set, the name is in

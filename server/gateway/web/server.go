@@ -186,13 +186,18 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	c.credentials = login.WithoutHost()
 	c.recheckLogin = func() error { return login.Recheck(r.Context(), s.cfg.Node, caller) }
 
-	ctx, cancel := context.WithCancel(r.Context())
-	defer cancel()
-	stop := context.AfterFunc(s.stopCtx, cancel)
-	defer stop()
+	ctx := r.Context()
+	if route.mayWait() {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithCancel(ctx)
+		defer cancel()
+		stop := context.AfterFunc(s.stopCtx, cancel)
+		defer stop()
+	}
 	c.waitCtx = ctx
 	c.stopCtx = s.stopCtx
 	if !route.isLongLived {
+		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
 		defer cancel()
 	}
