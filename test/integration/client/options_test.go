@@ -117,6 +117,7 @@ func requestedProgress() *client.ProgressRequester {
 
 // harmlessOptions are accepted without changing the result, because the result keeps their promise anyway.
 var harmlessOptions = map[string]string{
+	"Internal.Unplaced":            "only package concurrency passes it, in transactions; see TestTxnPushOrder",
 	"NoCopy":                       "it only saves allocations",
 	"Tx.Put, WithPrev":             "the call has no result",
 	"Client.Get, Instant":          "the result has no revision",

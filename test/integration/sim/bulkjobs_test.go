@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/test/harness/check"
 )
 
 // maxBulkSlowdown is how much longer a transaction of jobs may take than one of as many puts.
@@ -245,5 +246,36 @@ func TestGetEach(t *testing.T) {
 		check(0)
 		put(t, cl, "missing", "")
 		check(revision)
+	})
+}
+
+// TestBulkJobsOfProducer: a role that may only push does so in cross-shard transactions, before and after an upgrade is finalized.
+func TestBulkJobsOfProducer(t *testing.T) {
+	cfg := Config{Nodes: 1, Shards: 2, ClusterKeyFile: gatewayClusterKey(t), BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, shards *client.Map) {
+		ctx, admin, keys := t.Context(), c.EnableAccessControl(t.Context()), check.KeyPerShard(shards, "k")
+		writes, reads := concurrency.PushKeys(keys[1])
+		token := tokenWithGrants(t, admin, "producer", client.Permission{Kind: "create", Prefix: writes},
+			client.Permission{Kind: "read", Prefix: reads, Exact: true}, client.Permission{Kind: "write", Prefix: keys[2]})
+		producer := c.Connect("producer", client.Config{Token: token})
+		session := openSession(t, producer)
+		defer session.Close(ctx)
+
+		var want []string
+		pushAll := func() {
+			for _, push := range []pushForm{pushAsAnchor, pushAsParticipant} {
+				values := []string{strconv.Itoa(len(want)), strconv.Itoa(len(want) + 1)}
+				noError(t, push(ctx, producer, session.Queue(keys[1]), keys[2], values...))
+				want = append(want, values...)
+				if err := push(ctx, producer, session.Queue("other"), keys[2], "x"); !errors.Is(err, client.ErrDenied) {
+					t.Errorf("got %v for another queue, want ErrDenied", err)
+				}
+			}
+		}
+		pushAll()
+		noError(t, errorOf(admin.Admin().FinishUpgrade(ctx)))
+		time.Sleep(10 * time.Second) // the producer learns of the new level
+		pushAll()
+		noError(t, checkPushOrder(ctx, admin, keys[1], want))
 	})
 }
