@@ -212,7 +212,8 @@ func (in Internal) GetEach(ctx context.Context, keys []string, revision uint64, 
 }
 
 func (c *Client) getEach(ctx context.Context, sortedKeys []string, o getOptions) (res GetManyResult, err error) {
-	if len(sortedKeys) == 0 || !c.cluster.BatchesReads() {
+	// Even an otherwise idle client batches many keys, whose separate gets would take several rounds.
+	if c.cfg.Unary || (len(sortedKeys) <= 1 && !c.cluster.BatchesReads()) {
 		return c.getParallel(ctx, sortedKeys, o)
 	}
 	deadline := c.cluster.Deadline(ctx)
