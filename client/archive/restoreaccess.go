@@ -174,7 +174,7 @@ func (a *Archive) planAccess(ctx context.Context, c *client.Client, m *Manifest,
 	case missing.AffectsUsers() && (!follow.IsAdministrator(me) || isLockedOut):
 		return nil, ErrNeedsAdministrator
 	case missing.Merge && clusterMap.FeatureLevel < level.MergedRestore:
-		return nil, fmt.Errorf("%w: the users of the backup cannot be added to those of this cluster until you run 'kvctl upgrade finish'; "+
+		return nil, fmt.Errorf("%w: the backup's users cannot be added to this cluster until you run 'kvctl upgrade finish'; "+
 			"alternatively, pass --keys-only", client.ErrRefused)
 	case !requiresAuthentication(missing):
 		if err := a.CheckProtection(ctx, c, m, o); err != nil {
@@ -281,7 +281,7 @@ func RestoreAccess(ctx context.Context, c *client.Client, usersAndRoles []byte) 
 			return client.AccessChanged{}, err
 		}
 		if me.Credential == "socket" { // which cannot tell whether there are keys
-			return client.AccessChanged{}, fmt.Errorf("%w: the cluster already has users or roles: to add those of the backup, "+
+			return client.AccessChanged{}, fmt.Errorf("%w: the cluster already has users or roles: to add the backup's, "+
 				"use an administrator's credentials instead of the admin socket", client.ErrRefused)
 		}
 		hasKeys, err := HasKeys(ctx, c)

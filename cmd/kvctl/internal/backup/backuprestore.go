@@ -54,7 +54,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"Keys with a lease get its remaining time, and expired keys are skipped. Sessions and locks are not restored, so their\n" +
 			"owners must recreate them. The restore discards the cluster's MVCC history, and so requires --overwrite if that has\n" +
 			"newer writes.\n\n" +
-			"Users, roles, tokens, quotas and keyspaces are restored before any key, and are added to those of the cluster.\n" +
+			"Users, roles, tokens, quotas and keyspaces are restored before any key, and are added to the cluster's own.\n" +
 			"Restoring users requires an administrator's credentials. If the cluster has no administrator, first run the command\n" +
 			"with --access through a node's admin socket. No restore puts the keys of a cluster with authentication into one\n" +
 			"without it, unless you pass --keys-only.\n\n" +

@@ -77,7 +77,7 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			"The standby becomes read-only for all other clients. If the source requires authentication, the standby must require\n" +
 			"it too: give it the source's users with 'kvctl backup restore --access'.\n\n" +
 			"Requires the backup role on the source and the admin role on the standby. To replicate users, the standby's\n" +
-			"credentials must also be those of an administrator on the source.",
+			"credentials must also identify an administrator on the source.",
 		Example: "  kvctl --context west mirror follow east --dry-run\n  kvctl --context west mirror follow east",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
