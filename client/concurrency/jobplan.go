@@ -74,10 +74,10 @@ func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
 		Fences: t.Fences,
 	}
 	for _, key := range reads.keys {
-		plan.txn.If = append(plan.txn.If, client.Guard(key, reads.entries[key].ModRevision))
+		plan.txn.If = append(plan.txn.If, client.Guard(client.IfModRevision(key, client.Equal, reads.entries[key].ModRevision)))
 	}
 	for _, key := range reads.missing {
-		plan.txn.If = append(plan.txn.If, client.Guard(key, 0 /* modRevision */))
+		plan.txn.If = append(plan.txn.If, client.Guard(client.IfMissing(key)))
 	}
 	if !holds {
 		plan.txn.If = append(plan.txn.If, client.IfVersion(reads.keys[0], client.Less, 0)) // it never holds

@@ -132,7 +132,7 @@ func (t JobTxn) ConfirmUnsent(ctx context.Context, c *client.Client, cause error
 	// The guards of every plan begin in the first queue.
 	txn := t.Txn
 	if len(ops) > 0 && ops[0].queue != nil {
-		txn.If = append(slices.Clip(txn.If), client.Guard(string(ops[0].queue.prefix), 0 /* modRevision */))
+		txn.If = append(slices.Clip(txn.If), client.Guard(client.IfMissing(string(ops[0].queue.prefix))))
 	}
 	return c.Internal().ConfirmUnsent(ctx, txn, cause)
 }

@@ -24,8 +24,8 @@ var jobBugs = append([]bug{
 			+ if !c.Guard || BUG {`}}},
 	{"job-reads-unguarded", "Two requests win the same name.",
 		namedJobsSwarm, []edit{{"client/concurrency", `
-			- plan.txn.If = append(plan.txn.If, client.Guard(key, reads.entries[key].ModRevision))
-			+ if !BUG { plan.txn.If = append(plan.txn.If, client.Guard(key, reads.entries[key].ModRevision)) }`}}},
+			- plan.txn.If = append(plan.txn.If, client.Guard(client.IfModRevision(key, client.Equal, reads.entries[key].ModRevision)))
+			+ if !BUG { plan.txn.If = append(plan.txn.If, client.Guard(client.IfModRevision(key, client.Equal, reads.entries[key].ModRevision))) }`}}},
 	{"cancel-takes-running-job", "A cancel by name deletes a job that a consumer has.",
 		namedJobsSwarm, []edit{{"client/concurrency", `
 			- if timer, err := s.get(timerKey); timer.Lease != 0 || err != nil {

@@ -9,7 +9,7 @@ var shopBugs = []bug{
 	{"name-unguarded", "A transaction commits although the name of its job has changed.",
 		narrowSwarm("shop,no-faults", "violation: shop-"), []edit{{"client/concurrency", `
 			  for _, key := range reads.keys {
-			+ if BUG && key == reads.keys[0] { plan.txn.If = append(plan.txn.If, client.Guard(key+"x", 0)); continue }`}}},
+			+ if BUG && key == reads.keys[0] { plan.txn.If = append(plan.txn.If, client.Guard(client.IfMissing(key+"x"))); continue }`}}},
 	{"purge-keeps-name", "A purge deletes a job, and frees its name only later.",
 		narrowSwarm("shop,no-faults", "violation: shop-.*wrong records"), []edit{{"client/concurrency", `
 			- keys = append(keys, record.Key)

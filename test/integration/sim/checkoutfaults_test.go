@@ -21,7 +21,7 @@ func TestJobTxnRetryOutOfTime(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		cl := s.Client()
 		txn := concurrency.JobTxn{
-			Txn:      client.Txn{If: []client.Compare{client.Guard("busy", 0)}, Then: []client.Op{client.OpIncrement("sold", 1)}},
+			Txn:      client.Txn{If: []client.Compare{client.Guard(client.IfMissing("busy"))}, Then: []client.Op{client.OpIncrement("sold", 1)}},
 			ThenJobs: []concurrency.JobOp{s.Queue("jobs").PushJobOp("job", nil)},
 		}
 		run := func(timeout time.Duration) error {
