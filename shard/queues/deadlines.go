@@ -14,9 +14,6 @@ import (
 // by due time, but the deadline is later than that if the producer's clock is behind. So the first message is not always the next,
 // and the leader remembers the earliest deadline of each page that it has read. It reads no further than one page beyond the present.
 
-// clockCheckInterval limits a wait for a deadline, because the cluster's clock can jump.
-const clockCheckInterval = time.Second
-
 // maxPageAge is when a page is read again at the latest. Otherwise one whose messages were canceled could stay in memory for years.
 const maxPageAge = time.Hour
 
@@ -114,25 +111,14 @@ func (q *Queue) readPage(ctx context.Context, i int, now time.Time) error {
 	return nil
 }
 
-// signalAtDeadline signals the first waiter when the next message becomes overdue. The caller has the turn, and holds Queues.mu.
+// signalAtDeadline signals the first waiter when the next message becomes overdue. If one is overdue already, the take or the round of
+// the consumer that it has woken does that. The caller has the turn, and holds Queues.mu.
 func (q *Queue) signalAtDeadline() {
 	d := &q.delayed
-	if len(d.pages) == 0 || q.waiters.Len() == 0 {
+	if len(d.pages) == 0 || len(d.overdue) > 0 || q.waiters.Len() == 0 {
+		q.clearAlarm()
 		return
 	}
-
-	wait, now := clockCheckInterval, revision.Time(q.queues.now())
-	if len(d.overdue) == 0 { // otherwise a consumer has been woken
-		for _, page := range d.pages {
-			wait = min(wait, page.earliest.Sub(now))
-		}
-	}
-	if d.alarm != nil {
-		d.alarm.Stop()
-	}
-	d.alarm = time.AfterFunc(max(wait, time.Millisecond), func() { // the clock counts milliseconds
-		q.queues.mu.Lock()
-		defer q.queues.mu.Unlock()
-		q.signalFirst()
-	})
+	next := slices.MinFunc(d.pages, func(a, b deadlinePage) int { return a.earliest.Compare(b.earliest) })
+	q.setAlarm(next.earliest)
 }

@@ -26,7 +26,6 @@ type delayedBuckets struct {
 	// See deadlines.go.
 	pages   []deadlinePage
 	overdue []string // the first batch of buckets whose deadlines have passed, sorted
-	alarm   *time.Timer
 }
 
 // hasDue reports whether a take would find delayed messages to enqueue.
