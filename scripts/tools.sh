@@ -100,6 +100,7 @@ languages)
 	{ command -v mypy && command -v flake8; } >/dev/null || install_packages "mypy and flake8" mypy flake8
 	/usr/bin/python3 -c "import aiohttp, pip, pytest" 2>/dev/null ||
 		install_packages "aiohttp, pip and pytest" python3-aiohttp python3-pip python3-pytest
+	{ [ -x /usr/sbin/nginx ] && command -v jq && command -v curl; } >/dev/null || install_packages "nginx, jq and curl" nginx-light jq curl
 	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
 	for package in client/typescript examples/typescript; do
 		[ "$package/node_modules/.package-lock.json" -nt "$package/package-lock.json" ] || (cd "$package" && npm ci)

@@ -14,6 +14,9 @@ import (
 )
 
 const (
+	// MaxSilence is how long a wait may send nothing, if its protocol leaves the choice to the server. Proxies give up after a minute,
+	// and count that as a failure of the node.
+	MaxSilence = 50 * time.Second
 	// ChunkTimeout is how long a client may take to read each chunkBytes of a response, even while the node has memory to spare.
 	ChunkTimeout = 30 * time.Second
 	chunkBytes   = 64 << 10
@@ -172,6 +175,9 @@ func WriteInChunks(data []byte, write func(chunk []byte) (int, error)) (n int, e
 	}
 	return n, nil
 }
+
+// BeginStream tells proxies to pass on each part of the response when it arrives. It precedes the first write.
+func (x *Exchange) BeginStream() { x.Header().Set("X-Accel-Buffering", "no") }
 
 // WriteChunk sends data as a single HTTP chunk, and flushes it.
 func (x *Exchange) WriteChunk(data []byte) error {

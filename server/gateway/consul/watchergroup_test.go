@@ -55,3 +55,21 @@ func TestLoginIsRecheckedAfterCompaction(t *testing.T) {
 		t.Errorf("got %v, want %v", err, gateway.ErrUnknownCertificate)
 	}
 }
+
+// TestIdleQueryReturnsWithinAMinute: proxies would cut a longer one. The unchanged index tells the client to query again.
+func TestIdleQueryReturnsWithinAMinute(t *testing.T) {
+	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
+		c.leader.put("kv/k", "v")
+		index := c.leader.request(t.Context(), http.MethodGet, "kv/k", "").Header().Get("X-Consul-Index")
+		for _, wait := range []string{"", "&wait=0s", "&wait=59s", "&wait=10m"} {
+			began := time.Now()
+			w := c.leader.request(t.Context(), http.MethodGet, "kv/k?index="+index+wait, "")
+			if got := time.Since(began).Truncate(time.Second); got != gateway.MaxSilence {
+				t.Errorf("%q: the query took %v, want %v", wait, got, gateway.MaxSilence)
+			}
+			if got := w.Header().Get("X-Consul-Index"); got != index {
+				t.Errorf("%q: got the index %s, want %s", wait, got, index)
+			}
+		}
+	})
+}

@@ -310,7 +310,8 @@ type streamError struct {
 
 // streamJSON serves a stream. Each message is a line of JSON.
 func (s *Server) streamJSON(ctx context.Context, w *gateway.Exchange, m method, in jsonMessageDecoder) {
-	out := &jsonStream{w: w, ctx: ctx, in: in}
+	w.BeginStream()
+	out := &jsonStream{w: w, ctx: context.WithValue(ctx, jsonStreamKey{}, true), in: in}
 	err := s.interceptStream(m.impl, out, m.info(), m.streamDesc.Handler)
 	if err == nil {
 		return
@@ -329,6 +330,9 @@ func (s *Server) streamJSON(ctx context.Context, w *gateway.Exchange, m method, 
 	}
 	_ = json.NewEncoder(w).Encode(map[string]streamError{"error": lastLine}) // the client may have disconnected
 }
+
+// jsonStreamKey marks the context of a jsonStream.
+type jsonStreamKey struct{}
 
 // jsonStream implements grpc.ServerStream for a JSON request.
 type jsonStream struct {

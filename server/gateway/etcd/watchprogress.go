@@ -2,9 +2,11 @@ package etcd
 
 import (
 	"context"
+	"math"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // A progress message at revision R promises that the client has received all events up to R, so that it can resume at R+1.
@@ -44,6 +46,12 @@ func (s *watchStream) progressLoop(ctx context.Context) {
 	defer progressTicker.Stop()
 	idleTicker := time.NewTicker(idleCheckInterval(s.historyDuration))
 	defer idleTicker.Stop()
+	// Unlike gRPC, JSON has no pings, so progress is its only sign of life.
+	signOfLife := time.NewTicker(gateway.MaxSilence)
+	defer signOfLife.Stop()
+	if ctx.Value(jsonStreamKey{}) == nil {
+		signOfLife.Stop()
+	}
 
 	lastTickRevision := uint64(0) // current revision at the last idle tick
 	for {
@@ -55,6 +63,8 @@ func (s *watchStream) progressLoop(ctx context.Context) {
 			err = s.sendRegularProgress(ctx)
 		case <-idleTicker.C:
 			lastTickRevision, err = s.sendIdleProgress(ctx, lastTickRevision)
+		case <-signOfLife.C:
+			_, err = s.sendIdleProgress(ctx, math.MaxUint64 /* idleSince */)
 		case <-ctx.Done():
 			return
 		}

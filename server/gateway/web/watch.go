@@ -86,7 +86,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 		if !c.statusSent {
 			c.statusSent = true
 			c.Header().Set("Content-Type", eventStreamType)
-			c.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering events
+			c.BeginStream()
 			c.WriteHeader(http.StatusOK)
 			if err := s.sendStart(update); err != nil {
 				return err

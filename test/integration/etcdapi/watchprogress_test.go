@@ -1,10 +1,12 @@
 package etcdapi
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"iter"
 	"math/rand/v2"
+	"net/http"
 	"strings"
 	"sync"
 	"testing"
@@ -205,4 +207,30 @@ func TestProgressSkipsNothing(t *testing.T) {
 			next[i] = resp.Header.Revision + 1
 		}
 	}
+}
+
+// TestIdleJSONWatch: a watch over JSON is never silent for a minute, after which proxies would cut it, even if nothing is written.
+func TestIdleJSONWatch(t *testing.T) {
+	runInVirtualTime(t, func(t *testing.T, n *Node) {
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+n.EtcdAddr+"/v3/watch",
+			strings.NewReader(`{"create_request":{"key":"aw=="}}`))
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp, err := n.HTTP.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer resp.Body.Close()
+
+		cut := time.AfterFunc(time.Minute, func() { resp.Body.Close() })
+		defer cut.Stop()
+		lines := bufio.NewScanner(resp.Body)
+		for i := range 10 {
+			if !lines.Scan() {
+				t.Fatalf("the watch was silent for a minute after %d messages: %v", i, lines.Err())
+			}
+			cut.Reset(time.Minute)
+		}
+	})
 }
