@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -220,4 +221,85 @@ func TestPushAdmission(t *testing.T) {
 			t.Errorf("got %v for a copied message, want its key unchanged", err)
 		}
 	})
+}
+
+// TestPushThatReadsItself: a node rejects a push whose reads or compares would miss the final keys of its messages.
+func TestPushThatReadsItself(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		prefix := queue.PrefixOf("jobs")
+		key := []byte(prefix.Key(queue.Waiting, queue.Position(0, queue.LastRevision, 1)))
+		push := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: key}}}
+		get := func(key string) *kvdpb.TxnOp {
+			return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: []byte(key)}}}
+		}
+		list := func(start, end string) *kvdpb.TxnOp {
+			return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: []byte(start), End: []byte(end)}}}
+		}
+		from, to := prefix.Range(queue.Waiting)
+		drop := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: []byte(from), End: key}}}
+		isMissing := &kvdpb.Compare{Key: key, Relation: kvdpb.Relation_RELATION_EQUAL, Target: &kvdpb.Compare_Version{}}
+
+		for name, req := range map[string]*kvdpb.TxnRequest{
+			"get":          {Then: []*kvdpb.TxnOp{push, get(string(key))}},
+			"get of name":  {Then: []*kvdpb.TxnOp{push, get(prefix.LocationKey("job"))}},
+			"range":        {Then: []*kvdpb.TxnOp{push, list(from, to)}},
+			"open range":   {Otherwise: []*kvdpb.TxnOp{push, list("a", "")}},
+			"range delete": {Then: []*kvdpb.TxnOp{push, drop}},
+			"compare":      {Then: []*kvdpb.TxnOp{push}, Compares: []*kvdpb.Compare{isMissing}},
+		} {
+			req.Push = true
+			if _, err := c.KV("n1").Txn(t.Context(), req); !strings.Contains(fmt.Sprint(err), "invalid push") {
+				t.Errorf("%s: got %v, want a rejection of the push", name, err)
+			}
+		}
+		others := []*kvdpb.TxnOp{push, get("key"), list("a", "b"), list("r", "")}
+		noError(t, errorOf(c.KV("n1").Txn(t.Context(), &kvdpb.TxnRequest{Push: true, Then: others})))
+
+		// The client places such a message itself.
+		session := openSession(t, cl)
+		defer session.Close(t.Context())
+		txn := concurrency.JobTxn{ThenJobs: []concurrency.JobOp{session.Queue("jobs").PushJobOp("job", nil)}}
+		txn.Then = []client.Op{client.OpGet(prefix.LocationKey("job"))}
+		noError(t, errorOf(txn.Commit(t.Context(), cl)))
+	})
+}
+
+// TestPushOrderWithStaleMap: below level 9, one read yields the revision for all queues that the client believes to be on a shard. If
+// a queue has moved, that revision must still follow the pushes on its new shard.
+func TestPushOrderWithStaleMap(t *testing.T) {
+	cfg := Config{Shards: 2, BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	for name, names := range map[string][]string{"moved first": {"moved", "kept"}, "moved last": {"kept", "moved"}} {
+		t.Run(name, func(t *testing.T) {
+			withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, shards *client.Map) {
+				ctx, keys := t.Context(), check.KeyPerShard(shards, "k")
+				queues := map[string]string{"moved": keys[1]}
+				for i := 0; queues["kept"] == ""; i++ {
+					if key := check.KeyPerShard(shards, fmt.Sprint("kept", i))[1]; slot.Of([]byte(key)) != slot.Of([]byte(keys[1])) {
+						queues["kept"] = key
+					}
+				}
+				stale := c.Connect("stale", client.Config{})
+				producer, session := openSession(t, stale), openSession(t, cl)
+				defer producer.Close(ctx)
+				defer session.Close(ctx)
+				noError(t, producer.Queue(queues["kept"]).Push(ctx, []byte("0")))
+
+				c.Net.Partition([]string{"stale"}, c.Names())
+				var moved slot.Set
+				moved.Add(slot.Of([]byte(keys[1])))
+				c.MoveSlots(&moved, 2)
+				q := session.Queue(queues["moved"])
+				noError(t, errors.Join(q.Push(ctx, []byte("1")), q.Push(ctx, []byte("2"))))
+
+				// The transaction groups its queues while the client is still partitioned.
+				time.AfterFunc(time.Millisecond, c.Net.Heal)
+				noError(t, errorOf(stale.Transact(ctx, func(tx *client.Tx) error {
+					return errors.Join(producer.Queue(queues[names[0]]).PushTx(tx, []byte("3")), producer.Queue(queues[names[1]]).PushTx(tx, []byte("3")))
+				})))
+				noError(t, q.Push(ctx, []byte("4")))
+				noError(t, checkPushOrder(ctx, cl, queues["moved"], []string{"1", "2", "3", "4"}))
+				noError(t, checkPushOrder(ctx, cl, queues["kept"], []string{"0", "3"}))
+			})
+		})
+	}
 }
