@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
@@ -127,6 +128,7 @@ type nextTx struct {
 	latch        keyLatch    // excludes other transactions from the keys
 	snapshot     *txSnapshot // snapshot at readRevision, or nil
 	readSpans    spanSet     // what the next read-only attempt is expected to read
+	doubted      []string    // see Tx.doubted
 }
 
 // newAttempt returns the Tx for the next attempt.
@@ -140,6 +142,7 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 		seenRevision:    n.seenRevision,
 		latchID:         n.latch.id,
 		snapshot:        n.snapshot,
+		doubted:         n.doubted,
 		skipLeaderProof: attempt == 1 && n.client.lastTxnWrote.Load(),
 		writes:          make(map[string]Op),
 		readKeys:        make(map[string]KeyValue),
@@ -156,6 +159,7 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 	n.latch.release(ctx)
 	n.latch = keyLatch{}
 	n.snapshot = nil
+	n.doubted = slices.Concat(n.doubted, tx.guesses, tx.alternatives)
 	if n.seenRevision == 0 { // the client had seen no revision before
 		n.seenRevision = n.client.cluster.Revision()
 	}

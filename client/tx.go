@@ -51,12 +51,18 @@ type Tx struct {
 	latchID         uint64 // latch that protects the keys, or 0
 	lostUnderLatch  bool   // the commit had a latch, but a read had changed anyway
 
+	readable     *Readable // see ReadableIn
+	prefetched   map[string]prefetchedKey
+	guesses      []string // keys that the attempt takes to exist; see GuessExists
+	alternatives []string // what the function reads if a guess is wrong
+	doubted      []string // the guesses and alternatives of earlier attempts, until they are prefetched
+
 	writes      map[string]Op
 	writeOrder  []string            // keys of writes, in call order: without increments, the first one chooses the anchor
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges  []txRange
 	fences      []Fence
-	assumptions []Compare   // see AssumeMissing
+	assumptions []Compare   // see AssumeMissing and GuessExists
 	rejection   error       // see Reject
 	snapshot    *txSnapshot // covers reads that need no validation; may be nil
 	currentSlot *uint16     // slot of the first read, if reads in it need no validation
@@ -109,12 +115,15 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 // checkError returns the function's error if all of its reads were valid at one point in time. If they were not, the error
 // is meaningless, and checkError sets hasConflict. If they cannot be validated, it returns the reason.
 func (tx *Tx) checkError(err error) error {
-	if !tx.needsValidation() {
+	if !tx.needsValidation() && len(tx.guesses) == 0 {
 		return err
 	}
 
 	checkErr := tx.ctx.Err()
 	if checkErr == nil {
+		checkErr = tx.checkGuesses()
+	}
+	if checkErr == nil && !tx.hasConflict {
 		checkErr = tx.checkReads()
 	}
 	if checkErr == nil || errors.Is(err, checkErr) || mayHaveExecuted(err) {
@@ -155,8 +164,10 @@ func (tx *Tx) Reject(err error) error {
 
 // Get reads a key. If the transaction itself has written the key, the result has only Key, Value and Lease. It returns the
 // same errors as Client.Get, and those of an earlier Increment.
-func (tx *Tx) Get(key string) (KeyValue, error) {
-	kv, err := tx.get(key)
+func (tx *Tx) Get(key string) (KeyValue, error) { return tx.getOrReject(key, true /* needsValue */) }
+
+func (tx *Tx) getOrReject(key string, needsValue bool) (KeyValue, error) {
+	kv, err := tx.get(key, needsValue)
 	switch {
 	case errors.Is(err, ErrNotFound):
 		return KeyValue{}, &Error{Op: "get", Key: key, Err: err}
@@ -166,7 +177,7 @@ func (tx *Tx) Get(key string) (KeyValue, error) {
 	return kv, nil
 }
 
-func (tx *Tx) get(key string) (KeyValue, error) {
+func (tx *Tx) get(key string, needsValue bool) (KeyValue, error) {
 	if err := tx.calls.begin(); err != nil {
 		return KeyValue{}, err
 	}
@@ -179,7 +190,7 @@ func (tx *Tx) get(key string) (KeyValue, error) {
 		return tx.resultingKeyValue(op)
 	}
 
-	kv, err := tx.storedKey(key)
+	kv, err := tx.storedKey(key, needsValue)
 	if err != nil {
 		return KeyValue{}, err
 	}
@@ -191,13 +202,20 @@ func (tx *Tx) get(key string) (KeyValue, error) {
 }
 
 // storedKey returns a key without the transaction's own writes, and records the read. ModRevision is 0 if it does not exist.
-func (tx *Tx) storedKey(key string) (KeyValue, error) {
-	if kv, ok := tx.readKeys[key]; ok {
+func (tx *Tx) storedKey(key string, needsValue bool) (KeyValue, error) {
+	early, isPrefetched := tx.prefetched[key]
+	if isPrefetched && (early.hasValue || !needsValue) {
+		tx.readKeys[key] = early.kv
+		return early.kv, nil
+	}
+	if kv, ok := tx.readKeys[key]; ok && !isPrefetched {
 		return kv, nil
 	}
+
 	kv, err := tx.readKey(key)
 	if err == nil {
 		tx.readKeys[key] = kv
+		delete(tx.prefetched, key)
 	}
 	return kv, err
 }

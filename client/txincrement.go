@@ -106,7 +106,7 @@ func (tx *Tx) incrementOwnWrite(key string, write, increment Op) (Op, error) {
 	copyExpiry(put, earlier)
 	expires := put.Lease != 0 || put.TtlMs != 0
 	if put.KeepTtl && inc.KeepTtl {
-		stored, err := tx.storedKey(key)
+		stored, err := tx.storedKey(key, true /* needsValue */)
 		if err != nil {
 			return Op{}, err
 		}
@@ -121,7 +121,7 @@ func (tx *Tx) incrementOwnWrite(key string, write, increment Op) (Op, error) {
 
 // overwriteIncrement checks an increment that the shard will never see, and returns the write that replaces it.
 func (tx *Tx) overwriteIncrement(key string, increment, write Op) (Op, error) {
-	stored, err := tx.storedKey(key)
+	stored, err := tx.storedKey(key, true /* needsValue */)
 	if err != nil {
 		return Op{}, err
 	}
@@ -146,7 +146,7 @@ func setsTTL(increment *kvdpb.PutOp, exists, expires bool) bool {
 // readIncremented returns a key as it is after a buffered increment.
 func (tx *Tx) readIncremented(increment *kvdpb.PutOp) (KeyValue, error) {
 	key := string(increment.Key)
-	stored, err := tx.storedKey(key)
+	stored, err := tx.storedKey(key, true /* needsValue */)
 	if err != nil {
 		return KeyValue{}, err
 	}

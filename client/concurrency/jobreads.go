@@ -2,6 +2,7 @@ package concurrency
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
@@ -12,9 +13,10 @@ import (
 type jobReads struct {
 	ctx        context.Context //nolint:containedctx // scoped to one call of JobTxn.Commit
 	client     *client.Client
-	assumeFree bool   // all keys count as missing, without a read
-	revision   uint64 // 0: each read is of the present
-	rejections uint64 // of earlier attempts; all runs of an idempotent request agree on it
+	tx         *client.Tx // if set, the reads only fill its cache
+	assumeFree bool       // all keys count as missing, without a read
+	revision   uint64     // 0: each read is of the present
+	rejections uint64     // of earlier attempts; all runs of an idempotent request agree on it
 
 	entries     map[string]queue.Entry // all that were fetched; a missing key has the zero entry
 	keys        []string               // those on which the plan depends, in the order of the reads
@@ -22,6 +24,26 @@ type jobReads struct {
 	missing     []string               // see AssumeMissing
 	pushes      uint64
 	permissions *client.Readable // nil until it is needed
+}
+
+// Prefetch reads what the operations need, in three round trips for any number of them and of their queues. It applies none of them.
+// The corresponding calls of PushJobTx, ReplaceJobTx, CancelJobTx and AckTx then need no request.
+//
+// Errors: client.ErrInvalid for more than client.MaxTxnOps operations, and any error from Tx.Get.
+func Prefetch(tx *client.Tx, ops ...JobOp) error {
+	if len(ops) > client.MaxTxnOps {
+		return tx.Reject(fmt.Errorf("%w: %d operations, the limit is %d", client.ErrInvalid, len(ops), client.MaxTxnOps))
+	}
+	for _, op := range ops {
+		if err := op.checkTarget(); err != nil {
+			return tx.Reject(err)
+		}
+	}
+	if len(ops) == 0 {
+		return nil
+	}
+	reads := jobReads{ctx: tx.Context(), client: ops[0].queue.session.client, tx: tx}
+	return tx.Reject(reads.prefetch(ops))
 }
 
 // prefetch fetches what the operations will read, in two rounds: first the keys that they name, then those to which these lead. Only
@@ -105,18 +127,30 @@ func (r *jobReads) fetch(keys ...string) error {
 		return nil
 	}
 
-	found, err := r.client.Internal().GetEach(r.ctx, keys, r.revision, isRecord)
+	found, err := r.getEach(keys)
 	if err != nil {
 		return err
 	}
 	for _, key := range keys {
 		e, _ := entryOf(found[key], nil /* err */)
-		if _, _, isMessage := queue.StateOf(e.Key); isMessage {
-			e.Value = queue.Encode(0 /* attempts */, nil /* payload */)
-		}
-		r.entries[key] = e
+		r.entries[key] = withoutPayload(e)
 	}
 	return nil
+}
+
+func (r *jobReads) getEach(keys []string) (map[string]client.KeyValue, error) {
+	if r.tx != nil {
+		return r.client.Internal().Prefetch(r.tx, keys, isRecord)
+	}
+	return r.client.Internal().GetEach(r.ctx, keys, r.revision, isRecord)
+}
+
+// withoutPayload gives a message a valid value, whether or not its own was read.
+func withoutPayload(e queue.Entry) queue.Entry {
+	if _, _, isMessage := queue.StateOf(e.Key); isMessage {
+		e.Value = queue.Encode(0 /* attempts */, nil /* payload */)
+	}
+	return e
 }
 
 func isRecord(key string) bool {
@@ -157,6 +191,9 @@ func (r *jobReads) scan(q *Queue, use func(queue.Reader) error) error {
 }
 
 func (r *jobReads) mayRead(q *Queue) (granted bool, err error) {
+	if r.tx != nil {
+		return txStore{r.tx}.mayRead(q)
+	}
 	if r.permissions == nil {
 		r.permissions, err = r.client.Internal().Readable(r.ctx)
 	}

@@ -21,7 +21,7 @@ type jobStore interface {
 	scan(q *Queue, use func(queue.Reader) error) error
 	// mayRead reports whether the user may read the whole queue.
 	mayRead(q *Queue) (bool, error)
-	// lacks reports whether a key of the queue is not stored. That read is not validated.
+	// lacks reports whether a key of the queue is not stored, without reading its value. That read need not be validated.
 	lacks(q *Queue, key string) (bool, error)
 	// sequence returns the sequence number for a new job, given the session's next one.
 	sequence(next uint64) uint64
@@ -37,16 +37,37 @@ func (s txStore) scan(q *Queue, use func(queue.Reader) error) error {
 }
 
 func (s txStore) mayRead(q *Queue) (bool, error) {
-	readable, err := q.session.client.Internal().Readable(s.Context())
+	readable, err := q.session.client.Internal().ReadableIn(s.Tx)
 	return err == nil && readable.IsGranted(string(q.prefix)), err
 }
 
 func (s txStore) lacks(q *Queue, key string) (bool, error) {
-	found, _, err := q.reader(s.Context())(key, key+"\x00", 1 /* limit */, false /* withValues */)
-	return len(found) == 0, err
+	if _, err := q.session.client.Internal().Prefetch(s.Tx, []string{key}, isRecord); err != nil {
+		return false, err
+	}
+	e, err := q.jobsIn(s.Tx).get(key)
+	return e.Key == "", err
 }
 
 func (txStore) sequence(next uint64) uint64 { return next }
+
+// txJobStore is a txStore for a JobOp, which needs no payloads.
+type txJobStore struct {
+	txStore
+	internal client.Internal
+}
+
+func (q *Queue) jobsIn(tx *client.Tx) txJobStore {
+	return txJobStore{txStore: txStore{tx}, internal: q.session.client.Internal()}
+}
+
+func (s txJobStore) get(key string) (queue.Entry, error) {
+	if isRecord(key) {
+		return s.txStore.get(key)
+	}
+	e, err := entryOf(s.internal.Stat(s.Tx, key))
+	return withoutPayload(e), err
+}
 
 // entryOf adapts the result of a get for a queue.Getter.
 func entryOf(kv client.KeyValue, err error) (queue.Entry, error) {
@@ -111,8 +132,8 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	return res, q.putJob(ctx, s, op.name, push)
 }
 
-// lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, adds nothing
-// to the transaction, and needs no more permissions than a push.
+// lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, and needs no
+// more permissions than a push.
 func (q *Queue) lacksMessage(s jobStore, location queue.Entry) (bool, error) {
 	if isOwnWrite := location.ModRevision == 0; isOwnWrite {
 		return false, nil

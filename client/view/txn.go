@@ -73,6 +73,7 @@ type Op struct {
 	Push      *Push      `json:"push"   yaml:"push"`
 	Ack       *Ack       `json:"ack"    yaml:"ack"`
 	Cancel    *Cancel    `json:"cancel" yaml:"cancel"`
+	JobState  *JobName   `json:"job_state" yaml:"job_state"`
 }
 
 // Put writes a key.
@@ -362,7 +363,10 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 
 func (o *Op) toClient() (client.Op, error) {
 	kinds := 0
-	for _, given := range []bool{o.Put != nil, o.Increment != nil, o.Get != nil, o.Delete != nil, o.Range != nil, o.Push != nil, o.Ack != nil, o.Cancel != nil} {
+	for _, given := range []bool{
+		o.Put != nil, o.Increment != nil, o.Get != nil, o.Delete != nil, o.Range != nil,
+		o.Push != nil, o.Ack != nil, o.Cancel != nil, o.JobState != nil,
+	} {
 		if given {
 			kinds++
 		}
@@ -370,11 +374,11 @@ func (o *Op) toClient() (client.Op, error) {
 
 	switch {
 	case kinds != 1:
-		return client.Op{}, errors.New("an operation must be exactly one of put, increment, get, delete, range, push, ack or cancel")
+		return client.Op{}, errors.New("an operation must be exactly one of put, increment, get, delete, range, push, ack, cancel or job_state")
 	case o.Push != nil: // queue operations are placeholders until ResolveQueueOps
 		_, _, err := o.Push.decode()
 		return client.Op{}, err
-	case o.Ack != nil, o.Cancel != nil:
+	case o.Ack != nil, o.Cancel != nil, o.JobState != nil:
 		return client.Op{}, nil
 	case o.Put != nil:
 		return o.Put.toClient()

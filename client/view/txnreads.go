@@ -9,7 +9,7 @@ import (
 
 // IsReadOnly reports whether neither branch writes.
 func (t *Txn) IsReadOnly() bool {
-	writes := func(op Op) bool { return op.Get == nil && op.Range == nil }
+	writes := func(op Op) bool { return op.Get == nil && op.Range == nil && op.JobState == nil }
 	return !slices.ContainsFunc(t.Then, writes) && !slices.ContainsFunc(t.Else, writes)
 }
 

@@ -21,6 +21,7 @@ type OpResult struct {
 	Push      *PushResponse      `json:"push,omitempty"`
 	Ack       *MessageID         `json:"ack,omitempty"`
 	Cancel    *CancelResponse    `json:"cancel,omitempty"`
+	JobState  *JobStatus         `json:"job_state,omitempty"`
 	// Error says why the result is missing, although the operation was executed.
 	Error string `json:"error,omitempty"`
 }
@@ -58,6 +59,8 @@ func NewTxnResult(res client.TxnResult, ops []ExecutedOp) TxnResult {
 			converted.Push = new(NewPushResponse(op.Job))
 		case op.Cancel != nil:
 			converted.Cancel = new(NewCancelResponse(op.Job))
+		case op.JobState != nil:
+			converted.JobState = &JobStatus{State: op.Job.Found, PushID: op.Job.PushID}
 		case op.Ack != nil:
 			converted.Ack = &MessageID{ID: op.Ack.ID}
 		case result.Err != nil:

@@ -12,8 +12,8 @@ var finalityBugs = []bug{
 			+ if !BUG { txn.If = append(txn.If, client.IfExists(m.Key)) }`}}},
 	{"push-trusts-stray-name", "A push does nothing under a name whose job is gone.",
 		jobTest("TestNamesWithoutJobs", "want true"), []edit{{"client/concurrency", `
-			- return len(found) == 0, err
-			+ return len(found) == 0 && !BUG, err`}}},
+			- return e.Key == "", err
+			+ return e.Key == "" && !BUG, err`}}},
 	{"withdrawal-outlives-decision", "A run that has missed the expired decision releases the lock that its retry has reported.",
 		jobTest("TestWithdrawalAfterDecisionOnBusyShard", "granted again"), []edit{{"server/gateway/web", `
 			- return c.forbidWithdrawal(ctx)

@@ -3,13 +3,13 @@
 from ._arguments import Duration, Json, Value
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._client import AsyncClient, Client
-from ._deferred import AsyncCancellation, Cancellation, Deferred
+from ._deferred import Deferred
 from ._errors import Error
 from ._results import Contender, Depth, JobState, KeyValue, Lease, Listing, Lock, Message, Revision, TxnResult
 from ._transaction import AsyncTransaction, Transaction
 
 __all__ = [
-    "AsyncCancellation", "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Cancellation", "Client", "Contender",
+    "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "Client", "Contender",
     "Deferred", "Depth", "Duration", "Error", "HeldLock", "Job", "JobState", "Json", "KeyValue", "Lease", "Listing",
     "Lock", "Message", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "Revision", "Transaction", "TxnResult", "Value",
 ]

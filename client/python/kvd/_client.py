@@ -5,14 +5,13 @@ import functools
 import inspect
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
-from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamSpec, overload
+from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamSpec, cast
 
 from ._aiohttp import _AsyncRuntime
 from ._arguments import Duration
 from ._blocking import _BlockingRuntime
 from ._callbacks import _to_completion
 from ._claims import AsyncHeldLock, HeldLock, Job
-from ._deferred import AsyncCancellation, Cancellation
 from ._keys import _KeyCalls
 from ._locks import _LockCalls
 from ._nodes import _Nodes
@@ -62,15 +61,7 @@ class AsyncClient(_AllCalls):
         """See Client.hold."""
         return self._hold(AsyncHeldLock, name, ttl, wait, owner, shared)
 
-    @overload
-    async def transact(  # type: ignore
-        self, fn: Callable[[AsyncTransaction], Awaitable[AsyncCancellation]], *, fences: Sequence[Lock] = ()
-    ) -> bool: ...
-
-    @overload
-    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T: ...
-
-    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[Any]], *, fences: Sequence[Lock] = ()) -> Any:
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[_T]], *, fences: Sequence[Lock] = ()) -> _T:
         """See Client.transact."""
 
         def start(tx: AsyncTransaction) -> Awaitable[Any]:
@@ -81,7 +72,7 @@ class AsyncClient(_AllCalls):
             return result
 
         call = _to_completion(start, is_async=True)
-        return await _transact(self._transport, lambda state: call(AsyncTransaction(state)), fences)
+        return await _transact(self._transport, lambda state: call(AsyncTransaction(state)), fences, is_async=True)
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
@@ -170,22 +161,15 @@ class Client:
         """
         return _Holding(self._calls._hold(HeldLock, name, ttl, wait, owner, shared))
 
-    @overload
-    def transact(  # type: ignore
-        self, fn: Callable[[Transaction], Cancellation], *, fences: Sequence[Lock] = ()
-    ) -> bool: ...
-
-    @overload
-    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T: ...
-
-    def transact(self, fn: Callable[[Transaction], Any], *, fences: Sequence[Lock] = ()) -> Any:
+    def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.
 
         Returns the result of fn. Nothing is written if fn raises an exception or returns before its reads, or if a call
         on the transaction has failed.
         """
         call = _to_completion(fn, is_async=False)
-        return _run(_transact(self._calls._transport, lambda state: call(Transaction(state)), fences))
+        transaction = _transact(self._calls._transport, lambda state: call(Transaction(state)), fences, is_async=False)
+        return cast(_T, _run(transaction))
 
     def work(
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,

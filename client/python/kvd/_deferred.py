@@ -1,11 +1,9 @@
 """The results of a transaction's writes."""
 
-from collections.abc import Callable, Coroutine, Generator
-from functools import cached_property
-from typing import Any, Generic
+from typing import Generic
 
 from ._errors import Error
-from ._runtime import _T, _run
+from ._runtime import _T
 
 
 class Deferred(Generic[_T]):
@@ -43,47 +41,3 @@ class Deferred(Generic[_T]):
 
     def __repr__(self) -> str:
         return f"Deferred({self._value!r})" if self._is_committed else "Deferred(<not committed>)"
-
-
-class _CancelResult(Deferred[bool]):
-    """Whether a transaction deletes a job. Only a use before the commit reads the job, which costs a request."""
-
-    def __init__(self, predict: Callable[[], Coroutine[Any, Any, bool]]) -> None:
-        super().__init__()
-        self._predict = predict
-
-
-class Cancellation(_CancelResult):
-    """The result of Transaction.cancel_job. It acts as a bool, also before the commit."""
-
-    @property
-    def value(self) -> bool:
-        return super().value if self._is_committed else _run(self._predict())
-
-    def __radd__(self, count: int) -> int:
-        """Lets sum count the canceled jobs."""
-        return count + self.value
-
-
-class AsyncCancellation(_CancelResult, Coroutine[Any, Any, bool]):
-    """The result of AsyncTransaction.cancel_job. To use it before the commit, await it, or run it as a task."""
-
-    @cached_property
-    def _read(self) -> Coroutine[Any, Any, bool]:
-        return self._predict()
-
-    def __await__(self) -> Generator[Any, None, bool]:
-        return self._read.__await__()
-
-    def send(self, value: Any, /) -> Any:
-        return self._read.send(value)
-
-    def throw(self, *exception: Any) -> Any:
-        return self._read.throw(*exception)
-
-    def close(self) -> None:
-        self._read.close()
-
-    def __hash__(self) -> int:
-        """asyncio.gather hashes its arguments. That makes the read pending, so the attempt fails without an await."""
-        return hash(self.value if self._is_committed else self._read)

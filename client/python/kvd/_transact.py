@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ._arguments import Json, _path
-from ._deferred import _CancelResult
 from ._errors import Error, _Dismissed, _NotSent
 from ._keys import _fences, _txn_body
 from ._request import _Request
@@ -16,13 +15,13 @@ from ._transport import _Transport
 
 
 async def _transact(
-    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Lock]
-) -> _T | bool:
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Lock], is_async: bool
+) -> _T:
     _fences(fences)
     transport = transport.within(transport.call_timeout)
     latch, conflicts = None, 0
     while True:
-        state, started = _TransactionState(transport), time.monotonic()
+        state, started = _TransactionState(transport, is_async), time.monotonic()
         try:
             result = await _run_attempt(transport, fn, state)
         except Exception:
@@ -40,7 +39,7 @@ async def _transact(
             results = await _commit(transport, state.ops(), state.compares, fences, latch)
             if results is not None:
                 state.record_commit(results)
-                return result.value if isinstance(result, _CancelResult) else result
+                return result
             # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
             # That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
             if conflicts or len(state.acks) == 1:

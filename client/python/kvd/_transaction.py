@@ -9,28 +9,28 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from ._arguments import Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _integer, _job_name
-from ._arguments import _key_bytes, _path, _seconds, _text, _txn_item, _without_none
+from ._arguments import Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _integer
+from ._arguments import _key_bytes, _seconds, _text, _txn_item, _without_none
 from ._claims import _mark_settled, _require_not_lost
 from ._counters import _Increment
-from ._deferred import AsyncCancellation, Cancellation, Deferred, _CancelResult
+from ._deferred import Deferred
 from ._keys import _KeyCalls, _check_size, _limit
 from ._queues import _QueueCalls
 from ._ranges import _KeyRange
 from ._results import JobState, KeyValue, Message
 from ._runtime import _T, _run
+from ._sharedreads import _SharedReads
 from ._transport import _Transport
+from ._txjobs import _JobName, _TransactionJobs, _checked_job, _checked_jobs
 
 _Arguments = ParamSpec("_Arguments")
 _Tx = TypeVar("_Tx", bound="_Writes")
-_Cancel = TypeVar("_Cancel", bound=_CancelResult)
 
 
 class _TransactionState:
     """One attempt. Each read becomes a comparison, so the commit fails if anything has changed since."""
 
-    def __init__(self, transport: _Transport) -> None:
-        self._transport = transport
+    def __init__(self, transport: _Transport, is_async: bool) -> None:
         self.keys = _KeyCalls(transport)
         self.queues = _QueueCalls(transport)
         self.known: dict[str, KeyValue | None] = {}  # what the attempt has read or written, before self.increments
@@ -40,9 +40,10 @@ class _TransactionState:
         self._overwritten: list[_Increment] = []  # a write has replaced them, but their bounds must still hold
         self.rejection: Exception | None = None  # of a call; it fails the attempt even if the function catches it
         self.queue_ops: list[Json] = []
-        self.job_results: dict[int, Deferred[bool]] = {}  # of named pushes and cancels, by their index in queue_ops
+        self.named_pushes: dict[int, Deferred[bool]] = {}  # by their index in queue_ops
         self.sums: list[Deferred[int]] = []
-        self._jobs: dict[tuple[str, str], Json] = {}  # before the transaction, by queue and name
+        self._stored = _SharedReads(self._fetch, is_async)
+        self.jobs = _TransactionJobs(transport, self.compares, is_async)
         self.acks: list[tuple[str, Message]] = []
         self._lock = threading.Lock()  # orders the calls of other threads before or after the end
         self._reads: list[Coroutine[Any, Any, Any]] = []
@@ -90,27 +91,27 @@ class _TransactionState:
             self.is_unfinished = any(inspect.getcoroutinestate(read) != inspect.CORO_CLOSED for read in self._reads)
 
     async def get(self, key: str) -> KeyValue | None:
-        if key not in self.known:
-            self.known.setdefault(key, await self._get_stored(key))
-        increment = self.increments.get(key)
-        return increment.applied_to(self.known[key]) if increment else self.known[key]
-
-    async def _get_stored(self, key: str) -> KeyValue | None:
-        kv = await self.keys.get(key)
-        self.compares.append({"key": key, "mod_revision": kv.revision if kv else 0})
-        return kv
+        return (await self.get_many([key])).get(key)
 
     async def get_many(self, keys: Sequence[str]) -> dict[str, KeyValue]:
         _check_size(len(keys), "keys")
-        for key, kv in (await self._get_many_stored([key for key in keys if key not in self.known])).items():
-            self.known.setdefault(key, kv)
-        found = {key: await self.get(key) for key in keys}
+        unknown = [key for key in keys if key not in self.known]
+        if unknown:
+            for key, kv in zip(unknown, await self._stored.read(unknown)):
+                self.known.setdefault(key, kv)
+
+        found = {key: self.known[key] for key in keys}
+        found |= {key: self.increments[key].applied_to(kv) for key, kv in found.items() if key in self.increments}
         return {key: kv for key, kv in found.items() if kv}
 
-    async def _get_many_stored(self, keys: Sequence[str]) -> dict[str, KeyValue | None]:
+    async def _fetch(self, keys: list[str]) -> list[KeyValue | None]:
         _check_size(len(self.compares) + len(keys), "reads")
-        stored = dict.fromkeys(keys) | await self.keys.get_many(keys)
-        self.compares += [{"key": key, "mod_revision": kv.revision if kv else 0} for key, kv in stored.items()]
+        if len(keys) == 1:
+            stored = [await self.keys.get(keys[0])]
+        else:
+            found = await self.keys.get_many(keys)
+            stored = [found.get(key) for key in keys]
+        self.compares += [{"key": key, "mod_revision": kv.revision if kv else 0} for key, kv in zip(keys, stored)]
         return stored
 
     async def scan(self, keys: _KeyRange, limit: int | None, reverse: bool, keys_only: bool) -> Sequence[KeyValue]:
@@ -137,38 +138,17 @@ class _TransactionState:
         self.compares.append({"start": start, "end": end, "none_newer": listing.revision, "count": count})
         return [replace(kv, value=b"") for kv in found] if keys_only else found
 
-    def cancel_job(self, queue: str, name: str, result_type: type[_Cancel]) -> _Cancel:
-        op = {"cancel": {"queue": _text("queue", queue), "name": _job_name(name)}}
+    def add_job_op(self, job: _JobName, kind: str, fields: Json) -> int:
+        """Returns the index of the operation."""
+        op = _txn_item({kind: {"queue": job[0], "name": job[1], **fields}})
         with self.active():
             index = len(self.queue_ops)
-            self.queue_ops.append(_txn_item(op))
-            canceled = result_type(lambda: self.read(lambda: self._will_cancel(queue, name, index)))
-            self.job_results[index] = canceled
-        return canceled
+            self.queue_ops.append(op)
+            self.jobs.note(index, job, kind)
+        return index
 
-    async def _will_cancel(self, queue: str, name: str, index: int) -> bool:
-        """Returns what the commit will report for the cancel at an index of queue_ops."""
-        if (queue, name) not in self._jobs:
-            job = await self._transport.call("GET", _path("queues", queue, "job"), name=name)
-            self.compares.append({"job": {"queue": queue, "name": name, "state": job["state"]}})
-            self._jobs[queue, name] = job
-        return self._job_state(queue, name, self.queue_ops[:index]) == "pending"
-
-    def _job_state(self, queue: str, name: str, ops: Sequence[Json]) -> JobState:
-        """Returns the state of a job that has been read, after some of the buffered operations."""
-        job = self._jobs[queue, name]
-        deliveries = {message.id for _, message in self.acks if message.push_id == job.get("push_id")}
-        state: JobState = job["state"]
-        for op in ops:
-            [(kind, fields)] = op.items()
-            is_same_job = fields.get("name") == name or fields.get("id") in deliveries
-            if fields["queue"] != queue or not is_same_job:
-                continue
-            if kind == "ack" or (kind == "cancel" and state == "pending"):
-                state = "none"
-            elif kind == "push" and state == "none":
-                state = "pending"
-        return state
+    async def will_cancel(self, index: int, job: _JobName) -> bool:
+        return await self.jobs.states_before(index, [job]) == ["pending"]
 
     def write(self, key: str, op: Json, kv: KeyValue | None) -> None:
         self.writes[key] = _txn_item(op)
@@ -196,9 +176,9 @@ class _TransactionState:
         self.write(key, {"put": {"key": key, "value": kv.value, **(expiry or _without_none({"ttl": ttl}))}}, kv)
 
     async def check_unsent_increments(self) -> None:
-        stored = await self._get_many_stored([increment.key for increment in self._overwritten])
-        for increment in self._overwritten:
-            increment.applied_to(stored[increment.key])
+        stored = await self._stored.read([increment.key for increment in self._overwritten])
+        for increment, kv in zip(self._overwritten, stored):
+            increment.applied_to(kv)
 
     def ops(self) -> list[Json]:
         return [*self.writes.values(), *(increment.op() for increment in self.increments.values()), *self.queue_ops]
@@ -216,12 +196,10 @@ class _TransactionState:
             total._is_committed = True
 
         results = results[len(self.increments):]
-        for index, is_done in self.job_results.items():
+        for index, pushed in self.named_pushes.items():
             if "push" in results[index]:
-                is_done._value = bool(results[index]["push"]["pushed"])
-            elif "cancel" in results[index]:
-                is_done._value = results[index]["cancel"]["canceled"]
-            is_done._is_committed = True
+                pushed._value = bool(results[index]["push"]["pushed"])
+            pushed._is_committed = True
 
 
 def _operation(method: Callable[Concatenate[_Tx, _Arguments], _T]) -> Callable[Concatenate[_Tx, _Arguments], _T]:
@@ -316,11 +294,8 @@ class _Writes:
         return self._push_named(queue, name, value, {**_delivery(priority, delay, at), "replace": True})
 
     def _push_named(self, queue: str, name: str, value: Value, options: Json) -> Deferred[bool]:
-        push = {"queue": _text("queue", queue), "name": _job_name(name), "value": _bytes(value), **options}
-        pushed: Deferred[bool] = Deferred()
-        with self._state.active() as state:
-            state.queue_ops.append(_txn_item({"push": push}))
-            state.job_results[len(state.queue_ops) - 1] = pushed
+        index = self._state.add_job_op(_checked_job(queue, name), "push", {"value": _bytes(value), **options})
+        pushed = self._state.named_pushes[index] = Deferred[bool]()
         return pushed
 
     @_operation
@@ -329,6 +304,7 @@ class _Writes:
         with self._state.active() as state:
             _require_not_lost(message)
             state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
+            state.jobs.note_ack(len(state.queue_ops) - 1, queue, message)
             state.acks.append((queue, message))
 
 
@@ -347,9 +323,17 @@ class AsyncTransaction(_Writes):
         return self._state.read(lambda: self._state.get_many(distinct))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> AsyncCancellation:
-        """Calls Client.cancel_job at the commit. Awaiting the result reads the job, so a pop of it then conflicts."""
-        return self._state.cancel_job(queue, name, AsyncCancellation)
+    def job_states(self, jobs: Iterable[tuple[str, str]]) -> Coroutine[Any, Any, Sequence[JobState]]:
+        """See Transaction.job_states."""
+        checked, index = _checked_jobs(jobs), len(self._state.queue_ops)
+        return self._state.read(lambda: self._state.jobs.states_before(index, checked))
+
+    @_operation
+    def cancel_job(self, queue: str, name: str) -> Coroutine[Any, Any, bool]:
+        """See Transaction.cancel_job."""
+        job = _checked_job(queue, name)
+        index = self._state.add_job_op(job, "cancel", {})
+        return self._state.read(lambda: self._state.will_cancel(index, job))
 
     @_operation
     def list(
@@ -374,9 +358,14 @@ class Transaction(_Writes):
         return _run(AsyncTransaction(self._state).get_many(keys))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> Cancellation:
-        """Calls Client.cancel_job at the commit. Using the result earlier reads the job, so a pop then conflicts."""
-        return self._state.cancel_job(queue, name, Cancellation)
+    def job_states(self, jobs: Iterable[tuple[str, str]]) -> Sequence[JobState]:
+        """Returns the state for each pair of a queue and a name. One request reads all, also for later cancels."""
+        return _run(AsyncTransaction(self._state).job_states(jobs))
+
+    @_operation
+    def cancel_job(self, queue: str, name: str) -> bool:
+        """Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict."""
+        return _run(AsyncTransaction(self._state).cancel_job(queue, name))
 
     @_operation
     def list(

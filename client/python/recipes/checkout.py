@@ -31,7 +31,7 @@ def pay_order(client: kvd.Client, order: str) -> bool:
     def pay(tx: kvd.Transaction) -> bool:
         status = tx.get(f"app/orders/{order}")
         if status and status.text == "unpaid":
-            is_in_time = bool(tx.cancel_job("timeouts", order))
+            is_in_time = tx.cancel_job("timeouts", order)
             tx.put(f"app/orders/{order}", "paid" if is_in_time else "late")
             return is_in_time
         return status is not None and status.text == "paid"

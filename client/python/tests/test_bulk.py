@@ -2,7 +2,9 @@
 
 import asyncio
 import base64
+import gc
 import json
+import warnings
 from typing import Any
 
 import kvd
@@ -108,7 +110,7 @@ class TestRequests(BulkCase):
                 tx.ack(self.name, job)
                 tx.push(queue, "")
                 results += [tx.push_job(queue, "a", ""), tx.replace_job(queue, "a", "")]
-                results += [tx.cancel_job(queue, "a"), tx.cancel_job(queue, "a")]
+                results += [tx.push_job(queue, "a", "")]
             return results
 
         async def run_async(tx: kvd.AsyncTransaction) -> list[kvd.Deferred[bool]]:
@@ -117,7 +119,7 @@ class TestRequests(BulkCase):
         for is_async in False, True:
             jobs = self.take_jobs()
             results = self.transact_async(run_async) if is_async else self.proxied.transact(run)
-            self.assertEqual([result.value for result in results], [True, True, True, False] * len(jobs))
+            self.assertEqual([result.value for result in results], [not is_async, True, False] * len(jobs))
             self.assertEqual((self.take_requests(), self.client.depth(self.name).taken), (["txn"], 0))
 
     def test_counters_take_one_read(self) -> None:
@@ -149,40 +151,75 @@ class TestRequests(BulkCase):
         self.assertEqual(self.client.depth(self.name).taken, len(jobs) - 1)
 
     def test_size_is_checked_first(self) -> None:
+        async def cancel(tx: kvd.AsyncTransaction) -> None:
+            await asyncio.gather(*[tx.cancel_job(*job) for job in jobs])
+
+        jobs = [(self.name, str(name)) for name in range(10_001)]
         with self.assert_fails("invalid"):
-            self.proxied.transact(lambda tx: all([tx.cancel_job(self.name, str(name)) for name in range(10_001)]))
+            self.proxied.transact(lambda tx: tx.job_states(jobs))
+        with self.assert_fails("invalid"), warnings.catch_warnings():
+            warnings.simplefilter("ignore", RuntimeWarning)  # the cancels are never awaited
+            self.transact_async(cancel)
+            gc.collect()
+        self.assertRaisesRegex(TypeError, "pairs", self.proxied.transact, lambda tx: tx.job_states(("ab", "cd")))
         self.assertEqual(self.take_requests(), [])
 
-    def test_early_result_of_a_cancel_is_that_of_the_commit(self) -> None:
-        def run(tx: kvd.Transaction) -> tuple[list[bool], list[kvd.Cancellation]]:
-            results = [tx.cancel_job(self.name, name) for name in names]
-            self.assertEqual(sum(results), 1)
-            return [bool(result) for result in results], results
+    def test_cancels_share_one_read(self) -> None:
+        def run(tx: kvd.Transaction) -> list[bool]:
+            self.assertEqual(tx.job_states(jobs), states)
+            canceled = [tx.cancel_job(*job) for job in jobs]
+            self.assertEqual(tx.job_states(jobs), ["taken" if state == "taken" else "none" for state in states])
+            return canceled
 
-        async def run_async(tx: kvd.AsyncTransaction) -> tuple[list[bool], list[kvd.AsyncCancellation]]:
-            first, *rest = results = [tx.cancel_job(self.name, name) for name in names]
-            return [await asyncio.create_task(first), *await asyncio.gather(*rest)], results
+        async def run_async(tx: kvd.AsyncTransaction) -> list[bool]:
+            return list(await asyncio.gather(*[tx.cancel_job(*job) for job in jobs]))
 
-        names, want = ["pending", "pending", "taken", "taken", "none"], [True, False, False, False, False]
+        jobs = [(self.name, "taken"), (self.name, "none"), *((queue, "a") for queue in self.keys), (self.keys[0], "a")]
+        states = ["taken", "none", *["pending"] * (len(self.keys) + 1)]
         self.client.push_job(self.name, "taken", "")
         self.pop(self.name)
         for is_async in False, True:
-            self.client.push_job(self.name, "pending", "")
-            early, results = self.transact_async(run_async) if is_async else self.client.transact(run)
-            self.assertEqual((early, [result.value for result in results]), (want, want))
+            self.client.transact(lambda tx: [tx.push_job(queue, "a", "") for queue in self.keys])
+            canceled = self.transact_async(run_async) if is_async else self.proxied.transact(run)
+            self.assertEqual(json.dumps(canceled), json.dumps([False, False, *[True] * len(self.keys), False]))
+            self.assertEqual(self.take_requests(), ["txn", "txn"])
+            self.assertEqual(self.client.job_state(self.keys[-1], "a"), "none")
 
-    def test_returned_cancel_is_a_bool(self) -> None:
-        self.client.push_job(self.name, "a", "")
-        self.assertIs(self.proxied.transact(lambda tx: tx.cancel_job(self.name, "a")), True)
-        self.assertIs(self.transact_async(lambda tx: tx.cancel_job(self.name, "a")), False)
+    def test_commit_validates_job_states(self) -> None:
+        def run(tx: kvd.Transaction) -> None:
+            seen.append(tx.job_states([(self.name, "a"), (self.name, "b")]))
+            self.client.push_job(self.name, "b", "")
+            tx.put(self.name, "")
+
+        seen: list[Any] = []
+        self.client.transact(run)
+        self.assertEqual(seen, [["none", "none"], ["none", "pending"]])
+
+    def test_gathered_gets_share_one_read(self) -> None:
+        async def run(tx: kvd.AsyncTransaction) -> list[str | None]:
+            first, *rest = [asyncio.create_task(tx.get(key)) for key in self.keys]
+            await asyncio.sleep(0)
+            first.cancel()  # it was about to send the request for all
+            return [kv and kv.text for kv in await asyncio.gather(*rest)]
+
+        self.client.put(self.keys[1], "x")
+        self.assertEqual(self.transact_async(run), ["x", *[None] * (len(self.keys) - 2)])
         self.assertEqual(self.take_requests(), ["txn", "txn"])
+
+    def test_cancel_is_a_bool(self) -> None:
+        self.client.push_job(self.name, "a", "")
+        self.assertTrue(self.client.transact(lambda tx: tx.cancel_job(self.name, "a") is True))
+        self.assertTrue(self.client.transact(lambda tx: tx.cancel_job(self.name, "a") is False))
+        self.assertIs(self.transact_async(lambda tx: tx.cancel_job(self.name, "a")), False)
 
     def test_async_cancel_cannot_be_used_without_an_await(self) -> None:
         async def run(tx: kvd.AsyncTransaction) -> None:
-            use(tx.cancel_job(self.name, "a"))
+            await tx.job_states([(self.name, "a")])
+            cancels.append(tx.cancel_job(self.name, "a"))
+            tx.put(self.name, str(bool(cancels[0])))
 
+        cancels: list[Any] = []
         self.client.push_job(self.name, "a", "")
-        uses: list[Any] = [bool, str, lambda result: result == 1]
-        for use in uses:
-            self.assertRaises(RuntimeError, self.transact_async, run)
-        self.assertEqual(self.client.job_state(self.name, "a"), "pending")
+        self.assertRaises(RuntimeError, self.transact_async, run)
+        cancels[0].close()
+        self.assertEqual((self.client.job_state(self.name, "a"), self.client.get(self.name)), ("pending", None))

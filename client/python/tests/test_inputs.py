@@ -21,7 +21,7 @@ STOPPED.set()
 REQUIRED: dict[str, Any] = {
     "key": "k", "value": "v", "queue": "q", "name": "n", "lease": "1", "lock": LOCK, "push_id": "p", "ttl": 600,
     "contains": "c", "revision": 1, "method": "POST", "path": "p", "message": kvd.Message("m", b"", 1), "then": [],
-    "keys": ["k", "l"],
+    "keys": ["k", "l"], "jobs": [("q", "n")],
     "fn": lambda tx: tx.put("k", "v"), "handler": lambda job: 1 / 0,
 }
 # By name, a value of each option that differs from its default.

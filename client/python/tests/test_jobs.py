@@ -72,7 +72,7 @@ class TestJobs(Case):
 
     def test_pop_wins_before_the_commit_of_a_cancel(self) -> None:
         def pay(tx: kvd.Transaction) -> None:
-            seen.append(bool(tx.cancel_job(self.name, "a")))
+            seen.append(tx.cancel_job(self.name, "a"))
             if seen[-1]:
                 tx.put(self.name, "paid")
                 self.pop(self.name)

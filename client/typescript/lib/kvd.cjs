@@ -441,7 +441,7 @@ function itemsOf(result) {
 }
 /** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
 function isPromise(value) {
-    const awaitsCommit = value instanceof CommitResult || value instanceof JobResult;
+    const awaitsCommit = value instanceof CommitResult || value instanceof PushResult;
     return !awaitsCommit && typeof Object(value).then === "function";
 }
 /** It also recognizes what a compiler emits for a generator, which has the same methods. */
@@ -1883,8 +1883,8 @@ class SumResult extends CommitResult {
         };
     }
 }
-/** The result of an operation on a named job. It reads the job only if it is awaited before the commit. */
-class JobResult {
+/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
+class PushResult {
     committed;
     #run;
     #awaits;
@@ -1916,16 +1916,15 @@ class JobResult {
         return this.value;
     }
 }
-class PushResult extends JobResult {
-}
-/** Unlike a PushResult, it is a whole promise, so a function that returns it awaits it. */
-class CancelResult extends JobResult {
-    [Symbol.toStringTag] = "Promise";
-    catch(onError) {
-        return this.then(undefined, onError);
+/** The result of a cancel. A promise is always truthy, so its run fails unless it is awaited. */
+class CancelResult extends Promise {
+    isAwaited = false;
+    static get [Symbol.species]() {
+        return Promise;
     }
-    finally(onSettled) {
-        return this.then().finally(onSettled);
+    then(onResult, onError) {
+        this.isAwaited = true;
+        return super.then(onResult, onError);
     }
 }
 const INT64_MIN = -(2n ** 63n);
@@ -1983,10 +1982,102 @@ function outOfBounds(increment) {
     const message = `the sum for ${quoted(increment)} would be out of bounds`;
     return new KvdError("out_of_bounds", message, false, undefined, increment.key);
 }
+// Lets the concurrent reads of a transaction share a request.
+/** Reads each item once. The items that are wanted in one turn of the event loop share a request. */
+class SharedReads {
+    #fetch;
+    #reads = new Map();
+    #batch;
+    constructor(fetch) {
+        this.#fetch = fetch;
+    }
+    read(item) {
+        const read = this.#reads.get(item) ?? this.#enqueue(item);
+        this.#reads.set(item, read);
+        return read;
+    }
+    async #enqueue(item) {
+        this.#batch ??= this.#newBatch();
+        const { items, found } = this.#batch;
+        const index = items.push(item) - 1;
+        return (await found)[index];
+    }
+    #newBatch() {
+        const items = [];
+        const found = (0, promises_1.setImmediate)().then(() => {
+            this.#batch = undefined;
+            return this.#fetch(items);
+        });
+        return { items, found };
+    }
+}
+function toJob(queue, name) {
+    return { queue: toName("the queue", queue), name: toJobName(name) };
+}
+function toJobs(jobs) {
+    const isPair = (job) => Array.isArray(job) && job.length === 2;
+    if (!Array.isArray(jobs) || !jobs.every(isPair))
+        throw invalid("the list of jobs", jobs, "an array of [queue, name]");
+    checkSize(jobs.length, "jobs");
+    return jobs.map(([queue, name]) => toJob(queue, name));
+}
+/** Predicts the states that the buffered operations will find. An index is a position among these operations. */
+class TransactionJobs {
+    #stored;
+    /** By queue and name. */
+    #changes = new Map();
+    /** By queue and push ID. */
+    #acks = new Map();
+    constructor(cluster, scope, compares, checkReads) {
+        this.#stored = new SharedReads(async (ids) => {
+            checkReads(ids.length);
+            const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]) => ({ queue, name }));
+            const found = await readJobs(cluster, jobs, scope);
+            for (const [index, { state }] of found.entries())
+                compares.push({ job: { ...jobs[index], state } });
+            return found;
+        });
+    }
+    note({ queue, name }, change) {
+        const changes = this.#changes.get(idOf(queue, name)) ?? [];
+        changes.push(change);
+        this.#changes.set(idOf(queue, name), changes);
+    }
+    noteAck(index, queue, { push_id }) {
+        if (push_id)
+            this.#acks.set(idOf(queue, push_id), { index, kind: "ack" });
+    }
+    async stateBefore(index, { queue, name }) {
+        const stored = await this.#stored.read(idOf(queue, name));
+        const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
+        const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
+        let { state } = stored;
+        for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
+            if (kind === "ack" || (kind === "cancel" && state === "pending"))
+                state = "none";
+            if (kind === "push" && state === "none")
+                state = "pending";
+        }
+        return state;
+    }
+}
+function idOf(queue, job) {
+    return JSON.stringify([queue, job]);
+}
+async function readJobs(cluster, jobs, scope) {
+    // Nodes of 1.4 can answer this too.
+    if (jobs.length === 1)
+        return Promise.all(jobs.map(({ queue, name }) => readJob(cluster, queue, name, scope)));
+    const ops = jobs.map((job) => ({ job_state: job }));
+    const call = { method: "POST", route: "/v1/txn", body: encodeTxn(ops, {}), isRepeatable: true };
+    const { results } = await cluster.send(call, scope);
+    return results.map((result) => result.job_state);
+}
 const OPERATIONS = [
     "get",
     "getMany",
     "list",
+    "jobStates",
     "put",
     "delete",
     "increment",
@@ -2004,15 +2095,15 @@ class TransactionRun {
     isCommitted = false;
     #cluster;
     #scope;
-    #reads = new Map();
+    #reads = new SharedReads((keys) => this.#fetch(keys));
     /** A delete is undefined. */
     #writes = new Map();
     /** The increments of stored values. If a key is also in #writes, that write came later. */
     #increments = new Map();
     #queueOps = [];
-    #jobResults = new Map();
-    /** Each job before the transaction, by jobId. */
-    #jobs = new Map();
+    #namedPushes = new Map();
+    #cancels = [];
+    #jobs;
     /** The errors of calls. They fail the run even if the function catches them. */
     #rejections = [];
     #awaits = new AwaitTracker();
@@ -2021,6 +2112,7 @@ class TransactionRun {
     constructor(cluster, scope) {
         this.#cluster = cluster;
         this.#scope = scope;
+        this.#jobs = new TransactionJobs(cluster, scope, this.compares, (added) => this.#checkSize(added));
     }
     /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
     async run(fn) {
@@ -2043,7 +2135,7 @@ class TransactionRun {
             this.hasEnded = true;
         }
         // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
-        const hadPendingReads = this.#pendingReads > 0;
+        const hadPendingReads = this.#pendingReads > 0 || this.#cancels.some(({ isAwaited }) => !isAwaited);
         await (0, promises_1.setImmediate)();
         if (hadPendingReads || this.#pendingReads > 0 || this.#wasUsedLate) {
             throw new TypeError("the transaction's function returned before its work was done, so nothing was written: await every read, and do not use forEach with an async callback");
@@ -2059,9 +2151,7 @@ class TransactionRun {
         }
         // An overwritten increment is not sent, but its bounds must still hold.
         const overwritten = [...this.#increments.values()].filter(({ key }) => this.#writes.has(key));
-        this.#prefetch(overwritten.map(({ key }) => key));
-        for (const increment of overwritten)
-            applyIncrement(increment, await this.#stored(increment.key));
+        await Promise.all(overwritten.map((increment) => this.#sumOf(increment)));
         return result;
     }
     /** Returns the methods that fn may call. The failure of any of them fails the run. */
@@ -2083,13 +2173,13 @@ class TransactionRun {
         return Object.fromEntries(guarded);
     }
     /** Stops a run that cannot commit before it reads any more. A key in both maps is one operation. */
-    #checkSize() {
+    #checkSize(addedReads = 0) {
         checkSize(Math.max(this.#writes.size, this.#increments.size) + this.#queueOps.length, "operations");
-        checkSize(this.compares.length, "reads");
+        checkSize(this.compares.length + addedReads, "reads");
     }
     #guard(read) {
-        // The run reports the error, so it is not unhandled.
-        read.catch((error) => this.#rejections.push(error));
+        // The run reports the error, so it is not unhandled. This must not count as an await of a CancelResult.
+        Promise.prototype.then.call(read, undefined, (error) => this.#rejections.push(error));
         return read;
     }
     async get(name, ...extra) {
@@ -2109,7 +2199,6 @@ class TransactionRun {
         rejectExtraOptions("tx.getMany", extra);
         const keys = toKeys(names);
         checkSize(keys.length, "keys");
-        this.#prefetch(keys.filter((key) => !this.#writes.has(key)));
         return byKey(await Promise.all(keys.map((key) => this.get(key))));
     }
     async list(range, options = {}) {
@@ -2123,13 +2212,15 @@ class TransactionRun {
             return [];
         const own = new Map(this.#writes);
         const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
-        this.#prefetch(increments.map(({ key }) => key));
-        for (const increment of increments) {
-            own.set(increment.key, { value: applyIncrement(increment, await this.#stored(increment.key)) });
-        }
+        await Promise.all(increments.map(async (sum) => own.set(sum.key, { value: await this.#sumOf(sum) })));
         const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
         this.compares.push(compare);
         return kvs;
+    }
+    async jobStates(jobs, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.jobStates", extra);
+        return Promise.all(toJobs(jobs).map((job) => this.#stateBefore(this.#queueOps.length, job)));
     }
     put(name, value, options = {}) {
         this.#requireActive();
@@ -2185,12 +2276,12 @@ class TransactionRun {
     cancelJob(queue, name, ...extra) {
         this.#requireActive();
         rejectExtraOptions("tx.cancelJob", extra);
-        const job = { queue: toName("the queue", queue), name: toJobName(name) };
-        const op = { cancel: job };
-        const predict = async () => (await this.#stateBefore(job, op)) === "pending";
-        const canceled = new CancelResult(this, this.#awaits, () => this.#guard(predict()));
-        this.#queueOps.push(op);
-        this.#jobResults.set(op, canceled.committed);
+        const job = toJob(queue, name);
+        const index = this.#queueOps.push({ cancel: job }) - 1;
+        this.#jobs.note(job, { index, kind: "cancel" });
+        const found = this.#stateBefore(index, job);
+        const canceled = new CancelResult((resolve) => resolve(found.then((state) => state === "pending")));
+        this.#cancels.push(canceled);
         return canceled;
     }
     ack(queue, message, ...extra) {
@@ -2198,6 +2289,7 @@ class TransactionRun {
         rejectExtraOptions("tx.ack", extra);
         requireNotLost(message);
         this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
+        this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
         this.acks.push({ queue, message });
     }
     get ops() {
@@ -2220,11 +2312,9 @@ class TransactionRun {
                 setSum(increment, BigInt(result.number));
         }
         for (const op of this.#queueOps) {
-            const { push, cancel } = results[next++] ?? {};
-            if (push)
-                this.#jobResults.get(op)?.set(Boolean(push.pushed));
-            if (cancel)
-                this.#jobResults.get(op)?.set(cancel.canceled);
+            const result = results[next++]?.push;
+            if (result)
+                this.#namedPushes.get(op)?.set(Boolean(result.pushed));
         }
     }
     get #sentIncrements() {
@@ -2232,24 +2322,19 @@ class TransactionRun {
     }
     #pushNamed(queue, name, value, options, mode) {
         this.#requireActive();
-        const job = { queue: toName("the queue", queue), name: toJobName(name) };
+        const job = toJob(queue, name);
         const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
-        const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
-        this.#queueOps.push(op);
-        this.#jobResults.set(op, pushed.committed);
+        const index = this.#queueOps.push(op) - 1;
+        this.#jobs.note(job, { index, kind: "push" });
+        const willPush = (state) => (mode?.replace ? state !== "taken" : state === "none");
+        const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#stateBefore(index, job).then(willPush)));
+        this.#namedPushes.set(op, pushed.committed);
         return pushed;
     }
-    /** Returns what the commit will report for a named push. */
-    async #willPush(job, op) {
-        const state = await this.#stateBefore(job, op);
-        return op.push.replace ? state !== "taken" : state === "none";
-    }
-    /** Returns the state in which a buffered operation will find its job. */
-    async #stateBefore(job, op) {
+    /** Returns the state in which the operation at an index of #queueOps will find a job. */
+    async #stateBefore(index, job) {
         this.#requireActive();
-        this.#checkSize();
-        const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-        return this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+        return this.#track(this.#jobs.stateBefore(index, job));
     }
     #requireActive() {
         if (!this.hasEnded)
@@ -2266,57 +2351,21 @@ class TransactionRun {
             this.#pendingReads--;
         }
     }
-    async #readJob(job) {
-        const stored = await readJob(this.#cluster, job.queue, job.name, this.#scope);
-        this.compares.push({ job: { ...job, state: stored.state } });
-        this.#jobs.set(jobId(job), stored);
-        return stored;
-    }
-    /** Returns the state of a job after some of the buffered operations. */
-    #jobState({ queue, name }, stored, ops) {
-        const isSameJob = (other) => other.queue === queue && other.name === name;
-        const acked = this.acks.find((ack) => ack.queue === queue && ack.message.push_id === stored.push_id);
-        const delivery = stored.push_id && acked?.message.id;
-        let { state } = stored;
-        for (const op of ops) {
-            if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery)
-                state = "none";
-            if ("cancel" in op && isSameJob(op.cancel) && state === "pending")
-                state = "none";
-            if ("push" in op && isSameJob(op.push) && state === "none")
-                state = "pending";
-        }
-        return state;
-    }
     #stored(key) {
-        const read = this.#reads.get(key) ?? this.#track(this.#read(key));
-        this.#reads.set(key, read);
-        return read;
+        return this.#track(this.#reads.read(key));
     }
-    /** Starts one request for those of the keys that the run has not read. */
-    #prefetch(keys) {
-        const unread = keys.filter((key) => !this.#reads.has(key));
-        if (unread.length === 0)
-            return;
-        checkSize(this.compares.length + unread.length, "reads");
-        const found = this.#track(this.#readMany(unread));
-        for (const key of unread)
-            this.#reads.set(key, this.#guard(found.then((kvs) => kvs.get(key))));
+    async #sumOf(increment) {
+        return applyIncrement(increment, await this.#stored(increment.key));
     }
-    async #readMany(keys) {
-        const kvs = await readKeys(this.#cluster, keys, this.#scope);
-        for (const key of keys)
-            this.compares.push({ key, mod_revision: kvs.get(key)?.mod_revision ?? 0 });
-        return kvs;
+    async #fetch(keys) {
+        this.#checkSize(keys.length);
+        const found = keys.length === 1
+            ? [await readKey(this.#cluster, { key: keys[0] }, this.#scope)]
+            : await readKeys(this.#cluster, keys, this.#scope).then((kvs) => keys.map((key) => kvs.get(key)));
+        for (const [index, key] of keys.entries())
+            this.compares.push({ key, mod_revision: found[index]?.mod_revision ?? 0 });
+        return found;
     }
-    async #read(key) {
-        const kv = await readKey(this.#cluster, { key }, this.#scope);
-        this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
-        return kv;
-    }
-}
-function jobId(job) {
-    return JSON.stringify([job.queue, job.name]);
 }
 function ttlConflict(key) {
     return new TypeError(`${JSON.stringify(key)} has both a put with keepTtl and an increment with a TTL: give the put a ttl instead`);

@@ -371,6 +371,11 @@ export type Op = {
         name: string;
     };
 } | {
+    job_state: {
+        queue: string;
+        name: string;
+    };
+} | {
     ack: {
         queue: string;
         id: string;
@@ -410,6 +415,10 @@ export type TxnResult = {
             canceled: boolean;
             found: JobState;
         };
+        job_state?: {
+            state: JobState;
+            push_id?: string;
+        };
         error?: string;
     }[];
 };
@@ -433,6 +442,8 @@ export type Transaction = {
     /** Like `get` for each key, but in one request. The result omits the missing keys. */
     getMany(keys: readonly string[]): Promise<Map<string, KeyValue>>;
     list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
+    /** Returns the state for each pair of a queue and a name. One request reads all, also for later calls on them. */
+    jobStates(jobs: readonly (readonly [queue: string, name: string])[]): Promise<JobState[]>;
     put(key: string, value: Value, options?: Expiry): void;
     delete(key: string): void;
     /** Does not read the counter, so concurrent increments do not conflict. The result is the sum. */
@@ -442,7 +453,7 @@ export type Transaction = {
     pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
     /** The result is false if a worker had the job, which does not fail the commit. */
     replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
-    /** The result is whether the commit deletes the job. Awaiting it reads the job, so a pop then causes a conflict. */
+    /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
     cancelJob(queue: string, name: string): Promise<boolean>;
     ack(queue: string, message: Delivered): void;
 };
@@ -471,6 +482,10 @@ export declare function bytes(record: {
     value_base64?: string;
 }): ReturnType<Uint8Array["slice"]>;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
+type Change = {
+    index: number;
+    kind: "push" | "cancel" | "ack";
+};
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 /**
  * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are

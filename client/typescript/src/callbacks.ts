@@ -2,7 +2,7 @@
 
 import { types } from "node:util";
 import { checkFunction, invalid } from "./arguments.js";
-import { CommitResult, JobResult } from "./deferred.js";
+import { CommitResult, PushResult } from "./deferred.js";
 
 export function checkCallback(name: string, fn: unknown): void {
   checkFunction(name, fn);
@@ -38,7 +38,7 @@ function itemsOf(result: unknown): unknown[] {
 
 /** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
 function isPromise(value: unknown): boolean {
-  const awaitsCommit = value instanceof CommitResult || value instanceof JobResult;
+  const awaitsCommit = value instanceof CommitResult || value instanceof PushResult;
   return !awaitsCommit && typeof Object(value).then === "function";
 }
 

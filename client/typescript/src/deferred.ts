@@ -85,8 +85,8 @@ export class SumResult extends CommitResult<number | bigint> {
   }
 }
 
-/** The result of an operation on a named job. It reads the job only if it is awaited before the commit. */
-export class JobResult implements JobPush {
+/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
+export class PushResult implements JobPush {
   readonly committed: CommitResult<boolean>;
   readonly #run: Run;
   readonly #awaits: AwaitTracker;
@@ -126,17 +126,19 @@ export class JobResult implements JobPush {
   }
 }
 
-export class PushResult extends JobResult {}
+/** The result of a cancel. A promise is always truthy, so its run fails unless it is awaited. */
+export class CancelResult extends Promise<boolean> {
+  isAwaited = false;
 
-/** Unlike a PushResult, it is a whole promise, so a function that returns it awaits it. */
-export class CancelResult extends JobResult implements Promise<boolean> {
-  readonly [Symbol.toStringTag] = "Promise";
-
-  catch<B = never>(onError?: ((error: unknown) => B | PromiseLike<B>) | null): Promise<boolean | B> {
-    return this.then(undefined, onError);
+  static override get [Symbol.species]() {
+    return Promise;
   }
 
-  finally(onSettled?: (() => void) | null): Promise<boolean> {
-    return this.then().finally(onSettled);
+  override then<A = boolean, B = never>(
+    onResult?: ((canceled: boolean) => A | PromiseLike<A>) | null,
+    onError?: ((error: unknown) => B | PromiseLike<B>) | null,
+  ): Promise<A | B> {
+    this.isAwaited = true;
+    return super.then(onResult, onError);
   }
 }

@@ -1,21 +1,14 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
-import {
-  rangeParams,
-  rejectExtraOptions,
-  toBuffer,
-  toJobName,
-  toKey,
-  toKeys,
-  toName,
-  toTxParams,
-} from "./arguments.js";
+import { rangeParams, rejectExtraOptions, toBuffer, toKey, toKeys, toName, toTxParams } from "./arguments.js";
 import { completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { applyIncrement, type Increment, incrementOp, mergeIncrements, newIncrement, setSum } from "./counters.js";
 import { AwaitTracker, CancelResult, type CommitResult, PushResult, SumResult } from "./deferred.js";
 import { compareKeys } from "./keys.js";
-import { byKey, checkSize, readJob, readKey, readKeys, type StoredJob } from "./reads.js";
+import { byKey, checkSize, readKey, readKeys } from "./reads.js";
 import type { Scope } from "./scope.js";
+import { SharedReads } from "./sharedreads.js";
+import { type JobName, TransactionJobs, toJob, toJobs } from "./txjobs.js";
 import { isWithin, ownKeyValue, readMerged } from "./txrange.js";
 import type {
   Compare,
@@ -39,12 +32,12 @@ import { requireNotLost, settledMessages } from "./worker.js";
 
 export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
-type JobName = { queue: string; name: string };
 
 const OPERATIONS = [
   "get",
   "getMany",
   "list",
+  "jobStates",
   "put",
   "delete",
   "increment",
@@ -63,15 +56,15 @@ export class TransactionRun implements Transaction {
   isCommitted = false;
   readonly #cluster: Cluster;
   readonly #scope: Scope;
-  readonly #reads = new Map<string, Promise<KeyValue | undefined>>();
+  readonly #reads = new SharedReads((keys) => this.#fetch(keys));
   /** A delete is undefined. */
   readonly #writes = new Map<string, BufferedPut | undefined>();
   /** The increments of stored values. If a key is also in #writes, that write came later. */
   readonly #increments = new Map<string, Increment>();
   readonly #queueOps: Op[] = [];
-  readonly #jobResults = new Map<Op, CommitResult<boolean>>();
-  /** Each job before the transaction, by jobId. */
-  readonly #jobs = new Map<string, StoredJob>();
+  readonly #namedPushes = new Map<Op, CommitResult<boolean>>();
+  readonly #cancels: CancelResult[] = [];
+  readonly #jobs: TransactionJobs;
   /** The errors of calls. They fail the run even if the function catches them. */
   readonly #rejections: unknown[] = [];
   readonly #awaits = new AwaitTracker();
@@ -81,6 +74,7 @@ export class TransactionRun implements Transaction {
   constructor(cluster: Cluster, scope: Scope) {
     this.#cluster = cluster;
     this.#scope = scope;
+    this.#jobs = new TransactionJobs(cluster, scope, this.compares, (added) => this.#checkSize(added));
   }
 
   /** Calls fn and ends the run. It fails if fn has left work behind, because the writes are then incomplete. */
@@ -102,7 +96,7 @@ export class TransactionRun implements Transaction {
     }
 
     // A read that needed no request is no longer pending, but the code that awaits it may be about to continue.
-    const hadPendingReads = this.#pendingReads > 0;
+    const hadPendingReads = this.#pendingReads > 0 || this.#cancels.some(({ isAwaited }) => !isAwaited);
     await nextTurn();
     if (hadPendingReads || this.#pendingReads > 0 || this.#wasUsedLate) {
       throw new TypeError(
@@ -125,8 +119,7 @@ export class TransactionRun implements Transaction {
 
     // An overwritten increment is not sent, but its bounds must still hold.
     const overwritten = [...this.#increments.values()].filter(({ key }) => this.#writes.has(key));
-    this.#prefetch(overwritten.map(({ key }) => key));
-    for (const increment of overwritten) applyIncrement(increment, await this.#stored(increment.key));
+    await Promise.all(overwritten.map((increment) => this.#sumOf(increment)));
     return result as T;
   }
 
@@ -149,14 +142,14 @@ export class TransactionRun implements Transaction {
   }
 
   /** Stops a run that cannot commit before it reads any more. A key in both maps is one operation. */
-  #checkSize(): void {
+  #checkSize(addedReads = 0): void {
     checkSize(Math.max(this.#writes.size, this.#increments.size) + this.#queueOps.length, "operations");
-    checkSize(this.compares.length, "reads");
+    checkSize(this.compares.length + addedReads, "reads");
   }
 
   #guard<T>(read: Promise<T>): Promise<T> {
-    // The run reports the error, so it is not unhandled.
-    read.catch((error) => this.#rejections.push(error));
+    // The run reports the error, so it is not unhandled. This must not count as an await of a CancelResult.
+    Promise.prototype.then.call(read, undefined, (error) => this.#rejections.push(error));
     return read;
   }
 
@@ -178,7 +171,6 @@ export class TransactionRun implements Transaction {
     rejectExtraOptions("tx.getMany", extra);
     const keys = toKeys(names);
     checkSize(keys.length, "keys");
-    this.#prefetch(keys.filter((key) => !this.#writes.has(key)));
     return byKey(await Promise.all(keys.map((key) => this.get(key))));
   }
 
@@ -192,13 +184,16 @@ export class TransactionRun implements Transaction {
 
     const own = new Map(this.#writes);
     const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
-    this.#prefetch(increments.map(({ key }) => key));
-    for (const increment of increments) {
-      own.set(increment.key, { value: applyIncrement(increment, await this.#stored(increment.key)) });
-    }
+    await Promise.all(increments.map(async (sum) => own.set(sum.key, { value: await this.#sumOf(sum) })));
     const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
     this.compares.push(compare);
     return kvs;
+  }
+
+  async jobStates(jobs: readonly (readonly [string, string])[], ...extra: never[]): Promise<JobState[]> {
+    this.#requireActive();
+    rejectExtraOptions("tx.jobStates", extra);
+    return Promise.all(toJobs(jobs).map((job) => this.#stateBefore(this.#queueOps.length, job)));
   }
 
   put(name: string, value: Value, options: Expiry = {}): void {
@@ -262,12 +257,12 @@ export class TransactionRun implements Transaction {
   cancelJob(queue: string, name: string, ...extra: never[]): Promise<boolean> {
     this.#requireActive();
     rejectExtraOptions("tx.cancelJob", extra);
-    const job = { queue: toName("the queue", queue), name: toJobName(name) };
-    const op = { cancel: job };
-    const predict = async () => (await this.#stateBefore(job, op)) === "pending";
-    const canceled = new CancelResult(this, this.#awaits, () => this.#guard(predict()));
-    this.#queueOps.push(op);
-    this.#jobResults.set(op, canceled.committed);
+    const job = toJob(queue, name);
+    const index = this.#queueOps.push({ cancel: job }) - 1;
+    this.#jobs.note(job, { index, kind: "cancel" });
+    const found = this.#stateBefore(index, job);
+    const canceled = new CancelResult((resolve) => resolve(found.then((state) => state === "pending")));
+    this.#cancels.push(canceled);
     return canceled;
   }
 
@@ -276,6 +271,7 @@ export class TransactionRun implements Transaction {
     rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
     this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
+    this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
     this.acks.push({ queue, message });
   }
 
@@ -298,9 +294,8 @@ export class TransactionRun implements Transaction {
       if (result) setSum(increment, BigInt(result.number));
     }
     for (const op of this.#queueOps) {
-      const { push, cancel } = results[next++] ?? {};
-      if (push) this.#jobResults.get(op)?.set(Boolean(push.pushed));
-      if (cancel) this.#jobResults.get(op)?.set(cancel.canceled);
+      const result = results[next++]?.push;
+      if (result) this.#namedPushes.get(op)?.set(Boolean(result.pushed));
     }
   }
 
@@ -310,26 +305,20 @@ export class TransactionRun implements Transaction {
 
   #pushNamed(queue: string, name: string, value: Value, options: Delivery, mode?: { replace: true }): JobPush {
     this.#requireActive();
-    const job = { queue: toName("the queue", queue), name: toJobName(name) };
+    const job = toJob(queue, name);
     const op = { push: { ...job, ...mode, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
-    const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#willPush(job, op)));
-    this.#queueOps.push(op);
-    this.#jobResults.set(op, pushed.committed);
+    const index = this.#queueOps.push(op) - 1;
+    this.#jobs.note(job, { index, kind: "push" });
+    const willPush = (state: JobState) => (mode?.replace ? state !== "taken" : state === "none");
+    const pushed = new PushResult(this, this.#awaits, () => this.#guard(this.#stateBefore(index, job).then(willPush)));
+    this.#namedPushes.set(op, pushed.committed);
     return pushed;
   }
 
-  /** Returns what the commit will report for a named push. */
-  async #willPush(job: JobName, op: Op & { push: { replace?: boolean } }): Promise<boolean> {
-    const state = await this.#stateBefore(job, op);
-    return op.push.replace ? state !== "taken" : state === "none";
-  }
-
-  /** Returns the state in which a buffered operation will find its job. */
-  async #stateBefore(job: JobName, op: Op): Promise<JobState> {
+  /** Returns the state in which the operation at an index of #queueOps will find a job. */
+  async #stateBefore(index: number, job: JobName): Promise<JobState> {
     this.#requireActive();
-    this.#checkSize();
-    const stored = this.#jobs.get(jobId(job)) ?? (await this.#track(this.#readJob(job)));
-    return this.#jobState(job, stored, this.#queueOps.slice(0, this.#queueOps.indexOf(op)));
+    return this.#track(this.#jobs.stateBefore(index, job));
   }
 
   #requireActive(): void {
@@ -347,58 +336,24 @@ export class TransactionRun implements Transaction {
     }
   }
 
-  async #readJob(job: JobName): Promise<StoredJob> {
-    const stored = await readJob(this.#cluster, job.queue, job.name, this.#scope);
-    this.compares.push({ job: { ...job, state: stored.state } });
-    this.#jobs.set(jobId(job), stored);
-    return stored;
-  }
-
-  /** Returns the state of a job after some of the buffered operations. */
-  #jobState({ queue, name }: JobName, stored: StoredJob, ops: Op[]): JobState {
-    const isSameJob = (other: Partial<JobName>) => other.queue === queue && other.name === name;
-    const acked = this.acks.find((ack) => ack.queue === queue && ack.message.push_id === stored.push_id);
-    const delivery = stored.push_id && acked?.message.id;
-
-    let { state } = stored;
-    for (const op of ops) {
-      if ("ack" in op && op.ack.queue === queue && op.ack.id === delivery) state = "none";
-      if ("cancel" in op && isSameJob(op.cancel) && state === "pending") state = "none";
-      if ("push" in op && isSameJob(op.push) && state === "none") state = "pending";
-    }
-    return state;
-  }
-
   #stored(key: string): Promise<KeyValue | undefined> {
-    const read = this.#reads.get(key) ?? this.#track(this.#read(key));
-    this.#reads.set(key, read);
-    return read;
+    return this.#track(this.#reads.read(key));
   }
 
-  /** Starts one request for those of the keys that the run has not read. */
-  #prefetch(keys: string[]): void {
-    const unread = keys.filter((key) => !this.#reads.has(key));
-    if (unread.length === 0) return;
-    checkSize(this.compares.length + unread.length, "reads");
-    const found = this.#track(this.#readMany(unread));
-    for (const key of unread) this.#reads.set(key, this.#guard(found.then((kvs) => kvs.get(key))));
+  async #sumOf(increment: Increment): Promise<Buffer> {
+    return applyIncrement(increment, await this.#stored(increment.key));
   }
 
-  async #readMany(keys: string[]): Promise<Map<string, KeyValue>> {
-    const kvs = await readKeys(this.#cluster, keys, this.#scope);
-    for (const key of keys) this.compares.push({ key, mod_revision: kvs.get(key)?.mod_revision ?? 0 });
-    return kvs;
+  async #fetch(keys: string[]): Promise<(KeyValue | undefined)[]> {
+    this.#checkSize(keys.length);
+    const found =
+      keys.length === 1
+        ? [await readKey(this.#cluster, { key: keys[0] }, this.#scope)]
+        : await readKeys(this.#cluster, keys, this.#scope).then((kvs) => keys.map((key) => kvs.get(key)));
+    for (const [index, key] of keys.entries())
+      this.compares.push({ key, mod_revision: found[index]?.mod_revision ?? 0 });
+    return found;
   }
-
-  async #read(key: string): Promise<KeyValue | undefined> {
-    const kv = await readKey(this.#cluster, { key }, this.#scope);
-    this.compares.push({ key, mod_revision: kv?.mod_revision ?? 0 });
-    return kv;
-  }
-}
-
-function jobId(job: JobName): string {
-  return JSON.stringify([job.queue, job.name]);
 }
 
 function ttlConflict(key: string): TypeError {

@@ -179,6 +179,7 @@ export type Op =
   | { range: TxnRange & { limit?: number; reverse?: boolean; keys_only?: boolean; count_only?: boolean } }
   | { push: { queue: string; name?: string; replace?: boolean } & TxnValue & Delivery }
   | { cancel: { queue: string; name: string } }
+  | { job_state: { queue: string; name: string } }
   | { ack: { queue: string; id: string } };
 export type TxnOptions = FenceOptions & { compares?: Compare[]; otherwise?: Op[] };
 export type TxnResult = {
@@ -192,6 +193,7 @@ export type TxnResult = {
     increment?: { number: Integer };
     push?: { pushed?: number; found?: JobState };
     cancel?: { canceled: boolean; found: JobState };
+    job_state?: { state: JobState; push_id?: string };
     error?: string;
   }[];
 };
@@ -209,6 +211,8 @@ export type Transaction = {
   /** Like `get` for each key, but in one request. The result omits the missing keys. */
   getMany(keys: readonly string[]): Promise<Map<string, KeyValue>>;
   list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
+  /** Returns the state for each pair of a queue and a name. One request reads all, also for later calls on them. */
+  jobStates(jobs: readonly (readonly [queue: string, name: string])[]): Promise<JobState[]>;
   put(key: string, value: Value, options?: Expiry): void;
   delete(key: string): void;
   /** Does not read the counter, so concurrent increments do not conflict. The result is the sum. */
@@ -218,7 +222,7 @@ export type Transaction = {
   pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
   /** The result is false if a worker had the job, which does not fail the commit. */
   replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
-  /** The result is whether the commit deletes the job. Awaiting it reads the job, so a pop then causes a conflict. */
+  /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
   cancelJob(queue: string, name: string): Promise<boolean>;
   ack(queue: string, message: Delivered): void;
 };

@@ -42,6 +42,10 @@ describe("bulk", { timeout: 240_000 }, () => {
     await fails(c.getMany(keys), "invalid");
     await fails(c.transact(read), "invalid");
     await fails(c.transact(cancel), "invalid");
+    await fails(
+      c.transact((tx) => tx.jobStates(keys.map((name) => [t.name, name]))),
+      "invalid",
+    );
     await assert.rejects(c.getMany("key" as never), /list of keys/);
     assert.deepEqual(requests(), []);
   });
@@ -102,11 +106,10 @@ describe("bulk", { timeout: 240_000 }, () => {
         const queue = job.text ?? "";
         tx.ack(t.name, job);
         tx.push(queue, "");
-        const pushes = [tx.pushJob(queue, "a", ""), tx.replaceJob(queue, "a", "")];
-        return [...pushes, tx.cancelJob(queue, "a"), tx.cancelJob(queue, "a")];
+        return [tx.pushJob(queue, "a", ""), tx.replaceJob(queue, "a", ""), tx.pushJob(queue, "a", "")];
       }),
     );
-    const want = jobs.flatMap(() => [true, true, true, false]);
+    const want = jobs.flatMap(() => [true, true, false]);
     assert.deepEqual(await Promise.all(results), want);
     assert.deepEqual([requests(), (await client.depth(t.name)).taken], [["txn"], 0]);
   });
@@ -150,6 +153,47 @@ describe("bulk", { timeout: 240_000 }, () => {
     });
     assert.deepEqual(early, [true, false, false, false, false]);
     assert.deepEqual(await Promise.all(cancels), early.slice(0, 4));
+  });
+
+  test("reads that are issued together share a request", async (t) => {
+    const [c, requests] = await countRequests(t);
+    const queues = keysOf(t.name);
+    const all = (result: unknown) => queues.map(() => result);
+    const calls: [(tx: Transaction, queue: string) => PromiseLike<unknown>, unknown][] = [
+      [(tx, queue) => tx.pushJob(queue, "a", ""), true],
+      [(tx, queue) => tx.replaceJob(queue, "a", ""), true],
+      [(tx, queue) => tx.cancelJob(queue, "a"), true],
+      [(tx, key) => tx.get(key), undefined],
+    ];
+    for (const [call, result] of calls) {
+      const results = await c.transact((tx) => Promise.all(queues.map((queue) => call(tx, queue))));
+      assert.deepEqual([results, requests()], [all(result), ["txn", "txn"]]);
+    }
+  });
+
+  test("jobStates reads for later calls", async (t) => {
+    const [c, requests] = await countRequests(t);
+    const jobs = keysOf(t.name).map((queue) => [queue, "a"] as const);
+    await client.transact((tx) => jobs.map((job) => tx.pushJob(...job, "")));
+    await c.transact(async (tx) => {
+      assert.deepEqual(new Set(await tx.jobStates(jobs)), new Set(["pending"]));
+      for (const job of jobs) assert.equal(await tx.cancelJob(...job), true);
+      assert.deepEqual(new Set(await tx.jobStates(jobs)), new Set(["none"]));
+    });
+    assert.deepEqual([requests(), await client.jobState(`${t.name}/7`, "a")], [["txn", "txn"], "none"]);
+  });
+
+  test("a cancel that is not awaited fails the transaction", async ({ name }) => {
+    for (const isKnown of [false, true]) {
+      const run = client.transact(async (tx) => {
+        if (isKnown) await tx.jobStates([[name, "a"]]);
+        if (tx.cancelJob(name, "a") as unknown) tx.put(name, "canceled");
+        await tx.jobStates([[name, "a"]]);
+        await tx.get(`${name}/other`);
+      });
+      await assert.rejects(run, /await every read/);
+    }
+    assert.equal(await client.get(name), undefined);
   });
 
   test("a returned cancel is a boolean", async ({ name }) => {

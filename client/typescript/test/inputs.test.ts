@@ -31,6 +31,7 @@ const CLIENT_CALLS = [
 const TX_CALLS = [
   ...methods("get list delete", "k"),
   ...methods("getMany", ["k", "l"]),
+  ...methods("jobStates", [["q", "n"]]),
   ...methods("put push cancelJob", "k", "v"),
   ...methods("increment", "k", 1),
   ...methods("pushJob replaceJob", "q", "n", "v"),

@@ -224,7 +224,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
 
     const txCalls = [
       ...methods("get list delete", "k"),
-      ...methods("getMany", []),
+      ...methods("getMany jobStates", []),
       ...methods("put push cancelJob", "k", "v"),
       ...methods("increment", "k", 1),
       ...methods("pushJob replaceJob", "q", "n", "v"),

@@ -710,6 +710,7 @@ components:
         push: {$ref: "#/components/schemas/PushOp"}
         ack: {$ref: "#/components/schemas/AckOp"}
         cancel: {$ref: "#/components/schemas/CancelOp"}
+        job_state: {$ref: "#/components/schemas/JobStateOp"}
     PutOp:
       type: object
       description: Writes a key
@@ -784,6 +785,13 @@ components:
       properties:
         queue: {type: string}
         name: {type: string}
+    JobStateOp:
+      type: object
+      description: Returns the state of a named job after the earlier operations
+      required: [queue, name]
+      properties:
+        queue: {type: string}
+        name: {type: string}
     AckOp:
       type: object
       description: Acknowledges a message. Valid only in "then", and adds a comparison that the message is in flight
@@ -804,6 +812,7 @@ components:
             properties:
               push: {$ref: "#/components/schemas/Pushed"}
               cancel: {$ref: "#/components/schemas/Canceled"}
+              job_state: {$ref: "#/components/schemas/JobStatus"}
               ack: {$ref: "#/components/schemas/MessageID"}
               put: {type: object, properties: {prev: {$ref: "#/components/schemas/KeyValue"}}}
               increment: {$ref: "#/components/schemas/Number"}
@@ -887,6 +896,7 @@ components:
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}
     JobState: {type: string, enum: [none, pending, taken], description: "A pending job is waiting, delayed, or past its visibility timeout"}
+    JobStatus: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
     Job: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
     Canceled: {type: object, required: [canceled, found], properties: {canceled: {type: boolean}, found: {$ref: "#/components/schemas/JobState"}}}
     MessageID: {type: object, required: [id], properties: {id: {type: string}}}

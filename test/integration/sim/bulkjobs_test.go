@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -144,6 +145,7 @@ func TestBulkJobs(t *testing.T) {
 			withBulkLab(t, cfg, 600, func(l *bulkLab) {
 				l.checkHTTP()
 				l.checkGo()
+				l.checkTransact()
 			})
 		})
 	}
@@ -160,6 +162,9 @@ func (l *bulkLab) checkHTTP() {
 	timer := pushOf("timers", jsonObject{"delay": "1h"})
 	l.overHTTP("new timers", pushed, timer)
 	l.overHTTP("timers that exist", duplicate, timer)
+	l.overHTTP("states", pending, func(i int) jsonObject {
+		return jsonObject{"job_state": jsonObject{"queue": "timers", "name": strconv.Itoa(i)}}
+	})
 	l.overHTTP("replacements", pending, pushOf("timers", jsonObject{"replace": true}))
 	l.overHTTP("cancels", pending, cancelOf("timers"))
 
@@ -193,6 +198,122 @@ func (l *bulkLab) checkGo() {
 	ids := l.takeAll("jobs")
 	l.inJobTxn("acks of AckJobOp", func(i int) concurrency.JobOp { return q.AckJobOp(ids[i]) })
 	wantQueueDepth(l.t, q, concurrency.Depth{})
+}
+
+// inTransact prefetches the operations, if there are any, and then makes the calls. It returns the error of Transact.
+func (l *bulkLab) inTransact(what string, op func(i int) concurrency.JobOp, call func(tx *client.Tx, i int) error) error {
+	l.t.Helper()
+	var ops []concurrency.JobOp
+	for i := 0; op != nil && i < l.size; i++ {
+		ops = append(ops, op(i))
+	}
+	began := time.Now()
+	_, err := l.session.Client().Transact(l.t.Context(), func(tx *client.Tx) error {
+		err := concurrency.Prefetch(tx, ops...)
+		for i := range l.size {
+			err = errors.Join(err, call(tx, i))
+		}
+		return err
+	})
+	l.wantFast(what, time.Since(began))
+	return err
+}
+
+func wantResult[T comparable](got T, err error) func(want T) error {
+	return func(want T) error {
+		if err == nil && got != want {
+			return fmt.Errorf("got %v, want %v", got, want)
+		}
+		return err
+	}
+}
+
+func (l *bulkLab) checkTransact() {
+	tenant := func(i int) *concurrency.Queue { return l.session.Queue(fmt.Sprint("tenant", i)) }
+	for _, isNew := range []bool{true, false} {
+		noError(l.t, l.inTransact("calls of PushJobTx", func(i int) concurrency.JobOp { return tenant(i).PushJobOp("tx", nil) },
+			func(tx *client.Tx, i int) error { return wantResult(tenant(i).PushJobTx(tx, "tx", nil))(isNew) }))
+	}
+	noError(l.t, l.inTransact("calls of ReplaceJobTx", func(i int) concurrency.JobOp { return tenant(i).ReplaceJobOp("tx", nil) },
+		func(tx *client.Tx, i int) error {
+			return wantResult(tenant(i).ReplaceJobTx(tx, "tx", nil))(concurrency.JobPending)
+		}))
+	noError(l.t, l.inTransact("calls of CancelJobTx", func(i int) concurrency.JobOp { return tenant(i).CancelJobOp("tx") },
+		func(tx *client.Tx, i int) error {
+			return wantResult(tenant(i).CancelJobTx(tx, "tx"))(concurrency.JobPending)
+		}))
+
+	q := l.session.Queue("acked")
+	var ids []string
+	ack := func(tx *client.Tx, i int) error { return q.AckTx(tx, ids[i]) }
+	l.post(http.StatusOK, l.size, pushOf("acked", nil))
+	ids = l.takeAll("acked")
+	noError(l.t, l.inTransact("calls of AckTx with names", func(i int) concurrency.JobOp { return q.AckJobOp(ids[i]) }, ack))
+	l.post(http.StatusOK, l.size, pushOf("acked"))
+	ids = l.takeAll("acked")
+	noError(l.t, l.inTransact("calls of AckTx", nil, ack))
+	wantQueueDepth(l.t, q, concurrency.Depth{})
+	if err := l.inTransact("late calls of AckTx", nil, ack); !errors.Is(err, concurrency.ErrNotTaken) {
+		l.t.Errorf("got %.100v for late acks, want ErrNotTaken", err)
+	}
+}
+
+// TestAckTxOfLostMessage: although AckTx does not read, its error is that of the transaction, whatever the function does afterwards.
+func TestAckTxOfLostMessage(t *testing.T) {
+	withJobQueue(t, func(t *testing.T, cl *client.Client, q *concurrency.Queue) {
+		ctx, errOwn := t.Context(), errors.New("the function has failed")
+		noError(t, q.Push(ctx, nil))
+		m, err := q.Pop(ctx)
+		noError(t, err)
+		ackAnd := func(result error) error {
+			return errorOf(cl.Transact(ctx, func(tx *client.Tx) error {
+				if err := q.AckTx(tx, m.ID); err != nil {
+					return err
+				}
+				return errors.Join(result, tx.Put("effect", nil))
+			}))
+		}
+		if err := ackAnd(errOwn); !errors.Is(err, errOwn) {
+			t.Errorf("got %v for a taken message, want the function's error", err)
+		}
+
+		noError(t, q.Ack(ctx, m.ID))
+		for _, result := range []error{nil, errOwn} {
+			if err := ackAnd(result); !errors.Is(err, concurrency.ErrNotTaken) {
+				t.Errorf("got %v for a lost message, want ErrNotTaken", err)
+			}
+		}
+		if _, err := cl.Get(ctx, "effect"); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("got %v for the effect of a late ack, want ErrNotFound", err)
+		}
+	})
+}
+
+// TestPrefetchIsValidated: a prefetched job that changes makes the transaction run again, and its message keeps its value for Tx.Get.
+func TestPrefetchIsValidated(t *testing.T) {
+	withJobQueue(t, func(t *testing.T, cl *client.Client, q *concurrency.Queue) {
+		ctx := t.Context()
+		noError(t, errorOf(q.PushJob(ctx, "job", []byte("payload"))))
+		var found []concurrency.JobState
+		var m concurrency.Message
+		noError(t, errorOf(cl.Transact(ctx, func(tx *client.Tx) (err error) {
+			noError(t, concurrency.Prefetch(tx, q.CancelJobOp("job")))
+			if m.ID == "" {
+				m, err = q.Pop(ctx)
+				noError(t, err)
+			}
+			state, err := q.CancelJobTx(tx, "job")
+			found = append(found, state)
+			if state == concurrency.JobTaken {
+				kv, err := tx.Get(queue.PrefixOf(q.Name()).TakenKey(m.ID))
+				return wantResult(strings.HasSuffix(string(kv.Value), "payload"), err)(true)
+			}
+			return err
+		})))
+		if want := []concurrency.JobState{concurrency.JobPending, concurrency.JobTaken}; !slices.Equal(found, want) {
+			t.Errorf("the attempts found %v, want %v", found, want)
+		}
+	})
 }
 
 // TestOversizedBulkJobs: a transaction with too many jobs is rejected before any read.

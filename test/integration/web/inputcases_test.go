@@ -190,8 +190,10 @@ var txnFieldCases = map[string]struct{ others, base, changed string }{
 	"then.push.name":         {`"queue":"q","text":"x"`, ``, `"j4"`},
 	"then.push.replace":      {`"queue":"q","text":"x","name":"j4"`, ``, `true`},
 
-	"then.cancel.queue": {`"name":"j4"`, `"q"`, `"r"`},
-	"then.cancel.name":  {`"queue":"q"`, `"j4"`, `"j5"`},
-	"then.ack.queue":    {`"id":"$TAKEN"`, `"q"`, `"r"`},
-	"then.ack.id":       {`"queue":"q"`, `"$TAKEN"`, `"1-1"`},
+	"then.cancel.queue":    {`"name":"j4"`, `"q"`, `"r"`},
+	"then.cancel.name":     {`"queue":"q"`, `"j4"`, `"j5"`},
+	"then.job_state.queue": {`"name":"j4"`, `"q"`, `"r"`},
+	"then.job_state.name":  {`"queue":"q"`, `"j4"`, `"j5"`},
+	"then.ack.queue":       {`"id":"$TAKEN"`, `"q"`, `"r"`},
+	"then.ack.id":          {`"queue":"q"`, `"$TAKEN"`, `"1-1"`},
 }

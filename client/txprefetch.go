@@ -1,0 +1,126 @@
+package client
+
+import (
+	"slices"
+)
+
+// This file spares a Tx the separate reads of many queue operations: it either reads their keys together, or guesses them.
+
+// prefetchedKey is a key at the transaction's revision. It becomes a read of the transaction only when it is used.
+type prefetchedKey struct {
+	kv       KeyValue // ModRevision is 0 if the key does not exist
+	hasValue bool
+}
+
+// Prefetch reads keys together, so that later reads of the transaction need no request. It returns the stored keys, without the
+// transaction's own writes. A key has its value only if needsValue holds. It returns the same errors as Tx.Get.
+func (Internal) Prefetch(tx *Tx, keys []string, needsValue func(key string) bool) (map[string]KeyValue, error) {
+	if err := tx.calls.begin(); err != nil {
+		return nil, &Error{Op: "get many", Err: err}
+	}
+	defer tx.calls.end()
+
+	if err := tx.prefetch(keys, needsValue); err != nil {
+		return nil, tx.Reject(err)
+	}
+	found := make(map[string]KeyValue, len(keys))
+	for _, key := range keys {
+		if kv := tx.prefetched[key].kv; kv.ModRevision != 0 {
+			found[key] = kv
+		}
+	}
+	return found, nil
+}
+
+func (tx *Tx) prefetch(keys []string, needsValue func(key string) bool) error {
+	unread := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		known, ok := tx.prefetched[key]
+		return ok && (known.hasValue || !needsValue(key))
+	})
+	if len(unread) == 0 {
+		return nil
+	}
+	if tx.prefetched == nil {
+		tx.prefetched = make(map[string]prefetchedKey, len(unread))
+	}
+
+	// The first read chooses the revision.
+	if tx.readRevision == 0 {
+		kv, err := tx.readKey(unread[0])
+		if err != nil {
+			return &Error{Op: "get", Key: unread[0], Err: err}
+		}
+		tx.prefetched[unread[0]] = prefetchedKey{kv: kv, hasValue: true}
+		return tx.prefetch(unread[1:], needsValue)
+	}
+
+	found, err := tx.client.Internal().GetEach(tx.ctx, unread, tx.readRevision, needsValue)
+	if err != nil {
+		return tx.checkReadError(err)
+	}
+	tx.readsMayBeOld = true
+	for _, key := range unread {
+		kv, exists := found[key]
+		tx.prefetched[key] = prefetchedKey{kv: kv, hasValue: !exists || needsValue(key)}
+	}
+	return nil
+}
+
+// Stat is like Tx.Get, but the value may be missing, so it needs no request after any Prefetch of the key.
+func (Internal) Stat(tx *Tx, key string) (KeyValue, error) {
+	return tx.getOrReject(key, false /* needsValue */)
+}
+
+// GuessExists lets the transaction go on as if a key existed, without reading it. If the attempt conflicts, the next one prefetches
+// the key and its alternatives. GuessExists returns false if the transaction knows the key, which the caller must then read.
+func (Internal) GuessExists(tx *Tx, key string, alternatives ...string) (bool, error) {
+	if err := tx.calls.begin(); err != nil {
+		return false, &Error{Op: "transact", Key: key, Err: err}
+	}
+	defer tx.calls.end()
+
+	doubted := tx.doubted
+	tx.doubted = nil
+	if err := tx.prefetch(doubted, needsNoValue); err != nil {
+		return false, tx.Reject(err)
+	}
+
+	_, isPrefetched := tx.prefetched[key]
+	_, isRead := tx.readKeys[key]
+	_, isWritten := tx.writes[key]
+	if isPrefetched || isRead || isWritten {
+		return false, nil
+	}
+	tx.guesses = append(tx.guesses, key)
+	tx.alternatives = append(tx.alternatives, alternatives...)
+	tx.assumptions = append(tx.assumptions, IfExists(key))
+	return true, nil
+}
+
+func needsNoValue(string) bool { return false }
+
+// checkGuesses turns the guesses of an attempt that commits nothing into reads, and sets hasConflict if one was wrong.
+func (tx *Tx) checkGuesses() error {
+	if err := tx.prefetch(tx.guesses, needsNoValue); err != nil {
+		return err
+	}
+	for _, key := range tx.guesses {
+		kv := tx.prefetched[key].kv
+		tx.readKeys[key] = kv
+		tx.hasConflict = tx.hasConflict || kv.ModRevision == 0
+	}
+	return nil
+}
+
+// ReadableIn is Readable with one request for a whole attempt.
+func (in Internal) ReadableIn(tx *Tx) (_ *Readable, err error) {
+	if err := tx.calls.begin(); err != nil {
+		return nil, &Error{Op: "transact", Err: err}
+	}
+	defer tx.calls.end()
+
+	if tx.readable == nil {
+		tx.readable, err = in.Readable(tx.ctx)
+	}
+	return tx.readable, err
+}

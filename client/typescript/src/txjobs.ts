@@ -1,0 +1,78 @@
+// The named jobs of a transaction.
+
+import { encodeTxn, invalid, toJobName, toName } from "./arguments.js";
+import type { Cluster } from "./cluster.js";
+import { checkSize, readJob, type StoredJob } from "./reads.js";
+import type { Scope } from "./scope.js";
+import { SharedReads } from "./sharedreads.js";
+import type { Compare, Delivered, JobState, TxnResult } from "./types.js";
+
+export type JobName = { queue: string; name: string };
+type Change = { index: number; kind: "push" | "cancel" | "ack" };
+
+export function toJob(queue: unknown, name: unknown): JobName {
+  return { queue: toName("the queue", queue), name: toJobName(name) };
+}
+
+export function toJobs(jobs: unknown): JobName[] {
+  const isPair = (job: unknown) => Array.isArray(job) && job.length === 2;
+  if (!Array.isArray(jobs) || !jobs.every(isPair)) throw invalid("the list of jobs", jobs, "an array of [queue, name]");
+  checkSize(jobs.length, "jobs");
+  return jobs.map(([queue, name]) => toJob(queue, name));
+}
+
+/** Predicts the states that the buffered operations will find. An index is a position among these operations. */
+export class TransactionJobs {
+  readonly #stored: SharedReads<StoredJob>;
+  /** By queue and name. */
+  readonly #changes = new Map<string, Change[]>();
+  /** By queue and push ID. */
+  readonly #acks = new Map<string, Change>();
+
+  constructor(cluster: Cluster, scope: Scope, compares: Compare[], checkReads: (added: number) => void) {
+    this.#stored = new SharedReads(async (ids) => {
+      checkReads(ids.length);
+      const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]): JobName => ({ queue, name }));
+      const found = await readJobs(cluster, jobs, scope);
+      for (const [index, { state }] of found.entries()) compares.push({ job: { ...(jobs[index] as JobName), state } });
+      return found;
+    });
+  }
+
+  note({ queue, name }: JobName, change: Change): void {
+    const changes = this.#changes.get(idOf(queue, name)) ?? [];
+    changes.push(change);
+    this.#changes.set(idOf(queue, name), changes);
+  }
+
+  noteAck(index: number, queue: string, { push_id }: Delivered): void {
+    if (push_id) this.#acks.set(idOf(queue, push_id), { index, kind: "ack" });
+  }
+
+  async stateBefore(index: number, { queue, name }: JobName): Promise<JobState> {
+    const stored = await this.#stored.read(idOf(queue, name));
+    const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
+    const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
+
+    let { state } = stored;
+    for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
+      if (kind === "ack" || (kind === "cancel" && state === "pending")) state = "none";
+      if (kind === "push" && state === "none") state = "pending";
+    }
+    return state;
+  }
+}
+
+function idOf(queue: string, job: string | undefined): string {
+  return JSON.stringify([queue, job]);
+}
+
+async function readJobs(cluster: Cluster, jobs: JobName[], scope: Scope): Promise<StoredJob[]> {
+  // Nodes of 1.4 can answer this too.
+  if (jobs.length === 1) return Promise.all(jobs.map(({ queue, name }) => readJob(cluster, queue, name, scope)));
+
+  const ops = jobs.map((job) => ({ job_state: job }));
+  const call = { method: "POST", route: "/v1/txn", body: encodeTxn(ops, {}), isRepeatable: true };
+  const { results } = await cluster.send<TxnResult>(call, scope);
+  return results.map((result) => result.job_state as StoredJob);
+}
