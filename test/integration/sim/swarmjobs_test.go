@@ -32,8 +32,9 @@ func startNamedJobs(s *swarm) {
 		session := openSession(s.t, cl)
 		defer session.Close(s.t.Context())
 		for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(time.Second))); i++ {
-			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i), concurrency.Visibility(outlastingTTL), concurrency.MaxAttempts(2))
+			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i))
 			round := &jobRound{swarm: s, client: cl, number: number, rng: rng, queue: q}
+			round.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, 2 /* maxAttempts */)
 			round.run(ctx)
 		}
 	})
@@ -41,12 +42,13 @@ func startNamedJobs(s *swarm) {
 }
 
 type jobRound struct {
-	swarm  *swarm
-	client *client.Client
-	number int
-	rng    *rand.Rand
-	queue  *concurrency.Queue
-	taken  concurrency.Message
+	swarm    *swarm
+	client   *client.Client
+	number   int
+	rng      *rand.Rand
+	queue    *concurrency.Queue
+	consumer consumer
+	taken    concurrency.Message
 }
 
 // jobRequest reports whether it has had an effect.
@@ -141,22 +143,24 @@ func (r *jobRound) replace(ctx context.Context) (bool, error) {
 }
 
 func (r *jobRound) pop(ctx context.Context) (won bool, err error) {
-	r.taken, err = r.queue.TryPop(ctx)
+	r.taken, err = r.consumer.TryPop(ctx)
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		return false, nil
 	}
 	return true, err
 }
 
-func (r *jobRound) ack(ctx context.Context) (bool, error) { return true, r.queue.Ack(ctx, r.taken.ID) }
+func (r *jobRound) ack(ctx context.Context) (bool, error) {
+	return true, r.consumer.Ack(ctx, r.taken.ID)
+}
 
 func (r *jobRound) fail(ctx context.Context) (bool, error) {
-	return true, r.queue.Fail(ctx, r.taken.ID, 0 /* delay */, "reason")
+	return true, r.consumer.Fail(ctx, r.taken.ID, 0 /* delay */, "reason")
 }
 
 func (r *jobRound) recur(ctx context.Context) (pushed bool, err error) {
 	_, err = r.client.Transact(ctx, func(tx *client.Tx) (err error) {
-		if err := r.queue.AckTx(tx, r.taken.ID); err != nil {
+		if err := r.consumer.AckTx(tx, r.taken.ID); err != nil {
 			return err
 		}
 		pushed, err = r.queue.PushJobTx(tx, "job", nil)

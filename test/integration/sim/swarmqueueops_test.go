@@ -31,8 +31,9 @@ func startQueueOps(s *swarm) {
 		session := openSession(s.t, cl)
 		defer session.Close(s.t.Context())
 		for i := 0; ctx.Err() == nil; i++ {
-			q := session.Queue(fmt.Sprint(queueOps, number, "-", i), concurrency.Visibility(s.shortTTL()), concurrency.MaxAttempts(4))
+			q := session.Queue(fmt.Sprint(queueOps, number, "-", i))
 			round := &queueRound{swarm: s, client: cl, number: number, rng: rng, queue: q, pushIDs: make(map[string]string)}
+			round.consumer = drawConsumer(rng, session, q.Name(), s.shortTTL(), 4 /* maxAttempts */)
 			round.run(ctx)
 		}
 	})
@@ -40,12 +41,13 @@ func startQueueOps(s *swarm) {
 }
 
 type queueRound struct {
-	swarm   *swarm
-	client  *client.Client
-	number  int
-	rng     *rand.Rand
-	queue   *concurrency.Queue
-	pushIDs map[string]string // of the messages that the queue must have, by value
+	swarm    *swarm
+	client   *client.Client
+	number   int
+	rng      *rand.Rand
+	queue    *concurrency.Queue
+	consumer consumer
+	pushIDs  map[string]string // of the messages that the queue must have, by value
 }
 
 func (r *queueRound) run(ctx context.Context) {
@@ -82,9 +84,16 @@ func (r *queueRound) amongMoves(step func(context.Context) error) func(context.C
 		consumer.begin(ctx)
 		defer consumer.stop()
 		consumer.run(func(ctx context.Context) {
-			for range 4 {
-				if m, err := r.queue.TryPop(ctx); err == nil {
-					_ = r.queue.Nack(ctx, m.ID) // after an error, the message is still in the queue, or was removed
+			for i := range 4 {
+				m, err := r.consumer.TryPop(ctx)
+				if err != nil {
+					continue
+				}
+				// After an error, the message is still in the queue, or was removed.
+				if i == 1 && r.consumer.Renew(ctx, m.ID) == nil {
+					_ = r.consumer.Release(ctx, m.ID)
+				} else {
+					_ = r.consumer.Fail(ctx, m.ID, 0 /* delay */, "" /* reason */)
 				}
 			}
 		})
