@@ -27,15 +27,16 @@ const checkoutProducts = 10_000
 
 // checkoutLoad is what the buyers of a row order.
 type checkoutLoad struct {
-	name string
+	name     string // for --only
+	products string
 	// cart returns one or two products, in ascending order.
 	cart func() []int
 }
 
 var checkoutLoads = []checkoutLoad{
-	{"1 of 10,000", func() []int { return []int{rand.N(checkoutProducts)} }},
-	{"1 hot", func() []int { return []int{0} }},
-	{"2 hot", func() []int { return []int{0, 1} }},
+	{"many", "1 of 10,000", func() []int { return []int{rand.N(checkoutProducts)} }},
+	{"hot", "1 hot", func() []int { return []int{0} }},
+	{"cart", "2 hot", func() []int { return []int{0, 1} }},
 }
 
 // shop is a cluster that stores stock, orders and jobs.
@@ -61,6 +62,7 @@ type buyer interface {
 type checkoutSystem struct {
 	name    string
 	shop    shop
+	servers nodes // whose CPU time is reported; nil for PostgreSQL, which forks its workers
 	connect func(ctx context.Context, number int) (buyer, error)
 }
 
@@ -74,6 +76,10 @@ type checkoutRun struct {
 
 // runCheckout compares a transaction that sells items with the same one in PostgreSQL, under the delays of the zones profile.
 func runCheckout(ctx context.Context, o options) (err error) {
+	loads, err := selectByName(checkoutLoads, func(l checkoutLoad) string { return l.name }, o.onlyRows)
+	if err != nil {
+		return err
+	}
 	if o.quick {
 		o.rounds = cmp.Or(o.rounds, 1)
 	}
@@ -106,15 +112,15 @@ func runCheckout(ctx context.Context, o options) (err error) {
 	zonesProfile.apply(o.distance, processes)
 
 	r := &checkoutRun{options: o, confirmed: make(map[shop]shopTotals), systems: []checkoutSystem{
-		{"PostgreSQL", pg, pg.connectBuyer},
-		{"PostgreSQL, early unlock", pg, pg.connectEarlyUnlocker},
-		{"kvd, one tag, Go", tagged, tagged.connectBuyer},
-		{"kvd, one tag, HTTP", tagged, tagged.connectHTTPBuyer},
-		{"kvd, no tag, Go", untagged, untagged.connectBuyer},
-		{"kvd, no tag, HTTP", untagged, untagged.connectHTTPBuyer},
+		{"PostgreSQL", pg, nil, pg.connectBuyer},
+		{"PostgreSQL, early unlock", pg, nil, pg.connectEarlyUnlocker},
+		{"kvd, one tag, Go", tagged, k.processes, tagged.connectBuyer},
+		{"kvd, one tag, HTTP", tagged, k.processes, tagged.connectHTTPBuyer},
+		{"kvd, no tag, Go", untagged, k.processes, untagged.connectBuyer},
+		{"kvd, no tag, HTTP", untagged, k.processes, untagged.connectHTTPBuyer},
 	}}
-	table := markdownTable{{"products", "system", "orders/s", "ratio (range)", "p50", "p99"}}
-	for _, load := range checkoutLoads {
+	table := markdownTable{{"products", "system", "orders/s", "ratio (range)", "p50", "p99", "server CPU µs/order"}}
+	for _, load := range loads {
 		lines, err := r.compare(ctx, load)
 		if err != nil {
 			return err
@@ -136,22 +142,27 @@ func (r *checkoutRun) compare(ctx context.Context, load checkoutLoad) (lines [][
 		for i, sys := range r.systems {
 			s, err := r.measure(ctx, sys, load)
 			if err != nil {
-				return nil, fmt.Errorf("%s with %s products: %w", sys.name, load.name, err)
+				return nil, fmt.Errorf("%s with %s products: %w", sys.name, load.products, err)
 			}
-			r.printProgress("%s, %s products: %.0f orders/s\n", sys.name, load.name, s.OpsPerSecond)
+			r.printProgress("%s, %s products: %.0f orders/s\n", sys.name, load.products, s.OpsPerSecond)
 			samples[i] = append(samples[i], s)
 		}
 	}
 
 	for i, sys := range r.systems {
 		ratio := ratioOf(samples[i], samples[0], throughput)
+		cpu := "–"
+		if sys.servers != nil {
+			cpu = formatNumber(medianBy(samples[i], serverCPU))
+		}
 		lines = append(lines, []string{
-			load.name,
+			load.products,
 			sys.name,
 			formatNumber(medianBy(samples[i], throughput)),
 			fmt.Sprintf("%s (%s–%s)", formatRatio(ratio.Median), formatRatio(ratio.Min), formatRatio(ratio.Max)),
 			formatLatency(medianBy(samples[i], latencyP50)),
 			formatLatency(medianBy(samples[i], latencyP99)),
+			cpu,
 		})
 	}
 	return lines, nil
@@ -176,12 +187,16 @@ func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load chec
 	if _, err := r.sell(ctx, sys.shop, buyers, load, checkoutWarmUp); err != nil {
 		return s, err
 	}
-	began := time.Now()
-	latencies, err := r.sell(ctx, sys.shop, buyers, load, r.duration)
+	var latencies []time.Duration
+	window, err := sys.servers.observeCPU(func() (err error) {
+		latencies, err = r.sell(ctx, sys.shop, buyers, load, r.duration)
+		return err
+	})
 	if err != nil {
 		return s, err
 	}
-	s.OpsPerSecond = float64(len(latencies)) / time.Since(began).Seconds()
+	s.OpsPerSecond = float64(len(latencies)) / window.elapsed.Seconds()
+	s.ServerCPU = float64(window.used.Microseconds()) / float64(len(latencies))
 
 	slices.Sort(latencies)
 	s.Latency.P50 = float64(latencies[len(latencies)/2].Microseconds())

@@ -43,16 +43,20 @@ type row struct {
 
 // selectRows returns the rows that --only names, or all if it names none.
 func selectRows(candidates []row, only []string) ([]row, error) {
+	return selectByName(candidates, func(r row) string { return r.name }, only)
+}
+
+func selectByName[Row any](candidates []Row, nameOf func(Row) string, only []string) ([]Row, error) {
 	var names []string
 	for _, r := range candidates {
-		names = append(names, r.name)
+		names = append(names, nameOf(r))
 	}
 	for _, name := range only {
 		if !slices.Contains(names, name) {
 			return nil, fmt.Errorf("--only: there is no row %q, only %v", name, names)
 		}
 	}
-	return slices.DeleteFunc(candidates, func(r row) bool { return len(only) > 0 && !slices.Contains(only, r.name) }), nil
+	return slices.DeleteFunc(candidates, func(r Row) bool { return len(only) > 0 && !slices.Contains(only, nameOf(r)) }), nil
 }
 
 const (
