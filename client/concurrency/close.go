@@ -118,6 +118,9 @@ func (s *Session) revokeAll() error {
 	leases := slices.Collect(maps.Keys(s.renewedLeases))
 	clear(s.renewedLeases)
 	s.mu.Unlock()
+	if len(leases) == 0 {
+		return nil
+	}
 
 	// Config.Timeout of the client must not end the attempts while Close still waits and the leases still exist.
 	ctx, cancel := context.WithTimeout(s.background, max(s.ttl, cleanUpTimeout))

@@ -83,6 +83,7 @@ type Session struct {
 	calls     *gate          // calls that may acquire something, and the functions of Do
 	releases  *gate          // calls and goroutines that release something
 	renewing  sync.WaitGroup // renewLoop and its goroutines
+	renewOnce sync.Once      // starts renewLoop with the first lease
 	closeOnce sync.Once      // starts shutDown
 	closers   atomic.Int32   // number of calls of Close that wait for shutDown
 	closed    chan struct{}  // closed when shutDown has finished
@@ -104,6 +105,12 @@ type renewedLease struct {
 	validUntil time.Time   // conservative expiry time, on the clock of Session.now
 	lock       *lossSignal // signal of the lock that owns the lease; nil for shared leases
 }
+
+// defaultOwner is cached, because the HTTP gateway opens a session for each request to a queue.
+var defaultOwner = sync.OnceValue(func() string {
+	host, _ := os.Hostname()
+	return fmt.Sprintf("%s/%d", host, os.Getpid())
+})
 
 // NewSession returns a session, which the caller must close. It sends no requests until it needs a lease. Errors:
 // client.ErrInvalid for an invalid TTL.
@@ -129,8 +136,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 			client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	if s.owner == "" {
-		host, _ := os.Hostname()
-		s.owner = fmt.Sprintf("%s/%d", host, os.Getpid())
+		s.owner = defaultOwner()
 	}
 
 	s.background, s.stopBackground = context.WithCancelCause(context.Background())
@@ -140,7 +146,6 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 
 	// In the new cluster, the same IDs may identify other clients' leases, so they must not be renewed.
 	s.stopOnReplaced = c.Internal().OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })
-	s.renewing.Go(s.renewLoop)
 	return s, nil
 }
 
@@ -164,7 +169,8 @@ func (s *Session) Lease(ctx context.Context) (uint64, error) {
 	return lease.id, nil
 }
 
-// keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases.
+// keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases. The caller has
+// entered s.calls.
 func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.Time, lock *lossSignal) error {
 	if s.now().Sub(requestedAt) > s.ttl/renewalsPerTTL { // the lease may expire soon
 		requestedAt = s.now()
@@ -176,6 +182,7 @@ func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.T
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.renewedLeases[id] = renewedLease{s.validUntil(requestedAt), lock}
+	s.renewOnce.Do(func() { s.renewing.Go(s.renewLoop) })
 	if s.renewLoopIdle {
 		notify.Wake(s.wake)
 	}
