@@ -11,7 +11,7 @@ import (
 // sendTxn sends the request for a transaction to its anchor, the shard of operation.Slot.
 func (c *Client) sendTxn(ctx context.Context, t *Txn, req *kvdpb.TxnRequest, operation cluster.Operation) (*kvdpb.TxnResponse, error) {
 	// A transaction with a latch waits for its keys without a limit, so it must not share a message.
-	if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
+	if c.canBatch(&operation) && !req.Redirect && req.Hold == 0 {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
 		batched, err := c.cluster.Txn(ctx, operation.ClusterEra, operation.Key, req, c.participantsOf(t, operation.Slot))

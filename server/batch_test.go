@@ -180,3 +180,36 @@ func TestBatchPipeline(t *testing.T) {
 		t.Fatal("more responses than messages")
 	}
 }
+
+// TestBatchWithOwnAttempts: a write with an attempt of its own is recorded under that identity, whatever else is in its message.
+func TestBatchWithOwnAttempts(t *testing.T) {
+	kv := startCluster(t, 1).kvClient("n1")
+	b := openBatch(t, kv)
+	firstRev := b.call(&kvdpb.BatchRequest{Id: 1, Writes: []*kvdpb.WriteOp{putOp("n", "0")}}).Writes[0].Revision
+	add := func(n int64, clientID uint64) *kvdpb.WriteOp {
+		op := &kvdpb.WriteOp{Seq: 1, Op: &kvdpb.WriteOp_Put{Put: &kvdpb.PutOp{Key: []byte("n"), Add: &n}}}
+		if clientID != 0 {
+			op.Attempt = &kvdpb.Attempt{ClientId: clientID, Seq: 1, FirstRev: firstRev}
+		}
+		return op
+	}
+	mismatched := add(1000, 9)
+	mismatched.Seq = 2
+
+	writes := []*kvdpb.WriteOp{add(1, 7), add(10, 0), add(100, 8), add(1, 7), mismatched}
+	resp := b.call(&kvdpb.BatchRequest{Id: 2, ClientId: 5, FirstRev: firstRev, Writes: writes, Gets: getOps("n")})
+	if got := string(resp.Gets[0].Kv.GetValue()); got != "111" {
+		t.Errorf("got the sum %s, want 111", got)
+	}
+	if got := resp.Writes[4].Error; got.GetReason() != kvdpb.Reason_REASON_INVALID {
+		t.Errorf("got %v for two different sequence numbers, want REASON_INVALID", got)
+	}
+
+	for i, clientID := range []uint64{7, 5, 8, 7} {
+		attempt := &kvdpb.Attempt{ClientId: clientID, Seq: 1, FirstRev: firstRev}
+		retry, err := kv.Put(testContext(t), &kvdpb.PutRequest{Attempt: attempt, Op: writes[i].GetPut()})
+		if err != nil || retry.Revision != resp.Writes[i].Revision {
+			t.Errorf("write %d: got %v and error %v for the retry, want %v", i, retry, err, resp.Writes[i])
+		}
+	}
+}

@@ -35,7 +35,7 @@ func (x *BatchRequest) HasUnknown() bool {
 
 // HasUnknown does not inspect a transaction, which is still encoded at this point.
 func (x *WriteOp) HasUnknown() bool {
-	found := len(x.unknownFields) > 0
+	found := len(x.unknownFields) > 0 || (x.Attempt != nil && len(x.Attempt.unknownFields) > 0)
 	switch op := x.Op.(type) {
 	case *WriteOp_Put:
 		return found || op.Put.hasUnknown()

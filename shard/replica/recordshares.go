@@ -25,6 +25,7 @@ const recordsPerClient = 2
 
 type issuedClient struct {
 	acked   uint64
+	lastSeq uint64 // of the last write that was counted
 	records share.Claim
 }
 
@@ -53,11 +54,11 @@ func (r *Replica) AdmitDedupeRecord(user, clientID, seq uint64) bool {
 // be made up, spread over shards, or used for many requests.
 func (r *Replica) AdmitIssuedRecord(user, clientID, acked, seq uint64) bool {
 	l := r.Leadership()
-	return l == nil || r.countIssuedRecord(&l.recordShares, user, clientID, acked) || r.HasOutcome(clientID, seq)
+	return l == nil || r.countIssuedRecord(&l.recordShares, user, clientID, acked, seq) || r.HasOutcome(clientID, seq)
 }
 
 // countIssuedRecord returns false if the user's share is used up.
-func (r *Replica) countIssuedRecord(shares *recordShares, user, clientID, acked uint64) bool {
+func (r *Replica) countIssuedRecord(shares *recordShares, user, clientID, acked, seq uint64) bool {
 	shares.mu.Lock()
 	defer shares.mu.Unlock()
 	window, retention := r.recordWindow(shares), r.memoRetention()
@@ -68,6 +69,9 @@ func (r *Replica) countIssuedRecord(shares *recordShares, user, clientID, acked 
 
 	client := shares.issued[clientID]
 	isCounted := client != nil && window.Renew(&client.records, user, retention)
+	if isCounted && seq == client.lastSeq { // a batched write is sent again if its keys were locked
+		return true
+	}
 	replacesRecord := isCounted && acked > client.acked
 	if !replacesRecord && !window.Allows(user, r.fsm.DedupeRecordsKept(), retention) {
 		return false
@@ -75,12 +79,14 @@ func (r *Replica) countIssuedRecord(shares *recordShares, user, clientID, acked 
 
 	switch {
 	case !isCounted:
-		shares.issued[clientID] = &issuedClient{acked: acked, records: window.Claim(user, recordsPerClient, retention)}
+		client = &issuedClient{acked: acked, records: window.Claim(user, recordsPerClient, retention)}
+		shares.issued[clientID] = client
 	case replacesRecord:
 		client.acked = acked
 	default:
 		window.Take(user, time.Now(), retention)
 	}
+	client.lastSeq = seq
 	return true
 }
 

@@ -66,8 +66,8 @@ var intentBugs = []bug{
 			+ if t.sharesMessage && t.req.Hold == 0 && !BUG {`}}},
 	{"latched-txn-shares-message", "A transaction with a latch waits for a key in doubt, and so does the rest of its message.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLatchedTxnDelaysNoOthers$", wantMessage: "unused keys took"}, []edit{{"client", `
-			- if c.canBatch(&operation) && !IsIdempotent(ctx) && req.Hold == 0 {
-			+ if c.canBatch(&operation) && !IsIdempotent(ctx) && (req.Hold == 0 || BUG) {`}}},
+			- if c.canBatch(&operation) && !req.Redirect && req.Hold == 0 {
+			+ if c.canBatch(&operation) && !req.Redirect && (req.Hold == 0 || BUG) {`}}},
 
 	// The ordered writes of release 1.2
 	{"orders-share-keys", "Ordered intents of different sequencers share a key.",

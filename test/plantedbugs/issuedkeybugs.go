@@ -42,6 +42,26 @@ var issuedKeyBugs = []bug{
 		issuedKeyTest("TestIssuedKeyShares"), []edit{{"shard/replica", `
 			  replacesRecord := isCounted && acked > client.acked
 			+ if BUG && acked != 0 { return true }`}}},
+	{"batched-keys-escape-share", "A write with a key does not count toward its user's share of records if it is batched.",
+		issuedKeyTest("TestIssuedKeyShares"), []edit{{"server/internal/grpcapi", `
+			- if err == nil && hasOwnAttempt {
+			+ if err == nil && hasOwnAttempt && (m.waitForTxns || !BUG) {`}}},
+	{"write-joins-keyed-group", "A write is recorded under the idempotency key of its neighbor in a message.",
+		testRun{pkg: "server", pattern: "^TestBatchWithOwnAttempts$"}, []edit{{"server/internal/grpcapi", `
+			- hasOpenGroup := len(groups) > 0 && !groups[len(groups)-1].isClosed()
+			+ hasOpenGroup := len(groups) > 0 && (BUG || !groups[len(groups)-1].isClosed())`}}},
+	{"keyed-txns-share-identity", "Cross-shard transactions of one message are recorded under one idempotency key.",
+		issuedKeyTest("TestKeyedWritesShareMessages"), []edit{{"server/internal/grpcapi", `
+			  i := slices.IndexFunc(batches, func(g writeGroup) bool {
+			+ if BUG { return g.batch.key.Equal(t.batchKey) }`}}},
+	{"keyed-write-finishes-own-number", "A gateway acknowledges a write with an unknown outcome, because one with a key had its number.",
+		testRun{pkg: "client/internal/cluster", pattern: "^TestSharedWriteFinishesNoOtherNumber$"}, []edit{{"client/internal/cluster", `
+			- finished := cl.response.nodeErr == nil && m.hasWrites() && cl.seqSpace == m.seqSpace
+			+ finished := cl.response.nodeErr == nil && m.hasWrites() && (cl.seqSpace == m.seqSpace || BUG)`}}},
+	{"keyed-writes-batched-before-upgrade", "A node of 1.4 receives a write with an attempt of its own.",
+		issuedKeyTest("TestKeyedWritesShareMessages"), []edit{{"client/internal/cluster", `
+			- return !canBatch
+			+ return !canBatch && !BUG`}}},
 	{"busy-client-uncounted", "A user gets a second share by replacing the records of its first.",
 		issuedKeyTest("TestBusyClientsStayCounted"), []edit{{"internal/share", `
 			+ if BUG { return true }

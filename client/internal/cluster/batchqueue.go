@@ -196,7 +196,7 @@ type message struct {
 	liveCalls  int       // number of calls that are not nil
 	sentTick   uint32    // tick at which it was sent
 	inWindow   bool      // the message counts towards queue.inFlight
-	seqSpace   *seqSpace // shared by all writes in the message
+	seqSpace   *seqSpace // of the writes that have no Attempt of their own
 	req        kvdpb.BatchRequest
 	header     kvdpb.Header
 	writes     []*kvdpb.WriteOp
@@ -231,7 +231,7 @@ func (m *message) free() {
 
 // formMessage dequeues calls in order and batches them into a message. It returns nil if all were abandoned.
 //
-// All writes in a message share a sequence space and a first revision. A new write is assigned both here. A retried write
+// The writes in a message share a sequence space and a first revision. A new write is assigned both here. A retried write
 // keeps its original values, so it can only be batched with writes that have the same ones.
 func (q *batchQueue) formMessage(revision uint64) *message {
 	m := messagePool.Get().(*message)
@@ -285,10 +285,12 @@ func (q *batchQueue) formReads(m *message) {
 //	retry (space A, seq 7, rev 100)   taken; the message gets space A and revision 100
 //	retry (space A, seq 9, rev 120)   left for a later message
 //	new                               taken, with space A, its next number, and revision 100
+//
+// The write of a SharedSequence carries its whole identity, so it fits into any message.
 func (q *batchQueue) formWrites(m *message, revision uint64) {
 	space := q.head.seqSpace
 	firstRev := q.head.firstRev
-	if space == nil {
+	if space == nil || space.isShared {
 		space = q.shard.currentSeqSpace()
 		firstRev = revision
 	}
@@ -297,7 +299,7 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 
 	q.takeCalls(m, func(cl *call) bool {
 		if cl.hasIdentity() {
-			return cl.seqSpace == space && cl.firstRev == firstRev
+			return cl.seqSpace.isShared || (cl.seqSpace == space && cl.firstRev == firstRev)
 		}
 		if space.full() {
 			return false

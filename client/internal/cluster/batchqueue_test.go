@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/overlap"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // TestQueueBatchesCalls: while a message is in flight, only full ones follow it, up to maxInFlightBatches.
@@ -118,5 +119,25 @@ func TestReadMessagesShrinkGradually(t *testing.T) {
 	}
 	if q.count != 49 {
 		t.Errorf("the next message has %d calls, want 49", q.count)
+	}
+}
+
+// TestSharedWriteFinishesNoOtherNumber: the response to the write of a SharedSequence does not acknowledge the client's own write
+// with the same number.
+func TestSharedWriteFinishesNoOtherNumber(t *testing.T) {
+	q := &batchQueue{kind: queueWrites, shard: &Shard{routing: new(routing)}}
+	own := &call{kind: opPut, done: make(chan struct{}, 1)}
+	shared := &call{kind: opPut, done: make(chan struct{}, 1), seqSpace: &seqSpace{isShared: true}, seq: 1}
+	q.push(shared)
+	q.push(own)
+
+	m := q.formMessage(1 /* revision */)
+	if len(m.calls) != 2 || own.seq != shared.seq {
+		t.Fatalf("got %d calls in the message and the number %d, want 2 calls and %d", len(m.calls), own.seq, shared.seq)
+	}
+	unknown := &kvdpb.Error{Reason: kvdpb.Reason_REASON_OUTCOME_UNKNOWN}
+	new(Cluster).deliver(m, &kvdpb.BatchResponse{Writes: []*kvdpb.WriteResult{{}, {Error: unknown}}})
+	if acked := own.identity().Acked; acked != 0 {
+		t.Errorf("got the acknowledgment %d, want 0", acked)
 	}
 }

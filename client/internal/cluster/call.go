@@ -83,7 +83,7 @@ type call struct {
 	reads       []*ShardRead // opReads only
 	approxBytes int          // approximate size in a message
 
-	// Identity of a write, assigned when it is first put into a message.
+	// Identity of a write, assigned when it is first put into a message. One from a SharedSequence is also in write.Attempt.
 	seqSpace *seqSpace
 	seq      uint64
 	firstRev uint64
@@ -173,6 +173,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.seqSpace = nil
 	cl.seq = 0
 	cl.firstRev = 0
+	cl.write.Attempt = nil
 	cl.allowStale = false
 	cl.preferReplica = false
 	cl.isTxnRead = false

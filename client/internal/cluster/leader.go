@@ -112,7 +112,7 @@ func (c *Cluster) executeCall(ctx context.Context, cl *call, rpc attemptFunc) er
 	r := c.NewRetry(ctx)
 	r.setCall(cl)
 	if shared := SharedSequenceOf(ctx); shared != nil && cl.isWrite() {
-		return shared.execute(r, rpc)
+		return shared.execute(r, func() error { return r.execute(rpc) })
 	}
 	return r.execute(rpc)
 }

@@ -72,6 +72,7 @@ type Retry struct {
 	restartEpoch   uint64    // epoch of the map at the last Restart; 0 after RecordProgress
 
 	maybeExecuted bool         // some attempt of the write may have been executed
+	isAbandoned   bool         // call belongs to a node; see callAbandoned
 	LastErr       error        // error of the latest attempt
 	lastReason    kvdpb.Reason // reason for LastErr, if a node returned it
 }

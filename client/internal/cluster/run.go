@@ -6,13 +6,14 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // Each operation in this file takes a call from a pool, and makes attempts until one succeeds or Retry gives up. Who returns
 // the call to the pool depends on how the operation ends:
 //
 //   - After success, runCall does, once it has copied the result.
-//   - After a failure, the function that gives up does: runOrFree, runUnary or endFailedCall.
+//   - After a failure, runOrFree does.
 //   - If the context is done during a batched attempt, the call is abandoned. A queue or message may still refer to it, so it
 //     is left to the garbage collector.
 //
@@ -87,75 +88,100 @@ func (c *Cluster) runCall(ctx context.Context, cl *call) (Result, error) {
 
 // runOrFree executes a call. After success the caller has to free it. After an error it is already freed, or belongs
 // to the node that may still send it.
-func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
-	if err := ctx.Err(); err != nil {
-		c.freeCall(cl)
-		return &DeadlineError{CtxErr: err}
+func (c *Cluster) runOrFree(ctx context.Context, cl *call) error {
+	r := Retry{
+		cluster:  c,
+		Ctx:      ctx,
+		Deadline: c.Deadline(ctx),
+		began:    time.Now(),
 	}
-	if c.closing.Load() {
-		c.freeCall(cl)
-		return ErrClosed
-	}
+	r.setCall(cl)
 
-	cl.slot = cl.targetSlot()
-	trace := c.startTrace(ctx, cl)
-	defer func() { trace.finish(err) }()
-	if c.bypassesBatching(ctx, cl) {
-		return c.runUnary(ctx, cl, trace)
-	}
-
-	weight := cl.approxBytes
-	deadline := c.Deadline(ctx)
-	// Renewals bypass admission, because the lease could expire while they wait.
-	if cl.kind == opKeepAlive {
-		weight = 0
-		c.admission.addOp()
-	} else if err := c.admission.enter(ctx, weight, deadline); err != nil {
+	err := r.run()
+	if err != nil && !r.isAbandoned {
 		c.freeCall(cl)
-		return err
-	}
-
-	err = c.runBatched(ctx, cl, deadline, trace)
-	c.admission.leave(weight)
-	if errors.Is(err, errBacklog) {
-		return c.runUnary(ctx, cl, trace)
 	}
 	return err
 }
 
-// bypassesBatching reports whether a call must be sent as a unary RPC.
-func (c *Cluster) bypassesBatching(ctx context.Context, cl *call) bool {
+// run executes r.call, in a batch if possible.
+func (r *Retry) run() (err error) {
+	c, cl := r.cluster, r.call
+	if err := r.Ctx.Err(); err != nil {
+		return &DeadlineError{CtxErr: err}
+	}
+	if c.closing.Load() {
+		return ErrClosed
+	}
+
+	cl.slot = cl.targetSlot()
+	trace := c.startTrace(r.Ctx, cl)
+	defer func() { trace.finish(err) }()
+	var shared *SharedSequence
+	if cl.isWrite() {
+		shared = SharedSequenceOf(r.Ctx)
+	}
+
+	switch {
+	case c.bypassesBatching(r.Ctx, cl, shared):
+		return c.executeCall(r.Ctx, cl, cl.unaryAttempt(trace))
+	case shared != nil:
+		return shared.execute(r, func() error { return r.admitAndRunBatched(trace) })
+	}
+	err = r.admitAndRunBatched(trace)
+	if errors.Is(err, errBacklog) {
+		return c.executeCall(r.Ctx, cl, cl.unaryAttempt(trace))
+	}
+	return err
+}
+
+// bypassesBatching reports whether a call must be sent as a unary RPC. shared is the sequence of a write, or nil.
+func (c *Cluster) bypassesBatching(ctx context.Context, cl *call, shared *SharedSequence) bool {
 	switch {
 	case c.cfg.Unary && cl.kind != opKeepAlive:
 		return true
 	case cl.kind == opGet:
 		return c.isOccasionalRead()
+	case shared != nil:
+		canBatch, _ := c.HasLevel(ctx, level.WriteAttempts) // without a map, the RPC reports the error
+		return !canBatch
 	default:
-		return cl.isWrite() && SharedSequenceOf(ctx) != nil
+		return false
 	}
 }
 
-// runBatched executes a call over a Batch stream. This is the hot path: most calls succeed in the first iteration, which
-// does not allocate. After errBacklog, the caller still owns the call.
-func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, trace *traceRecorder) error {
-	r := Retry{
-		cluster:  c,
-		Ctx:      ctx,
-		Deadline: deadline,
-		began:    time.Now(),
+func (r *Retry) admitAndRunBatched(trace *traceRecorder) error {
+	c := r.cluster
+	weight := r.call.approxBytes
+	// Renewals bypass admission, because the lease could expire while they wait.
+	if r.call.kind == opKeepAlive {
+		weight = 0
+		c.admission.addOp()
+	} else if err := c.admission.enter(r.Ctx, weight, r.Deadline); err != nil {
+		return err
 	}
-	r.setCall(cl)
 
+	err := r.runBatched(trace)
+	c.admission.leave(weight)
+	return err
+}
+
+// runBatched executes a call over a Batch stream. This is the hot path: most calls succeed in the first iteration, which
+// does not allocate. Only a get can fail with errBacklog.
+func (r *Retry) runBatched(trace *traceRecorder) error {
+	c, cl := r.cluster, r.call
 	var locked *kvdpb.Error // why the call is blocked
 	for {
 		hadIdentity := cl.seqSpace != nil // an earlier attempt may have been sent
 		cl.skipsBacklog = cl.blockedByTxn && r.maySkipBacklog()
 		sh, rep, err := r.Route(cl.slot, nil /* pinned */)
 		if err != nil {
-			return r.endFailedCall(err)
+			return r.finalError(err)
 		}
 		if err := r.attemptBatched(rep); err != nil {
 			sent := errors.Is(err, errAbandonedSent)
+			r.isAbandoned = true
+			r.maybeExecuted = r.maybeExecuted || sent
 			r.recordWait(sh, rep)
 			trace.addAbandoned(sent)
 			return r.abandonedError(hadIdentity, sent)
@@ -173,7 +199,7 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 			cl.blockedByTxn = false
 			r.skippedBacklogs++
 			if err := r.BackOff(sh, rep, r.adjustOutcome(c.NodeOutcome(locked))); err != nil {
-				return r.endFailedCall(err)
+				return r.finalError(err)
 			}
 			continue
 		}
@@ -197,7 +223,7 @@ func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, 
 		}
 
 		if err := r.BackOff(sh, rep, r.adjustOutcome(outcome)); err != nil {
-			return r.endFailedCall(err)
+			return r.finalError(err)
 		}
 	}
 }
@@ -276,13 +302,6 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 	}
 	cl.discardIdentity()
 	return o
-}
-
-// endFailedCall frees the call of an operation that has failed, and returns the error for its caller.
-func (r *Retry) endFailedCall(err error) error {
-	err = r.finalError(err)
-	r.cluster.freeCall(r.call)
-	return err
 }
 
 // finalError returns the error for the caller of an operation that has failed with err. The outcome of a write is

@@ -109,8 +109,8 @@ func (s *SharedSequence) Anchor() uint32 {
 	return s.anchor
 }
 
-// execute sends r.call as the next write in the sequence.
-func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
+// execute makes r.call the next write in the sequence. send makes its attempts.
+func (s *SharedSequence) execute(r *Retry, send func() error) error {
 	if s.failure != nil {
 		return s.failure
 	}
@@ -118,9 +118,11 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 	cl.seqSpace = &s.space
 	cl.seq = s.next
 	cl.firstRev = s.firstRev
+	cl.write.Seq = cl.seq
+	cl.write.Attempt = cl.identity()
 
 	s.rejectedAt = nil
-	err := r.execute(rpc)
+	err := send()
 	switch reason := r.lastReason; {
 	case err == nil,
 		reason == kvdpb.Reason_REASON_CONDITION_FAILED,

@@ -82,7 +82,7 @@ func (s *sender) sendNext() bool {
 
 	if invariant.Enabled {
 		for _, write := range m.writes {
-			invariant.Check(m.req.Acked < write.Seq, "C3: a message does not acknowledge its own writes")
+			invariant.Check(write.Attempt != nil || m.req.Acked < write.Seq, "C3: a message does not acknowledge its own writes")
 		}
 	}
 
@@ -413,7 +413,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 		}
 
 		m.copyResult(i, resp)
-		finished := cl.response.nodeErr == nil && m.hasWrites()
+		finished := cl.response.nodeErr == nil && m.hasWrites() && cl.seqSpace == m.seqSpace
 		callerWaiting := cl.endAttempt()
 		if !callerWaiting {
 			m.calls[i] = nil

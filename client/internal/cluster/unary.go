@@ -7,25 +7,16 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// runUnary executes a call with unary RPCs instead of batching it. See bypassesBatching.
-func (c *Cluster) runUnary(ctx context.Context, cl *call, trace *traceRecorder) error {
-	err := c.executeCall(ctx, cl, cl.unaryAttempt(trace))
-	if err != nil {
-		c.freeCall(cl)
-	}
-	return err
-}
-
 // queueAlone continues a batched transaction that is blocked. In an RPC of its own, it waits for its keys without delaying other
 // calls, and keeps its identity and its age.
 func (r *Retry) queueAlone(trace *traceRecorder) error {
 	if err := r.runAlone(r.call.unaryAttempt(trace)); err != nil {
-		return r.endFailedCall(err)
+		return r.finalError(err)
 	}
 	return nil
 }
 
-// unaryAttempt returns sendUnary with tracing.
+// unaryAttempt returns sendUnary with tracing. See bypassesBatching for its uses.
 func (cl *call) unaryAttempt(trace *traceRecorder) attemptFunc {
 	return func(ctx context.Context, conn ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		sentAt := time.Now()

@@ -16,7 +16,7 @@ import (
 // HTTP API has issued may end up in logs. So the records of such a key are stored under a hash of its ID and its owner, and only
 // that user may present the pair. They have reserved sequence numbers, so that the hash is of no use as an ordinary client ID.
 
-// attempt identifies the writes of one message, so that their retries are deduplicated.
+// attempt identifies a write, or the writes of one message, so that their retries are deduplicated.
 type attempt struct {
 	clientID uint64
 	// ackedSeq is the sequence number up to which the client will not retry writes.
@@ -36,6 +36,14 @@ func attemptOf(pb *kvdpb.Attempt) attempt {
 		a.clientID = issuedClientID(a.keyOwner, a.clientID)
 	}
 	return a
+}
+
+// attemptOfWrite returns the identity of one of the message's writes.
+func (m *message) attemptOfWrite(op *kvdpb.WriteOp) attempt {
+	if op.Attempt != nil {
+		return attemptOf(op.Attempt)
+	}
+	return m.attempt
 }
 
 // issuedClientID returns the client ID under which the writes of an issued key are recorded. All releases must compute the same ID.

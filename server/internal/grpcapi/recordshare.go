@@ -11,7 +11,7 @@ import (
 // leader gives each user a fair share of the records that no acknowledgment removes: memos, settled attempts, and the writes
 // of clients that have acknowledged nothing, which include all writes with such a key. Limiting memos alone would not
 // do, because a user's memos are spread over all shards while its writes may go to one. A write with an issued key counts unless it
-// replaces the record of the previous one. Batches are exempt, because writes with a key are never batched.
+// replaces the record of the previous one. Batched writes are exempt unless they have an attempt of their own, as those with a key do.
 
 // admitWriteRecord applies the caller's share of dedupe records to a write.
 func (s *service) admitWriteRecord(ctx context.Context, r *shard.Replica, a attempt, seq uint64) error {

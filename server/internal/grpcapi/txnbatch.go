@@ -16,15 +16,16 @@ type txnBatch struct {
 }
 
 // addToTxnBatch adds t, the message's write at index, to a batch for its shards.
-func (m *message) addToTxnBatch(batches []writeGroup, index int, t *txn) []writeGroup {
+func addToTxnBatch(batches []writeGroup, index int, t *txn, a attempt, hasOwnAttempt bool) []writeGroup {
 	i := slices.IndexFunc(batches, func(g writeGroup) bool {
-		return g.batch.key.Equal(t.batchKey) && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
+		return !hasOwnAttempt && !g.isClosed() && g.batch.key.Equal(t.batchKey) && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
 	})
 	if i < 0 {
 		i = len(batches)
 		batches = append(batches, writeGroup{
-			logGroup: m.attempt.newGroup(),
-			batch:    &txnBatch{key: t.batchKey},
+			logGroup:      a.newGroup(),
+			batch:         &txnBatch{key: t.batchKey},
+			hasOwnAttempt: hasOwnAttempt,
 		})
 	}
 
