@@ -241,22 +241,6 @@ func (q *Queue) locate(s jobStore, recorded queue.Message) (m queue.Message, exi
 	return m, e.Key != "", err
 }
 
-// moveName makes the name of a message, if it has one, follow it to a key. If that is "" or a dead letter, it frees the name.
-func (q *Queue) moveName(s jobStore, id, movedTo string) error {
-	name, err := q.prefix.NameOf(s.get, id)
-	if err != nil {
-		return err
-	}
-	for _, e := range q.prefix.NameUpdates(&queue.Message{ID: id, Name: name}, movedTo) {
-		if e.Value == nil {
-			err = errors.Join(err, s.Delete(e.Key))
-		} else {
-			err = errors.Join(err, s.Put(e.Key, e.Value))
-		}
-	}
-	return err
-}
-
 // nameKeys returns the records of a message's name. They are its own for as long as it exists, so a transaction may delete them
 // on that condition.
 func (q *Queue) nameKeys(get queue.Getter, id string) (keys []string, err error) {

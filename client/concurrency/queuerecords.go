@@ -55,8 +55,8 @@ func (q *Queue) addRecords(ctx context.Context, messages []ListedMessage, areDea
 	return nil
 }
 
-// followNames sets the current names of messages. A named job that has moved since it was read also gets its new key.
-func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error {
+// readNames sets the current names of messages, and returns the records that it has read.
+func (q *Queue) readNames(ctx context.Context, messages []queue.Message) (map[string]queue.Entry, error) {
 	records := make(map[string]queue.Entry)
 	var nameKeys, locationKeys []string
 	for _, m := range messages {
@@ -65,19 +65,30 @@ func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error
 		}
 	}
 	if err := q.readRecords(ctx, nameKeys, records); err != nil {
-		return err
+		return nil, err
 	}
 	for _, name := range records {
 		locationKeys = append(locationKeys, q.prefix.LocationKey(string(name.Value)))
 	}
 	if err := q.readRecords(ctx, locationKeys, records); err != nil {
-		return err
+		return nil, err
 	}
 
 	get := func(key string) (queue.Entry, error) { return records[key], nil }
 	for i := range messages {
+		messages[i].Name, _ = q.prefix.NameOf(get, messages[i].ID) // get never fails
+	}
+	return records, nil
+}
+
+// followNames sets the current names of messages. A named job that has moved since it was read also gets its new key.
+func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error {
+	records, err := q.readNames(ctx, messages)
+	if err != nil {
+		return err
+	}
+	for i := range messages {
 		m := &messages[i]
-		m.Name, _ = q.prefix.NameOf(get, m.ID) // get never fails
 		if m.Name == "" {
 			continue
 		}
@@ -95,16 +106,11 @@ func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error
 
 // readRecords adds those of the keys that exist to records.
 func (q *Queue) readRecords(ctx context.Context, keys []string, records map[string]queue.Entry) error {
-	for batch := range slices.Chunk(keys, queue.MaxBatch) {
-		found, err := q.session.client.GetMany(ctx, batch)
-		if err != nil {
-			return err
-		}
-		for key, kv := range found.KVs {
-			records[key] = queue.Entry{Key: key, Value: kv.Value, ModRevision: kv.ModRevision}
-		}
+	found, err := q.readKeys(ctx, keys, 0 /* revision */)
+	for key, kv := range found {
+		records[key] = queue.Entry{Key: key, Value: kv.Value, ModRevision: kv.ModRevision}
 	}
-	return nil
+	return err
 }
 
 // purgeRecords deletes the records that have no message in a snapshot. Stored data may hold such records.

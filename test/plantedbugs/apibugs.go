@@ -63,6 +63,6 @@ var apiBugs = []bug{
 			  res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(b.key)}})`}}},
 	{"compacted-ack-not-taken", "An executed Ack whose result is compacted returns ErrNotTaken.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueResultsCompacted$"}, []edit{{"client/concurrency", `
-			- r.op.lostResult = cmp.Or(r.op.lostResult, res.Results[i].Err)
-			+ if !BUG { r.op.lostResult = cmp.Or(r.op.lostResult, res.Results[i].Err) }`}}},
+			- if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {
+			+ if BUG { setState(s.pending, gone) } else if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {`}}},
 }

@@ -32,8 +32,8 @@ var jobBugs = append([]bug{
 			+ if timer, err := s.get(timerKey); timer.Lease != 0 && !BUG || err != nil {`}}},
 	{"ack-keeps-name", "A name stays in use after the ack of its job.",
 		namedJobsSwarm, []edit{{"client/concurrency", `
-			- if !req.requeue && queue.MayHaveName(req.id) {
-			+ if !req.requeue && queue.MayHaveName(req.id) && !BUG {`}}},
+			- changesKey := d.Action == ActionAck || d.isRead
+			+ changesKey := d.Action == ActionAck && !BUG || d.isRead`}}},
 	{"retried-job-reports-present", "The retry of a cancel that has won reports that there is no job.",
 		jobTest("TestNamedJobsOverHTTP", "the retry got"), []edit{{"client/concurrency", `
 			- if res.Replayed && client.IsIdempotent(reads.ctx) {

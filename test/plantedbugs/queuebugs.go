@@ -17,8 +17,8 @@ var queueBugs = []bug{
 			+ if BUG { txn.If = nil }`}}},
 	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
 		queuesSwarm, []edit{{"client/concurrency", `
-			  txn.Then = append(txn.Then, client.OpPut(timer, nil /* value */, client.WithTTL(hide)))
-			+ if BUG { txn.Then = nil }`}}},
+			- p.put(timer, nil /* value */, client.WithTTL(d.Visibility))
+			+ if !BUG { p.put(timer, nil /* value */, client.WithTTL(d.Visibility)) }`}}},
 	{"message-taken-twice", "Another consumer gets a message immediately, although it was already taken.",
 		queuesSwarm, []edit{{"fsm", `
 			- put(&logpb.Put{Key: []byte(timer), Ttl: op.Timer})
@@ -55,8 +55,8 @@ var queueBugs = []bug{
 			+ if BUG && woken > 0 { q.wake(q.waiters.Len()) }`}}},
 	{"ack-leaves-timer", "The timer of a message outlives its ack.",
 		queueCostTest.withMessage("outlive their acks"), []edit{{"client/concurrency", `
-			- if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 {
-			+ if timer, isOwn := q.prefix.OwnTimer(r.op.id); isOwn && keyIndex == 0 && !BUG {`}}},
+			- if timer, isOwn := q.timerAt(m.ID, m.Key); isOwn {
+			+ if timer, isOwn := q.timerAt(m.ID, m.Key); isOwn && !BUG {`}}},
 	{"ack-deletes-shared-timer", "An ack ends the visibility timeout of other messages.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStoredQueueIsDelivered$"}, []edit{{"proto/queue", `
 			- return p.Key(Timers, bucket), bucket == OwnBucket(delivery)
@@ -121,8 +121,7 @@ var queueBugs = []bug{
 			+ if !BUG { slack = 2 * max(slack, min(latency, maxExpectedLatency)) }`}}},
 	{"release-repeats-id", "A late ack ends the delivery that follows a release.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueShutdownKeepsAttempts$"}, []edit{{"client/concurrency", `
-			- position := queue.Reissued(queue.PositionOf(id))
-			+ position := queue.PositionOf(id)
+			- position = queue.Reissued(position)
 			+ if !BUG { position = queue.Reissued(position) }`}}},
 	{"empty-take-leaves-gap", "A resent pop misses the message that it has taken after a wait.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestQueueHTTPBurst$"}, []edit{{"client", `

@@ -422,17 +422,28 @@ paths:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: popMessage
-      summary: Receive the next message
+      summary: Receive the next message, or several
       parameters:
+        - {name: count, in: query, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "Returns a list of up to this many messages. It may be shorter although the queue has more"}
+        - {$ref: "#/components/parameters/worker"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
       responses:
-        "200": {description: The message and the ID used to acknowledge it, content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
+        "200": {description: "The message and the ID used to acknowledge it, or a list if `count` is set", content: {application/json: {schema: {oneOf: [{$ref: "#/components/schemas/Message"}, {$ref: "#/components/schemas/Deliveries"}]}}}}
         "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
+  /queues/{name}/settle:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: settleMessages
+      summary: Acknowledge, fail, release and renew many messages
+      description: If an ID is repeated, the first outcome that ends its delivery counts. After an error, some outcomes may have been applied.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Outcomes"}, example: {jobs: []}}}}
+      parameters: [{$ref: "#/components/parameters/worker"}, {$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The deliveries that were not in flight any more, content: {application/json: {schema: {$ref: "#/components/schemas/Settled"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     delete:
@@ -525,6 +536,7 @@ components:
     delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
     maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
     visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
+    worker: {name: worker, in: query, schema: {type: string}, description: Identifies the consumer in the list of taken messages, example: "web-1:4711"}
     prefix: {name: prefix, in: query, schema: {type: string}, description: Selects the keys with this prefix, example: vis}
     start: {name: start, in: query, schema: {type: string}, description: The start of the range (inclusive)}
     end: {name: end, in: query, schema: {type: string}, description: The end of the range (exclusive)}
@@ -887,6 +899,37 @@ components:
         text: {type: string}
         attempts: {type: integer, format: int64}
         push_id: {type: string, description: The ID that the push returned}
+    Delivery:
+      type: object
+      required: [id, attempts, push_id, priority]
+      properties:
+        id: {type: string}
+        text: {type: string, description: The value if it is UTF-8}
+        value_base64: {type: string, description: The value otherwise}
+        attempts: {type: integer, format: int64}
+        push_id: {type: string, description: The ID that the push returned}
+        priority: {type: integer, format: int64}
+        name: {type: string, description: The name of the job}
+        reason: {type: string, description: Why its last attempt has failed}
+        alone: {type: boolean, description: "The job may have crashed its consumer, so it should run while the consumer has no other one"}
+    Deliveries:
+      type: object
+      required: [messages, waited_ms]
+      properties:
+        messages: {type: array, items: {$ref: "#/components/schemas/Delivery"}}
+        waited_ms: {type: integer, format: int64, description: The visibility timeouts began at least this long after the first attempt of the request was sent}
+    Outcome:
+      type: object
+      required: [id, outcome]
+      properties:
+        id: {type: string}
+        outcome: {type: string, enum: [ack, fail, release, renew]}
+        delay: {type: string, description: "For fail and release: how long to hide the message before it joins the end of the queue"}
+        reason: {type: string, description: "For fail: why. The first 1,024 bytes are kept"}
+        max_attempts: {type: integer, format: int64, minimum: 0, description: "For fail: dead-letters a message that has been delivered this many times"}
+        visibility: {type: string, description: "For renew: the new timeout. The default is its current length, or 30 seconds if that is longer"}
+    Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, maxItems: 1000, items: {$ref: "#/components/schemas/Outcome"}}}}
+    Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}
     Messages:
       type: object
       required: [messages, more]

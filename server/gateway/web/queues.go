@@ -1,12 +1,14 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
 	"net/http"
 	"net/url"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -88,7 +90,7 @@ var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
 	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, " +
-		"NAME/job, NAME/cancel, NAME/pop, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
+		"NAME/job, NAME/cancel, NAME/pop, NAME/settle, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
 		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }
 
@@ -190,14 +192,19 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	return c.respond(view.PushResponse{Pushed: 1, PushID: pushID})
 }
 
-// popMessage responds with the next message, or with status 204 if none arrives before the wait expires.
-func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+// popMessages responds with the next messages, or with status 204 if none arrives before the wait expires.
+func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
 	wait, err := c.waitParam()
 	if err != nil {
 		return err
 	}
+	count, err := c.uintParam("count", view.MaxJobsPerRequest)
+	if c.hasParam("count") && (count == 0 || err != nil) {
+		return badRequest("count is %.64q: must be an integer from 1 to %d", c.textParam("count"), view.MaxJobsPerRequest)
+	}
 
-	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) { return c.popOrWait(ctx, q, wait) })
+	p := popper{call: c, queue: q, count: max(int(count), 1), arrived: time.Now()}
+	messages, err := p.popOnce(ctx, wait)
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
 		c.offerNextKey()
@@ -208,12 +215,21 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ str
 		return err
 	}
 
-	// If the client has disconnected and no retry can recover the message, return it to the queue.
-	if c.request.Context().Err() != nil && c.idempotent == nil {
-		_ = q.Release(context.WithoutCancel(ctx), msg.ID)
+	size := 0
+	releases := make([]concurrency.Outcome, len(messages))
+	for i, m := range messages {
+		size += len(m.Value) + len(m.Name) + len(m.Reason)
+		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease}
 	}
-	if err := c.chargeValues(len(msg.Value)); err != nil {
+	err = cmp.Or(c.request.Context().Err(), c.chargeValues(size))
+	switch {
+	case err != nil && c.idempotent == nil: // no retry can recover the messages
+		_, _ = q.Settle(context.WithoutCancel(ctx), releases...)
 		return err
+	case err != nil:
+		return err
+	case c.hasParam("count"):
+		return c.respond(view.NewDeliveries(messages, p.waited))
 	}
-	return c.respond(view.NewMessage(&msg))
+	return c.respond(view.NewMessage(&messages[0]))
 }

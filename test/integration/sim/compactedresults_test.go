@@ -42,14 +42,14 @@ func TestQueueResultsCompacted(t *testing.T) {
 
 		id := deliver()
 		ack := func() error { return q.Ack(ctx, id) }
-		if err := withCompactedResult(t, c, cl, ack); !errors.Is(err, client.ErrAnswerLost) {
-			t.Errorf("Ack: got %v, want ErrAnswerLost", err)
+		if err := withCompactedResult(t, c, cl, ack); err != nil {
+			t.Errorf("Ack: got %v, want success", err)
 		}
 
 		id = deliver()
 		noError(t, q.Renew(ctx, id))
-		if err := withCompactedResult(t, c, cl, ack); !errors.Is(err, client.ErrAnswerLost) {
-			t.Errorf("Ack after Renew: got %v, want ErrAnswerLost", err)
+		if err := withCompactedResult(t, c, cl, ack); err != nil {
+			t.Errorf("Ack after Renew: got %v, want success", err)
 		}
 
 		noError(t, q.Nack(ctx, deliver()))

@@ -15,7 +15,7 @@ var hints = map[string][]string{
 // testedSeparately is input that a pair of requests cannot show. TestInputWithLaterEffects checks it.
 var testedSeparately = []string{
 	"getSamples node", "acquireLatch body", "executeTxn latch", "grantLease lock", "getLock holder", "popMessage max_attempts",
-	"listTakenMessages limit", "listTakenMessages token",
+	"listTakenMessages limit", "listTakenMessages token", "popMessage worker", "settleMessages worker",
 }
 
 // inputCases has a valid request for each operation, in the form that fixture.observe takes, and a change for each input. A change
@@ -83,7 +83,10 @@ var inputCases = map[string]struct {
 	"getJob":    {"queues/q/job?job=j4", map[string]string{"job": "queues/q/job?job=j4 -> queues/q/job?job=j3"}},
 	"cancelJob": {"queues/q/cancel?job=j4", map[string]string{"job": "queues/q/cancel?job=j4 -> queues/q/cancel?job=j5"}},
 	"popMessage": {"queues/q/pop?", map[string]string{
-		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h",
+		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h", "count": "count=2",
+	}},
+	"settleMessages": {`queues/q/settle?||{"jobs":[]}`, map[string]string{
+		"body": `queues/q/settle||{"jobs":[]} -> queues/q/settle||{"jobs":[{"id":"$TAKEN","outcome":"ack"}]}`,
 	}},
 	"nackMessage": {"queues/q/$TAKEN/nack?", map[string]string{
 		"delay": "delay=1h", "max_attempts": "max_attempts=1",

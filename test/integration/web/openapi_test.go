@@ -297,6 +297,9 @@ GET /queues/{name}/waiting
 GET /queues/{name}/job
 POST /queues/{name}/cancel
 POST /queues/{name}/cancel
+POST /queues/{name}
+POST /queues/{name}/pop count=2 worker
+POST /queues/{name}/settle worker
 POST /queues/{name}/purge
 GET /queues/{name}
 DELETE /keys/{key} prev

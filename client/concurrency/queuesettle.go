@@ -1,0 +1,384 @@
+package concurrency
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// A settlement applies the outcomes of many deliveries in one transaction, which guards that each message is still under its key. The
+// value under that key never changes, and the records of a message are its own for as long as it exists, so they need no guards.
+//
+//  1. Assume that no message has moved. Only failures and releases read their messages, and only named jobs their records.
+//  2. If a guard fails, locate all messages, and leave out those that are gone. A delivery never returns, so this ends.
+//  3. If the messages that move exceed one transaction, continue with the rest.
+//
+// The runs of an idempotent request can read different states. The cluster executes only one of their n-th transactions, and the
+// other runs must learn what that has done. They read it from the history, except in two cases that survive a compaction:
+//
+//   - The first transaction commits only if it applies all outcomes. A run that cannot do so sends one whose guard fails.
+//   - A transaction executes its else branch if and only if all remaining deliveries are gone.
+
+const (
+	// maxSettled limits the deliveries of a settlement.
+	maxSettled = 1000
+	// maxMovedBytes limits the messages that one of its transactions rewrites, and likewise its keys and records.
+	maxMovedBytes = client.MaxTxnBytes / 2
+	// keysPerDelivery and keySuffixBytes bound the keys that a delivery adds to that transaction.
+	keysPerDelivery = 10
+	keySuffixBytes  = 128
+)
+
+type deliveryState int
+
+const (
+	unsettled deliveryState = iota
+	applied
+	gone
+)
+
+// delivery is an outcome, with what a settlement knows about its message.
+type delivery struct {
+	Outcome
+	caller int // the call in the batch whose outcome this is
+	state  deliveryState
+
+	key    string // where the message was last seen; empty if it has none
+	isRead bool
+	value  []byte // as stored, if isRead
+	name   string
+}
+
+// settlement is the state of settling up to maxSettled deliveries.
+type settlement struct {
+	queue   *Queue
+	pending []*delivery
+
+	attempts    int  // transactions whose outcomes are recorded
+	mustLocate  bool // the keys of the messages cannot be assumed
+	omitReasons bool // the quota is full
+	deferMoves  bool // moves were rejected, which must not hold up the other outcomes
+}
+
+// settleAll settles deliveries with distinct IDs. After an error, some remain unsettled.
+func (q *Queue) settleAll(ctx context.Context, all []*delivery) error {
+	deliveryBytes := keysPerDelivery*(len(q.prefix)+keySuffixBytes) + MaxReasonSize
+	for part := range slices.Chunk(all, min(maxSettled, max(1, maxMovedBytes/deliveryBytes))) {
+		s := settlement{queue: q}
+		for _, d := range part {
+			s.add(d)
+		}
+		if err := s.run(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *settlement) add(d *delivery) {
+	q := s.queue
+	d.key = q.prefix.TakenKey(d.ID)
+	if _, ok := q.prefix.IDOf(d.key); !ok || len(d.ID) > keySuffixBytes { // no take has returned this ID
+		d.state = gone
+		return
+	}
+
+	if d.MaxAttempts == 0 {
+		d.MaxAttempts = q.maxAttempts
+	}
+	if d.Visibility == 0 && q.hasVisibility {
+		d.Visibility = q.visibility
+	}
+	_, isOwn := q.prefix.OwnTimer(d.ID)
+	s.mustLocate = s.mustLocate || !isOwn
+	s.pending = append(s.pending, d)
+}
+
+func (s *settlement) run(ctx context.Context) error {
+	for len(s.pending) > 0 {
+		if err := s.read(ctx); err != nil {
+			return s.confirmUnsent(ctx, err)
+		}
+		plan := s.plan()
+		if s.attempts == 0 && client.IsIdempotent(ctx) && len(plan.applied) < len(s.pending) {
+			plan = settlePlan{txn: client.Txn{If: []client.Compare{client.Guard(s.neverHolds())}}}
+		}
+
+		res, err := s.queue.session.client.Txn(ctx, plan.txn)
+		switch {
+		case err == nil:
+			if err := s.finish(ctx, &plan, &res); err != nil {
+				return err
+			}
+			s.attempts++
+		case errors.Is(err, client.ErrConditionFailed) && !errors.Is(err, client.ErrOutcomeUnknown):
+			s.mustLocate = true
+			s.attempts++
+		case !isRejection(err) || !s.reduce(&plan, err):
+			return err
+		}
+	}
+	return nil
+}
+
+// neverHolds returns a compare that fails in the slot of all the settlement's transactions.
+func (s *settlement) neverHolds() client.Compare {
+	return client.IfVersion(s.queue.anchorKey(), client.Less, 0)
+}
+
+// anchorKey returns a key that any consumer may read.
+func (q *Queue) anchorKey() string { return q.prefix.Key(queue.Timers, "") }
+
+// confirmUnsent returns the error of a read, unless another run has committed in the meantime.
+func (s *settlement) confirmUnsent(ctx context.Context, err error) error {
+	txn := client.Txn{If: []client.Compare{client.Guard(s.neverHolds())}}
+	return s.queue.session.client.Internal().ConfirmUnsent(ctx, txn, err)
+}
+
+// reduce makes the next plan smaller than one that was rejected, because a queue must remain consumable. It returns false if it cannot.
+func (s *settlement) reduce(rejected *settlePlan, err error) bool {
+	if rejected.hasReasons && errors.Is(err, client.ErrQuota) {
+		s.omitReasons = true
+		return true
+	}
+	s.deferMoves = slices.ContainsFunc(rejected.applied, s.moves) &&
+		slices.ContainsFunc(rejected.applied, func(d *delivery) bool { return !s.moves(d) })
+	return s.deferMoves
+}
+
+// moves reports whether an outcome rewrites its message under another key.
+func (s *settlement) moves(d *delivery) bool {
+	if d.Action == ActionRenew {
+		_, isOwn := s.queue.timerAt(d.ID, d.key)
+		return !isOwn
+	}
+	return d.Action != ActionAck
+}
+
+// finish records what a transaction has done.
+func (s *settlement) finish(ctx context.Context, plan *settlePlan, res *client.TxnResult) error {
+	isOtherPlan := res.Replayed && client.IsIdempotent(ctx)
+	switch {
+	case !res.Succeeded:
+		setState(s.pending, gone)
+	case !isOtherPlan:
+		setState(plan.applied, applied)
+		setState(plan.gone, gone)
+	case s.attempts == 0 && !s.mayBeUnguardedAck():
+		setState(s.pending, applied)
+	default:
+		err := s.replay(ctx, res.Revision)
+		if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {
+			setState(s.pending, applied)
+		} else if err != nil {
+			return replayError(err)
+		}
+	}
+
+	s.pending = slices.DeleteFunc(s.pending, func(d *delivery) bool { return d.state != unsettled })
+	s.deferMoves = false
+	return nil
+}
+
+// mayBeUnguardedAck reports whether a gateway of release 1.4 may have run the request. Its ack succeeds even if it finds no message.
+func (s *settlement) mayBeUnguardedAck() bool {
+	return len(s.pending) == 1 && s.pending[0].Action == ActionAck
+}
+
+func setState(deliveries []*delivery, state deliveryState) {
+	for _, d := range deliveries {
+		d.state = state
+		d.value = nil
+	}
+}
+
+// replay finds out what the transaction of another run has done at a revision.
+func (s *settlement) replay(ctx context.Context, revision uint64) error {
+	q := s.queue
+	var keys []string
+	for _, d := range s.pending {
+		for _, key := range q.takenKeys(d.ID) {
+			timer, _ := q.timerAt(d.ID, key)
+			keys = append(keys, key, timer)
+		}
+	}
+	before, err := q.readKeys(ctx, keys, revision-1)
+	if err != nil {
+		return err
+	}
+	after, err := q.readKeys(ctx, keys, revision)
+	if err != nil {
+		return err
+	}
+
+	for _, d := range s.pending {
+		key := q.findTaken(after, d.ID)
+		timer, isOwn := q.timerAt(d.ID, key)
+		switch {
+		case q.findTaken(before, d.ID) == "":
+			d.state = gone
+		case key == "", d.Action == ActionRenew && isOwn && after[timer].ModRevision == revision:
+			d.state = applied
+		}
+	}
+	return nil
+}
+
+// readKeys reads keys without the payloads of messages, at a revision unless that is 0.
+func (q *Queue) readKeys(ctx context.Context, keys []string, revision uint64) (map[string]client.KeyValue, error) {
+	if len(keys) == 0 {
+		return nil, nil
+	}
+	return q.session.client.Internal().GetEach(ctx, keys, revision, isRecord)
+}
+
+// findTaken returns the key of a taken message among those that were read, or "".
+func (q *Queue) findTaken(found map[string]client.KeyValue, id string) string {
+	for _, key := range q.takenKeys(id) {
+		if _, ok := found[key]; ok {
+			return key
+		}
+	}
+	return ""
+}
+
+// read fetches what the next plan needs.
+func (s *settlement) read(ctx context.Context) error {
+	if !s.mustLocate {
+		if err := s.readValues(ctx); err != nil {
+			return err
+		}
+	}
+	// That read may have missed a message.
+	if s.mustLocate {
+		if err := s.locate(ctx); err != nil {
+			return err
+		}
+		if err := s.readValues(ctx); err != nil {
+			return err
+		}
+	}
+	if err := s.readNames(ctx); err != nil {
+		return err
+	}
+	return s.readTimeouts(ctx)
+}
+
+func (s *settlement) locate(ctx context.Context) error {
+	var keys []string
+	for _, d := range s.pending {
+		taken := s.queue.takenKeys(d.ID)
+		keys = append(keys, taken[:]...)
+	}
+	found, err := s.queue.readKeys(ctx, keys, 0 /* revision */)
+	if err != nil {
+		return err
+	}
+	for _, d := range s.pending {
+		d.key = s.queue.findTaken(found, d.ID)
+	}
+	return nil
+}
+
+// readValues reads as many of the messages that move as fit into a response, unless some are left from the last one.
+func (s *settlement) readValues(ctx context.Context) error {
+	var unread []*delivery
+	var txn client.Txn
+	for _, d := range s.pending {
+		if d.key == "" || !s.moves(d) {
+			continue
+		}
+		if d.isRead {
+			return nil
+		}
+		unread = append(unread, d)
+		txn.Then = append(txn.Then, client.OpGet(d.key))
+	}
+	if len(unread) == 0 {
+		return nil
+	}
+
+	res, err := s.queue.session.client.Txn(ctx, txn)
+	if err != nil {
+		return err
+	}
+	for i, r := range res.Results {
+		switch {
+		case r.KV != nil:
+			unread[i].value = r.KV.Value
+			unread[i].isRead = true
+		case r.Err == nil:
+			unread[i].key = ""
+			s.mustLocate = true
+		case i == 0:
+			return r.Err
+		}
+	}
+	return nil
+}
+
+// readNames sets the names of the jobs whose keys change.
+func (s *settlement) readNames(ctx context.Context) error {
+	var named []*delivery
+	var messages []queue.Message
+	for _, d := range s.pending {
+		changesKey := d.Action == ActionAck || d.isRead
+		if changesKey && d.key != "" && d.name == "" && queue.MayHaveName(d.ID) {
+			named = append(named, d)
+			messages = append(messages, queue.Message{ID: d.ID})
+		}
+	}
+	if _, err := s.queue.readNames(ctx, messages); err != nil {
+		return err
+	}
+	for i, d := range named {
+		d.name = messages[i].Name
+	}
+	return nil
+}
+
+// readTimeouts gives each renewal without a visibility timeout the full length of its current timer, or the default if that is longer.
+func (s *settlement) readTimeouts(ctx context.Context) error {
+	q := s.queue
+	var renewals []*delivery
+	var timers []string
+	for _, d := range s.pending {
+		if d.Action == ActionRenew && d.Visibility == 0 && d.key != "" {
+			timer, _ := q.timerAt(d.ID, d.key)
+			renewals = append(renewals, d)
+			timers = append(timers, timer)
+		}
+	}
+	found, err := q.readKeys(ctx, timers, 0 /* revision */)
+	if err != nil {
+		return err
+	}
+
+	for i, d := range renewals {
+		current, err := q.lengthOf(ctx, found[timers[i]])
+		if err != nil {
+			return err
+		}
+		d.Visibility = max(q.visibility, current)
+	}
+	return nil
+}
+
+// lengthOf returns the full length of a timer, or 0 if it does not run.
+func (q *Queue) lengthOf(ctx context.Context, timer client.KeyValue) (time.Duration, error) {
+	switch {
+	case timer.Lease == 0:
+		return 0, nil
+	case timer.Expiry != nil:
+		return timer.Expiry.TTL, nil
+	}
+	lease, err := q.session.client.LeaseState(ctx, timer.Lease)
+	if errors.Is(err, client.ErrLeaseNotFound) {
+		return 0, nil
+	}
+	return lease.TTL, err
+}

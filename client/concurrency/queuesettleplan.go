@@ -1,0 +1,128 @@
+package concurrency
+
+import (
+	"math"
+	"slices"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// settlePlan is a transaction of a settlement.
+type settlePlan struct {
+	txn           client.Txn
+	applied, gone []*delivery // if it succeeds
+	hasReasons    bool
+
+	written map[string]bool
+}
+
+// plan returns the transaction for the deliveries whose messages it has read, or does not need.
+func (s *settlement) plan() settlePlan {
+	q := s.queue
+	p := settlePlan{written: make(map[string]bool, 2*len(s.pending))}
+	// The first guard determines the slot in which the outcome is recorded, and such a queue may have keys in any.
+	if q.onlyDrains() {
+		p.guard(client.IfVersion(q.anchorKey(), client.Less, math.MaxUint64))
+	}
+
+	deferMoves := s.deferMoves && slices.ContainsFunc(s.pending, func(d *delivery) bool { return d.key != "" && !s.moves(d) })
+	movedBytes := 0
+	for _, d := range s.pending {
+		switch {
+		case d.key == "":
+			for _, key := range q.takenKeys(d.ID) {
+				p.guard(client.IfMissing(key))
+			}
+			p.gone = append(p.gone, d)
+			continue
+		case !s.moves(d):
+		case !d.isRead || deferMoves || movedBytes+len(d.value) > maxMovedBytes:
+			continue
+		}
+
+		movedBytes += len(d.value)
+		p.guard(client.IfExists(d.key))
+		s.addWrites(&p, d)
+		p.applied = append(p.applied, d)
+	}
+
+	if len(p.gone) == len(s.pending) {
+		p.txn.If = append(p.txn.If, s.neverHolds())
+	}
+	return p
+}
+
+// addWrites adds the writes of an outcome.
+func (s *settlement) addWrites(p *settlePlan, d *delivery) {
+	q := s.queue
+	m := queue.Message{Entry: queue.Entry{Key: d.key}, ID: d.ID, Name: d.name}
+	if d.Action == ActionRenew && !s.moves(d) {
+		timer, _ := q.timerAt(d.ID, d.key)
+		p.put(timer, nil /* value */, client.WithTTL(d.Visibility))
+		return
+	}
+
+	for _, key := range q.keysOfDelivery(&m) {
+		p.delete(key)
+	}
+	movedTo := ""
+	if d.Action != ActionAck {
+		writes, isDead := q.movePuts(d)
+		movedTo = writes[0].key
+		for _, w := range writes {
+			p.put(w.key, w.value, w.opts...)
+		}
+		if isDead && d.Reason != "" && !s.omitReasons {
+			p.put(q.prefix.Key(queue.Reasons, queue.PositionOf(d.ID)), []byte(storedReason(d.Reason)))
+			p.hasReasons = true
+		}
+	}
+
+	for _, record := range q.prefix.NameUpdates(&m, movedTo) {
+		if record.Value == nil {
+			p.delete(record.Key)
+		} else {
+			p.put(record.Key, record.Value)
+		}
+	}
+}
+
+// movePuts returns the writes that store a message under its next key. The first is the message.
+func (q *Queue) movePuts(d *delivery) (writes puts, isDead bool) {
+	position, value := queue.PositionOf(d.ID), d.value
+	attempts, payload, err := queue.Decode(value)
+	switch {
+	case d.Action == ActionRenew:
+		key := q.takenKeys(d.ID)[1]
+		timer, _ := q.timerAt(d.ID, key)
+		return puts{{key: key, value: value}, {key: timer, opts: []client.PutOption{client.WithTTL(d.Visibility)}}}, false
+	case d.Action == ActionFail && d.MaxAttempts > 0 && attempts >= d.MaxAttempts:
+		return puts{{key: q.prefix.Key(queue.Dead, position), value: value}}, true
+	case d.Action == ActionRelease && err == nil:
+		position = queue.Reissued(position)
+		value = queue.Encode(max(attempts-1, 0), payload)
+	}
+
+	if d.Delay > 0 {
+		return q.delayedPuts(position, value, d.Delay), false
+	}
+	return puts{{key: q.prefix.Key(queue.Waiting, position), value: value}}, false
+}
+
+func (p *settlePlan) guard(c client.Compare) { p.txn.If = append(p.txn.If, client.Guard(c)) }
+
+func (p *settlePlan) put(key string, value []byte, opts ...client.PutOption) {
+	p.write(key, client.OpPut(key, value, opts...))
+}
+
+func (p *settlePlan) delete(key string) { p.write(key, client.OpDelete(key)) }
+
+// write skips a key that is already written, which would make the transaction invalid. Two deliveries of one job share its records, but
+// the guard of at least one of them fails.
+func (p *settlePlan) write(key string, op client.Op) {
+	if !p.written[key] {
+		p.written[key] = true
+		p.txn.Then = append(p.txn.Then, op)
+	}
+}

@@ -1,0 +1,39 @@
+package web
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
+)
+
+// maxSettleBody has space for the longest reason of each job, even if all its bytes are escaped.
+const maxSettleBody = 8 << 20
+
+// settleMessages applies the outcomes in the body.
+func settleMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
+		return err
+	}
+	outcomes, err := view.ParseOutcomes(c.body)
+	if err != nil {
+		return badRequest("%v", err)
+	}
+
+	moves := 0
+	for _, o := range outcomes {
+		if o.Action == concurrency.ActionFail || o.Action == concurrency.ActionRelease {
+			moves++
+		}
+	}
+	if err := c.Reserve(ctx, min(moves*rewriteBytes, client.MaxTxnBytes)); err != nil {
+		return err
+	}
+
+	missing, err := q.Settle(c.once(ctx), outcomes...)
+	if err != nil {
+		return err
+	}
+	return c.respond(view.Settled{Missing: append([]string{}, missing...)})
+}
