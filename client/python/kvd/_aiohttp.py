@@ -4,18 +4,41 @@ import asyncio
 import importlib
 import math
 import ssl
-import sys
+import threading
 import time
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error, _require_loopback
-from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Response
+from ._runtime import _CLEANUP_TIMEOUT, _T, _TICK, _Attempt, _Bell, _Response
+
+
+class _LoopBell:
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._rung = asyncio.Event()
+
+    def ring(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            if threading.get_ident() == self._thread:
+                self._rung.set()
+            else:
+                self._loop.call_soon_threadsafe(self._rung.set)
+
+    async def wait(self, seconds: float) -> None:
+        timer = self._loop.call_later(seconds, self._rung.set) if seconds < math.inf else None
+        try:
+            await self._rung.wait()
+            self._rung.clear()
+        finally:
+            if timer:
+                timer.cancel()
 
 
 @dataclass(eq=False)
@@ -138,6 +161,12 @@ class _AsyncRuntime:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    def bell(self) -> _Bell:
+        return _LoopBell()
+
+    def scheduler(self) -> object:
+        return asyncio.get_running_loop()
+
     @asynccontextmanager
     async def background(self, task: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         running = asyncio.ensure_future(task)
@@ -168,22 +197,6 @@ class _AsyncRuntime:
         weakref.finalize(finish, lambda: loop.is_closed() or loop.call_soon_threadsafe(task.cancel))
         return finish
 
-    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.ensure_future(call)
-        cancellation: asyncio.CancelledError | None = None
-        while not task.done():
-            try:
-                await asyncio.wait([task])
-            except asyncio.CancelledError as error:
-                cancellation = error
-                task.cancel()
-
-        # If any task calls sys.exit, asyncio.run cancels all others while it handles the SystemExit.
-        if cancellation and isinstance(sys.exc_info()[1], SystemExit):
-            cancellation.__cause__ = sys.exc_info()[1]
-        if cancellation:
-            raise cancellation
-
     async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
         task = asyncio.ensure_future(cleanup)
         self._tasks.add(task)
@@ -194,7 +207,7 @@ class _AsyncRuntime:
         deadline = math.inf
         while not task.done() and time.monotonic() < deadline:
             try:
-                await asyncio.wait([task], timeout=_TICK)
+                await asyncio.wait([task], timeout=deadline - time.monotonic() if cancellation else None)
             except asyncio.CancelledError as error:
                 cancellation = error
                 deadline = min(deadline, time.monotonic() + _CLEANUP_TIMEOUT)
@@ -228,11 +241,14 @@ async def _finalize(sessions: _LoopSessions) -> None:
 async def _checked(step: Awaitable[_T], attempt: _Attempt) -> _T:
     task = asyncio.ensure_future(step)
     try:
-        while True:
-            await asyncio.wait([task], timeout=_TICK)
-            if task.done():
-                return task.result()
-            await attempt.check()
+        await asyncio.wait([task], timeout=_TICK)
+        if not task.done():
+            bell = _LoopBell()
+            task.add_done_callback(lambda _: bell.ring())
+            async with attempt.blocked(bell.ring):
+                while not task.done():
+                    await bell.wait(attempt.check())
+        return task.result()
     finally:
         await _end_task(task)
 

@@ -12,15 +12,43 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
+from queue import Empty, SimpleQueue
 from typing import Any, cast
 from urllib.parse import urlsplit
 
 from ._errors import _connection_error, _require_loopback
-from ._runtime import _T, _TICK, _Attempt, _Response, _run
+from ._runtime import _T, _TICK, _Attempt, _Bell, _Response, _run
 
 _MAX_IDLE_CONNECTIONS = 16  # per endpoint
 _MAX_IDLE_TIME = 60  # seconds; kvd closes an idle connection after two minutes
 _CHUNK = 1 << 16  # bytes per read or write
+_SIGNAL_DELAY = 1  # seconds; see _max_block
+
+
+def _max_block(seconds: float) -> float:
+    """The main thread runs the signal handlers. On Windows, or if another thread gets the signal, nothing wakes it."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return max(min(seconds, _SIGNAL_DELAY if is_main else 86400), 0)
+
+
+class _ThreadBell:
+    """Unlike a threading.Event, a SimpleQueue stays intact if a signal handler rings it or raises an exception."""
+
+    def __init__(self) -> None:
+        self._rings: SimpleQueue[None] = SimpleQueue()
+
+    def ring(self) -> None:
+        if self._rings.empty():
+            self._rings.put(None)
+
+    async def wait(self, seconds: float) -> None:
+        while True:
+            step = _max_block(seconds)
+            with suppress(Empty):
+                return self._rings.get(timeout=step)
+            seconds -= step
+            if seconds <= 0:
+                return
 
 
 class _BlockingRuntime:
@@ -71,18 +99,21 @@ class _BlockingRuntime:
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
+    def bell(self) -> _Bell:
+        return _ThreadBell()
+
+    def scheduler(self) -> object:
+        return None
+
     @asynccontextmanager
     async def background(self, task: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-        # Joining the thread would add up to a _TICK to every job.
+        # The thread is not joined, because it may be connecting to a hung node.
         threading.Thread(target=_run, args=(task,), daemon=True).start()
         yield
 
     def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
         _run(work())
         return work
-
-    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
-        await call
 
     async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
         return await cleanup
@@ -115,7 +146,18 @@ def _transfer(sock: socket.socket, event: int, attempt: _Attempt, operation: Cal
         except ssl.SSLWantWriteError:
             awaited = selectors.EVENT_WRITE
         if not _is_ready(sock, awaited, _TICK):
-            _run(attempt.check())
+            _run(_await_ready(sock, awaited, attempt))
+
+
+async def _await_ready(sock: socket.socket, event: int, attempt: _Attempt) -> None:
+    def interrupt() -> None:
+        # This ends the select without a second file descriptor. The method of an SSLSocket would discard its TLS state.
+        with suppress(OSError):
+            socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    async with attempt.blocked(interrupt):
+        while not _is_ready(sock, event, _max_block(attempt.check())):
+            pass
 
 
 def _send_checked(sock: socket.socket, attempt: _Attempt, data: bytes) -> None:
@@ -125,7 +167,7 @@ def _send_checked(sock: socket.socket, attempt: _Attempt, data: bytes) -> None:
         sent = _transfer(sock, selectors.EVENT_WRITE, attempt, partial(sock.send, rest[:_CHUNK]))
         rest = rest[sent:]
         if rest:
-            _run(attempt.check())
+            attempt.check()
 
 
 class _CheckedReader(io.RawIOBase):

@@ -30,6 +30,8 @@ def _to_completion(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], 
 
 async def _complete(result: Any, is_async: bool) -> Any:
     """Returns the result once its work is done. A coroutine cannot be awaited again, so its result takes its place."""
+    if result is None:
+        return None
     if not isinstance(result, _COLLECTIONS):
         return await _complete_one(result, is_async)
 

@@ -1,20 +1,21 @@
 """Locks and messages that the client renews in the background."""
 
-import asyncio
 import math
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from ._aiohttp import _LoopBell
 from ._arguments import Duration, _seconds
+from ._blocking import _ThreadBell
 from ._errors import Error
 from ._request import _Request
 from ._results import Lock, Message
-from ._runtime import _TICK
+from ._runtime import _Bell, _run
 from ._transport import _Transport
+from ._wakeups import _Flag, _pause, _wakeups
 
 # Fractions of a lock's TTL, or of a message's visibility timeout.
 _RENEW_AFTER = 1 / 3
@@ -22,32 +23,38 @@ _RENEWAL_TIMEOUT = 1 / 5  # per attempt, so that an unreachable node leaves time
 _LOST_AFTER = 0.9  # the rest allows for clock drift, and for the holder to stop
 
 
-class _Claim:
-    """The time until which no other client can get a lock or a message. As an event, it is set once that has passed."""
+class _Claim(_Flag):
+    """The time until which no other client can get a lock or a message. As an event, it is set once that has passed.
+
+    Listeners are notified only if it ends early.
+    """
 
     def __init__(self, deadline: float = math.inf) -> None:
-        self._changed = threading.Condition()  # guards _deadline; reentrant
         self._deadline = deadline
         self.settled = False  # the handler has acknowledged its job, or tried to return it
+        self.may_be_settled = False  # the handler has begun to acknowledge its job
 
     def time_left(self) -> float:
-        with self._changed:
+        with _wakeups.lock:
             return self._deadline - time.monotonic()
 
     def is_set(self) -> bool:
         return self.time_left() <= 0
 
+    def set(self) -> None:
+        self.set_deadline(-math.inf)
+
     def set_deadline(self, deadline: float) -> None:
-        with self._changed:
+        with _wakeups.lock:
             if not self.is_set():
                 self._deadline = deadline
-                self._changed.notify_all()
+            if self.is_set():
+                _wakeups.notify(self)
 
-    def wait(self, timeout: float) -> None:
+    async def wait(self, bell: _Bell, timeout: float) -> None:
         end = time.monotonic() + timeout
-        with self._changed:
-            while (left := min(self._deadline, end) - time.monotonic()) > 0:
-                self._changed.wait(left)
+        while (left := min(self.time_left(), end - time.monotonic())) > 0:
+            await _pause(bell, [self], left)
 
 
 class _Held:
@@ -66,7 +73,8 @@ class HeldLock(_Held):
 
     def wait_lost(self, timeout: Duration = math.inf) -> bool:
         """Blocks until the lock is lost or the timeout has passed. Returns whether it is lost."""
-        self._claim.wait(timeout if isinstance(timeout, (int, float)) else _seconds("timeout", timeout))
+        seconds = timeout if isinstance(timeout, (int, float)) else _seconds("timeout", timeout)
+        _run(self._claim.wait(_ThreadBell(), seconds))
         return self.lost
 
 
@@ -75,9 +83,7 @@ class AsyncHeldLock(_Held):
 
     async def wait_lost(self, timeout: Duration = math.inf) -> bool:
         """Waits until the lock is lost or the timeout has passed. Returns whether it is lost."""
-        end = time.monotonic() + _seconds("timeout", timeout)
-        while (left := min(self._claim.time_left(), end - time.monotonic())) > 0:
-            await asyncio.sleep(min(left, _TICK))
+        await self._claim.wait(_LoopBell(), _seconds("timeout", timeout))
         return self.lost
 
 
@@ -89,23 +95,24 @@ class Job(Message):
 
     @property
     def lost(self) -> bool:
-        """Turns true before another worker can receive the message. The handler should then stop."""
+        """Turns true when the handler should stop, which is before another worker can receive the message."""
         return self._claim.is_set() and not self._claim.settled
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Lets a handler pass its job to a process pool. The copy sees no renewals, so its lost never changes."""
-        fields = self.id, self.value, self.attempts, self.push_id, self.priority, self.since, self.due
-        return _copied_job, (fields, self.lost)
+        return _copied_job, ({name: value for name, value in vars(self).items() if name != "_claim"}, self.lost)
 
 
-def _copied_job(fields: tuple[Any, ...], lost: bool) -> Job:
-    return replace(Job(*fields), _claim=_Claim(-math.inf if lost else math.inf))
+def _copied_job(fields: dict[str, Any], lost: bool) -> Job:
+    return Job(**fields, _claim=_Claim(-math.inf if lost else math.inf))
 
 
 def _require_not_lost(message: Message) -> None:
     """The handler of a lost job may have stopped halfway, and kvd accepts an ack until another worker has the job."""
-    if isinstance(message, Job) and message.lost:
-        raise Error("not_taken", "the message was not renewed in time, or has been deleted")
+    if isinstance(message, Job):
+        if message.lost:
+            raise Error("not_taken", "the job was aborted: it ran out of time, was not renewed in time, or was deleted")
+        message._claim.may_be_settled = True
 
 
 def _mark_settled(message: Message) -> None:
@@ -116,7 +123,7 @@ def _mark_settled(message: Message) -> None:
 @asynccontextmanager
 async def _renewing(
     transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float,
-    is_released: Callable[[_Transport], Awaitable[bool]] | None = None,
+    is_released: Callable[[_Transport], Awaitable[bool]],
 ) -> AsyncIterator[None]:
     """Renews a claim during a with block. Its TTL has begun at some time after it was requested.
 
@@ -135,8 +142,8 @@ async def _renewing(
             except Error as error:
                 if not error.retryable or transport.canceled:
                     return -math.inf
+                await transport.back_off(1, error)
             node = transport.nodes.fail_over(node)
-            await transport.back_off(1)
 
     async def keep_renewing(renewed: float) -> None:
         while True:
@@ -145,8 +152,8 @@ async def _renewing(
                 return
             renewed = await renew()
             claim.set_deadline(renewed + ttl * _LOST_AFTER)
-            if is_released and not transport.canceled and await is_released(transport):
-                claim.set_deadline(-math.inf)
+            if not transport.canceled and await is_released(transport):
+                claim.set()
 
     try:
         if time.monotonic() - requested > ttl * _RENEW_AFTER:
@@ -157,4 +164,4 @@ async def _renewing(
         async with transport.runtime.background(keep_renewing(requested)):
             yield
     finally:
-        claim.set_deadline(-math.inf)
+        claim.set()

@@ -15,8 +15,10 @@ from ._claims import AsyncHeldLock, HeldLock, Job
 from ._keys import _KeyCalls
 from ._locks import _LockCalls
 from ._nodes import _Nodes
+from ._outcomes import _RetryPolicy
 from ._queues import _QueueCalls
 from ._results import Lock
+from ._runners import _TaskRunner, _ThreadRunner
 from ._runtime import _T, _Event, _run
 from ._transact import _transact
 from ._transaction import AsyncTransaction, Transaction
@@ -76,13 +78,16 @@ class AsyncClient(_AllCalls):
 
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
-        max_backoff: Duration | None = None,
+        concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20,
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
         call = _to_completion(handler, is_async=True)
-        await _Worker(transport, queue, call, visibility, max_attempts, backoff, max_backoff).run()
+        retries = _RetryPolicy(max_attempts, backoff, max_backoff)
+        runner = _TaskRunner(transport.runtime)
+        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace)
+        await runner.supervise(worker)
 
 
 def _method(call: Callable[Concatenate[_AllCalls, _P], Awaitable[_T]]) -> Callable[Concatenate["Client", _P], _T]:
@@ -173,19 +178,22 @@ class Client:
 
     def work(
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
-        visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
-        max_backoff: Duration | None = None,
+        concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
+        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20,
     ) -> None:
-        """Calls the handler for one message at a time, and keeps the message hidden meanwhile.
+        """Calls the handler for each message, up to concurrency at a time, and keeps the messages hidden meanwhile.
 
-        The message is acknowledged once the handler has returned, and any future that it returns has succeeded. After
-        an exception, the message returns after a backoff that doubles with each attempt, or becomes a dead letter
-        after max_attempts. Once stop is set, work lets the handler finish, and returns. A handler that gives up early
-        must raise an exception.
+        With a concurrency of 1, the handler runs on the calling thread. A message is acknowledged once the handler has
+        returned, and any future that it returns has succeeded. After an exception, or when the handler exceeds the
+        timeout, the message returns after a backoff that doubles with each attempt, or becomes a dead letter after
+        max_attempts. Once stop is set, the handlers have the grace to finish, and work returns. A handler that gives
+        up early must raise an exception.
         """
         transport = self._calls._transport.with_options(cancel=stop)
         call = _to_completion(handler, is_async=False)
-        _run(_Worker(transport, queue, call, visibility, max_attempts, backoff, max_backoff).run())
+        retries = _RetryPolicy(max_attempts, backoff, max_backoff)
+        runner = _ThreadRunner(uses_caller=concurrency == 1)
+        runner.supervise(_Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace))
 
     close = _method(_AllCalls.close)
 

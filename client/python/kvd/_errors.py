@@ -4,12 +4,16 @@ import ipaddress
 import json
 import re
 import ssl
+import time
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from typing import Any
 
 from ._results import _key_of
 
 # After these, a call that can be repeated may succeed later.
 _TRANSIENT = ("unavailable", "outcome_unknown", "request_expired")
+_THROTTLED = (408, 429)  # temporary rejections by a proxy
 
 
 class Error(Exception):
@@ -17,6 +21,9 @@ class Error(Exception):
 
     If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With "answer_lost", it was.
     """
+
+    status: int | None = None  # of the HTTP response, if the error is one
+    _retry_at = 0.0  # on the monotonic clock, from the header Retry-After
 
     def __init__(self, reason: str, message: str, retryable: bool = False, *, key: str | None = None) -> None:
         super().__init__(f"{reason}: {message}")
@@ -36,6 +43,10 @@ class _NotSent(Error):
 
 class _TimedOut(Error):
     """An attempt that has run out of time."""
+
+
+class _Silent(Error):
+    """An attempt that ends before a proxy would give up on it. A retry on the same node continues its wait."""
 
 
 class _Inconclusive(Error):
@@ -74,21 +85,37 @@ def _require_loopback(address: str, peer: str) -> None:
         )
 
 
-def _response_error(status: int, body: bytes) -> Error:
+def _response_error(status: int, body: bytes, retry_after: str | None) -> Error:
+    error = _parse_error(status, body)
+    error.status = status
+    error._retry_at = time.monotonic() + _retry_delay(retry_after or "")
+    return error
+
+
+def _retry_delay(header: str) -> float:
+    """Parses Retry-After, which is a number of seconds or a date. An invalid one counts as absent."""
+    if re.fullmatch("[0-9]{1,9}", header.strip()):
+        return int(header)
+    with suppress(ValueError, OverflowError):
+        return parsedate_to_datetime(header).timestamp() - time.time()
+    return 0
+
+
+def _parse_error(status: int, body: bytes) -> Error:
     text = body.decode(errors="replace")
     try:
         error = dict(json.loads(text)["error"])
     except (ValueError, KeyError, TypeError):  # a proxy has its own format
         error = {}
 
-    reason, message = error.get("reason", "http"), error.get("message", text)
+    reason, message = error.get("reason", "http"), error.get("message", f"status {status}: {text}".strip(": \r\n"))
     if reason == "dismissed" and "revision" in error:
         dismissal = _Dismissed(reason, message)
         dismissal.since = error["revision"]
         return dismissal
     if status == 421 and reason == "other_cluster":
         return _NotSent("unavailable", message, True)
-    if 502 <= status <= 504:
+    if status in (*_THROTTLED, 502, 503, 504):
         return Error(reason, message, True)
     if reason == "http" or status in (401, 403, 500, 507):
         return _Inconclusive(reason, message)

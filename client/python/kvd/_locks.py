@@ -16,7 +16,7 @@ from ._errors import _TRANSIENT, Error, _NotSent
 from ._keys import _Calls
 from ._request import _Request
 from ._results import Contender, Lock, _contenders
-from ._transport import _MAX_WAIT, _Transport
+from ._transport import _MAX_SILENCE, _MAX_WAIT, _Transport
 
 _H = TypeVar("_H", bound=_Held)
 
@@ -39,7 +39,9 @@ class _LockCalls(_Calls):
         def acquire(wait: float) -> _Request:
             return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
 
-        return cast(Lock, await self._transport.reporting(f"lock {name!r}").wait_for(wait, acquire, undo=_unlock))
+        # A new request joins the end of the queue, so each one waits as long as kvd allows, over several attempts.
+        transport = self._transport.reporting(f"lock {name!r}")
+        return cast(Lock, await transport.wait_for(wait, acquire, undo=_unlock, max_wait=_MAX_WAIT))
 
     async def renew(self, lock: Lock) -> None:
         """Restarts the TTL of a lock, or fails with "lease_not_found"."""
@@ -73,14 +75,14 @@ class _LockCalls(_Calls):
         transport = self._transport.within(_seconds("wait", wait)).reporting(f"observer of lock {name!r}")
         known: int | None = None
         while not transport.done:
-            request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_WAIT)
+            request = _Request("GET", _path("locks", name), holder=known, wait=None if known is None else _MAX_SILENCE)
             try:
                 leader = _first_holder(_contenders(await transport.send(request)))
             except Error as error:
                 never_connected = isinstance(error, _NotSent) and known is None
                 if never_connected or error.reason not in ("canceled", *_TRANSIENT):
                     raise
-                await transport.back_off(4)
+                await transport.back_off(4, error)
                 continue
 
             token = leader.token if leader else 0

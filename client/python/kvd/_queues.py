@@ -7,10 +7,10 @@ from typing import Literal, cast
 from ._arguments import Duration, Json, Value, _bytes, _delivery, _job_name, _path
 from ._claims import _mark_settled, _require_not_lost
 from ._keys import _Calls
+from ._outcomes import _cut_reason
 from ._request import _Request
 from ._results import Depth, JobState, Message, _depth, _message
 
-_MAX_REASON_BYTES = 1024
 _MAX_QUEUES_PER_PAGE = 1000
 
 
@@ -81,7 +81,7 @@ class _QueueCalls(_Calls):
         The dead letter keeps the first 1,024 bytes of the reason.
         """
         path = _path("queues", queue, message.id, "nack")
-        body = _reason_body(reason)
+        body = _cut_reason(reason).encode()
         await self._give_back(message, _Request("POST", path, body, delay=delay, max_attempts=max_attempts))
 
     async def release(self, queue: str, message: Message) -> None:
@@ -94,7 +94,8 @@ class _QueueCalls(_Calls):
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
-        await self._transport.send(_message_renewal(queue, message, visibility))
+        request = _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility)
+        await self._transport.send(request.renewal())
 
     async def cancel_message(self, queue: str, push_id: str) -> bool:
         """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
@@ -131,13 +132,3 @@ class _QueueCalls(_Calls):
     async def drop_dead(self, queue: str, message: Message) -> None:
         """Deletes a dead letter."""
         await self._transport.call("DELETE", _path("queues", queue, "dead", message.id))
-
-
-def _reason_body(reason: str) -> bytes:
-    if not isinstance(reason, str):
-        raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-    return reason.encode(errors="replace")[:_MAX_REASON_BYTES].decode(errors="ignore").encode()
-
-
-def _message_renewal(queue: str, message: Message, visibility: Duration | None) -> _Request:
-    return _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility).renewal()

@@ -2,7 +2,7 @@
 
 import base64
 from dataclasses import dataclass, field
-from typing import Literal, TypedDict
+from typing import Any, Literal, TypedDict, cast
 
 from ._arguments import Json, _key_text
 
@@ -52,8 +52,8 @@ class Message:
     value: bytes
     attempts: int  # the number of deliveries, including this one
     push_id: str = field(default="", compare=False)
-    # Only Client.messages sets these. The times are in RFC 3339.
     priority: int | None = None
+    # Only a list has these two times, in RFC 3339.
     since: str | None = None
     due: str | None = None
     name: str | None = None
@@ -63,6 +63,8 @@ class Message:
     def text(self) -> str:
         return self.value.decode()
 
+
+_MESSAGE_FIELDS = ("id", "attempts", "push_id", "priority", "since", "due", "name", "reason")
 
 JobState = Literal["none", "pending", "taken"]  # a pending job is waiting or delayed
 
@@ -136,8 +138,20 @@ def _previous(data: Json) -> KeyValue | None:
 
 
 def _message(data: Json) -> Message:
-    details = {key: data[key] for key in ("push_id", "priority", "since", "due", "name", "reason") if key in data}
-    return Message(data["id"], _value_of(data), data["attempts"], **details)
+    return Message(**_message_fields(data))
+
+
+def _message_fields(data: Json) -> dict[str, Any]:
+    fields = {key: data[key] for key in _MESSAGE_FIELDS if key in data}
+    fields["value"] = _payload(data)
+    return fields
+
+
+def _payload(data: Json) -> bytes:
+    """The value of a job is in one of three fields."""
+    if isinstance(data.get("text"), str):
+        return cast(bytes, data["text"].encode())
+    return base64.b64decode(data.get("value_base64") or data.get("value") or "")
 
 
 def _depth(data: Json) -> Depth:

@@ -10,7 +10,7 @@ from typing import Any, AsyncContextManager, NamedTuple, Protocol, TypeVar, cast
 
 _T = TypeVar("_T")
 
-_TICK = 0.1  # seconds between two checks of a call that is blocked
+_TICK = 0.1  # seconds within which a blocked call notices that it is canceled
 _CLEANUP_TIMEOUT = 2  # seconds that a canceled call may spend on giving back what it holds
 
 
@@ -18,6 +18,15 @@ class _Event(Protocol):
     """A threading.Event or an asyncio.Event."""
 
     def is_set(self) -> bool: ...
+
+
+class _Bell(Protocol):
+    """Wakes one waiter. A ring is kept until the next wait."""
+
+    def ring(self) -> None:
+        """Any thread may call it."""
+
+    async def wait(self, seconds: float) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -30,7 +39,10 @@ class _Attempt:
     own_connection: bool  # it must not use an idle connection
     requires_loopback: bool  # it has a token, and no TLS
     connect_timeout: float
-    check: Callable[[], Awaitable[None]]  # must be called every _TICK without data; raises to end the attempt
+    check: Callable[[], float]  # raises to end the attempt, or returns the seconds until it has to be called again
+    # Encloses a read or write that has blocked for a _TICK. Meanwhile, any thread may call the argument to end it, and
+    # the end of the with block then raises the cause.
+    blocked: Callable[[Callable[[], None]], AsyncContextManager[None]]
 
 
 _Read = Callable[[], Awaitable[bytes]]  # returns the next part of a body, or b"" at its end
@@ -51,17 +63,16 @@ class _Runtime(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
+    def bell(self) -> _Bell: ...
+
+    def scheduler(self) -> object:
+        """Identifies what runs the caller's background tasks. They can serve only callers with the same scheduler."""
+
     def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
         """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
 
     def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
         """Starts work from a function that is no coroutine. The result finishes it, possibly by calling it again."""
-
-    async def isolated(self, call: Coroutine[Any, Any, None]) -> None:
-        """Runs a call that catches all its exceptions. It raises CancelledError only if the caller itself is canceled.
-
-        The call is then canceled too, and awaited. If the cancellation is due to a SystemExit, that is its __cause__.
-        """
 
     async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
         """Finishes a cleanup even if the caller is canceled. A canceled caller waits for it up to _CLEANUP_TIMEOUT."""

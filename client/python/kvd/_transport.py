@@ -4,7 +4,7 @@ import json
 import math
 import random
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,15 +12,19 @@ from typing import Any, cast
 
 import kvd as _settings
 from ._arguments import Duration, Json, _seconds
-from ._errors import _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _TimedOut
+from ._errors import _THROTTLED, _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _Silent
+from ._errors import _TimedOut
 from ._membership import _CLUSTER_HEADER
 from ._nodes import _Nodes, _OutageLog
+from ._probes import _probed, _Prober, _Waiter
 from ._request import _Request
 from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Response, _Runtime
+from ._wakeups import _Flag, _listening, _pause
 from ._writes import _attempt_write, _new_key_request, _request_key
 
 # All in seconds.
 _MAX_WAIT = 240  # per request; kvd allows less than five minutes
+_MAX_SILENCE = 50  # per attempt of a wait; many proxies give up after a minute
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
 _PROBE_INTERVAL = 2
 _PROBE_TIMEOUT = 3
@@ -74,13 +78,13 @@ class _Transport:
         return self.canceled or time.monotonic() >= self.deadline
 
     async def sleep(self, seconds: float) -> None:
-        while seconds > 0 and not self.done:
-            started, step = time.monotonic(), min(seconds, _TICK)
-            await self.runtime.sleep(step)
-            seconds -= max(step, time.monotonic() - started)
+        if seconds > 0 and not self.done:
+            await _pause(self.runtime.bell(), self.cancel, min(seconds, self.deadline - time.monotonic()))
 
-    async def back_off(self, attempt: int) -> None:
-        await self.sleep(random.uniform(0, min(0.05 * 2 ** min(attempt, 5), 1)))
+    async def back_off(self, attempt: int, error: Error | None = None) -> None:
+        """Honors the Retry-After of the error, except that a renewal must be retried before its claim expires."""
+        requested = min(error._retry_at - time.monotonic(), self.attempt_timeout) if error else 0
+        await self.sleep(max(requested, 0) + random.uniform(0, min(0.05 * 2 ** min(attempt, 5), 1)))
 
     async def call(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> Json:
         return await self.send(_Request(method, path, body, **params))
@@ -124,6 +128,9 @@ class _Transport:
                 attempted = key_request = key_request or _new_key_request()
                 request.key = await _request_key(key_request, attempt)
                 continue
+            except _Silent:
+                may_be_applied, unreachable = request.was_sent, 0
+                continue
             except Error as error:
                 if error.reason == "idempotency_key_invalid" and not has_replaced_key:
                     has_replaced_key = True
@@ -152,14 +159,17 @@ class _Transport:
             if unreachable == len(self.nodes.addresses) and not awaits_node:
                 raise failure
             if awaits_node or unreachable == 0:
-                await retrying.back_off(attempts - 1)
+                await retrying.back_off(attempts - 1, failure)
 
         if self.canceled and not may_be_applied:
             raise _canceled()
         cause = str(failure or "timed out")
         if failure and not self.nodes.any_responded:
             cause += "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC"
-        raise Error("outcome_unknown" if may_be_applied else "unavailable", cause) from failure
+        timeout_error = Error("outcome_unknown" if may_be_applied else "unavailable", cause)
+        if failure:
+            timeout_error.status, timeout_error._retry_at = failure.status, failure._retry_at
+        raise timeout_error from failure
 
     async def _await_watches(self) -> None:
         for reference in list(self.nodes.starting_watches):
@@ -167,13 +177,14 @@ class _Transport:
                 await settle(self)
 
     async def wait_for(
-        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
+        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request],
+        max_wait: float = _MAX_SILENCE,
     ) -> Json:
-        """Waits for a lock or a message. undo gives back what a canceled wait has obtained."""
+        """Waits for a lock or a message, up to max_wait per request. undo gives back what a canceled wait has got."""
         left = _seconds("wait", wait)
         end, rounds = time.monotonic() + left, 0
         while True:
-            request = new_request(min(left, _MAX_WAIT))
+            request = new_request(min(left, max_wait))
             try:
                 result = await self._send_or_undo(request, undo)
                 if result or time.monotonic() >= end:
@@ -185,7 +196,7 @@ class _Transport:
                 never_connected = isinstance(error, _NotSent) and rounds == 0
                 if never_connected or not (may_continue or (lost_place and left > 0)):
                     raise
-                await self.back_off(rounds)
+                await self.within(end - time.monotonic()).back_off(rounds, error)
             rounds += 1
             left = max(end - time.monotonic(), 0)
 
@@ -232,27 +243,47 @@ class _Transport:
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
         patience = self._patience(request)
         response_due = time.monotonic() + request.wait_left() + patience + timeout
-        probe_due = time.monotonic() + _PROBE_INTERVAL
+        reconnect_due = time.monotonic() + _MAX_SILENCE if request.wait_left() > _MAX_SILENCE else math.inf
+        address = self.nodes.addresses[node]
+        interruptions: list[Error] = []
         parts = 0
 
-        async def check() -> None:
-            nonlocal probe_due
+        def check() -> float:
+            now = time.monotonic()
+            if interruptions:
+                raise interruptions[0]
             if self.canceled:
-                raise Error("network", f"{self.nodes.addresses[node]}: canceled", True)
-            if self.done or time.monotonic() >= response_due:
-                raise _TimedOut("network", f"{self.nodes.addresses[node]}: timed out", True)
-            if (request.wait_left() or patience) and time.monotonic() >= probe_due:
-                await self._probe(node, request.needs_own_connection)
-                probe_due = time.monotonic() + _PROBE_INTERVAL
+                raise Error("network", f"{address}: canceled", True)
+            if now >= min(self.deadline, response_due):
+                raise _TimedOut("network", f"{address}: timed out", True)
+            if now >= reconnect_due:
+                raise _Silent("network", f"{address}: no response yet", True)
+            return min(self.deadline, response_due, reconnect_due) - now
+
+        @asynccontextmanager
+        async def blocked(wake: Callable[[], None]) -> AsyncIterator[None]:
+            def interrupt(error: Error) -> None:
+                interruptions.append(error)
+                wake()
+
+            async with AsyncExitStack() as stack:
+                cancel = partial(interrupt, Error("network", f"{address}: canceled", True))
+                stack.enter_context(_listening(self.cancel, cancel))
+                if request.wait_left() or patience:
+                    waiter = _Waiter(request.needs_own_connection, self.outage_log, interrupt)
+                    await stack.enter_async_context(_probed(self.runtime, node, waiter, partial(self._probe_for, node)))
+                yield
+            if interruptions:
+                raise interruptions[0]
 
         async def read_next() -> bytes:
-            nonlocal response_due, parts
-            response_due = time.monotonic() + timeout
+            nonlocal response_due, reconnect_due, parts
+            response_due, reconnect_due = time.monotonic() + timeout, math.inf
             data = await read()
             parts += 1
             # A body that keeps arriving is never checked otherwise. A short one is complete, and counts even if late.
             if data and parts > 1 and self.done:
-                await check()
+                check()
             return data
 
         headers = self.nodes.headers | request.headers
@@ -264,7 +295,7 @@ class _Transport:
         attempt = _Attempt(
             node, request.method, request.target(patience), headers, request.body, request.needs_own_connection,
             self.nodes.requires_loopback[node],
-            connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check,
+            connect_timeout=max(min(timeout, self.deadline - time.monotonic()), _TICK), check=check, blocked=blocked,
         )
         try:
             async with self.runtime.open(attempt) as (status, header, read):
@@ -275,10 +306,12 @@ class _Transport:
                 if status == 421:  # the whole cluster may have been replaced
                     membership.doubt_all()
                 if status >= 300:
-                    raise _response_error(status, await _read_all(read_next))
+                    raise _response_error(status, await _read_all(read_next), header("Retry-After"))
                 if self.outage_log and request.ends_outage:
                     self.outage_log.node_reached()
                 yield _Response(status, header, read_next)
+        except _Silent:
+            raise
         except Error as error:
             if error.retryable:
                 membership.doubt(node)
@@ -319,17 +352,20 @@ class _Transport:
         limited = self.within(seconds)
         pending = set(range(len(self.nodes.addresses))) - {node}
         responses: dict[int, str | None] = {}
+        all_responded = _Flag()
 
         async def query(other: int) -> None:
             with suppress(Error):
                 responses[other] = await limited._identify(other)
             pending.remove(other)
+            if not pending:
+                all_responded.set()
 
         async with AsyncExitStack() as queries:
             for other in list(pending):
                 await queries.enter_async_context(self.runtime.background(query(other)))
-            while pending and not limited.done:
-                await self.runtime.sleep(_TICK / 50)
+            if pending:
+                await limited.with_options(cancel=all_responded).sleep(seconds)
         if self.done:
             raise _NotSent("unavailable", "the other endpoints have not responded yet", True)
         return responses.copy()
@@ -338,30 +374,46 @@ class _Transport:
         """Returns how many seconds the node may spend on a patient request, and otherwise 0."""
         if not request.is_patient or self.attempt_timeout < math.inf:
             return 0
-        left = min(self.deadline - time.monotonic(), _MAX_WAIT)
+        # A transaction can go on without its latch, but slow work would never finish if it had to start over.
+        left = min(self.deadline - time.monotonic(), _MAX_WAIT if request.needs_own_connection else _MAX_SILENCE)
         return min(max(math.ceil(left), 1), self.call_timeout)
 
     async def note_progress(self, node: int, is_stalled: bool) -> None:
         """Tells the outage log how a watch is doing. Without a quorum, a node keeps reporting the same revision."""
         if is_stalled:
             with suppress(Error):
-                await self._probe(node, own_connection=False)
+                await self._probe(node, False, [self.outage_log] if self.outage_log else [])
         elif self.outage_log:
             self.outage_log.node_reached()
 
-    async def _probe(self, node: int, own_connection: bool) -> None:
+    async def _probe_for(self, node: int, prober: _Prober) -> None:
+        """Probes a node for as long as any attempt waits for it. The limits of the first one do not apply."""
+        transport = _Transport(self.nodes, self.runtime, cancel=(prober.unused,))
+        await transport.sleep(_PROBE_INTERVAL)
+        while not transport.canceled:
+            waiters = prober.waiters()
+            own_connection = any(waiter.needs_own_connection for waiter in waiters)
+            try:
+                await transport._probe(node, own_connection, [w.outage_log for w in waiters if w.outage_log])
+            except Error as error:
+                prober.interrupt(waiters, error)
+            await transport.sleep(_PROBE_INTERVAL)
+
+    async def _probe(self, node: int, own_connection: bool, logs: Sequence[_OutageLog]) -> None:
         """Raises an error if a request should leave the node."""
         error = await self._readiness_error(node, own_connection)
-        if error is None or not error.retryable:  # a proxy may deny the path, which says nothing about the node
-            if self.outage_log:
-                self.outage_log.node_reached()
+        # A proxy may deny or throttle the path, which says nothing about the node.
+        if error is None or not error.retryable or error.status in _THROTTLED:
+            for log in logs:
+                log.node_reached()
             return
         # One shard without a leader makes all nodes unready, although they still serve the other shards.
         is_unreachable = isinstance(error, _NotSent) or error.reason == "network"
         if is_unreachable or await self._is_another_ready(node):
             raise Error("network", f"{self.nodes.addresses[node]} is not ready: {error}", True) from error
-        if self.outage_log and not self.done:
-            self.outage_log.none_ready(error)
+        if not self.done:
+            for log in logs:
+                log.none_ready(error)
 
     async def _is_another_ready(self, node: int) -> bool:
         count = len(self.nodes.addresses)

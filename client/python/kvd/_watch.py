@@ -82,6 +82,7 @@ async def _stream(
         attempts += 1
         position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
         request = _Request("GET", "watch", None, **params, **position)
+        failure = None
         try:
             async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
                 has_connected = True
@@ -100,8 +101,9 @@ async def _stream(
             has_connected = True
             if not error.retryable:
                 raise
+            failure = error
         node = transport.nodes.fail_over(node)
-        await transport.back_off(2)
+        await transport.back_off(2, failure)
 
 
 async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:

@@ -40,7 +40,7 @@ class _WatchStart:
                 if isinstance(error, _NotSent) and not request.status:
                     self._record(error)
                 else:
-                    await self._transport.back_off(2)
+                    await self._transport.back_off(2, error)
 
     def revision(self) -> int | None:
         """Returns the outcome of a settled start."""

@@ -1,127 +1,406 @@
-"""The loop that runs a handler for each message of a queue."""
+"""The loop that runs a handler for each message of a queue. docs/using/workers.md states its rules.
+
+Only the loop changes the worker's state. Requests and handlers run elsewhere, and post their results to it.
+"""
 
 import asyncio
 import math
 import time
-import traceback
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import replace
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 
-from ._arguments import Duration, _seconds
-from ._claims import Job, _renewing, _require_not_lost
-from ._errors import _TRANSIENT, Error
-from ._nodes import _log, _OutageLog
-from ._queues import _message_renewal, _QueueCalls
-from ._results import Message
+from ._arguments import Duration, Json, _duration_text, _seconds
+from ._batches import _MAX_BATCH, _Batches
+from ._claims import _LOST_AFTER, _RENEW_AFTER, Job, _Claim
+from ._nodes import _log
+from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _RetryPolicy, _ungrouped
+from ._request import _Request
+from ._results import _message_fields
+from ._runners import _Aborted, _Execution, _ForeignExit, _Runner
+from ._runtime import _CLEANUP_TIMEOUT
 from ._transport import _Transport
+from ._wakeups import _listening
 
-_OUTAGE_PAUSE = 1  # seconds
+# Fractions of the visibility timeout.
+_RENEW_ALONG_AFTER = 1 / 4  # a job joins the renewal of others, so that staggered jobs share requests
+_START_WITHIN = 2 / 3  # an older job is renewed before it starts
+
+_LAST_SETTLE_TIMEOUT = 5  # seconds after the grace
+_CANCELED = (asyncio.CancelledError, _ForeignExit)  # how the end of asyncio.run shows in a request
+
+
+@dataclass(eq=False, slots=True)
+class _Delivery:
+    """A job that occupies a handler, from its pop until the handler has returned and its outcome has been sent."""
+
+    job: Job
+    renewed: float  # no later than the start of its visibility timeout
+    is_alone: bool
+    limit: float = math.inf  # when its time limit ends
+    abort_at: float = math.inf  # at its time limit, or earlier unless it is renewed
+    execution: _Execution | None = None  # while its handler runs
+    outcome: Json | None = None
+
+
+@dataclass
+class _Settlement:
+    request: _Request
+    finished: list[_Delivery]
+    renewing: list[_Delivery]
+    sent: float = field(default_factory=lambda: time.monotonic())
+    missing: Sequence[str] | None = None
 
 
 class _Worker:
     def __init__(
-        self, transport: _Transport, queue: str, handler: Callable[[Job], Awaitable[object]],
-        visibility: Duration, max_attempts: int | None, backoff: Duration, max_backoff: Duration | None,
+        self, transport: _Transport, runner: _Runner, queue: str, handler: Callable[[Job], Awaitable[object]],
+        concurrency: int, visibility: Duration, retries: _RetryPolicy, timeout: Duration | None, grace: Duration,
     ) -> None:
         self._transport = transport
-        self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
+        self._runner = runner
         self._queue = queue
         self._handler = handler
+        self._concurrency = concurrency
         self._visibility = _seconds("visibility", visibility)
-        self._max_attempts = max_attempts
-        self._backoff = _seconds("backoff", backoff)
-        self._max_backoff = max(self._backoff, 60) if max_backoff is None else _seconds("max_backoff", max_backoff)
+        self._retries = retries
+        self._timeout = math.inf if timeout is None else _seconds("timeout", timeout)
+        self._grace = _seconds("grace", grace)
+        if not isinstance(concurrency, int):
+            raise TypeError(f"concurrency is {concurrency!r}: must be an integer")
+        if concurrency < 1:
+            raise ValueError(f"concurrency is {concurrency}: must be at least 1")
         if self._visibility < 1:
             raise ValueError(f"visibility is {visibility!r}: must be at least a second")
-        if math.isinf(min(self._backoff, self._max_backoff)):
-            raise ValueError("backoff must be finite")
+        if self._timeout == 0:
+            raise ValueError("timeout must be more than zero")
+        self._renewal = {"outcome": "renew", "visibility": _duration_text("visibility", visibility)}
+
+        self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts)
+        self._bell = transport.runtime.bell()
+        self._posted: deque[Callable[[], None]] = deque()
+
+        self._held: dict[str, _Delivery] = {}  # those that have no outcome yet, by ID
+        self._unstarted: deque[_Delivery] = deque()
+        self._running: set[_Delivery] = set()  # including aborted ones
+        self._unsent: dict[_Delivery, None] = {}  # those with an outcome, in order
+        self._occupying: set[_Delivery] = set()
+        self._alone: _Delivery | None = None
+
+        self._is_popping = False
+        self._settlement: _Settlement | None = None  # in flight
+        self._has_settle_failed = False
+        self._renewal_due = math.inf  # no job needs a renewal earlier
+        self._abort_due = math.inf  # no handler runs out of time earlier
+
+        self._grace_end = math.inf
+        self._exit_due = math.inf
+        self._is_stopping = False
+        self._is_interrupted = False
+        self._failure: BaseException | None = None  # ends the worker
 
     async def run(self) -> None:
-        calls = _QueueCalls(replace(self._transport, outage_log=self._outage_log))
-        while not self._transport.canceled:
-            requested = time.monotonic()
-            try:
-                m = await calls.pop(self._queue, math.inf, visibility=self._visibility, max_attempts=self._max_attempts)
-                if m:
-                    await self._process(m, requested)
-            except Error as error:
-                if error.reason == "canceled":
-                    return
-                if error.reason in ("not_taken", "answer_lost"):
-                    _log.warning("queue %r: %s", self._queue, error)
-                elif error.reason in ("internal", *_TRANSIENT):
-                    self._outage_log.report("a request has failed", error)
-                else:
-                    raise
-                await self._transport.sleep(_OUTAGE_PAUSE)
-
-    async def _process(self, message: Message, requested: float) -> None:
-        job = Job(message.id, message.value, message.attempts, message.push_id)
-        renewal = _message_renewal(self._queue, job, self._visibility)
-        runtime = self._transport.runtime
-        succeeded = False
-        failure: BaseException | None = None
-
-        async def handle() -> None:
-            nonlocal succeeded, failure
-            try:
-                await self._handler(job)
-                _require_not_lost(job)
-                succeeded = True
-            except BaseException as error:
-                failure = error
-
         try:
-            async with _renewing(self._transport, job._claim, renewal, self._visibility, requested):
-                if job.lost:
-                    return
-                await runtime.isolated(handle())
-            # A CancelledError that isolated has not raised comes from something that the handler has awaited.
-            if failure is not None and not isinstance(failure, (Exception, asyncio.CancelledError)):
-                raise failure
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # the worker ends
-            is_shutdown = _is_shutdown(error)
-            reason = None if succeeded else _describe(failure or error)
-            if not succeeded and not is_shutdown and not self._transport.canceled:
-                self._log_failure(job, error)
-            with suppress(Error):
-                await runtime.shielded(self._settle(self._transport.for_cleanup(), job, reason, is_shutdown))
-            raise
+            with _listening(self._transport.cancel, self._bell.ring):
+                while self._step():
+                    renewal_due = math.inf if self._settlement else self._renewal_due
+                    due = min(renewal_due, self._abort_due, self._grace_end, self._exit_due)
+                    await self._bell.wait(due - time.monotonic())
+        finally:
+            self._batches.end_pops.set()
 
-        if not succeeded:
-            self._log_failure(job, failure)
-        transport = replace(self._transport.for_cleanup(None), outlasts_outages=True, outage_log=self._outage_log)
-        reason = None if succeeded else _describe(failure)
-        await runtime.shielded(self._settle(transport, job, reason, is_shutdown=False))
+        self._batches.end_settles.set()
+        if self._unsent or self._settlement:
+            _log.warning("queue %r: the last jobs could not be settled, so they may run again", self._queue)
+        if self._failure and not self._is_interrupted:
+            raise self._failure
 
-    def _log_failure(self, job: Job, error: BaseException | None) -> None:
-        _log.error("queue %r: attempt %d at message %s failed", self._queue, job.attempts, job.push_id, exc_info=error)
+    def _step(self) -> bool:
+        """Returns False when the worker has shut down."""
+        if self._transport.canceled:
+            self._stop()
+        while self._posted:
+            self._posted.popleft()()
 
-    async def _settle(self, transport: _Transport, job: Job, reason: str | None, is_shutdown: bool) -> None:
-        """reason says why the job has failed, and is None if it has succeeded."""
-        if job._claim.settled:
+        now = time.monotonic()
+        if now >= self._abort_due:
+            self._abort_overdue(now)
+        if now >= self._grace_end:
+            self._end_grace(now)
+        self._start_handlers(now)
+        self._send_settle(now)
+        self._send_pop()
+
+        # The call cannot return while an aborted handler has its thread, so the end of the grace has to force it out.
+        has_callers_thread = self._runner.uses_caller and self._running and self._grace_end < math.inf
+        if not self._is_stopping or self._held or has_callers_thread:
+            return True
+        if self._is_interrupted:
+            self._exit_due = min(self._exit_due, now + _CLEANUP_TIMEOUT)
+        return bool(self._is_popping or self._settlement) and now < self._exit_due
+
+    def _post(self, action: Callable[[], None]) -> None:
+        self._posted.append(action)
+        self._bell.ring()
+
+    # Shutting down.
+
+    def _stop(self, failure: BaseException | None = None) -> None:
+        self._failure = self._failure or failure
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._grace_end = time.monotonic() + self._grace
+            self._batches.end_pops.set()
+
+    def interrupt(self, waits_for_handlers: bool) -> None:
+        def abort() -> None:
+            self._stop()
+            if waits_for_handlers:
+                for delivery in self._running:
+                    self._abort(delivery, is_forced=True)
+            else:
+                self._end_grace(time.monotonic())
+
+        self._is_interrupted = True
+        self._post(abort)
+
+    def _end_grace(self, now: float) -> None:
+        self._grace_end = math.inf
+        self._exit_due = min(self._exit_due, now + _LAST_SETTLE_TIMEOUT)
+        for delivery in list(self._held.values()):
+            if delivery.execution and not self._is_interrupted:
+                _log.warning("%s is aborted, because the grace period has ended", self._attempt_name(delivery.job))
+            self._decide(delivery, _RELEASE)
+        for delivery in self._running:
+            self._abort(delivery, is_forced=True)
+
+    # Popping.
+
+    def _send_pop(self) -> None:
+        if self._alone and self._alone.job.id not in self._held:
+            self._alone = None
+        free = self._concurrency - len(self._occupying)
+        if free <= 0 or self._is_popping or self._is_stopping or self._alone or self._has_settle_failed:
             return
-        calls = _QueueCalls(transport)
-        if reason is None:
-            # The job itself counts as lost, because its renewals have ended.
-            await calls.ack(self._queue, Message(job.id, job.value, job.attempts))
-        elif is_shutdown or self._transport.canceled:  # a shutdown is not the message's fault
-            await calls.release(self._queue, job)
+
+        async def pop() -> None:
+            self._posted.append(partial(self._receive, *await self._batches.pop(free)))
+
+        self._is_popping = True
+        self._runner.start_request(pop, lambda error: self._post(partial(self._end_pop, error)))
+
+    def _end_pop(self, error: BaseException | None) -> None:
+        self._is_popping = False
+        if error and not isinstance(error, _CANCELED):
+            self._stop(error)
+
+    def _receive(self, messages: Sequence[Json], taken: float) -> None:
+        for message in messages:
+            delivery = _Delivery(Job(**_message_fields(message), _claim=_Claim()), taken, bool(message.get("alone")))
+            self._held[delivery.job.id] = delivery
+            self._occupying.add(delivery)
+            self._unstarted.append(delivery)
+            if delivery.is_alone:
+                self._alone = delivery
+        self._renewal_due = min(self._renewal_due, taken + self._visibility * _RENEW_AFTER)
+
+    # Handling.
+
+    def _start_handlers(self, now: float) -> None:
+        while self._unstarted:
+            delivery = self._unstarted[0]
+            if self._is_stopping:
+                self._decide(delivery, _RELEASE)
+            elif delivery.job.id in self._held:
+                is_fresh = now < delivery.renewed + self._visibility * _START_WITHIN
+                has_neighbors = len(self._held) > 1 or self._unsent or (self._settlement and self._settlement.finished)
+                if not is_fresh or (delivery.is_alone and has_neighbors):
+                    return
+                self._start(delivery, now)
+            self._unstarted.popleft()
+
+    def _start(self, delivery: _Delivery, now: float) -> None:
+        delivery.limit = now + self._timeout
+        self._extend_claim(delivery)
+        self._running.add(delivery)
+        work, done = partial(self._handle, delivery.job), partial(self._report, delivery)
+        delivery.execution = self._runner.start_handler(work, done)
+
+    def _extend_claim(self, delivery: _Delivery) -> None:
+        """The job turns lost by the clock, even if its handler blocks this loop."""
+        if not delivery.job.lost:
+            delivery.abort_at = min(delivery.renewed + self._visibility * _LOST_AFTER, delivery.limit)
+            delivery.job._claim.set_deadline(delivery.abort_at)
+            self._abort_due = min(self._abort_due, delivery.abort_at)
+
+    async def _handle(self, job: Job) -> None:
+        if not job.lost:
+            await self._handler(job)
+
+    def _report(self, delivery: _Delivery, error: BaseException | None) -> None:
+        """Runs in the handler's context, for the sake of logging filters, and because describing runs user code."""
+        job, outcome = delivery.job, None
+        is_lost = job.lost
+        try:
+            if error is not None:
+                outcome = self._outcome_of(job, error, is_lost)
+            elif not is_lost:
+                outcome = _ACK
+        finally:
+            self._post(partial(self._finish, delivery, outcome, error))
+
+    def _outcome_of(self, job: Job, error: BaseException, is_lost: bool) -> Json | None:
+        """Returns None if the loop decides, because the handler was aborted."""
+        cause = _ungrouped(error)
+        if isinstance(cause, Snooze):
+            return None if is_lost else {**_RELEASE, "delay": cause._delay}
+        if isinstance(error, KeyboardInterrupt):
+            return _RELEASE
+
+        # Any job can reach sys.exit. If that excused an attempt, such a job would block its queue forever.
+        is_exit = isinstance(error, SystemExit)
+        is_excused = self._transport.canceled or ((self._is_stopping or self._is_interrupted) and not is_exit)
+        is_expected = isinstance(error, (_Aborted, asyncio.CancelledError, SystemExit)) and (is_lost or is_excused)
+        if not is_expected:
+            _log.error("%s failed", self._attempt_name(job), exc_info=error)
+        if is_lost:
+            return None
+        if is_excused:
+            return _RELEASE
+        if isinstance(error, _ForeignExit) and self._concurrency > 1:
+            return {}  # any of the jobs may have caused it, so they expire as after a crash
+        return self._retries.failure(job.attempts, _describe(error), is_final=isinstance(cause, GiveUp))
+
+    def _finish(self, delivery: _Delivery, outcome: Json | None, error: BaseException | None) -> None:
+        self._running.discard(delivery)
+        delivery.execution = None
+        if outcome is None:
+            self._fail_overdue(delivery, time.monotonic())
+        self._decide(delivery, outcome)
+
+        if isinstance(error, KeyboardInterrupt):
+            self._stop(error)
+            self._end_grace(time.monotonic())
+        elif error is not None and not isinstance(error, (Exception, asyncio.CancelledError, _Aborted)):
+            self._stop(error)
+
+    def _decide(self, delivery: _Delivery, outcome: Json | None) -> None:
+        """The first outcome counts. An empty one leaves the job as it is."""
+        claim = delivery.job._claim
+        claim.set()
+        if self._held.pop(delivery.job.id, None) and outcome and not claim.settled:
+            delivery.outcome = outcome
+            self._unsent[delivery] = None
+        self._vacate(delivery)
+
+    def _vacate(self, delivery: _Delivery) -> None:
+        if delivery not in self._running and delivery not in self._unsent:
+            self._occupying.discard(delivery)
+
+    # Aborting.
+
+    def _abort_overdue(self, now: float) -> None:
+        self._abort_due = math.inf
+        for delivery in self._running:
+            if delivery.job._claim.settled:
+                continue
+            if now >= delivery.abort_at:
+                is_late = now >= delivery.limit
+                self._fail_overdue(delivery, now)
+                self._abort(delivery, is_forced=is_late)
+                delivery.abort_at = math.inf if is_late else delivery.limit
+            self._abort_due = min(self._abort_due, delivery.abort_at)
+
+    def _fail_overdue(self, delivery: _Delivery, now: float) -> None:
+        job = delivery.job
+        if job.id not in self._held:
+            return
+        reason = "the job was not renewed in time"
+        if now >= delivery.limit:
+            reason = f"the handler exceeded its time limit of {self._timeout:g}s"
+        if not job._claim.settled:
+            _log.error("%s failed: %s", self._attempt_name(job), reason)
+        self._decide(delivery, _RELEASE if self._is_stopping else self._retries.failure(job.attempts, reason))
+
+    def _abort(self, delivery: _Delivery, is_forced: bool) -> None:
+        if delivery.execution:
+            delivery.execution.abort(is_forced)
+
+    # Settling.
+
+    def _send_settle(self, now: float) -> None:
+        if self._settlement:
+            return
+        renewing = self._due_renewals(now) if now >= self._renewal_due else []
+        finished = [delivery for delivery, _ in zip(self._unsent, range(_MAX_BATCH - len(renewing)))]
+        if not renewing and not finished:
+            self._has_settle_failed = False
+            return
+
+        outcomes = [{"id": delivery.job.id, **self._renewal} for delivery in renewing]
+        for delivery in finished:
+            outcomes.append({"id": delivery.job.id, **(delivery.outcome or {})})
+            del self._unsent[delivery]
+            self._vacate(delivery)
+        self._start_settle(_Settlement(self._batches.new_settle(outcomes), finished, renewing))
+
+    def _due_renewals(self, now: float) -> list[_Delivery]:
+        held = [delivery for delivery in self._held.values() if not delivery.job._claim.settled]
+        held.sort(key=lambda delivery: delivery.renewed)
+        due = []
+        if held and now >= held[0].renewed + self._visibility * _RENEW_AFTER:
+            due = [d for d in held[:_MAX_BATCH] if now >= d.renewed + self._visibility * _RENEW_ALONG_AFTER]
+        self._renewal_due = held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf
+        return due
+
+    def _start_settle(self, settlement: _Settlement) -> None:
+        async def settle() -> None:
+            settlement.missing = await self._batches.settle(settlement.request)
+
+        self._settlement = settlement
+        self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, settlement, error)))
+
+    def _end_settle(self, settlement: _Settlement, error: BaseException | None) -> None:
+        self._settlement = None
+        self._has_settle_failed = settlement.missing is None
+        if isinstance(error, _CANCELED):
+            self._start_settle(settlement)
+        elif error:
+            self._stop(error)
+            for delivery in settlement.renewing:
+                self._lose(delivery, "its renewal was rejected")
+        elif settlement.missing is None:
+            self._unsent = dict.fromkeys(settlement.finished) | self._unsent
+            self._occupying.update(settlement.finished)
         else:
-            delay = min(self._backoff * 2 ** min(job.attempts - 1, 32), self._max_backoff)
-            await calls.nack(self._queue, job, delay, max_attempts=self._max_attempts, reason=reason)
+            self._confirm(settlement, set(settlement.missing))
 
+    def _confirm(self, settlement: _Settlement, missing: set[str]) -> None:
+        for delivery in settlement.renewing:
+            if delivery.job.id in missing:
+                self._lose(delivery, "it has expired or was canceled")
+            else:
+                delivery.renewed = settlement.sent
+                if delivery.execution and delivery.job.id in self._held:
+                    self._extend_claim(delivery)
+        for delivery in settlement.finished:
+            if delivery.job.id in missing and delivery.outcome is _ACK:
+                _log.warning("%s has succeeded, but is not in flight any more", self._attempt_name(delivery.job))
 
-def _describe(error: BaseException | None) -> str:
-    """Returns the end of a traceback. Unlike str, this works even if the exception's __str__ fails."""
-    return "" if error is None else "".join(traceback.format_exception_only(type(error), error)).strip()
+    def _lose(self, delivery: _Delivery, cause: str) -> None:
+        claim = delivery.job._claim
+        if delivery.job.id not in self._held or claim.settled:
+            return
+        if claim.may_be_settled:
+            # The handler's own ack may have overtaken the renewal, so it continues, and is awaited at a stop.
+            claim.set()
+            delivery.renewed = math.inf
+            return
+        _log.warning("%s is aborted, because %s", self._attempt_name(delivery.job), cause)
+        self._decide(delivery, None)
+        self._abort(delivery, is_forced=False)
+        delivery.abort_at = delivery.limit
 
-
-def _is_shutdown(error: BaseException) -> bool:
-    """Any job can reach sys.exit. If that excused an attempt, such a job would block its queue forever."""
-    if isinstance(error, asyncio.CancelledError):
-        return not isinstance(error.__cause__, SystemExit)
-    return isinstance(error, KeyboardInterrupt)
+    def _attempt_name(self, job: Job) -> str:
+        return f"queue {self._queue!r}: attempt {job.attempts} at message {job.push_id}"

@@ -79,7 +79,7 @@ class TestRepeatedCancellation(Case):
         self.proxy.script = ["forward", 503, 503, 503]
         self.cancel(
             lambda client: client.work(self.name, lambda job: asyncio.sleep(0), visibility=600),
-            when=lambda: self.proxy.count("DELETE"),
+            when=lambda: self.proxy.count("/settle"),
         )
         until(lambda: self.client.depth(self.name) == kvd.Depth(0, 0, 0, 0))
 

@@ -9,9 +9,11 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timezone
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import kvd
 from mock_node import MockCase, MockNode, Request, Response, failure
+from support import until
 
 LOCK = {"lock": "l", "token": 1, "lease": "1"}
 STOPPED = threading.Event()
@@ -31,20 +33,28 @@ OPTIONS: dict[str, Any] = {
     "max": 0, "compares": [{"key": "k", "version": 0}], "otherwise": [{"get": {"key": "k"}}], "body": "b",
     "wait": 100, "owner": "o", "priority": 7, "delay": 70, "at": datetime(2100, 1, 1, tzinfo=timezone.utc),
     "visibility": 70, "max_attempts": 7, "reason": "r", "state": "dead", "stop": STOPPED, "cancel": STOPPED,
-    "backoff": 7, "max_backoff": 0.5, "timeout": 7,
+    "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7,
     **dict.fromkeys(["stale", "reverse", "keys_only", "keep_ttl", "all_keys", "initial", "prev", "shared"], True),
 }
 # The arguments without which a call, or one of its options, would be rejected in any case.
 BASELINES: dict[str, dict[str, Any]] = {"lock": {"ttl": 600}, "delete_range": {"start": "a"}}
 # The wait of a stream ends it, and is not sent.
-OVERRIDES = {(method, "wait"): 0 for method in ("watch", "watch_revisions", "observe")}
+OVERRIDES: dict[tuple[str, str], object] = {(name, "wait"): 0 for name in ("watch", "watch_revisions", "observe")}
+OVERRIDES[("work", "timeout")] = 1e-9
+# It shows only at a stop, which test_worker covers.
+TESTED_ELSEWHERE = [("work", "grace")]
 
 
 class TestOptions(MockCase):
     def serve(self, request: Request) -> Response:
         """Lets calls get as far as their last request."""
         if request.path == "queues/q/pop" and self.node.paths().count(request.path) == 1:
-            return Response({"id": "m", "attempts": 1})
+            message = {"id": "m", "attempts": 1}
+            return Response({"messages": [message]} if "count" in request.params else message)
+        if request.path == "queues/q/pop":
+            until(lambda: "queues/q/settle" in self.node.paths())
+        if request.path == "queues/q/settle":
+            return Response({})
         if request.path == "keys" and "limit" in request.params:
             return Response({"revision": 1, "kvs": [], "entries": []})
         return failure(400, "invalid")
@@ -58,7 +68,8 @@ class TestOptions(MockCase):
         """Returns the requests of a call, without the times that vary, or None if it has rejected its arguments."""
         self.node.requests.clear()
         try:
-            self.finish(invoke(**arguments))
+            with mock.patch("random.uniform", max):  # jitter would make any option look effective
+                self.finish(invoke(**arguments))
         except ValueError:
             return None
         except kvd.Error:
@@ -69,7 +80,8 @@ class TestOptions(MockCase):
             conditions = {name: value for name, value in r.headers.items() if name.startswith("If-")}
             return r.path, r.params | times, conditions, r.body
 
-        return [stable(request) for request in self.node.requests]
+        # A worker's pop and settle overlap.
+        return [stable(request) for request in sorted(self.node.requests, key=lambda r: r.path.endswith("/settle"))]
 
     def finish(self, result: Any) -> None:
         async def finish_async() -> None:
@@ -101,6 +113,8 @@ class TestOptions(MockCase):
             self.assertIsNotNone(baseline, method)
 
             for option in [p.name for p in parameters if p.default is not p.empty]:
+                if (method, option) in TESTED_ELSEWHERE:
+                    continue
                 with self.subTest(method=method, option=option):
                     self.assertIn(option, OPTIONS, "a new option needs a value in this test")
                     value = OVERRIDES.get((method, option), OPTIONS[option])

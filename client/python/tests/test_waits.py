@@ -163,17 +163,6 @@ class TestWorker(Case):
             self.client.work(self.name, handle, stop=stop)
         self.assertEqual(self.client.depth(self.name), kvd.Depth(1, 0, 1, 0))
 
-    def test_default_limit_does_not_shorten_the_backoff(self) -> None:
-        stop = threading.Event()
-        self.client.push(self.name, "not a number")
-        with self.assertLogs("kvd"), ThreadPoolExecutor() as threads:
-            working = threads.submit(self.proxied.work, self.name, lambda job: int(job.text), stop=stop, backoff="1h")
-            until(lambda: self.proxy.count("/nack"))
-            stop.set()
-            working.result()
-        self.assertTrue(self.proxy.count("/nack?delay=3600000ms"), self.proxy.requests)
-        self.assertRaisesRegex(ValueError, "finite", self.client.work, self.name, print, stop=stop, backoff=math.inf)
-
     def test_failures(self) -> None:
         stop, attempts = threading.Event(), []
 

@@ -1,0 +1,92 @@
+"""The two requests of a worker: one pops many jobs, and one settles many."""
+
+import json
+import math
+import os
+import socket
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+import kvd as _settings
+from ._arguments import Json, _path
+from ._claims import _RENEWAL_TIMEOUT
+from ._errors import _TRANSIENT, Error
+from ._nodes import _log, _OutageLog
+from ._outcomes import _RELEASE
+from ._request import _Request
+from ._transport import _Transport
+from ._wakeups import _Flag
+
+_MAX_BATCH = 1000
+_OUTAGE_PAUSE = 1  # seconds
+
+
+class _Batches:
+    """Its requests outlast outages. They raise only permanent errors."""
+
+    def __init__(self, transport: _Transport, queue: str, visibility: float, max_attempts: int | None) -> None:
+        self._queue = queue
+        self._pop_path = _path("queues", queue, "pop")
+        self._pop_params = {"visibility": visibility, "max_attempts": max_attempts}
+        self._worker = f"{socket.gethostname()}:{os.getpid()}"
+        self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
+        self.end_pops = _Flag()
+        self.end_settles = _Flag()
+
+        transport = replace(transport, outage_log=self._outage_log)
+        self._pops = transport.with_options(cancel=self.end_pops)
+        # A hung node must leave time to renew on another one. A large batch may need a second, even on a healthy node.
+        limit = max(visibility * _RENEWAL_TIMEOUT, 1)
+        self._settles = replace(
+            transport, cancel=(self.end_settles,), outlasts_outages=True, awaits_watches=False,
+            attempt_timeout=limit if limit < _settings.REQUEST_TIMEOUT else math.inf,
+        )
+
+    async def pop(self, count: int) -> tuple[Sequence[Json], float]:
+        """Returns messages, and a time before their visibility timeout began. After a stop, it may return none."""
+        sent = 0.0
+
+        def take(wait: float) -> _Request:
+            nonlocal sent
+            sent = time.monotonic()
+            return _Request(
+                "POST", self._pop_path, count=min(count, _MAX_BATCH), wait=wait, worker=self._worker, **self._pop_params
+            )
+
+        def give_back(response: Json) -> _Request:
+            return self.new_settle([{"id": message["id"], **_RELEASE} for message in response["messages"]])
+
+        while not self._pops.canceled:
+            try:
+                response = await self._pops.wait_for(math.inf, take, undo=give_back)
+                return response["messages"], sent + response.get("waited_ms", 0) / 1000
+            except Error as error:
+                await self._outlast(self._pops, error)
+        return [], sent
+
+    def new_settle(self, outcomes: Sequence[Json]) -> _Request:
+        body = json.dumps({"jobs": outcomes}, separators=(",", ":"), ensure_ascii=False).encode()
+        request = _Request("POST", _path("queues", self._queue, "settle"), body, worker=self._worker)
+        return request.renewal() if all(outcome["outcome"] == "renew" for outcome in outcomes) else request
+
+    async def settle(self, request: _Request) -> Sequence[str] | None:
+        """Returns the deliveries that were not taken any more, or None if the outcome is unknown."""
+        try:
+            return list((await self._settles.send(request)).get("missing") or ())
+        except Error as error:
+            await self._outlast(self._settles, error)
+            return None
+
+    async def _outlast(self, transport: _Transport, error: Error) -> None:
+        if transport.canceled:
+            return
+        if error.reason == "answer_lost":
+            _log.warning("queue %r: %s", self._queue, error)
+        elif error.reason in _TRANSIENT or error.status == 500:
+            self._outage_log.report("a request has failed", error)
+        elif error.status == 400 and "has no parameter" in str(error):
+            raise Error("unsupported", f"work needs nodes newer than kvd 1.4: upgrade them ({error})") from error
+        else:
+            raise error
+        await transport.sleep(max(_OUTAGE_PAUSE, error._retry_at - time.monotonic()))

@@ -1,0 +1,233 @@
+"""What a worker sends, and when, against a node whose responses the test controls."""
+
+import builtins
+import json
+import os
+import queue
+import socket
+import threading
+import time
+import unittest
+from contextlib import suppress
+from typing import Any
+
+import kvd
+from mock_node import MockCase, MockNode, Request, Response, failure
+from support import until
+from workers import WorkerCase
+
+
+class TestBlocking(WorkerCase, MockCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.pops: queue.SimpleQueue[Response] = queue.SimpleQueue()
+        self.missing: set[str] = set()
+        self.settle_failures: list[Response] = []
+        self.may_settle = threading.Event()
+        self.may_settle.set()
+        self.addCleanup(self.may_settle.set)
+        self.started: list[str] = []
+        self.node = MockNode(self, self.serve)
+        self.client = self.connect(self.node)
+
+    def serve(self, request: Request) -> Response:
+        if request.path.endswith("/pop"):
+            while not self.stop.is_set():
+                with suppress(queue.Empty):
+                    return self.pops.get(timeout=0.02)
+            return Response({}, 204)
+        self.may_settle.wait()
+        if self.settle_failures:
+            return self.settle_failures.pop(0)
+        ids = [job["id"] for job in json.loads(request.body or '{"jobs": []}')["jobs"]]
+        return Response({"missing": [*self.missing.intersection(ids)]})
+
+    def deliver(self, *ids: str, waited: float = 0, **fields: object) -> None:
+        messages = [{"id": name, "push_id": name, "attempts": 1, "text": name, **fields} for name in ids]
+        self.pops.put(Response({"messages": messages, "waited_ms": int(waited * 1000)}))
+
+    def counts(self) -> list[int]:
+        return [int(request.params["count"]) for request in self.node.requests if request.path.endswith("/pop")]
+
+    def settles(self) -> list[list[kvd.Json]]:
+        return [json.loads(r.body)["jobs"] for r in self.node.requests if r.path.endswith("/settle")]
+
+    def outcomes(self, kind: str) -> dict[str, kvd.Json]:
+        return {job["id"]: job for jobs in self.settles() for job in jobs if job["outcome"] == kind}
+
+    def kinds(self) -> set[str]:
+        return {job["outcome"] for jobs in self.settles() for job in jobs}
+
+    async def note(self, job: kvd.Job) -> None:
+        self.started.append(job.id)
+
+    def test_one_settle_carries_all_that_finish_during_the_previous_one(self) -> None:
+        self.may_settle.clear()
+        self.deliver("a")
+        with self.working(self.client, "q", self.note, concurrency=3, visibility=600):
+            until(lambda: self.settles() and len(self.counts()) == 2)
+            self.deliver("b", "c")
+            # The handler of a is free, because its outcome has been sent. Those of b and c are not.
+            until(lambda: len(self.counts()) == 3 and len(self.started) == 3)
+            self.assertEqual((self.counts()[0], self.counts()[2], len(self.settles())), (3, 1, 1))
+            self.deliver("d")
+            until(lambda: len(self.started) == 4)
+            self.may_settle.set()
+            until(lambda: len(self.outcomes("ack")) == 4)
+        self.assertLessEqual(len(self.settles()), 3)
+        self.assertEqual({r.params["worker"] for r in self.node.requests}, {f"{socket.gethostname()}:{os.getpid()}"})
+
+    def test_batches_stay_within_the_limit(self) -> None:
+        with self.working(self.client, "q", self.note, concurrency=5000):
+            until(self.counts)
+        self.assertEqual(self.counts()[0], 1000)
+
+    def test_backoff_has_jitter_and_a_limit(self) -> None:
+        async def fail(job: kvd.Job) -> None:
+            raise ValueError
+
+        highs = {1: 1500, 3: 6000, 9: 300_000, 5000: 300_000}
+        for attempts in highs:
+            self.deliver(*(f"{attempts}/{i}" for i in range(20)), attempts=attempts)
+        with self.working(self.client, "q", fail, concurrency=80, visibility=600):
+            until(lambda: len(self.outcomes("fail")) == 80)
+        for attempts, high in highs.items():
+            delays = {int(self.outcomes("fail")[f"{attempts}/{i}"]["delay"].removesuffix("ms")) for i in range(20)}
+            self.assertGreaterEqual(min(delays), high * 2 / 3)
+            self.assertLessEqual(max(delays), high)
+            self.assertGreater(len(delays), 5)
+
+    def test_default_limit_does_not_shorten_the_backoff(self) -> None:
+        self.assertGreaterEqual(int(self.outcome_of(ValueError(), backoff="1h")["delay"][:-2]), 2_400_000)
+
+    def outcome_of(self, error: BaseException, **options: Any) -> kvd.Json:
+        async def fail(job: kvd.Job) -> None:
+            raise error
+
+        self.stop.clear()
+        self.node = MockNode(self, self.serve)
+        self.deliver("a")
+        with self.working(self.connect(self.node), "q", fail, visibility=600, **options):
+            until(self.settles)
+        return self.settles()[0][0]
+
+    def test_reason_has_all_causes_despite_a_cycle(self) -> None:
+        outer, inner, hidden = RuntimeError("outer"), OSError("inner"), KeyError("hidden")
+        outer.__cause__, outer.__context__, inner.__context__ = inner, hidden, ValueError("root")
+        inner.__context__.__cause__ = outer
+        want = "RuntimeError: outer; caused by OSError: inner; caused by ValueError: root"
+        self.assertEqual(self.outcome_of(outer)["reason"], want)
+
+    def test_reason_is_cut(self) -> None:
+        self.assertEqual(self.outcome_of(ValueError("\udcff" + "é" * 5000))["reason"], "ValueError: ?" + "é" * 505)
+
+    @unittest.skipUnless(hasattr(builtins, "ExceptionGroup"), "needs Python 3.11")
+    def test_groups(self) -> None:
+        group = getattr(builtins, "ExceptionGroup")
+        reason = self.outcome_of(group("tasks", [KeyError(1), group("more", [ValueError("declined")])]))["reason"]
+        self.assertRegex(reason, "tasks.*KeyError: 1.*more.*ValueError: declined")
+        snoozed = self.outcome_of(group("tasks", [kvd.Snooze(30)]))
+        self.assertEqual(snoozed, {"id": "a", "outcome": "release", "delay": "30000ms"})
+
+    def test_claim_counts_from_the_end_of_the_wait(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            renewed_first[job.id] = job.id in self.outcomes("renew")
+
+        renewed_first: dict[str, bool] = {}
+        with self.working(self.client, "q", handle, visibility=6, concurrency=2):
+            until(self.counts)
+            began = time.monotonic()
+            time.sleep(4.1)
+            self.deliver("fresh", waited=time.monotonic() - began)
+            until(lambda: renewed_first and len(self.counts()) == 2)
+            time.sleep(4.1)
+            self.missing.add("expired")
+            self.deliver("expired", "replayed")
+            until(lambda: self.outcomes("ack").get("replayed"))
+        self.assertEqual(renewed_first, {"fresh": False, "replayed": True})
+
+    def test_missing_job_aborts_its_handler(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            await self.until(lambda: job.lost and self.new_client is kvd.Client)
+
+        self.missing.add("a")
+        self.deliver("a")
+        with self.working(self.client, "q", handle, visibility=9):
+            until(lambda: len(self.counts()) == 2)
+        self.assertEqual(self.kinds(), {"renew"})
+        self.assertEqual(self.outcomes("renew")["a"]["visibility"], "9000ms")
+        self.assertRegex(self.logs[0], "attempt 1 at message a is aborted")
+
+    def test_unconfirmed_renewal_fails_the_job(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            try:
+                await self.until(lambda: job.lost)
+            finally:
+                self.may_settle.set()
+
+        self.may_settle.clear()
+        self.deliver("a")
+        with self.working(self.client, "q", handle, visibility=6):
+            until(lambda: self.outcomes("fail"))
+        self.assertEqual(self.outcomes("fail")["a"]["reason"], "the job was not renewed in time")
+        self.assertEqual(self.outcomes("ack"), {})
+
+    def test_own_ack_that_overtakes_a_renewal_does_not_abort_the_handler(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            slow = MockNode(self, lambda _: until(lambda: job.lost) or Response({}))  # type: ignore
+            acking = self.connect(slow).ack("q", job)
+            await (acking or self.note(job))
+            self.started.append("continued")
+
+        self.missing.add("a")
+        self.deliver("a")
+        with self.working(self.client, "q", handle, visibility=9):
+            until(lambda: "continued" in self.started)
+        self.assertEqual((self.kinds(), self.logs), ({"renew"}, []))
+
+    def test_suspect_job_runs_alone(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            self.started.append(job.id)
+            await self.until(lambda: job.id in finished)
+
+        finished: set[str] = set()
+        self.deliver("neighbor")
+        self.deliver("suspect", alone=True)
+        with self.working(self.client, "q", handle, concurrency=5, visibility=12):
+            until(lambda: "suspect" in self.outcomes("renew"))
+            self.may_settle.clear()
+            finished.add("neighbor")
+            time.sleep(0.5)
+            self.assertEqual(self.started, ["neighbor"])
+            self.may_settle.set()
+            until(lambda: "suspect" in self.started)
+            time.sleep(0.5)
+            self.assertEqual(self.counts(), [5, 4])
+            finished.add("suspect")
+            until(lambda: len(self.counts()) == 3)
+
+    def test_failed_settle_is_repeated_before_the_next_pop(self) -> None:
+        self.settle_failures = [failure(500, "internal"), Response(b"oops", 500)]
+        self.deliver("a")
+        with self.working(self.client, "q", self.note, visibility=600):
+            until(lambda: len(self.settles()) == 3)
+            self.assertLessEqual(len(self.counts()), 2)
+        self.assertEqual(self.settles(), [[{"id": "a", "outcome": "ack"}]] * 3)
+
+    def test_permanent_error_ends_the_worker_after_its_handlers(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            await self.until(lambda: len(self.counts()) == 2)
+
+        self.deliver("a")
+        self.pops.put(failure(403, "denied"))
+        self.assertRaisesRegex(kvd.Error, "^denied", self.work, self.client, "q", handle, concurrency=2)
+        self.assertEqual(list(self.outcomes("ack")), ["a"])
+
+    def test_old_node_is_named(self) -> None:
+        message = 'POST /v1/queues has no parameter "count": valid parameters are priority'
+        self.pops.put(Response({"error": {"reason": "invalid", "message": message}}, 400))
+        self.assertRaisesRegex(kvd.Error, "^unsupported.*upgrade", self.work, self.client, "q", self.note)
+
+
+class TestAsync(TestBlocking):
+    new_client = kvd.AsyncClient
