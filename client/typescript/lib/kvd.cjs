@@ -2,7 +2,7 @@
 
 "use strict";
 Object.defineProperty(exports, "__esModule", { value: true });
-exports.Client = exports.KvdError = void 0;
+exports.Client = exports.GiveUp = exports.Snooze = exports.KvdError = void 0;
 exports.hasReason = hasReason;
 exports.bytes = bytes;
 const node_buffer_1 = require("node:buffer");
@@ -68,6 +68,7 @@ function decodeFields(data) {
     if (typeof number === "string")
         record.number = narrowed(BigInt(number));
 }
+const MAX_RETRY_AFTER_MS = 60_000; // so that a wrong header or clock cannot stall a worker
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
  * "answer_lost", it was.
@@ -101,8 +102,24 @@ class NetworkError extends KvdError {
 /** An attempt that the client has given up on. */
 class AbandonedError extends NetworkError {
 }
+/** A wait whose connection the client has closed before a proxy would. Nothing has failed, so it is resent at once. */
+class HangUpError extends NetworkError {
+    constructor() {
+        super("the client has closed a silent connection");
+    }
+}
 /** A rejection that says nothing about earlier attempts, such as for an expired token or a quota that has just filled. */
 class InconclusiveError extends KvdError {
+}
+/** A proxy's status 408 or 429. */
+class ThrottledError extends KvdError {
+    retryAfterMs;
+    /** retryAfter is the header, which has seconds or a date. */
+    constructor(reason, message, retryAfter = "") {
+        super(reason, message, true);
+        const ms = /^\d+$/.test(retryAfter) ? 1000 * Number(retryAfter) : Date.parse(retryAfter) - Date.now();
+        this.retryAfterMs = ms > 0 ? Math.min(ms, MAX_RETRY_AFTER_MS) : 0;
+    }
 }
 /** Reports whether an error is a KvdError with one of the reasons. */
 function hasReason(error, ...reasons) {
@@ -118,7 +135,7 @@ function ignoring(reason) {
             throw error;
     };
 }
-function responseError(status, body) {
+function responseError(status, body, retryAfter) {
     let error = {};
     try {
         error = parseResponse(body).error ?? {};
@@ -129,6 +146,8 @@ function responseError(status, body) {
     const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
     if (status === 421 && reason === "other_cluster")
         return new NotSentError("unavailable", message, true);
+    if (status === 408 || status === 429)
+        return new ThrottledError(reason, message, retryAfter);
     if ([502, 503, 504].includes(status))
         return new KvdError(reason, message, true);
     if (reason === "http" || [401, 403, 500, 507].includes(status))
@@ -544,8 +563,10 @@ class Scope {
     get isOver() {
         return this.signal?.aborted || this.leftMs === 0;
     }
-    backOff(attempt) {
-        return pause(Math.min(Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
+    /** Sleeps before a retry, for at least as long as the failure asks for. */
+    backOff(attempt, failure) {
+        const askedMs = failure instanceof ThrottledError ? failure.retryAfterMs : 0;
+        return pause(Math.min(askedMs + Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
     }
 }
 /** Sleeps, but returns early if the signal aborts. */
@@ -647,9 +668,47 @@ class Membership {
         this.cluster = successor;
     }
 }
+// A request cannot tell a hung node from a busy one, so the client probes each node on which requests wait.
+const PROBE_INTERVAL_MS = 2_000;
+/** Probes a node on behalf of all requests that wait on it, and only while there are any. */
+class SharedProbe {
+    #probe;
+    #listeners = new Set();
+    #stop = () => { };
+    constructor(probe) {
+        this.#probe = probe;
+    }
+    /** Tells the listener the result of each probe. The result ends that. */
+    subscribe(listener) {
+        if (this.#listeners.add(listener).size === 1) {
+            // Most waits of a busy worker end before the first probe, and then cost only this timer.
+            const timer = setTimeout(() => this.#run(), PROBE_INTERVAL_MS);
+            this.#stop = () => clearTimeout(timer);
+        }
+        return () => {
+            if (this.#listeners.delete(listener) && this.#listeners.size === 0)
+                this.#stop();
+        };
+    }
+    async #run() {
+        const stop = new AbortController();
+        this.#stop = () => stop.abort();
+        while (!stop.signal.aborted) {
+            // A request that begins during the probe may have a newer connection, so the result does not apply to it.
+            const listeners = [...this.#listeners];
+            const timeoutMs = listeners.reduce((longest, listener) => Math.max(longest, listener.timeoutMs), 0);
+            const readiness = await this.#probe(timeoutMs, stop.signal);
+            for (const listener of listeners) {
+                if (this.#listeners.has(listener))
+                    listener.tell(readiness);
+            }
+            await pause(PROBE_INTERVAL_MS, stop.signal);
+        }
+    }
+}
 const ATTEMPT_TIMEOUT_MS = 5_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
-const PROBE_INTERVAL_MS = 2_000;
+const PROBE_TIMEOUT_MS = ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS;
 /**
  * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
  * names "." and ".." in a path even if they are escaped.
@@ -664,6 +723,7 @@ class Endpoint {
     /** It has a token, and no TLS. */
     #requiresLoopback;
     #membership;
+    #probes = new SharedProbe((timeoutMs, signal) => this.#readiness(timeoutMs, signal));
     constructor(url, peers, settings) {
         this.#peers = peers;
         this.#url = new URL(url);
@@ -686,7 +746,7 @@ class Endpoint {
     /** Returns the cluster ID that the node reports. It needs no quorum. */
     async identify(scope, silenceMs) {
         const response = await this.#request({ method: "GET", route: "/livez", silenceMs }, scope);
-        const error = responseError(response.statusCode ?? 0, await readText(response));
+        const error = await readError(response);
         // After any other error, a proxy has denied the path.
         if (error.retryable)
             throw error;
@@ -721,12 +781,12 @@ class Endpoint {
         if (status >= 502 && status <= 504)
             this.#membership.doubt(this);
         // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
-        const error = responseError(status, await readText(response));
+        const error = await readError(response);
         attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
         throw error;
     }
     async #request(attempt, scope) {
-        const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
+        const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0, hangUpMs } = attempt;
         const isTLS = this.#url.protocol === "https:";
         const { cluster } = this.#membership;
         const headers = {
@@ -757,20 +817,33 @@ class Endpoint {
                     request.destroy();
             };
             const timeOut = () => abandon("timed out");
+            const end = (error) => {
+                reject(error);
+                request.destroy();
+            };
             const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
             const bePatient = () => {
                 request.setTimeout(Math.ceil(silenceMs + patienceMs));
-                const closed = new AbortController();
-                request.once("close", () => closed.abort());
-                this.#monitor(attempt, silenceMs, abandon, closed.signal).catch((error) => {
-                    reject(error);
-                    request.destroy();
-                });
+                const tell = (readiness) => {
+                    if (readiness.state === "unusable")
+                        return abandon(readiness.why);
+                    try {
+                        announceReadiness(attempt, readiness);
+                    }
+                    catch (error) {
+                        end(error);
+                    }
+                };
+                const timeoutMs = Math.max(silenceMs - PROBE_INTERVAL_MS, PROBE_TIMEOUT_MS);
+                request.once("close", this.#probes.subscribe({ timeoutMs, tell }));
+                if (hangUpMs === undefined)
+                    return;
+                const hangUp = () => received || end(new HangUpError());
+                request.once("close", atTime(performance.now() + hangUpMs, hangUp));
             };
             const onConnect = () => {
                 if (this.#requiresLoopback && isRemote(request.socket?.remoteAddress)) {
-                    reject(tokenInClearError(this.#url.host));
-                    return void request.destroy();
+                    return end(tokenInClearError(this.#url.host));
                 }
                 isConnected = true;
                 cancelConnectTimer();
@@ -801,40 +874,32 @@ class Endpoint {
     }
     /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
     async probe(attempt, signal = new AbortController().signal) {
-        await this.#reasonToLeave(attempt, ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS, signal);
+        const readiness = await this.#readiness(PROBE_TIMEOUT_MS, signal);
+        if (!signal.aborted)
+            announceReadiness(attempt, readiness);
     }
-    /** Probes the node until the signal aborts, because a request cannot tell a hung node from a busy one. */
-    async #monitor(attempt, silenceMs, leave, signal) {
-        await pause(PROBE_INTERVAL_MS, signal);
-        while (!signal.aborted) {
-            const why = await this.#reasonToLeave(attempt, silenceMs - PROBE_INTERVAL_MS, signal);
-            if (why && !signal.aborted)
-                return leave(why);
-            await pause(PROBE_INTERVAL_MS, signal);
-        }
-    }
-    async #reasonToLeave(attempt, timeoutMs, signal) {
+    async #readiness(timeoutMs, signal) {
         const error = await this.#requireReady(timeoutMs, signal).catch((error) => error);
-        // A proxy may deny the path, which says nothing against the node.
-        if (!isRetryable(error)) {
-            attempt.onReady?.();
-            return undefined;
-        }
-        const why = `the node is not ready (${error.message})`;
+        // A proxy may deny or throttle the path, which says nothing against the node.
+        if (!isRetryable(error) || error instanceof ThrottledError)
+            return { state: "ready" };
+        const unusable = { state: "unusable", why: `the node is not ready (${error.message})` };
         if (error instanceof NetworkError || error instanceof NotSentError)
-            return why;
+            return unusable;
         // One shard without a leader makes all nodes unready, although they still serve the other shards.
         const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
-        if (await anotherIsReady.then(() => true).catch(() => false))
-            return why;
-        if (!signal.aborted)
-            attempt.onNoneReady?.(error);
-        return undefined;
+        return anotherIsReady.then(() => unusable, () => ({ state: "noneReady", error }));
     }
     async #requireReady(timeoutMs, signal) {
         const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
         await readText(await this.open(probe, new Scope(timeoutMs, signal)));
     }
+}
+function announceReadiness(attempt, readiness) {
+    if (readiness.state === "ready")
+        attempt.onReady?.();
+    if (readiness.state === "noneReady")
+        attempt.onNoneReady?.(readiness.error);
 }
 /** A socket without an address is closed, and cannot send anything. */
 function isRemote(address) {
@@ -859,6 +924,9 @@ async function* chunks(response) {
     catch (error) {
         throw new NetworkError(`the response is incomplete: ${error}`);
     }
+}
+async function readError(response) {
+    return responseError(response.statusCode ?? 0, await readText(response), response.headers["retry-after"]);
 }
 async function readText(response) {
     let text = "";
@@ -980,6 +1048,7 @@ const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a 
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
+const MAX_SILENT_WAIT_MS = 50_000; // proxies such as nginx take a minute of silence for a failed node
 /** Chooses a node for each request, and retries on the others. */
 class Cluster {
     endpoints;
@@ -1103,6 +1172,12 @@ class Cluster {
             catch (error) {
                 if (write?.discardsKeyAfter(error))
                     continue;
+                if (error instanceof HangUpError) {
+                    mayBeApplied ||= isWrite;
+                    if (wasReady)
+                        scope.outage?.reset();
+                    continue;
+                }
                 // A key from a node with a wrong clock could take hours to expire.
                 if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
                     throw new KvdError("request_expired", error.message);
@@ -1137,7 +1212,7 @@ class Cluster {
             if (!scope.isOver)
                 scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
             if (backsOff)
-                await scope.backOff(failures);
+                await scope.backOff(failures, failure);
             failures++;
         }
         scope.signal?.throwIfAborted();
@@ -1168,9 +1243,11 @@ class Cluster {
         }
     }
 }
+/** A lock request would lose its place at the end of its wait. It keeps it if it reconnects with the same key. */
 function waitingAttempt(call, scope) {
-    const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
-    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+    const waitMs = Math.min(scope.waitLeftMs, call.isPoll ? MAX_SILENT_WAIT_MS : MAX_REQUEST_MS);
+    const hangUpMs = waitMs > MAX_SILENT_WAIT_MS ? MAX_SILENT_WAIT_MS : undefined;
+    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs, hangUpMs };
 }
 /**
  * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
@@ -1189,6 +1266,11 @@ function limitedAttempt(call, leftMs, slowRounds) {
 // one has ended before the caller's wait.
 const DEFAULT_LOCK_TTL = "30s";
 const CLEANUP_TIMEOUT_MS = 2_000;
+/** The limit on the messages of a pop, and on the outcomes of a settle. */
+const MAX_BATCH = 1_000;
+function processName() {
+    return `${(0, node_os_1.hostname)()}:${process.pid}`;
+}
 function unlockCall({ lock, token }) {
     return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
 }
@@ -1198,20 +1280,29 @@ function messageCall(queue, { id }, action, params) {
     const isRenewal = action === "renew";
     return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
 }
+function batchCall(queue, action, params) {
+    return { method: "POST", route: toRoute("queues", queue, action), params: { ...params, worker: processName() } };
+}
+/** A node of 1.4 rejects a worker's requests for their parameters. */
+function explainOldNode(error) {
+    if (!hasReason(error, "invalid") || !/ has no parameter /.test(String(error)))
+        return error;
+    return new KvdError("unsupported", `a worker needs nodes that are newer than kvd 1.4: upgrade them first (${error})`);
+}
 async function acquireLock(cluster, name, options) {
     const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
     const lostPlace = ["not_held", "request_expired"];
     // Requests with the same lease and owner share one grant, so a caller's lease gets no default owner.
     if (options.lease === undefined) {
         params.ttl ??= DEFAULT_LOCK_TTL;
-        params.owner ??= `${(0, node_os_1.hostname)()}:${process.pid}`;
+        params.owner ??= processName();
         lostPlace.push("lease_not_found");
     }
     const call = { method: "POST", route: toRoute("locks", name), params };
     const scope = cluster.scope(options, options.wait);
     for (let isLastTry = false;; isLastTry = scope.waitLeftMs === 0) {
         try {
-            return await waitOnce(cluster, call, scope, unlockCall);
+            return await waitOnce(cluster, call, scope, (lock, cleanup) => cluster.send(unlockCall(lock), cleanup));
         }
         catch (error) {
             const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
@@ -1222,16 +1313,11 @@ async function acquireLock(cluster, name, options) {
         await scope.backOff(0);
     }
 }
-/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
-async function popMessage(cluster, queue, options, outage) {
+async function popMessage(cluster, queue, options) {
     const params = toParams(options, "wait", "visibility", "maxAttempts");
-    const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
+    const call = { method: "POST", route: toRoute("queues", queue, "pop"), params, isPoll: true };
     const scope = cluster.scope(options, options.wait);
-    if (outage) {
-        scope.outage = outage;
-        scope.outlastsOutages = true;
-    }
-    const release = (message) => messageCall(queue, message, "release");
+    const release = (message, cleanup) => cluster.send(messageCall(queue, message, "release"), cleanup);
     for (;;) {
         const message = await waitOnce(cluster, call, scope, release).catch((error) => {
             // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
@@ -1243,6 +1329,36 @@ async function popMessage(cluster, queue, options, outage) {
             return message;
         await scope.backOff(0);
     }
+}
+/** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
+async function popBatch(cluster, queue, params, scope) {
+    const call = { ...batchCall(queue, "pop", params), isPoll: true };
+    const started = performance.now();
+    let response;
+    try {
+        response = await waitOnce(cluster, call, scope, (late) => {
+            response = late;
+        });
+    }
+    catch (error) {
+        // The key of a wait can expire during an outage. Messages that the request has taken return by themselves.
+        if (!response && !hasReason(error, "request_expired"))
+            throw explainOldNode(error);
+    }
+    if (!response) {
+        await scope.backOff(0);
+        return undefined;
+    }
+    // A batch has each payload in one form, and a handler gets all.
+    const { messages, waited_ms = 0 } = response;
+    for (const message of messages) {
+        if (message.value)
+            continue;
+        const value = Buffer.from(message.text ?? "");
+        message.value = value;
+        message.value_base64 = value.toString("base64");
+    }
+    return { messages, isAlone: messages.some(({ alone }) => alone), since: started + waited_ms };
 }
 /** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
 async function waitOnce(cluster, call, scope, undo) {
@@ -1262,7 +1378,7 @@ async function waitOnce(cluster, call, scope, undo) {
         const cleanup = new Scope(CLEANUP_TIMEOUT_MS);
         const got = await cluster.send(keyed, cleanup);
         if (got)
-            await cluster.send(undo(got), cleanup);
+            await undo(got, cleanup);
     }
     catch {
         // There was no grant or delivery, or it will expire.
@@ -1273,7 +1389,10 @@ async function waitOnce(cluster, call, scope, undo) {
 const RENEW_AFTER = 1 / 3;
 const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
 const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
-/** Renews a lock or a message, and tracks until when it is certain to be held. */
+function renewalSilenceMs(ttlMs) {
+    return Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+}
+/** Renews a lock, and tracks until when it is certain to be held. */
 class Claim {
     silenceMs;
     #cluster;
@@ -1285,7 +1404,7 @@ class Claim {
     #deadline = Infinity;
     #cancelTimer = () => { };
     constructor(cluster, renewal, ttlMs, loss, isReleased) {
-        this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+        this.silenceMs = renewalSilenceMs(ttlMs);
         this.#cluster = cluster;
         this.#renewal = { ...renewal, silenceMs: this.silenceMs };
         this.#ttlMs = ttlMs;
@@ -1323,7 +1442,7 @@ class Claim {
             this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
             this.#cancelTimer();
             this.#cancelTimer = atTime(this.#deadline, () => this.end());
-            if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal))))
+            if (renewed > started && (await this.#isReleased(new Scope(this.silenceMs, this.signal))))
                 this.end();
             if (!this.lost)
                 await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
@@ -1340,8 +1459,8 @@ class Claim {
             catch (error) {
                 if (!isRetryable(error) || scope.isOver)
                     break;
+                await scope.backOff(1, error);
             }
-            await scope.backOff(1);
         }
         return -Infinity;
     }
@@ -1409,139 +1528,588 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
     }
     return leftMs > 0;
 }
-const POP_RETRY_MS = 1_000;
-const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
+// What a handler can throw, and the reason that its job then keeps.
+/** Throw it from a handler to run the job again after a delay, without using up an attempt. */
+class Snooze extends Error {
+    name = "Snooze";
+    delay;
+    constructor(delay) {
+        super(`for ${delay}`);
+        this.delay = toDuration("the delay", delay);
+    }
+}
+exports.Snooze = Snooze;
+/** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */
+class GiveUp extends Error {
+    name = "GiveUp";
+}
+exports.GiveUp = GiveUp;
+/** Describes an error and all that it wraps, outermost first, as far as a job can keep that. */
+function describeFailure(thrown) {
+    let reason = "";
+    const errors = new Set([thrown]);
+    for (const error of errors) {
+        if (reason.length >= MAX_REASON_BYTES)
+            break;
+        if (error !== thrown)
+            reason += "; caused by ";
+        // A handler can throw any value, even one whose getters or conversion to a string throw.
+        try {
+            const isError = error instanceof Error || node_util_1.types.isNativeError(error);
+            reason += isError || typeof error === "string" ? String(error) : (0, node_util_1.inspect)(error);
+            if (isError)
+                for (const inner of wrappedBy(error))
+                    errors.add(inner);
+        }
+        catch {
+            reason += "the handler threw a value that cannot be printed";
+        }
+    }
+    return toReason(reason).toString();
+}
+/** Returns the cause of an error, the members of an AggregateError, and both halves of a SuppressedError. */
+function wrappedBy(wrapper) {
+    const { cause, errors, error, suppressed } = wrapper;
+    const members = Array.isArray(errors) ? errors.slice(0, MAX_REASON_BYTES) : [];
+    const halves = suppressed === undefined ? [] : [error, suppressed];
+    return [cause, ...members, ...halves].filter((inner) => inner !== undefined && inner !== null);
+}
+// A message that a worker has taken, and the job that its handler sees.
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 const settledMessages = new WeakSet();
-/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
+/** A handler that was aborted may have stopped halfway, and kvd accepts an ack until the next delivery. */
 function requireNotLost(message) {
     if (message.signal?.aborted && message.lost)
         throw message.signal.reason;
 }
-/** Runs a handler for the messages of a queue, one at a time. */
+/** The messages whose ack the application has sent, whatever has become of that. */
+const sentAcks = new WeakSet();
+/** Must precede each request that acknowledges a message. */
+function beginAck(message) {
+    requireNotLost(message);
+    sentAcks.add(message);
+}
+class TakenJob {
+    job;
+    /** When the next renewal is due. */
+    renewAt = 0;
+    /** When another worker may be about to get the message. */
+    lostAt = 0;
+    /** Whether the visibility timeout is known to have most of its length left, so that a handler may start. */
+    isConfirmed = false;
+    /** Whether the message has gone missing after its handler sent an ack, which may be the cause. */
+    isLossInDoubt = false;
+    /** Why the handler must stop. */
+    abortReason;
+    /** Cancels the time limit. */
+    cancelTimer;
+    /** It is created on demand, because it costs more than all the rest of a job. */
+    #controller;
+    /** checkClock aborts the job if its lostAt has passed, which a blocked event loop would otherwise hide. */
+    constructor(message, checkClock) {
+        const taken = this;
+        this.job = {
+            ...message,
+            get signal() {
+                return taken.#signal;
+            },
+            get lost() {
+                checkClock(taken);
+                return taken.abortReason !== undefined && !taken.isSettled;
+            },
+        };
+    }
+    get isSettled() {
+        return settledMessages.has(this.job);
+    }
+    get hasSentAck() {
+        return sentAcks.has(this.job);
+    }
+    get #signal() {
+        this.#controller ??= new AbortController();
+        if (this.abortReason)
+            this.#controller.abort(this.abortReason);
+        return this.#controller.signal;
+    }
+    /** The first reason stays. */
+    abort(reason) {
+        this.abortReason ??= reason;
+        this.cancelTimer?.();
+        this.#controller?.abort(this.abortReason);
+    }
+}
+// Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
+// become due meanwhile.
+const WORKER_RETRY_MS = 1_000;
+/** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
+const MAX_BATCH_LENGTH = 320 << 10;
+/** Reports whether a request of a worker may succeed if it is sent again with a new idempotency key. */
+function isTransient(error) {
+    const unknown = ["outcome_unknown", "answer_lost", "request_expired", "attempt_void"];
+    return hasReason(error, ...unknown, "unavailable", "internal", "over_quota");
+}
+class Settler {
+    /** The queue that the jobs belong to. */
+    queue;
+    #cluster;
+    #visibilityMs;
+    #outage;
+    #events;
+    #renewal;
+    #closed = new AbortController();
+    /** The jobs to renew. */
+    #held = new Set();
+    /** Those of them whose renewal is due, or in flight. */
+    #due = new Set();
+    #unsent = [];
+    #outcomesInFlight = 0;
+    #isSending = false;
+    #hasFailed = false;
+    #timerAt = Infinity;
+    #cancelTimer = () => { };
+    constructor(cluster, queue, visibilityMs, outage, events) {
+        this.queue = queue;
+        this.#cluster = cluster;
+        this.#visibilityMs = visibilityMs;
+        this.#outage = outage;
+        this.#events = events;
+        this.#renewal = { outcome: "renew", visibility: formatMs(visibilityMs) };
+    }
+    get unsentOutcomes() {
+        return this.#unsent.length;
+    }
+    get unconfirmedOutcomes() {
+        return this.#unsent.length + this.#outcomesInFlight;
+    }
+    /** Whether the last request has failed, and is being retried. */
+    get hasFailed() {
+        return this.#hasFailed;
+    }
+    isHeld(taken) {
+        return this.#held.has(taken);
+    }
+    /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
+    hold(jobs, since) {
+        const now = performance.now();
+        const renewAt = since + this.#visibilityMs * RENEW_AFTER;
+        const isConfirmed = now < renewAt;
+        for (const taken of jobs) {
+            taken.renewAt = renewAt;
+            taken.isConfirmed = isConfirmed;
+            // After a retried pop, only a renewal tells how much time is left. No handler runs until then.
+            taken.lostAt = (isConfirmed ? since : now) + this.#visibilityMs * LOST_AFTER;
+            this.#held.add(taken);
+        }
+        this.#checkAt(renewAt);
+    }
+    /** Ends the renewals of a job and sends its outcome, unless it has been lost or settled before. */
+    finish(taken, outcome) {
+        if (!this.#drop(taken) || taken.isSettled)
+            return;
+        this.#unsent.push({ taken, outcome });
+        this.#startSending();
+    }
+    /** Reports the loss of a job whose time is up. */
+    checkClock(taken, now = performance.now()) {
+        if (!this.#held.has(taken))
+            return;
+        if (taken.isSettled)
+            this.#drop(taken);
+        else if (now >= taken.lostAt)
+            this.#events.onLoss(taken, lossOf(taken, "was not renewed in time"), false);
+    }
+    /** Gives up. The jobs without a confirmed outcome return after their visibility timeout. */
+    close() {
+        this.#closed.abort(new KvdError("outcome_unknown", "the worker has stopped before a node confirmed the outcome"));
+        this.#cancelTimer();
+    }
+    #drop(taken) {
+        this.#due.delete(taken);
+        return this.#held.delete(taken);
+    }
+    /** One timer serves all jobs. It may fire for one that has finished. */
+    #checkAt(time) {
+        if (time >= this.#timerAt || this.#closed.signal.aborted)
+            return;
+        this.#cancelTimer();
+        this.#timerAt = time;
+        this.#cancelTimer = atTime(time, () => this.#checkAll());
+    }
+    #checkAll() {
+        const now = performance.now();
+        for (const taken of this.#held)
+            this.checkClock(taken, now);
+        let next = Infinity;
+        for (const taken of this.#held) {
+            if (now >= taken.renewAt)
+                this.#due.add(taken);
+            next = Math.min(next, now >= taken.renewAt ? taken.lostAt : taken.renewAt);
+        }
+        this.#timerAt = Infinity;
+        this.#checkAt(next);
+        if (this.#due.size > 0)
+            this.#startSending();
+    }
+    #startSending() {
+        if (this.#isSending)
+            return;
+        this.#isSending = true;
+        // The handlers that finish in this turn of the event loop share the request.
+        setImmediate(() => this.#sendAll());
+    }
+    async #sendAll() {
+        while (this.#unsent.length + this.#due.size > 0) {
+            const { batch, body } = this.#nextBatch();
+            this.#events.onProgress();
+            await this.#send(batch, body);
+            this.#outcomesInFlight = 0;
+            if (this.#hasFailed)
+                await pause(WORKER_RETRY_MS, this.#closed.signal);
+        }
+        this.#isSending = false;
+        this.#hasFailed = false;
+        this.#events.onProgress();
+    }
+    /** Renewals come first, because they have a deadline. */
+    #nextBatch() {
+        const renewals = [...this.#due].map((taken) => ({ taken, outcome: this.#renewal }));
+        const batch = [];
+        const entries = [];
+        let length = 0;
+        for (const settlement of [...renewals, ...this.#unsent]) {
+            if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH)
+                break;
+            const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
+            length += entry.length;
+            entries.push(entry);
+            batch.push(settlement);
+        }
+        this.#outcomesInFlight = Math.max(batch.length - renewals.length, 0);
+        this.#unsent.splice(0, this.#outcomesInFlight);
+        return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
+    }
+    async #send(batch, body) {
+        const call = {
+            ...batchCall(this.queue, "settle"),
+            body,
+            silenceMs: renewalSilenceMs(this.#visibilityMs),
+            isRepeatable: this.#outcomesInFlight === 0,
+            isRenewal: true,
+        };
+        const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
+        scope.outage = this.#outage;
+        scope.outlastsOutages = true;
+        const started = performance.now();
+        let missing;
+        try {
+            missing = new Set((await this.#cluster.send(call, scope)).missing);
+        }
+        catch (error) {
+            return this.#recordFailure(batch, explainOldNode(error));
+        }
+        this.#hasFailed = false;
+        for (const { taken, outcome, mayBeApplied } of batch) {
+            const isMissing = missing.has(taken.job.id);
+            if (outcome === this.#renewal)
+                this.#recordRenewal(taken, started, isMissing);
+            else if (isMissing && outcome.outcome === "ack" && !mayBeApplied)
+                this.#events.onUnsettled(taken, missingError(taken));
+        }
+    }
+    #recordRenewal(taken, started, isMissing) {
+        // A renewal that succeeds too late does not undo a loss.
+        this.checkClock(taken);
+        if (!this.#due.delete(taken))
+            return;
+        if (isMissing) {
+            this.#drop(taken);
+            this.#events.onLoss(taken, missingError(taken), true);
+            return;
+        }
+        taken.renewAt = started + this.#visibilityMs * RENEW_AFTER;
+        taken.lostAt = started + this.#visibilityMs * LOST_AFTER;
+        taken.isConfirmed = true;
+        this.#checkAt(taken.renewAt);
+    }
+    /** An ID names one delivery, so an outcome can be sent again. That ends when the job may be with another worker. */
+    #recordFailure(batch, error) {
+        const isClosed = this.#closed.signal.aborted;
+        if (isClosed)
+            this.#due.clear();
+        else if (isTransient(error))
+            this.#outage.report(error);
+        else
+            this.#events.onPermanentError(error);
+        const retries = [];
+        for (const { taken, outcome } of batch) {
+            if (outcome === this.#renewal)
+                continue;
+            const isRetried = !isClosed && isTransient(error) && performance.now() < taken.lostAt;
+            if (isRetried)
+                retries.push({ taken, outcome, mayBeApplied: true });
+            else
+                this.#events.onUnsettled(taken, error);
+        }
+        this.#unsent = [...retries, ...this.#unsent];
+        this.#hasFailed = this.#unsent.length + this.#due.size > 0;
+    }
+}
+function lossOf({ job }, cause) {
+    return new KvdError("not_taken", `message ${job.id} ${cause}`);
+}
+function missingError(taken) {
+    return lossOf(taken, "has been canceled, deleted or delivered again");
+}
+// Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
+/** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
+const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
+const ACK = { outcome: "ack" };
+const RELEASE = { outcome: "release" };
+function workerSettings(queue, options) {
+    const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
+    checkOptions(options, ["signal", ...limits, "onError"]);
+    toRoute("queues", queue);
+    const backoffMs = toMs("backoff", options.backoff ?? 1);
+    const settings = {
+        signal: new Scope(0, options.signal).signal,
+        concurrency: toCount("concurrency", options.concurrency ?? 1),
+        timeoutMs: toMs("timeout", options.timeout ?? Infinity),
+        graceMs: toMs("grace", options.grace ?? 20),
+        visibilityMs: toMs("visibility", options.visibility ?? 30),
+        maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
+        backoffMs,
+        maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
+        onError: options.onError ?? ((error, message) => printWorkerError(queue, error, message)),
+    };
+    checkFunction("onError", settings.onError);
+    if (settings.concurrency === 0)
+        throw invalid("concurrency", options.concurrency, "at least 1");
+    if (settings.timeoutMs === 0)
+        throw invalid("timeout", options.timeout, "positive, or Infinity for no limit");
+    if (settings.visibilityMs < 1000)
+        throw invalid("visibility", options.visibility, "at least 1 second");
+    if (settings.visibilityMs === Infinity)
+        throw invalid("visibility", Infinity, "a finite duration");
+    if (Math.max(backoffMs, settings.maxBackoffMs) === Infinity)
+        throw invalid("the backoff", Infinity, "a finite duration");
+    return settings;
+}
+function printWorkerError(queue, error, message) {
+    const id = message && (message.name ?? message.push_id ?? message.id);
+    const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
+    console.error("kvd: worker of queue %j%s:", queue, job, error);
+}
 class QueueWorker {
     #cluster;
     #queue;
     #handler;
-    #stop;
-    #maxAttempts;
-    #visibilityMs;
-    #backoffMs;
-    #maxBackoffMs;
-    #onError;
+    #settings;
     #outage;
+    #settler;
+    #stop = new AbortController();
+    /** The number of handlers that have not returned, even if they were aborted. */
+    #running = 0;
+    /** The jobs of those that were not aborted. */
+    #active = new Set();
+    /** What has ended the worker, if not its signal. */
+    #failure;
+    /** Makes #until check its condition again. */
+    #wake = () => { };
     constructor(cluster, queue, handler, options) {
         checkCallback("the handler", handler);
-        checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
         this.#cluster = cluster;
         this.#queue = queue;
         this.#handler = handler;
-        this.#stop = options.signal;
-        this.#maxAttempts = options.maxAttempts;
-        this.#visibilityMs = toMs("visibility", options.visibility ?? 30);
-        this.#backoffMs = toMs("backoff", options.backoff ?? 1);
-        this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
-        this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
-        this.#outage = cluster.newOutageReporter(this.#onError);
-        checkFunction("onError", this.#onError);
-        if (this.#visibilityMs < 1000)
-            throw invalid("visibility", options.visibility, "at least 1 second");
-        if (this.#maxBackoffMs === Infinity)
-            throw invalid("the backoff", Infinity, "a finite duration");
+        this.#settings = workerSettings(queue, options);
+        this.#outage = cluster.newOutageReporter((error) => this.#report(error));
+        this.#settler = new Settler(cluster, queue, this.#settings.visibilityMs, this.#outage, {
+            onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
+            onUnsettled: ({ job }, error) => this.#report(error, job),
+            onPermanentError: (error) => this.#fail(error),
+            onProgress: () => this.#wake(),
+        });
     }
     async run() {
-        while (!this.#stop?.aborted) {
-            const requested = performance.now();
-            const message = await this.#pop();
-            if (message)
-                await this.#process(message, requested);
+        let cancelShutdown = () => { };
+        onAbort(this.#stop.signal, () => {
+            cancelShutdown = this.#beginShutdown();
+        });
+        const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
+        while (!this.#isStopping) {
+            await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.hasFailed));
+            const batch = await this.#pop();
+            if (batch)
+                await this.#dispatch(batch);
+        }
+        await this.#until(() => this.#isIdle);
+        ignoreCaller();
+        cancelShutdown();
+        this.#settler.close();
+        if (this.#failure)
+            throw this.#failure.error;
+    }
+    get #isStopping() {
+        return this.#stop.signal.aborted;
+    }
+    get #freeHandlers() {
+        return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
+    }
+    /** Whether a crash would cost no job an attempt. */
+    get #isIdle() {
+        return this.#active.size === 0 && this.#settler.unconfirmedOutcomes === 0;
+    }
+    /** Only `run` waits, for one condition at a time. */
+    async #until(condition) {
+        while (!condition()) {
+            await new Promise((resolve) => {
+                this.#wake = resolve;
+            });
         }
     }
+    /** After a stop, it still returns the messages that its request has taken. */
     async #pop() {
+        if (this.#isStopping)
+            return undefined;
+        const params = {
+            // A job that was aborted since the wait has its slot counted twice, until its outcome is sent.
+            count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
+            visibility: formatMs(this.#settings.visibilityMs),
+            max_attempts: this.#settings.maxAttempts,
+        };
+        const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
+        scope.outage = this.#outage;
+        scope.outlastsOutages = true;
         try {
-            const options = {
-                wait: Infinity,
-                visibility: this.#visibilityMs / 1000,
-                maxAttempts: this.#maxAttempts,
-                signal: this.#stop,
-            };
-            return await popMessage(this.#cluster, this.#queue, options, this.#outage);
+            return await popBatch(this.#cluster, this.#queue, params, scope);
         }
         catch (error) {
-            if (this.#stop?.aborted)
+            if (this.#isStopping)
                 return undefined;
-            if (!hasReason(error, ...TRANSIENT_REASONS))
-                throw error;
-            this.#outage.report(error);
-            await pause(POP_RETRY_MS, this.#stop);
+            if (isTransient(error))
+                this.#outage.report(error);
+            else
+                this.#fail(error);
+            await pause(WORKER_RETRY_MS, this.#stop.signal);
             return undefined;
         }
     }
-    async #process(message, requested) {
-        const renewal = messageCall(this.#queue, message, "renew", { visibility: formatMs(this.#visibilityMs) });
-        const loss = new KvdError("not_taken", `message ${message.id} was not renewed in time, or has been deleted`);
-        const claim = new Claim(this.#cluster, renewal, this.#visibilityMs, loss);
-        await claim.start(requested, this.#stop);
-        if (this.#stop?.aborted || claim.lost) {
-            claim.end();
-            return this.#settle(message, "release");
+    async #dispatch({ messages, isAlone, since }) {
+        const settler = this.#settler;
+        const checkClock = (taken) => settler.checkClock(taken);
+        const jobs = messages.map((message) => new TakenJob(message, checkClock));
+        settler.hold(jobs, since);
+        // A job that may have crashed its last worker must not take others with it.
+        const mayStart = (taken) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));
+        await this.#until(() => this.#isStopping || jobs.every(mayStart));
+        for (const taken of jobs) {
+            // An earlier handler may have stopped the worker, or blocked the event loop.
+            settler.checkClock(taken);
+            if (this.#isStopping)
+                settler.finish(taken, RELEASE);
+            else if (settler.isHeld(taken))
+                void this.#handle(taken);
         }
-        const job = newJob(message, claim);
+        if (isAlone)
+            await this.#until(() => this.#isIdle);
+    }
+    async #handle(taken) {
+        const { timeoutMs } = this.#settings;
+        if (timeoutMs < Infinity) {
+            taken.cancelTimer = atTime(performance.now() + timeoutMs, () => {
+                this.#abort(taken, new KvdError("time_limit", `the handler has run for more than ${timeoutMs / 1000}s`));
+            });
+        }
+        this.#running++;
+        this.#active.add(taken);
+        let failure;
         try {
-            await completeWork(await this.#handler(job));
-            requireNotLost(job);
+            const result = await this.#handler(taken.job);
+            if (hasWork(result))
+                await completeWork(result);
         }
         catch (error) {
-            claim.end();
-            if (this.#stop?.aborted)
-                return this.#settle(job, "release");
-            const delayMs = Math.min(this.#backoffMs * 2 ** Math.min(message.attempts - 1, 64), this.#maxBackoffMs);
-            const params = { delay: formatMs(delayMs), max_attempts: this.#maxAttempts };
-            await this.#settle(job, "nack", params, toReason(describeFailure(error)));
-            return this.#onError(error, job);
+            failure = { error };
         }
-        claim.end();
-        await this.#settle(job, "ack");
+        taken.cancelTimer?.();
+        this.#running--;
+        this.#wake();
+        if (this.#active.delete(taken)) {
+            if (failure)
+                this.#recordFailure(taken, failure.error);
+            else
+                this.#settler.finish(taken, ACK);
+        }
+        else if (taken.isLossInDoubt && (failure || !taken.isSettled)) {
+            this.#recordFailure(taken, failure ? failure.error : taken.abortReason);
+        }
     }
-    /** If this fails, the message returns after its visibility timeout. */
-    async #settle(message, action, params, body) {
-        if (settledMessages.has(message))
+    #recordFailure(taken, error) {
+        const isSnooze = error instanceof Snooze;
+        if (isSnooze || this.#isStopping) {
+            this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : RELEASE);
             return;
-        const scope = this.#cluster.scope();
-        scope.outlastsOutages = true;
+        }
+        const { backoffMs, maxBackoffMs, maxAttempts } = this.#settings;
+        const longestMs = Math.min(1.5 * backoffMs * 2 ** Math.min(taken.job.attempts - 1, 64), maxBackoffMs);
+        this.#settler.finish(taken, {
+            outcome: "fail",
+            delay: formatMs((longestMs * (2 + Math.random())) / 3),
+            reason: describeFailure(error),
+            max_attempts: error instanceof GiveUp ? 1 : maxAttempts,
+        });
+        this.#report(error, taken.job);
+    }
+    #recordLoss(taken, error, isMissing) {
+        if (!this.#active.has(taken)) {
+            // No handler has seen the job, so it keeps its attempt.
+            this.#settler.finish(taken, RELEASE);
+        }
+        else if (isMissing && taken.hasSentAck) {
+            // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.
+            this.#active.delete(taken);
+            taken.isLossInDoubt = true;
+            taken.abort(error);
+        }
+        else {
+            this.#abort(taken, error);
+        }
+        this.#wake();
+    }
+    /** Fails a job without waiting for its handler. */
+    #abort(taken, error) {
+        this.#active.delete(taken);
+        this.#recordFailure(taken, error);
+        taken.abort(error);
+        this.#wake();
+    }
+    /** The result cancels the timers. */
+    #beginShutdown() {
+        const graceEnd = performance.now() + this.#settings.graceMs;
+        const cancelGrace = atTime(graceEnd, () => {
+            const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
+            for (const taken of this.#active)
+                this.#abort(taken, error);
+        });
+        const cancelClose = atTime(graceEnd + LAST_SETTLE_MS, () => this.#settler.close());
+        this.#wake();
+        return () => {
+            cancelGrace();
+            cancelClose();
+        };
+    }
+    #report(error, message) {
         try {
-            await this.#cluster.send({ ...messageCall(this.#queue, message, action, params), body }, scope);
+            this.#settings.onError(error, message);
         }
-        catch (error) {
-            if (action === "ack" || !hasReason(error, "not_taken"))
-                this.#onError(error, message);
+        catch (thrown) {
+            this.#fail(thrown);
         }
     }
-}
-/** A handler can throw any value, even one whose conversion to a string throws. */
-function describeFailure(error) {
-    try {
-        return error instanceof Error || typeof error === "string" ? String(error) : (0, node_util_1.inspect)(error);
+    /** Stops the worker as its signal would, and makes `run` throw the first such error. */
+    #fail(error) {
+        this.#failure ??= { error };
+        this.#stop.abort();
     }
-    catch {
-        return "the handler threw a value that cannot be printed";
-    }
-}
-/** A handler may continue after its own ack. The renewal that then fails is not a loss. */
-function newJob(message, claim) {
-    const controller = new AbortController();
-    const job = {
-        ...message,
-        signal: controller.signal,
-        get lost() {
-            return claim.lost && !settledMessages.has(job);
-        },
-    };
-    onAbort(claim.signal, (reason) => {
-        if (!settledMessages.has(job))
-            controller.abort(reason);
-    });
-    return job;
 }
 /**
  * Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next().
@@ -1667,7 +2235,7 @@ async function* streamRevisions(cluster, params, scope) {
         if (!scope.isOver)
             outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
         node = cluster.failOver(node);
-        await scope.backOff(1);
+        await scope.backOff(1, failure);
     }
 }
 async function* changesOf(revisions) {
@@ -1691,7 +2259,7 @@ async function* streamLeaders(cluster, route, scope) {
     scope.outage = cluster.newOutageReporter();
     let holder;
     for (;;) {
-        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
+        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, isPoll: true };
         const leader = firstHolder(await cluster.send(call, scope));
         scope.outlastsOutages = true;
         const token = leader?.token ?? 0;
@@ -2387,6 +2955,8 @@ async function runTransaction(cluster, fn, options) {
         // An exception may stem from reads that never held together, so it counts only if they are still current.
         const ops = status === "fulfilled" ? tx.ops : [];
         const acks = status === "fulfilled" ? tx.acks : [];
+        for (const { message } of acks)
+            beginAck(message);
         if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
             // If this fails, the latch expires.
             if (latch)
@@ -2436,8 +3006,8 @@ async function acquireLatch(cluster, body, tookMs, scope) {
     const node = cluster.current;
     let since;
     while (!scope.isOver) {
-        // The request keeps its place for as long as the call may take, unless the node hangs.
-        const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+        // The request keeps its place for as long as a proxy lets it stay silent, unless the node hangs.
+        const patienceMs = Math.min(scope.leftMs, MAX_SILENT_WAIT_MS);
         const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs), since };
         const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
         try {
@@ -2644,7 +3214,7 @@ class Client {
         return (await readJob(this.#cluster, queue, name, this.#cluster.scope(options))).state;
     }
     /**
-     * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+     * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
      * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
      */
     async work(queue, handler, options = {}) {
@@ -2656,7 +3226,7 @@ class Client {
         return popMessage(this.#cluster, queue, toOptions(waitOrOptions, "wait"));
     }
     async ack(queue, message, options = {}) {
-        requireNotLost(message);
+        beginAck(message);
         await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
         settledMessages.add(message);
     }

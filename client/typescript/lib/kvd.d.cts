@@ -221,10 +221,12 @@ export type Message = {
     text?: string;
     value_base64: string;
     attempts: number;
+    priority?: number;
+    name?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
-/** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
+/** A message that `Client.work` renews. Its signal aborts at the time limit, after the grace, or when it is lost. */
 export type Job = Message & {
     readonly signal: AbortSignal;
     readonly lost: boolean;
@@ -235,10 +237,8 @@ export type JobState = "none" | "pending" | "taken";
 export type Messages = {
     /** `reason` says why a dead letter has failed. */
     messages: (Message & {
-        priority?: number;
         since?: string;
         due?: string;
-        name?: string;
         reason?: string;
     })[];
     next_token?: string;
@@ -276,13 +276,19 @@ export type NackOptions = CallOptions & {
     reason?: string;
 };
 export type WorkOptions = {
-    /** Stops the worker once its current job has ended. A handler that gives up early must throw. */
+    /** Stops the worker once its running jobs have ended. A handler that gives up early must throw. */
     signal?: AbortSignal;
+    /** How many handlers run at a time. The default is 1. */
+    concurrency?: number;
+    /** How long a handler may run before it is aborted, and its job fails. By default, there is no limit. */
+    timeout?: Duration;
+    /** How long handlers may run after a stop, before they are aborted and their jobs released. The default is 20 s. */
+    grace?: Duration;
     /** How long the job of a crashed worker stays hidden. The default is 30 s. */
     visibility?: Duration;
     /** After this many failures, a job becomes a dead letter. By default, there is no limit. */
     maxAttempts?: number;
-    /** The delay after a job's first failure (1 s), which doubles up to `maxBackoff` (1 minute). */
+    /** The delay after a job's first failure (1 s), which has jitter, and doubles up to `maxBackoff` (5 minutes). */
     backoff?: Duration;
     maxBackoff?: Duration;
     /** Gets the errors that the worker survives. By default, they go to `console.error`. */
@@ -482,6 +488,16 @@ export declare function bytes(record: {
     value_base64?: string;
 }): ReturnType<Uint8Array["slice"]>;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
+/** Throw it from a handler to run the job again after a delay, without using up an attempt. */
+export declare class Snooze extends Error {
+    name: string;
+    readonly delay: string;
+    constructor(delay: Duration);
+}
+/** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */
+export declare class GiveUp extends Error {
+    name: string;
+}
 type Change = {
     index: number;
     kind: "push" | "cancel" | "ack";
@@ -580,7 +596,7 @@ export declare class Client {
     cancelJob(queue: string, name: string, options?: CallOptions): Promise<boolean>;
     jobState(queue: string, name: string, options?: CallOptions): Promise<JobState>;
     /**
-     * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+     * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
      * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
      */
     work(queue: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;

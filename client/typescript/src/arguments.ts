@@ -6,7 +6,7 @@ import type { Conditions, Duration, Fence, KeyRange, Op, Params, TxnOptions } fr
 
 const UNIT_MS: Record<string, number> = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
 const DURATION_PART = /(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)/gy;
-const MAX_REASON_BYTES = 1024;
+export const MAX_REASON_BYTES = 1024;
 
 export function invalid(name: string, value: unknown, expected: string): TypeError {
   return new TypeError(`${name} is ${inspect(value, { depth: 0, maxStringLength: 40 })}: must be ${expected}`);

@@ -4,27 +4,31 @@ import { isRetryable, type KvdError } from "./errors.js";
 import { atTime, pause, Scope } from "./scope.js";
 
 // Fractions of a claim's TTL.
-const RENEW_AFTER = 1 / 3;
+export const RENEW_AFTER = 1 / 3;
 const RENEWAL_TIMEOUT = 1 / 5; // per attempt, so that an unreachable node leaves time to try others
-const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
+export const LOST_AFTER = 0.9; // the rest allows for clock drift, and for the holder to stop
+
+export function renewalSilenceMs(ttlMs: number): number {
+  return Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+}
 
 /** Runs after each periodic renewal, to detect a loss that does not make the renewal fail. It must not throw. */
 type ReleaseCheck = (scope: Scope) => Promise<boolean>;
 
-/** Renews a lock or a message, and tracks until when it is certain to be held. */
+/** Renews a lock, and tracks until when it is certain to be held. */
 export class Claim {
   readonly silenceMs: number;
   readonly #cluster: Cluster;
   readonly #renewal: Attempt;
   readonly #ttlMs: number;
   readonly #loss: KvdError;
-  readonly #isReleased: ReleaseCheck | undefined;
+  readonly #isReleased: ReleaseCheck;
   readonly #controller = new AbortController();
   #deadline = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError, isReleased?: ReleaseCheck) {
-    this.silenceMs = Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
+  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError, isReleased: ReleaseCheck) {
+    this.silenceMs = renewalSilenceMs(ttlMs);
     this.#cluster = cluster;
     this.#renewal = { ...renewal, silenceMs: this.silenceMs };
     this.#ttlMs = ttlMs;
@@ -66,7 +70,7 @@ export class Claim {
       this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
       this.#cancelTimer();
       this.#cancelTimer = atTime(this.#deadline, () => this.end());
-      if (renewed > started && (await this.#isReleased?.(new Scope(this.silenceMs, this.signal)))) this.end();
+      if (renewed > started && (await this.#isReleased(new Scope(this.silenceMs, this.signal)))) this.end();
       if (!this.lost) await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
     }
   }
@@ -80,8 +84,8 @@ export class Claim {
         return started;
       } catch (error) {
         if (!isRetryable(error) || scope.isOver) break;
+        await scope.backOff(1, error);
       }
-      await scope.backOff(1);
     }
     return -Infinity;
   }

@@ -23,6 +23,7 @@ import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
 import { type Page, readJob, readKey, readKeys, readPages, readRange } from "./reads.js";
 import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
+import { beginAck, settledMessages } from "./taken.js";
 import { runTransaction } from "./transact.js";
 import type { TransactionBody } from "./transaction.js";
 import type {
@@ -78,7 +79,7 @@ import type {
   Written,
 } from "./types.js";
 import { acquireLock, messageCall, popMessage, unlockCall } from "./waits.js";
-import { QueueWorker, requireNotLost, settledMessages } from "./worker.js";
+import { QueueWorker } from "./worker.js";
 
 const MAX_VERSIONS_PER_PAGE = 10_000;
 const MAX_QUEUES_PER_PAGE = 1000;
@@ -337,7 +338,7 @@ export class Client {
   }
 
   /**
-   * Runs a handler for one message at a time, and renews the message meanwhile. If the handler returns, the message is
+   * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
    * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
    */
   async work(queue: string, handler: (job: Job) => unknown, options: WorkOptions = {}): Promise<void> {
@@ -351,7 +352,7 @@ export class Client {
   }
 
   async ack(queue: string, message: Delivered, options: CallOptions = {}): Promise<void> {
-    requireNotLost(message);
+    beginAck(message);
     await this.#send(messageCall(queue, message, "ack", toParams(options)), options);
     settledMessages.add(message);
   }

@@ -2,23 +2,34 @@ import { randomInt } from "node:crypto";
 import * as https from "node:https";
 import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
 import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint, IDLE_CONNECTION_MS } from "./endpoint.js";
-import { AbandonedError, hasReason, InconclusiveError, isRetryable, KvdError, NotSentError } from "./errors.js";
+import {
+  AbandonedError,
+  HangUpError,
+  hasReason,
+  InconclusiveError,
+  isRetryable,
+  KvdError,
+  NotSentError,
+} from "./errors.js";
 import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
 import { Membership } from "./membership.js";
 import { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import type { CallOptions, ClientOptions, Duration } from "./types.js";
 
-const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
+export const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
 const UPLOAD_BYTES = 64 << 10; // a smaller body fits into one ordinary attempt at 100 kbit/s
 export const MAX_REQUEST_MS = 299_999; // kvd limits waits to less than 5 minutes
+export const MAX_SILENT_WAIT_MS = 50_000; // proxies such as nginx take a minute of silence for a failed node
 
 export type Call = Attempt & {
   /** Lets the caller resend a write. */
   write?: KeyedWrite;
   /** Each attempt waits for what is left of the scope's wait. */
   waits?: boolean;
+  /** The caller repeats a wait that has found nothing, and loses no place by that. */
+  isPoll?: boolean;
   /** The request does no harm if it is applied twice, so it needs no idempotency key. */
   isRepeatable?: boolean;
   /** The duration grows with the data, so one attempt may use the whole timeout. */
@@ -158,6 +169,11 @@ export class Cluster {
         return result;
       } catch (error) {
         if (write?.discardsKeyAfter(error)) continue;
+        if (error instanceof HangUpError) {
+          mayBeApplied ||= isWrite;
+          if (wasReady) scope.outage?.reset();
+          continue;
+        }
         // A key from a node with a wrong clock could take hours to expire.
         if (hasReason(error, "idempotency_key_ahead") && performance.now() >= keyEnd) {
           throw new KvdError("request_expired", (error as KvdError).message);
@@ -188,7 +204,7 @@ export class Cluster {
       // Only a retry can reveal the outcome of a write that was sent, so it waits for a node to return.
       if (backsOff && !wasSent && !mayBeApplied && !scope.outlastsOutages) break;
       if (!scope.isOver) scope.outage?.recordFailure(failure, wasReady, wasSent ? this.portHint : "");
-      if (backsOff) await scope.backOff(failures);
+      if (backsOff) await scope.backOff(failures, failure);
       failures++;
     }
 
@@ -220,9 +236,11 @@ export class Cluster {
   }
 }
 
+/** A lock request would lose its place at the end of its wait. It keeps it if it reconnects with the same key. */
 function waitingAttempt(call: Call, scope: Scope): Attempt {
-  const waitMs = Math.min(scope.waitLeftMs, MAX_REQUEST_MS);
-  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs };
+  const waitMs = Math.min(scope.waitLeftMs, call.isPoll ? MAX_SILENT_WAIT_MS : MAX_REQUEST_MS);
+  const hangUpMs = waitMs > MAX_SILENT_WAIT_MS ? MAX_SILENT_WAIT_MS : undefined;
+  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs, hangUpMs };
 }
 
 /**

@@ -1,15 +1,25 @@
 import * as http from "node:http";
 import * as https from "node:https";
-import { AbandonedError, isRetryable, type KvdError, NetworkError, NotSentError, responseError } from "./errors.js";
+import {
+  AbandonedError,
+  HangUpError,
+  isRetryable,
+  type KvdError,
+  NetworkError,
+  NotSentError,
+  responseError,
+  ThrottledError,
+} from "./errors.js";
 import { percentEncode } from "./keys.js";
 import { CLUSTER_HEADER, type ClusterId, type Membership } from "./membership.js";
+import { PROBE_INTERVAL_MS, type Readiness, SharedProbe } from "./probes.js";
 import { parseResponse } from "./responses.js";
-import { atTime, onAbort, pause, Scope } from "./scope.js";
+import { atTime, onAbort, Scope } from "./scope.js";
 import type { Params } from "./types.js";
 
 export const ATTEMPT_TIMEOUT_MS = 5_000;
 export const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
-const PROBE_INTERVAL_MS = 2_000;
+const PROBE_TIMEOUT_MS = ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS;
 
 export type Attempt = {
   method: string;
@@ -21,6 +31,8 @@ export type Attempt = {
   silenceMs?: number;
   /** How much longer it may stay silent, as long as it responds to probes. */
   patienceMs?: number;
+  /** When to close the connection of a wait that goes on, with a HangUpError. */
+  hangUpMs?: number;
   /** The patience begins only once the node starts to read the body, which proves that the connection works. */
   isUpload?: boolean;
   /** Is called after each probe that finds the node ready. */
@@ -53,6 +65,7 @@ export class Endpoint {
   /** It has a token, and no TLS. */
   readonly #requiresLoopback: boolean;
   readonly #membership: Membership;
+  readonly #probes = new SharedProbe((timeoutMs, signal) => this.#readiness(timeoutMs, signal));
 
   constructor(url: string, peers: () => Endpoint[], settings: EndpointSettings) {
     this.#peers = peers;
@@ -81,7 +94,7 @@ export class Endpoint {
   /** Returns the cluster ID that the node reports. It needs no quorum. */
   async identify(scope: Scope, silenceMs?: number): Promise<ClusterId> {
     const response = await this.#request({ method: "GET", route: "/livez", silenceMs }, scope);
-    const error = responseError(response.statusCode ?? 0, await readText(response));
+    const error = await readError(response);
     // After any other error, a proxy has denied the path.
     if (error.retryable) throw error;
     return response.headers[CLUSTER_HEADER] as ClusterId;
@@ -115,13 +128,13 @@ export class Endpoint {
     if (status >= 502 && status <= 504) this.#membership.doubt(this);
 
     // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
-    const error = responseError(status, await readText(response));
+    const error = await readError(response);
     attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
     throw error;
   }
 
   async #request(attempt: Attempt, scope: Scope): Promise<http.IncomingMessage> {
-    const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0 } = attempt;
+    const { method, body, silenceMs = ATTEMPT_TIMEOUT_MS, patienceMs = 0, hangUpMs } = attempt;
     const isTLS = this.#url.protocol === "https:";
     const { cluster } = this.#membership;
     const headers = {
@@ -150,21 +163,31 @@ export class Endpoint {
         if (!received?.complete) request.destroy();
       };
       const timeOut = () => abandon("timed out");
+      const end = (error: unknown) => {
+        reject(error);
+        request.destroy();
+      };
 
       const cancelConnectTimer = atTime(performance.now() + silenceMs, timeOut);
       const bePatient = () => {
         request.setTimeout(Math.ceil(silenceMs + patienceMs));
-        const closed = new AbortController();
-        request.once("close", () => closed.abort());
-        this.#monitor(attempt, silenceMs, abandon, closed.signal).catch((error) => {
-          reject(error);
-          request.destroy();
-        });
+        const tell = (readiness: Readiness) => {
+          if (readiness.state === "unusable") return abandon(readiness.why);
+          try {
+            announceReadiness(attempt, readiness);
+          } catch (error) {
+            end(error);
+          }
+        };
+        const timeoutMs = Math.max(silenceMs - PROBE_INTERVAL_MS, PROBE_TIMEOUT_MS);
+        request.once("close", this.#probes.subscribe({ timeoutMs, tell }));
+        if (hangUpMs === undefined) return;
+        const hangUp = () => received || end(new HangUpError());
+        request.once("close", atTime(performance.now() + hangUpMs, hangUp));
       };
       const onConnect = () => {
         if (this.#requiresLoopback && isRemote(request.socket?.remoteAddress)) {
-          reject(tokenInClearError(this.#url.host));
-          return void request.destroy();
+          return end(tokenInClearError(this.#url.host));
         }
         isConnected = true;
         cancelConnectTimer();
@@ -194,45 +217,34 @@ export class Endpoint {
 
   /** Probes the node once, only to call the attempt's onReady or onNoneReady. */
   async probe(attempt: Attempt, signal = new AbortController().signal): Promise<void> {
-    await this.#reasonToLeave(attempt, ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS, signal);
+    const readiness = await this.#readiness(PROBE_TIMEOUT_MS, signal);
+    if (!signal.aborted) announceReadiness(attempt, readiness);
   }
 
-  /** Probes the node until the signal aborts, because a request cannot tell a hung node from a busy one. */
-  async #monitor(
-    attempt: Attempt,
-    silenceMs: number,
-    leave: (why: string) => void,
-    signal: AbortSignal,
-  ): Promise<void> {
-    await pause(PROBE_INTERVAL_MS, signal);
-    while (!signal.aborted) {
-      const why = await this.#reasonToLeave(attempt, silenceMs - PROBE_INTERVAL_MS, signal);
-      if (why && !signal.aborted) return leave(why);
-      await pause(PROBE_INTERVAL_MS, signal);
-    }
-  }
-
-  async #reasonToLeave(attempt: Attempt, timeoutMs: number, signal: AbortSignal): Promise<string | undefined> {
+  async #readiness(timeoutMs: number, signal: AbortSignal): Promise<Readiness> {
     const error = await this.#requireReady(timeoutMs, signal).catch((error: unknown) => error);
-    // A proxy may deny the path, which says nothing against the node.
-    if (!isRetryable(error)) {
-      attempt.onReady?.();
-      return undefined;
-    }
-    const why = `the node is not ready (${error.message})`;
-    if (error instanceof NetworkError || error instanceof NotSentError) return why;
+    // A proxy may deny or throttle the path, which says nothing against the node.
+    if (!isRetryable(error) || error instanceof ThrottledError) return { state: "ready" };
+    const unusable: Readiness = { state: "unusable", why: `the node is not ready (${error.message})` };
+    if (error instanceof NetworkError || error instanceof NotSentError) return unusable;
 
     // One shard without a leader makes all nodes unready, although they still serve the other shards.
     const anotherIsReady = Promise.any(this.#peers().map((peer) => peer.#requireReady(timeoutMs, signal)));
-    if (await anotherIsReady.then(() => true).catch(() => false)) return why;
-    if (!signal.aborted) attempt.onNoneReady?.(error);
-    return undefined;
+    return anotherIsReady.then(
+      () => unusable,
+      () => ({ state: "noneReady", error }),
+    );
   }
 
   async #requireReady(timeoutMs: number, signal: AbortSignal): Promise<void> {
     const probe = { method: "GET", route: "/readyz", silenceMs: timeoutMs };
     await readText(await this.open(probe, new Scope(timeoutMs, signal)));
   }
+}
+
+function announceReadiness(attempt: Attempt, readiness: Readiness): void {
+  if (readiness.state === "ready") attempt.onReady?.();
+  if (readiness.state === "noneReady") attempt.onNoneReady?.(readiness.error);
 }
 
 /** A socket without an address is closed, and cannot send anything. */
@@ -263,6 +275,10 @@ export async function* chunks(response: http.IncomingMessage): AsyncGenerator<st
   } catch (error) {
     throw new NetworkError(`the response is incomplete: ${error}`);
   }
+}
+
+async function readError(response: http.IncomingMessage): Promise<KvdError> {
+  return responseError(response.statusCode ?? 0, await readText(response), response.headers["retry-after"]);
 }
 
 async function readText(response: http.IncomingMessage): Promise<string> {

@@ -1,5 +1,7 @@
 import { parseResponse } from "./responses.js";
 
+const MAX_RETRY_AFTER_MS = 60_000; // so that a wrong header or clock cannot stall a worker
+
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
  * "answer_lost", it was.
@@ -35,8 +37,27 @@ export class NetworkError extends KvdError {
 /** An attempt that the client has given up on. */
 export class AbandonedError extends NetworkError {}
 
+/** A wait whose connection the client has closed before a proxy would. Nothing has failed, so it is resent at once. */
+export class HangUpError extends NetworkError {
+  constructor() {
+    super("the client has closed a silent connection");
+  }
+}
+
 /** A rejection that says nothing about earlier attempts, such as for an expired token or a quota that has just filled. */
 export class InconclusiveError extends KvdError {}
+
+/** A proxy's status 408 or 429. */
+export class ThrottledError extends KvdError {
+  readonly retryAfterMs: number;
+
+  /** retryAfter is the header, which has seconds or a date. */
+  constructor(reason: string, message: string, retryAfter = "") {
+    super(reason, message, true);
+    const ms = /^\d+$/.test(retryAfter) ? 1000 * Number(retryAfter) : Date.parse(retryAfter) - Date.now();
+    this.retryAfterMs = ms > 0 ? Math.min(ms, MAX_RETRY_AFTER_MS) : 0;
+  }
+}
 
 /** Reports whether an error is a KvdError with one of the reasons. */
 export function hasReason(error: unknown, ...reasons: string[]): boolean {
@@ -54,7 +75,7 @@ export function ignoring(reason: string): (error: unknown) => undefined {
   };
 }
 
-export function responseError(status: number, body: string): KvdError {
+export function responseError(status: number, body: string, retryAfter?: string): KvdError {
   let error: { reason?: string; message?: string; revision?: number; key?: string } = {};
   try {
     error = parseResponse<{ error?: typeof error }>(body).error ?? {};
@@ -64,6 +85,7 @@ export function responseError(status: number, body: string): KvdError {
 
   const { reason = "http", message = `status ${status}: ${body}`, revision, key } = error;
   if (status === 421 && reason === "other_cluster") return new NotSentError("unavailable", message, true);
+  if (status === 408 || status === 429) return new ThrottledError(reason, message, retryAfter);
   if ([502, 503, 504].includes(status)) return new KvdError(reason, message, true);
   if (reason === "http" || [401, 403, 500, 507].includes(status)) return new InconclusiveError(reason, message);
   return new KvdError(reason, message, false, revision, key);

@@ -3,6 +3,7 @@
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { invalid } from "./arguments.js";
+import { ThrottledError } from "./errors.js";
 import type { OutageReporter } from "./outage.js";
 
 const MAX_TIMER_MS = 2 ** 31 - 1; // a longer timer fires immediately
@@ -40,8 +41,10 @@ export class Scope {
     return this.signal?.aborted || this.leftMs === 0;
   }
 
-  backOff(attempt: number): Promise<void> {
-    return pause(Math.min(Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
+  /** Sleeps before a retry, for at least as long as the failure asks for. */
+  backOff(attempt: number, failure?: unknown): Promise<void> {
+    const askedMs = failure instanceof ThrottledError ? failure.retryAfterMs : 0;
+    return pause(Math.min(askedMs + Math.random() * Math.min(50 * 2 ** attempt, 1000), this.leftMs), this.signal);
   }
 }
 

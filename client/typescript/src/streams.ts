@@ -128,7 +128,7 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
 
     if (!scope.isOver) outage.recordFailure(failure, wasServed, scope.wasSent ? cluster.portHint : "");
     node = cluster.failOver(node);
-    await scope.backOff(1);
+    await scope.backOff(1, failure);
   }
 }
 
@@ -161,7 +161,7 @@ export async function* streamLeaders(
   scope.outage = cluster.newOutageReporter();
   let holder: number | undefined;
   for (;;) {
-    const call = { method: "GET", route, params: { holder }, waits: holder !== undefined };
+    const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, isPoll: true };
     const leader = firstHolder(await cluster.send(call, scope));
     scope.outlastsOutages = true;
 

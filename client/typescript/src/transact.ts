@@ -2,9 +2,10 @@
 
 import { encodeTxn, formatMs, toParams, toRoute } from "./arguments.js";
 import { checkCallback } from "./callbacks.js";
-import { type Cluster, MAX_REQUEST_MS } from "./cluster.js";
+import { type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
 import { hasReason, isRetryable, KvdError } from "./errors.js";
 import type { Scope } from "./scope.js";
+import { beginAck } from "./taken.js";
 import { type TransactionBody, TransactionRun } from "./transaction.js";
 import type { FenceOptions, Op, TxnResult } from "./types.js";
 import { messageCall } from "./waits.js";
@@ -27,6 +28,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     // An exception may stem from reads that never held together, so it counts only if they are still current.
     const ops = status === "fulfilled" ? tx.ops : [];
     const acks = status === "fulfilled" ? tx.acks : [];
+    for (const { message } of acks) beginAck(message);
     if (ops.length + tx.compares.length + fences.length === 0 && !scope.isOver) {
       // If this fails, the latch expires.
       if (latch)
@@ -78,8 +80,8 @@ async function acquireLatch(cluster: Cluster, body: Buffer, tookMs: number, scop
   const node = cluster.current;
   let since: number | undefined;
   while (!scope.isOver) {
-    // The request keeps its place for as long as the call may take, unless the node hangs.
-    const patienceMs = Math.min(scope.leftMs, MAX_REQUEST_MS);
+    // The request keeps its place for as long as a proxy lets it stay silent, unless the node hangs.
+    const patienceMs = Math.min(scope.leftMs, MAX_SILENT_WAIT_MS);
     const params = { expected: formatMs(tookMs), timeout: formatMs(patienceMs), since };
     const attempt = { method: "POST", route: "/v1/latches", params, body, patienceMs };
     try {

@@ -8,6 +8,7 @@ import { compareKeys } from "./keys.js";
 import { byKey, checkSize, readKey, readKeys } from "./reads.js";
 import type { Scope } from "./scope.js";
 import { SharedReads } from "./sharedreads.js";
+import { requireNotLost, settledMessages } from "./taken.js";
 import { type JobName, TransactionJobs, toJob, toJobs } from "./txjobs.js";
 import { isWithin, ownKeyValue, readMerged } from "./txrange.js";
 import type {
@@ -28,7 +29,6 @@ import type {
   TxnResult,
   Value,
 } from "./types.js";
-import { requireNotLost, settledMessages } from "./worker.js";
 
 export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };

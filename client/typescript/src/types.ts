@@ -128,17 +128,19 @@ export type Message = {
   text?: string;
   value_base64: string;
   attempts: number;
+  priority?: number;
+  name?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
-/** A message that `Client.work` renews. Its signal aborts before another worker can get it. */
+/** A message that `Client.work` renews. Its signal aborts at the time limit, after the grace, or when it is lost. */
 export type Job = Message & { readonly signal: AbortSignal; readonly lost: boolean };
 export type MessageState = "waiting" | "delayed" | "taken" | "dead";
 /** A pending job is waiting or delayed. */
 export type JobState = "none" | "pending" | "taken";
 export type Messages = {
   /** `reason` says why a dead letter has failed. */
-  messages: (Message & { priority?: number; since?: string; due?: string; name?: string; reason?: string })[];
+  messages: (Message & { since?: string; due?: string; reason?: string })[];
   next_token?: string;
 };
 export type Depth = { waiting: number; taken: number; dead: number; delayed: number; oldest_age_s?: number };
@@ -150,13 +152,19 @@ export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration;
 /** If the nack makes a dead letter, that keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number; reason?: string };
 export type WorkOptions = {
-  /** Stops the worker once its current job has ended. A handler that gives up early must throw. */
+  /** Stops the worker once its running jobs have ended. A handler that gives up early must throw. */
   signal?: AbortSignal;
+  /** How many handlers run at a time. The default is 1. */
+  concurrency?: number;
+  /** How long a handler may run before it is aborted, and its job fails. By default, there is no limit. */
+  timeout?: Duration;
+  /** How long handlers may run after a stop, before they are aborted and their jobs released. The default is 20 s. */
+  grace?: Duration;
   /** How long the job of a crashed worker stays hidden. The default is 30 s. */
   visibility?: Duration;
   /** After this many failures, a job becomes a dead letter. By default, there is no limit. */
   maxAttempts?: number;
-  /** The delay after a job's first failure (1 s), which doubles up to `maxBackoff` (1 minute). */
+  /** The delay after a job's first failure (1 s), which has jitter, and doubles up to `maxBackoff` (5 minutes). */
   backoff?: Duration;
   maxBackoff?: Duration;
   /** Gets the errors that the worker survives. By default, they go to `console.error`. */

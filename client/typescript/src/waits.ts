@@ -4,14 +4,19 @@
 import { hostname } from "node:os";
 import { toCount, toParams, toRoute } from "./arguments.js";
 import type { Call, Cluster } from "./cluster.js";
-import { hasReason } from "./errors.js";
+import { hasReason, KvdError } from "./errors.js";
 import { KeyedWrite } from "./idempotency.js";
-import type { OutageReporter } from "./outage.js";
 import { Scope } from "./scope.js";
 import type { Delivered, Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
 
 export const DEFAULT_LOCK_TTL = "30s";
 export const CLEANUP_TIMEOUT_MS = 2_000;
+/** The limit on the messages of a pop, and on the outcomes of a settle. */
+export const MAX_BATCH = 1_000;
+
+function processName(): string {
+  return `${hostname()}:${process.pid}`;
+}
 
 export function unlockCall({ lock, token }: Lock): Call {
   return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
@@ -23,13 +28,23 @@ export function messageCall(queue: string, { id }: Delivered, action: string, pa
   return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
 }
 
+export function batchCall(queue: string, action: "pop" | "settle", params?: Params): Call {
+  return { method: "POST", route: toRoute("queues", queue, action), params: { ...params, worker: processName() } };
+}
+
+/** A node of 1.4 rejects a worker's requests for their parameters. */
+export function explainOldNode(error: unknown): unknown {
+  if (!hasReason(error, "invalid") || !/ has no parameter /.test(String(error))) return error;
+  return new KvdError("unsupported", `a worker needs nodes that are newer than kvd 1.4: upgrade them first (${error})`);
+}
+
 export async function acquireLock(cluster: Cluster, name: string, options: LockOptions): Promise<Lock> {
   const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
   const lostPlace = ["not_held", "request_expired"];
   // Requests with the same lease and owner share one grant, so a caller's lease gets no default owner.
   if (options.lease === undefined) {
     params.ttl ??= DEFAULT_LOCK_TTL;
-    params.owner ??= `${hostname()}:${process.pid}`;
+    params.owner ??= processName();
     lostPlace.push("lease_not_found");
   }
 
@@ -37,7 +52,7 @@ export async function acquireLock(cluster: Cluster, name: string, options: LockO
   const scope = cluster.scope(options, options.wait);
   for (let isLastTry = false; ; isLastTry = scope.waitLeftMs === 0) {
     try {
-      return await waitOnce<Lock>(cluster, call, scope, unlockCall);
+      return await waitOnce<Lock>(cluster, call, scope, (lock, cleanup) => cluster.send(unlockCall(lock), cleanup));
     } catch (error) {
       const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
       const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
@@ -47,22 +62,12 @@ export async function acquireLock(cluster: Cluster, name: string, options: LockO
   }
 }
 
-/** A worker passes its own reporter, and then also waits for a cluster that it has not reached yet. */
-export async function popMessage(
-  cluster: Cluster,
-  queue: string,
-  options: PopOptions,
-  outage?: OutageReporter,
-): Promise<Message | undefined> {
+export async function popMessage(cluster: Cluster, queue: string, options: PopOptions): Promise<Message | undefined> {
   const params = toParams(options, "wait", "visibility", "maxAttempts");
-  const call = { method: "POST", route: toRoute("queues", queue, "pop"), params };
+  const call = { method: "POST", route: toRoute("queues", queue, "pop"), params, isPoll: true };
   const scope = cluster.scope(options, options.wait);
-  if (outage) {
-    scope.outage = outage;
-    scope.outlastsOutages = true;
-  }
 
-  const release = (message: Message) => messageCall(queue, message, "release");
+  const release = (message: Message, cleanup: Scope) => cluster.send(messageCall(queue, message, "release"), cleanup);
   for (;;) {
     const message = await waitOnce<Message | undefined>(cluster, call, scope, release).catch((error) => {
       // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
@@ -74,12 +79,50 @@ export async function popMessage(
   }
 }
 
+/** The visibility timeout of the messages has begun at `since` or later. */
+export type Batch = { messages: Message[]; isAlone: boolean; since: number };
+type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number };
+
+/** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
+export async function popBatch(
+  cluster: Cluster,
+  queue: string,
+  params: Params,
+  scope: Scope,
+): Promise<Batch | undefined> {
+  const call = { ...batchCall(queue, "pop", params), isPoll: true };
+  const started = performance.now();
+  let response: BatchResponse | undefined;
+  try {
+    response = await waitOnce<BatchResponse | undefined>(cluster, call, scope, (late) => {
+      response = late;
+    });
+  } catch (error) {
+    // The key of a wait can expire during an outage. Messages that the request has taken return by themselves.
+    if (!response && !hasReason(error, "request_expired")) throw explainOldNode(error);
+  }
+  if (!response) {
+    await scope.backOff(0);
+    return undefined;
+  }
+
+  // A batch has each payload in one form, and a handler gets all.
+  const { messages, waited_ms = 0 } = response;
+  for (const message of messages) {
+    if (message.value) continue;
+    const value = Buffer.from(message.text ?? "");
+    message.value = value;
+    message.value_base64 = value.toString("base64");
+  }
+  return { messages, isAlone: messages.some(({ alone }) => alone), since: started + waited_ms };
+}
+
 /** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
 async function waitOnce<T>(
   cluster: Cluster,
   call: Call,
   scope: Scope,
-  undo: (got: NonNullable<T>) => Call,
+  undo: (got: NonNullable<T>, cleanup: Scope) => unknown,
 ): Promise<T> {
   scope.signal?.throwIfAborted();
   const write = new KeyedWrite(cluster.keys);
@@ -94,7 +137,7 @@ async function waitOnce<T>(
   try {
     const cleanup = new Scope(CLEANUP_TIMEOUT_MS);
     const got = await cluster.send<T>(keyed, cleanup);
-    if (got) await cluster.send(undo(got), cleanup);
+    if (got) await undo(got, cleanup);
   } catch {
     // There was no grant or delivery, or it will expire.
   }

@@ -1,144 +1,270 @@
-import { inspect } from "node:util";
-import { checkFunction, checkOptions, formatMs, invalid, toMs, toReason } from "./arguments.js";
-import { checkCallback, completeWork } from "./callbacks.js";
-import { Claim } from "./claim.js";
+// Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
+
+import { checkFunction, checkOptions, formatMs, invalid, toCount, toMs, toRoute } from "./arguments.js";
+import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
-import { hasReason, KvdError } from "./errors.js";
+import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
+import { KvdError } from "./errors.js";
+import { describeFailure, GiveUp, Snooze } from "./failures.js";
 import type { OutageReporter } from "./outage.js";
-import { onAbort, pause } from "./scope.js";
-import type { Delivered, Job, Message, Params, WorkOptions } from "./types.js";
-import { messageCall, popMessage } from "./waits.js";
+import { atTime, onAbort, pause, Scope } from "./scope.js";
+import { isTransient, type Outcome, Settler, WORKER_RETRY_MS } from "./settler.js";
+import { TakenJob } from "./taken.js";
+import type { Job, Message, WorkOptions } from "./types.js";
+import { type Batch, MAX_BATCH, popBatch } from "./waits.js";
 
-const POP_RETRY_MS = 1_000;
-const TRANSIENT_REASONS = ["outcome_unknown", "answer_lost", "request_expired", "internal"];
+/** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
+const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
+const ACK: Outcome = { outcome: "ack" };
+const RELEASE: Outcome = { outcome: "release" };
 
-/** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
-export const settledMessages = new WeakSet<Delivered>();
+function workerSettings(queue: string, options: WorkOptions) {
+  const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
+  checkOptions(options, ["signal", ...limits, "onError"]);
+  toRoute("queues", queue);
+  const backoffMs = toMs("backoff", options.backoff ?? 1);
+  const settings = {
+    signal: new Scope(0, options.signal).signal,
+    concurrency: toCount("concurrency", options.concurrency ?? 1),
+    timeoutMs: toMs("timeout", options.timeout ?? Infinity),
+    graceMs: toMs("grace", options.grace ?? 20),
+    visibilityMs: toMs("visibility", options.visibility ?? 30),
+    maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
+    backoffMs,
+    maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
+    onError: options.onError ?? ((error: unknown, message?: Message) => printWorkerError(queue, error, message)),
+  };
 
-/** A handler that was told of a loss may have stopped halfway, and kvd accepts an ack until the next delivery. */
-export function requireNotLost(message: Delivered & Partial<Job>): void {
-  if (message.signal?.aborted && message.lost) throw message.signal.reason;
+  checkFunction("onError", settings.onError);
+  if (settings.concurrency === 0) throw invalid("concurrency", options.concurrency, "at least 1");
+  if (settings.timeoutMs === 0) throw invalid("timeout", options.timeout, "positive, or Infinity for no limit");
+  if (settings.visibilityMs < 1000) throw invalid("visibility", options.visibility, "at least 1 second");
+  if (settings.visibilityMs === Infinity) throw invalid("visibility", Infinity, "a finite duration");
+  if (Math.max(backoffMs, settings.maxBackoffMs) === Infinity)
+    throw invalid("the backoff", Infinity, "a finite duration");
+  return settings;
 }
 
-/** Runs a handler for the messages of a queue, one at a time. */
+function printWorkerError(queue: string, error: unknown, message?: Message): void {
+  const id = message && (message.name ?? message.push_id ?? message.id);
+  const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
+  console.error("kvd: worker of queue %j%s:", queue, job, error);
+}
+
 export class QueueWorker {
   readonly #cluster: Cluster;
   readonly #queue: string;
   readonly #handler: (job: Job) => unknown;
-  readonly #stop?: AbortSignal;
-  readonly #maxAttempts?: number;
-  readonly #visibilityMs: number;
-  readonly #backoffMs: number;
-  readonly #maxBackoffMs: number;
-  readonly #onError: NonNullable<WorkOptions["onError"]>;
+  readonly #settings: ReturnType<typeof workerSettings>;
   readonly #outage: OutageReporter;
+  readonly #settler: Settler;
+  readonly #stop = new AbortController();
+
+  /** The number of handlers that have not returned, even if they were aborted. */
+  #running = 0;
+  /** The jobs of those that were not aborted. */
+  readonly #active = new Set<TakenJob>();
+  /** What has ended the worker, if not its signal. */
+  #failure?: { error: unknown };
+  /** Makes #until check its condition again. */
+  #wake = () => {};
 
   constructor(cluster: Cluster, queue: string, handler: (job: Job) => unknown, options: WorkOptions) {
     checkCallback("the handler", handler);
-    checkOptions(options, ["signal", "visibility", "maxAttempts", "backoff", "maxBackoff", "onError"]);
     this.#cluster = cluster;
     this.#queue = queue;
     this.#handler = handler;
-    this.#stop = options.signal;
-    this.#maxAttempts = options.maxAttempts;
-    this.#visibilityMs = toMs("visibility", options.visibility ?? 30);
-    this.#backoffMs = toMs("backoff", options.backoff ?? 1);
-    this.#maxBackoffMs = toMs("maxBackoff", options.maxBackoff ?? Math.max(60, this.#backoffMs / 1000));
-    this.#onError = options.onError ?? ((error) => console.error("kvd: worker of queue %j:", queue, error));
-    this.#outage = cluster.newOutageReporter(this.#onError);
-
-    checkFunction("onError", this.#onError);
-    if (this.#visibilityMs < 1000) throw invalid("visibility", options.visibility, "at least 1 second");
-    if (this.#maxBackoffMs === Infinity) throw invalid("the backoff", Infinity, "a finite duration");
+    this.#settings = workerSettings(queue, options);
+    this.#outage = cluster.newOutageReporter((error) => this.#report(error));
+    this.#settler = new Settler(cluster, queue, this.#settings.visibilityMs, this.#outage, {
+      onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
+      onUnsettled: ({ job }, error) => this.#report(error, job),
+      onPermanentError: (error) => this.#fail(error),
+      onProgress: () => this.#wake(),
+    });
   }
 
   async run(): Promise<void> {
-    while (!this.#stop?.aborted) {
-      const requested = performance.now();
-      const message = await this.#pop();
-      if (message) await this.#process(message, requested);
+    let cancelShutdown = () => {};
+    onAbort(this.#stop.signal, () => {
+      cancelShutdown = this.#beginShutdown();
+    });
+    const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
+
+    while (!this.#isStopping) {
+      await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.hasFailed));
+      const batch = await this.#pop();
+      if (batch) await this.#dispatch(batch);
+    }
+    await this.#until(() => this.#isIdle);
+
+    ignoreCaller();
+    cancelShutdown();
+    this.#settler.close();
+    if (this.#failure) throw this.#failure.error;
+  }
+
+  get #isStopping(): boolean {
+    return this.#stop.signal.aborted;
+  }
+
+  get #freeHandlers(): number {
+    return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
+  }
+
+  /** Whether a crash would cost no job an attempt. */
+  get #isIdle(): boolean {
+    return this.#active.size === 0 && this.#settler.unconfirmedOutcomes === 0;
+  }
+
+  /** Only `run` waits, for one condition at a time. */
+  async #until(condition: () => boolean): Promise<void> {
+    while (!condition()) {
+      await new Promise<void>((resolve) => {
+        this.#wake = resolve;
+      });
     }
   }
 
-  async #pop(): Promise<Message | undefined> {
+  /** After a stop, it still returns the messages that its request has taken. */
+  async #pop(): Promise<Batch | undefined> {
+    if (this.#isStopping) return undefined;
+    const params = {
+      // A job that was aborted since the wait has its slot counted twice, until its outcome is sent.
+      count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
+      visibility: formatMs(this.#settings.visibilityMs),
+      max_attempts: this.#settings.maxAttempts,
+    };
+    const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
+    scope.outage = this.#outage;
+    scope.outlastsOutages = true;
+
     try {
-      const options = {
-        wait: Infinity,
-        visibility: this.#visibilityMs / 1000,
-        maxAttempts: this.#maxAttempts,
-        signal: this.#stop,
-      };
-      return await popMessage(this.#cluster, this.#queue, options, this.#outage);
+      return await popBatch(this.#cluster, this.#queue, params, scope);
     } catch (error) {
-      if (this.#stop?.aborted) return undefined;
-      if (!hasReason(error, ...TRANSIENT_REASONS)) throw error;
-      this.#outage.report(error as KvdError);
-      await pause(POP_RETRY_MS, this.#stop);
+      if (this.#isStopping) return undefined;
+      if (isTransient(error)) this.#outage.report(error);
+      else this.#fail(error);
+      await pause(WORKER_RETRY_MS, this.#stop.signal);
       return undefined;
     }
   }
 
-  async #process(message: Message, requested: number): Promise<void> {
-    const renewal = messageCall(this.#queue, message, "renew", { visibility: formatMs(this.#visibilityMs) });
-    const loss = new KvdError("not_taken", `message ${message.id} was not renewed in time, or has been deleted`);
-    const claim = new Claim(this.#cluster, renewal, this.#visibilityMs, loss);
-    await claim.start(requested, this.#stop);
-    if (this.#stop?.aborted || claim.lost) {
-      claim.end();
-      return this.#settle(message, "release");
-    }
+  async #dispatch({ messages, isAlone, since }: Batch): Promise<void> {
+    const settler = this.#settler;
+    const checkClock = (taken: TakenJob) => settler.checkClock(taken);
+    const jobs = messages.map((message) => new TakenJob(message, checkClock));
+    settler.hold(jobs, since);
 
-    const job = newJob(message, claim);
+    // A job that may have crashed its last worker must not take others with it.
+    const mayStart = (taken: TakenJob) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));
+    await this.#until(() => this.#isStopping || jobs.every(mayStart));
+
+    for (const taken of jobs) {
+      // An earlier handler may have stopped the worker, or blocked the event loop.
+      settler.checkClock(taken);
+      if (this.#isStopping) settler.finish(taken, RELEASE);
+      else if (settler.isHeld(taken)) void this.#handle(taken);
+    }
+    if (isAlone) await this.#until(() => this.#isIdle);
+  }
+
+  async #handle(taken: TakenJob): Promise<void> {
+    const { timeoutMs } = this.#settings;
+    if (timeoutMs < Infinity) {
+      taken.cancelTimer = atTime(performance.now() + timeoutMs, () => {
+        this.#abort(taken, new KvdError("time_limit", `the handler has run for more than ${timeoutMs / 1000}s`));
+      });
+    }
+    this.#running++;
+    this.#active.add(taken);
+
+    let failure: { error: unknown } | undefined;
     try {
-      await completeWork(await this.#handler(job));
-      requireNotLost(job);
+      const result = await this.#handler(taken.job);
+      if (hasWork(result)) await completeWork(result);
     } catch (error) {
-      claim.end();
-      if (this.#stop?.aborted) return this.#settle(job, "release");
-
-      const delayMs = Math.min(this.#backoffMs * 2 ** Math.min(message.attempts - 1, 64), this.#maxBackoffMs);
-      const params = { delay: formatMs(delayMs), max_attempts: this.#maxAttempts };
-      await this.#settle(job, "nack", params, toReason(describeFailure(error)));
-      return this.#onError(error, job);
+      failure = { error };
     }
-    claim.end();
-    await this.#settle(job, "ack");
+
+    taken.cancelTimer?.();
+    this.#running--;
+    this.#wake();
+    if (this.#active.delete(taken)) {
+      if (failure) this.#recordFailure(taken, failure.error);
+      else this.#settler.finish(taken, ACK);
+    } else if (taken.isLossInDoubt && (failure || !taken.isSettled)) {
+      this.#recordFailure(taken, failure ? failure.error : taken.abortReason);
+    }
   }
 
-  /** If this fails, the message returns after its visibility timeout. */
-  async #settle(message: Message, action: string, params?: Params, body?: Buffer): Promise<void> {
-    if (settledMessages.has(message)) return;
-    const scope = this.#cluster.scope();
-    scope.outlastsOutages = true;
+  #recordFailure(taken: TakenJob, error: unknown): void {
+    const isSnooze = error instanceof Snooze;
+    if (isSnooze || this.#isStopping) {
+      this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : RELEASE);
+      return;
+    }
+
+    const { backoffMs, maxBackoffMs, maxAttempts } = this.#settings;
+    const longestMs = Math.min(1.5 * backoffMs * 2 ** Math.min(taken.job.attempts - 1, 64), maxBackoffMs);
+    this.#settler.finish(taken, {
+      outcome: "fail",
+      delay: formatMs((longestMs * (2 + Math.random())) / 3),
+      reason: describeFailure(error),
+      max_attempts: error instanceof GiveUp ? 1 : maxAttempts,
+    });
+    this.#report(error, taken.job);
+  }
+
+  #recordLoss(taken: TakenJob, error: KvdError, isMissing: boolean): void {
+    if (!this.#active.has(taken)) {
+      // No handler has seen the job, so it keeps its attempt.
+      this.#settler.finish(taken, RELEASE);
+    } else if (isMissing && taken.hasSentAck) {
+      // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.
+      this.#active.delete(taken);
+      taken.isLossInDoubt = true;
+      taken.abort(error);
+    } else {
+      this.#abort(taken, error);
+    }
+    this.#wake();
+  }
+
+  /** Fails a job without waiting for its handler. */
+  #abort(taken: TakenJob, error: KvdError): void {
+    this.#active.delete(taken);
+    this.#recordFailure(taken, error);
+    taken.abort(error);
+    this.#wake();
+  }
+
+  /** The result cancels the timers. */
+  #beginShutdown(): () => void {
+    const graceEnd = performance.now() + this.#settings.graceMs;
+    const cancelGrace = atTime(graceEnd, () => {
+      const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
+      for (const taken of this.#active) this.#abort(taken, error);
+    });
+    const cancelClose = atTime(graceEnd + LAST_SETTLE_MS, () => this.#settler.close());
+    this.#wake();
+    return () => {
+      cancelGrace();
+      cancelClose();
+    };
+  }
+
+  #report(error: unknown, message?: Message): void {
     try {
-      await this.#cluster.send({ ...messageCall(this.#queue, message, action, params), body }, scope);
-    } catch (error) {
-      if (action === "ack" || !hasReason(error, "not_taken")) this.#onError(error, message);
+      this.#settings.onError(error, message);
+    } catch (thrown) {
+      this.#fail(thrown);
     }
   }
-}
 
-/** A handler can throw any value, even one whose conversion to a string throws. */
-function describeFailure(error: unknown): string {
-  try {
-    return error instanceof Error || typeof error === "string" ? String(error) : inspect(error);
-  } catch {
-    return "the handler threw a value that cannot be printed";
+  /** Stops the worker as its signal would, and makes `run` throw the first such error. */
+  #fail(error: unknown): void {
+    this.#failure ??= { error };
+    this.#stop.abort();
   }
-}
-
-/** A handler may continue after its own ack. The renewal that then fails is not a loss. */
-function newJob(message: Message, claim: Claim): Job {
-  const controller = new AbortController();
-  const job: Job = {
-    ...message,
-    signal: controller.signal,
-    get lost() {
-      return claim.lost && !settledMessages.has(job);
-    },
-  };
-  onAbort(claim.signal, (reason) => {
-    if (!settledMessages.has(job)) controller.abort(reason);
-  });
-  return job;
 }

@@ -1,14 +1,13 @@
 // Tests outages, slow requests and failing jobs. The tests mostly wait, so they all overlap.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
 import { once } from "node:events";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { type AddressInfo, connect, createServer } from "node:net";
 import { describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type KvdError } from "kvd";
-import { aborts, client, ENDPOINTS, fails, KEYS_PATH, startMock, until } from "./helpers.js";
+import { aborts, client, ENDPOINTS, fails, KEYS_PATH, startMock, startProgram, until } from "./helpers.js";
 
 /** Longer than an ordinary attempt. */
 const SLOW_MS = 6500;
@@ -40,18 +39,6 @@ async function startSlowLink(t: TestContext, bytesPerSecond: number) {
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close());
   return Object.assign(state, { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` });
-}
-
-/** Runs a program in which c is a client, and collects its stderr. */
-function startProgram(t: TestContext, endpoints: string[], code: string) {
-  const program = `import { Client } from "kvd"; const c = new Client(${JSON.stringify(endpoints)}); ${code}`;
-  const child = spawn(process.execPath, ["--input-type=module", "-e", program]);
-  t.after(() => child.kill());
-  const state = { stderr: "", exit: once(child, "exit") };
-  child.stderr.on("data", (data) => {
-    state.stderr += data;
-  });
-  return state;
 }
 
 type Wait = (c: Client, signal: AbortSignal, onError: (error: unknown) => void) => Promise<unknown>;
@@ -248,7 +235,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
       node.requests.map(({ pathname }) => pathname),
       ["/v1/txn", "/v1/latches", "/v1/txn"],
     );
-    assert.ok(timeoutMs(node.requests[1]) > 80_000 && timeoutMs(node.requests[1]) <= 100_000);
+    assert.equal(timeoutMs(node.requests[1]), 50_000);
   });
 
   const dismiss = (res: ServerResponse, revision: number) =>
@@ -261,7 +248,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
       ),
     );
     const other = await startMock(t, () => {});
-    await inOrder(node, other).transact((tx) => tx.put("k", ""), { timeout: 100 });
+    await inOrder(node, other).transact((tx) => tx.put("k", ""), { timeout: 50 });
     const latches = node.requests.slice(1, -1);
     assert.deepEqual(
       latches.map(({ pathname, searchParams }) => [pathname, searchParams.get("since")]),
@@ -311,7 +298,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     });
     const healthy = await startContended(t, (res) => reply(res, { latch: "1" }));
     await inOrder(hung, healthy).transact((tx) => tx.put("k", ""), { timeout: Infinity });
-    assert.deepEqual([timeoutMs(hung.requests[1]), healthy.requests.length], [299_999, 3]);
+    assert.deepEqual([timeoutMs(hung.requests[1]), healthy.requests.length], [50_000, 3]);
 
     const busy = await startContended(t, () => {});
     await fails(

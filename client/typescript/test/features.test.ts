@@ -28,7 +28,12 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
       assert.equal(await client.pop(name, 20), undefined);
     };
     await client.push(name, "long");
-    const options = { visibility: 16, signal: stop.signal, onError: (error: unknown) => errors.push(error) };
+    const options = {
+      visibility: 16,
+      grace: "5m",
+      signal: stop.signal,
+      onError: (error: unknown) => errors.push(error),
+    };
     await runJobs(client, name, { perform, done: (job) => done.push(job.attempts) }, options);
     assert.deepEqual([errors, done, await text("app/done/long"), await client.purge(name)], [[], [1], "1", 0]);
   });
@@ -263,26 +268,6 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     assert.equal(await client.purge(name), 1);
   });
 
-  test("a failing job backs off, and becomes a dead letter", async (t) => {
-    const { name } = t;
-    const proxy = await startProxy(t);
-    const stop = new AbortController();
-    const attempts: unknown[] = [];
-    await client.push(name, "poison");
-    await client.push(name, "good");
-    const worker = proxy.only.work(name, (job) => assert.equal(job.text, "good"), {
-      maxAttempts: 3,
-      maxBackoff: 3,
-      signal: stop.signal,
-      onError: (_, message) => attempts.push(message?.attempts),
-    });
-    await until(async () => (await client.depth(name)).dead === 1);
-    stop.abort();
-    await worker;
-    const delays = new Set(proxy.requests.flatMap((url) => url.searchParams.getAll("delay")));
-    assert.deepEqual([attempts, [...delays], await client.purge(name)], [[1, 2, 3], ["1000ms", "2000ms", "3000ms"], 1]);
-  });
-
   test("a job that a stop interrupts keeps its attempt", async ({ name }) => {
     const stop = new AbortController();
     const handler = () => {
@@ -317,13 +302,13 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
     const proxy = await startProxy(t);
     const stop = new AbortController();
     const handler = async (job: Job) => {
-      proxy.errors.push("internal"); // for the next renewal
+      proxy.errors.push(...Array(100).fill("internal")); // for the renewals
       await until(() => job.lost);
-      stop.abort();
       await Promise.allSettled([client.ack(t.name, job), client.transact((tx) => tx.ack(t.name, job))]);
+      stop.abort();
     };
     await client.push(t.name, "job");
-    await proxy.only.work(t.name, handler, { visibility: 9, signal: stop.signal });
+    await proxy.only.work(t.name, handler, { visibility: 9, signal: stop.signal, onError() {} });
     assert.equal(await client.purge(t.name), 1);
   });
 

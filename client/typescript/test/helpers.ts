@@ -1,6 +1,7 @@
 // What the tests against the nodes in ENDPOINTS share.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { createServer, type IncomingMessage, request, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -78,4 +79,16 @@ export async function startMock(
   const close = () => server.close().closeAllConnections();
   t.after(close);
   return Object.assign(state, { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, server, close });
+}
+
+/** Runs a program in which c is a client, and collects its stderr. */
+export function startProgram(t: TestContext, endpoints: string[], code: string) {
+  const program = `import { Client } from "kvd"; const c = new Client(${JSON.stringify(endpoints)}); ${code}`;
+  const child = spawn(process.execPath, ["--input-type=module", "-e", program]);
+  t.after(() => child.kill());
+  const state = { stderr: "", exit: once(child, "exit") };
+  child.stderr.on("data", (data) => {
+    state.stderr += data;
+  });
+  return state;
 }

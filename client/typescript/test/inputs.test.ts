@@ -43,7 +43,7 @@ const each = (names: string, value: unknown) => Object.fromEntries(names.split("
 /** A value of each option that differs from its default. */
 const OPTIONS: Record<string, unknown> = {
   ...each("stale reverse keysOnly keepTtl ifExists prev initial shared", true),
-  ...each("revision ifRevision after asOf limit priority maxAttempts backoff", 7),
+  ...each("revision ifRevision after asOf limit priority maxAttempts backoff concurrency", 7),
   ...each("ttl ensureTtl delay visibility wait", 70),
   ...each("token contains lease lock owner reason", "7"),
   ...each("min max timeout maxBackoff", 0),
@@ -71,18 +71,20 @@ async function newObserver(t: TestContext): Promise<(invoke: Invoke, options: ob
     seen.push([pathname, String(searchParams), conditions, await readBody(req)]);
 
     // These let calls get as far as their last request.
-    if (pathname === "/v1/queues/work/pop" && seen.length === 1) res.end(JSON.stringify(MESSAGE));
-    else if (pathname.endsWith("/nack")) res.end("{}");
+    if (pathname === "/v1/queues/work/pop" && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
+    else if (pathname.endsWith("/nack") || pathname.endsWith("/settle")) res.end("{}");
     else if (searchParams.get("limit") === "1") res.end('{"revision": 1, "kvs": []}');
     else res.writeHead(400).end('{"error": {"reason": "invalid"}}');
   });
   t.mock.method(console, "error", () => {});
+  t.mock.method(Math, "random", () => 0);
 
   const c = new Client([node.url]);
   return async (invoke, options) => {
     seen = [];
     const outcome = await invoke(c, options).catch((error) => (error instanceof KvdError ? error.reason : `${error}`));
-    return JSON.stringify([outcome, seen]);
+    // A worker's pop and settle overlap.
+    return JSON.stringify([outcome, seen.sort()]);
   };
 }
 
@@ -102,6 +104,7 @@ async function checkOptions(t: TestContext, calls: [string, Invoke][]): Promise<
     const rejection = await observe(invoke, { typo: 1 });
     assert.match(rejection, /unknown option/, method);
     for (const option of /: use ([\w, ]+)/.exec(rejection)?.[1]?.split(", ") ?? []) {
+      if (option === "grace") continue; // it changes no request before a stop, so worker.test.ts covers it
       assert.ok(option in OPTIONS, `the option ${option} of ${method} needs a value in this test`);
       assert.notEqual(await observe(invoke, { [option]: OPTIONS[option] }), baseline, `${method} ignores ${option}`);
     }

@@ -1,0 +1,262 @@
+// Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
+// become due meanwhile.
+
+import { formatMs } from "./arguments.js";
+import { LOST_AFTER, RENEW_AFTER, renewalSilenceMs } from "./claim.js";
+import { type Cluster, RETRY_WINDOW_MS } from "./cluster.js";
+import { hasReason, KvdError } from "./errors.js";
+import type { OutageReporter } from "./outage.js";
+import { atTime, pause, Scope } from "./scope.js";
+import type { TakenJob } from "./taken.js";
+import { batchCall, explainOldNode, MAX_BATCH } from "./waits.js";
+
+export const WORKER_RETRY_MS = 1_000;
+/** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
+const MAX_BATCH_LENGTH = 320 << 10;
+
+/** An entry of a settle request, without its ID. */
+export type Outcome = {
+  outcome: "ack" | "fail" | "release" | "renew";
+  delay?: string;
+  reason?: string;
+  max_attempts?: number;
+  visibility?: string;
+};
+type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
+
+/** What a settler tells its worker. None of these may throw. */
+type SettlerEvents = {
+  /** A held job was not renewed in time, or is missing. */
+  onLoss(taken: TakenJob, error: KvdError, isMissing: boolean): void;
+  /** An outcome has not taken effect, or may not have. */
+  onUnsettled(taken: TakenJob, error: unknown): void;
+  onPermanentError(error: unknown): void;
+  /** A request has begun or ended. */
+  onProgress(): void;
+};
+
+/** Reports whether a request of a worker may succeed if it is sent again with a new idempotency key. */
+export function isTransient(error: unknown): error is KvdError {
+  const unknown = ["outcome_unknown", "answer_lost", "request_expired", "attempt_void"];
+  return hasReason(error, ...unknown, "unavailable", "internal", "over_quota");
+}
+
+export class Settler {
+  /** The queue that the jobs belong to. */
+  queue: string;
+  readonly #cluster: Cluster;
+  readonly #visibilityMs: number;
+  readonly #outage: OutageReporter;
+  readonly #events: SettlerEvents;
+  readonly #renewal: Outcome;
+  readonly #closed = new AbortController();
+
+  /** The jobs to renew. */
+  readonly #held = new Set<TakenJob>();
+  /** Those of them whose renewal is due, or in flight. */
+  readonly #due = new Set<TakenJob>();
+  #unsent: Settlement[] = [];
+  #outcomesInFlight = 0;
+  #isSending = false;
+  #hasFailed = false;
+  #timerAt = Infinity;
+  #cancelTimer = () => {};
+
+  constructor(cluster: Cluster, queue: string, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
+    this.queue = queue;
+    this.#cluster = cluster;
+    this.#visibilityMs = visibilityMs;
+    this.#outage = outage;
+    this.#events = events;
+    this.#renewal = { outcome: "renew", visibility: formatMs(visibilityMs) };
+  }
+
+  get unsentOutcomes(): number {
+    return this.#unsent.length;
+  }
+
+  get unconfirmedOutcomes(): number {
+    return this.#unsent.length + this.#outcomesInFlight;
+  }
+
+  /** Whether the last request has failed, and is being retried. */
+  get hasFailed(): boolean {
+    return this.#hasFailed;
+  }
+
+  isHeld(taken: TakenJob): boolean {
+    return this.#held.has(taken);
+  }
+
+  /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
+  hold(jobs: TakenJob[], since: number): void {
+    const now = performance.now();
+    const renewAt = since + this.#visibilityMs * RENEW_AFTER;
+    const isConfirmed = now < renewAt;
+    for (const taken of jobs) {
+      taken.renewAt = renewAt;
+      taken.isConfirmed = isConfirmed;
+      // After a retried pop, only a renewal tells how much time is left. No handler runs until then.
+      taken.lostAt = (isConfirmed ? since : now) + this.#visibilityMs * LOST_AFTER;
+      this.#held.add(taken);
+    }
+    this.#checkAt(renewAt);
+  }
+
+  /** Ends the renewals of a job and sends its outcome, unless it has been lost or settled before. */
+  finish(taken: TakenJob, outcome: Outcome): void {
+    if (!this.#drop(taken) || taken.isSettled) return;
+    this.#unsent.push({ taken, outcome });
+    this.#startSending();
+  }
+
+  /** Reports the loss of a job whose time is up. */
+  checkClock(taken: TakenJob, now = performance.now()): void {
+    if (!this.#held.has(taken)) return;
+    if (taken.isSettled) this.#drop(taken);
+    else if (now >= taken.lostAt) this.#events.onLoss(taken, lossOf(taken, "was not renewed in time"), false);
+  }
+
+  /** Gives up. The jobs without a confirmed outcome return after their visibility timeout. */
+  close(): void {
+    this.#closed.abort(new KvdError("outcome_unknown", "the worker has stopped before a node confirmed the outcome"));
+    this.#cancelTimer();
+  }
+
+  #drop(taken: TakenJob): boolean {
+    this.#due.delete(taken);
+    return this.#held.delete(taken);
+  }
+
+  /** One timer serves all jobs. It may fire for one that has finished. */
+  #checkAt(time: number): void {
+    if (time >= this.#timerAt || this.#closed.signal.aborted) return;
+    this.#cancelTimer();
+    this.#timerAt = time;
+    this.#cancelTimer = atTime(time, () => this.#checkAll());
+  }
+
+  #checkAll(): void {
+    const now = performance.now();
+    for (const taken of this.#held) this.checkClock(taken, now);
+
+    let next = Infinity;
+    for (const taken of this.#held) {
+      if (now >= taken.renewAt) this.#due.add(taken);
+      next = Math.min(next, now >= taken.renewAt ? taken.lostAt : taken.renewAt);
+    }
+    this.#timerAt = Infinity;
+    this.#checkAt(next);
+    if (this.#due.size > 0) this.#startSending();
+  }
+
+  #startSending(): void {
+    if (this.#isSending) return;
+    this.#isSending = true;
+    // The handlers that finish in this turn of the event loop share the request.
+    setImmediate(() => this.#sendAll());
+  }
+
+  async #sendAll(): Promise<void> {
+    while (this.#unsent.length + this.#due.size > 0) {
+      const { batch, body } = this.#nextBatch();
+      this.#events.onProgress();
+      await this.#send(batch, body);
+      this.#outcomesInFlight = 0;
+      if (this.#hasFailed) await pause(WORKER_RETRY_MS, this.#closed.signal);
+    }
+    this.#isSending = false;
+    this.#hasFailed = false;
+    this.#events.onProgress();
+  }
+
+  /** Renewals come first, because they have a deadline. */
+  #nextBatch(): { batch: Settlement[]; body: Buffer } {
+    const renewals = [...this.#due].map((taken) => ({ taken, outcome: this.#renewal }));
+    const batch: Settlement[] = [];
+    const entries: string[] = [];
+    let length = 0;
+    for (const settlement of [...renewals, ...this.#unsent]) {
+      if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH) break;
+      const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
+      length += entry.length;
+      entries.push(entry);
+      batch.push(settlement);
+    }
+
+    this.#outcomesInFlight = Math.max(batch.length - renewals.length, 0);
+    this.#unsent.splice(0, this.#outcomesInFlight);
+    return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
+  }
+
+  async #send(batch: Settlement[], body: Buffer): Promise<void> {
+    const call = {
+      ...batchCall(this.queue, "settle"),
+      body,
+      silenceMs: renewalSilenceMs(this.#visibilityMs),
+      isRepeatable: this.#outcomesInFlight === 0,
+      isRenewal: true,
+    };
+    const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
+    scope.outage = this.#outage;
+    scope.outlastsOutages = true;
+
+    const started = performance.now();
+    let missing: Set<string>;
+    try {
+      missing = new Set((await this.#cluster.send<{ missing?: string[] }>(call, scope)).missing);
+    } catch (error) {
+      return this.#recordFailure(batch, explainOldNode(error));
+    }
+
+    this.#hasFailed = false;
+    for (const { taken, outcome, mayBeApplied } of batch) {
+      const isMissing = missing.has(taken.job.id);
+      if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
+      else if (isMissing && outcome.outcome === "ack" && !mayBeApplied)
+        this.#events.onUnsettled(taken, missingError(taken));
+    }
+  }
+
+  #recordRenewal(taken: TakenJob, started: number, isMissing: boolean): void {
+    // A renewal that succeeds too late does not undo a loss.
+    this.checkClock(taken);
+    if (!this.#due.delete(taken)) return;
+    if (isMissing) {
+      this.#drop(taken);
+      this.#events.onLoss(taken, missingError(taken), true);
+      return;
+    }
+
+    taken.renewAt = started + this.#visibilityMs * RENEW_AFTER;
+    taken.lostAt = started + this.#visibilityMs * LOST_AFTER;
+    taken.isConfirmed = true;
+    this.#checkAt(taken.renewAt);
+  }
+
+  /** An ID names one delivery, so an outcome can be sent again. That ends when the job may be with another worker. */
+  #recordFailure(batch: Settlement[], error: unknown): void {
+    const isClosed = this.#closed.signal.aborted;
+    if (isClosed) this.#due.clear();
+    else if (isTransient(error)) this.#outage.report(error);
+    else this.#events.onPermanentError(error);
+
+    const retries: Settlement[] = [];
+    for (const { taken, outcome } of batch) {
+      if (outcome === this.#renewal) continue;
+      const isRetried = !isClosed && isTransient(error) && performance.now() < taken.lostAt;
+      if (isRetried) retries.push({ taken, outcome, mayBeApplied: true });
+      else this.#events.onUnsettled(taken, error);
+    }
+    this.#unsent = [...retries, ...this.#unsent];
+    this.#hasFailed = this.#unsent.length + this.#due.size > 0;
+  }
+}
+
+function lossOf({ job }: TakenJob, cause: string): KvdError {
+  return new KvdError("not_taken", `message ${job.id} ${cause}`);
+}
+
+function missingError(taken: TakenJob): KvdError {
+  return lossOf(taken, "has been canceled, deleted or delivered again");
+}

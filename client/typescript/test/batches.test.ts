@@ -1,0 +1,274 @@
+// Tests the requests of a worker against a scripted node. The tests mostly wait, so they all overlap.
+
+import assert from "node:assert/strict";
+import { hostname } from "node:os";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { GiveUp, Snooze, type WorkOptions } from "kvd";
+import { fails, until } from "./helpers.js";
+import { type Entry, newManualHandler, startScriptedNode, startWorker } from "./workerhelpers.js";
+
+/** The time that a request which must not be sent gets to arrive. */
+const quiet = () => sleep(300);
+const ids = (count: number) => Array.from({ length: count }, (_, i) => String(i));
+const throwing = (error: unknown) => () => Promise.reject(error);
+
+describe("batches", { concurrency: true, timeout: 240_000 }, () => {
+  test("the defaults are one handler, 30 s and no limit on attempts", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, () => {});
+    const params = { count: "1", visibility: "30000ms", wait: "50000ms", worker: `${hostname()}:${process.pid}` };
+    assert.deepEqual(Object.fromEntries((await node.pop()).params), params);
+    await worker.stop();
+  });
+
+  test("a handler is free once its outcome is sent, and one settle is in flight", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 3 });
+    const first = await node.pop();
+    first.deliver(["a", "b", "c"]);
+    (await handler.started("a")).resolve();
+    const [settle, second] = [await node.settle(), await node.pop()];
+    assert.deepEqual([first.count, settle.outcomes, second.count], [3, ["ack a"], 1]);
+
+    second.deliver(["d"]);
+    (await handler.started("d")).resolve();
+    (await handler.started("b")).reject(new Error("declined"));
+    await quiet();
+    assert.deepEqual([node.pops.length, node.settles.length], [0, 0]);
+
+    settle.reply();
+    assert.deepEqual([(await node.confirm()).outcomes, (await node.pop()).count], [["ack d", "fail b"], 2]);
+    (await handler.started("c")).resolve();
+    await node.confirm();
+    assert.equal(node.pops.length, 0, "a second pop is in flight");
+    await worker.stop();
+  });
+
+  test("a request has at most 1,000 jobs, and less than 1 MiB", async (t) => {
+    for (const handler of [() => {}, throwing("\u0001".repeat(2000))]) {
+      const node = await startScriptedNode(t);
+      let open = () => {};
+      const gate = new Promise<void>((resolve) => (open = resolve));
+      const worker = startWorker(t, node.client, (job) => (job.id === "last" ? open() : gate.then(handler)), {
+        concurrency: 1500,
+      });
+      for (const batch of [ids(1000), [...ids(1499).slice(1000), "last"]]) {
+        const pop = await node.pop();
+        assert.equal(pop.count, batch.length);
+        pop.deliver(batch);
+      }
+
+      const settled = new Set<string>();
+      while (settled.size < 1500) {
+        const { entries, body } = await node.confirm();
+        assert.ok(entries.length <= 1000 && body.length < 1 << 20, `${entries.length} jobs in ${body.length} bytes`);
+        for (const { id } of entries) settled.add(id);
+      }
+      await worker.stop();
+    }
+  });
+
+  const backoffs: [WorkOptions, attempts: number, highMs: number][] = [
+    [{}, 1, 1500],
+    [{}, 3, 6000],
+    [{}, 5000, 300_000],
+    [{ backoff: 2, maxBackoff: 9 }, 3, 9000],
+    [{ backoff: "1h" }, 2, 3_600_000],
+  ];
+  for (const [options, attempts, highMs] of backoffs) {
+    test(`the backoff of ${JSON.stringify(options)} after attempt ${attempts} has jitter`, async (t) => {
+      const node = await startScriptedNode(t);
+      const worker = startWorker(t, node.client, throwing("declined"), { ...options, concurrency: 500 });
+      (await node.pop()).deliver(ids(500), { attempts });
+      const delays = (await node.confirm()).entries.map(({ delay = "" }) => Number.parseInt(delay, 10) / highMs);
+      const [low, high] = [Math.min(...delays), Math.max(...delays)];
+      assert.ok(low >= 0.666 && low < 0.7 && high > 0.96 && high <= 1, `got ${low} to ${high} of ${highMs} ms`);
+      await worker.stop();
+    });
+  }
+
+  test("a snooze is a release and no error, and giving up is a last failure", async (t) => {
+    const node = await startScriptedNode(t);
+    const giveUp = new GiveUp("410", { cause: new Error("gone") });
+    const handler = ({ id }: { id: string }) => Promise.reject(id === "a" ? new Snooze("1m") : giveUp);
+    const worker = startWorker(t, node.client, handler, { concurrency: 2, maxAttempts: 9, backoff: 0 });
+    (await node.pop()).deliver(["a", "b"]);
+    const expected: Entry[] = [
+      { id: "a", outcome: "release", delay: "60000ms" },
+      { id: "b", outcome: "fail", delay: "0ms", reason: "GiveUp: 410; caused by Error: gone", max_attempts: 1 },
+    ];
+    assert.deepEqual([(await node.confirm()).entries, worker.errors], [expected, [giveUp]]);
+    assert.throws(() => new Snooze("soon"), TypeError);
+    await worker.stop();
+  });
+
+  test("renewals share a request, and a missing job is aborted but keeps its slot", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 2, visibility: 15 });
+    (await node.pop()).deliver(["a", "b"]);
+    const [a, b] = [await handler.started("a"), await handler.started("b")];
+    assert.deepEqual((await node.confirm("a")).outcomes, ["renew a", "renew b"]);
+    await until(() => a.job.signal.aborted);
+    assert.deepEqual(worker.errors, [a.job.signal.reason]);
+    await fails(node.client.ack("q", a.job), "not_taken");
+    assert.deepEqual([(await node.confirm()).outcomes, b.job.lost, node.pops.length], [["renew b"], false, 0]);
+
+    a.resolve();
+    b.resolve();
+    assert.deepEqual((await node.confirm()).outcomes, ["ack b"]);
+    await worker.stop();
+    assert.deepEqual(
+      worker.errors.map(({ reason }) => reason),
+      ["not_taken"],
+    );
+  });
+
+  test("a handler's own ack that overtakes a renewal is no error", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, (job) => node.client.ack("q", job), { visibility: 9 });
+    (await node.pop()).deliver(["a"]);
+    const ack = await node.other();
+    await node.confirm("a");
+    await quiet();
+    ack.reply({});
+    await node.pop();
+    await worker.stop();
+    assert.deepEqual([worker.errors, node.settles], [[], []]);
+  });
+
+  test("a job whose renewal is not confirmed in time is aborted, and fails", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { visibility: 6 });
+    (await node.pop()).deliver(["a"]);
+    const { job } = await handler.started("a");
+    await until(() => job.signal.aborted);
+
+    let entry: Entry | undefined;
+    while (entry?.outcome !== "fail") [entry] = (await node.confirm()).entries;
+    assert.deepEqual([job.lost, entry.reason], [true, "KvdError: not_taken: message a was not renewed in time"]);
+    await worker.stop();
+  });
+
+  test("a job needs no first renewal after a wait", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, () => {}, { visibility: 9 });
+    const pop = await node.pop();
+    await sleep(3500);
+    pop.deliver(["a"], {}, 3500);
+    assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
+    await worker.stop();
+  });
+
+  test("a job that arrives late runs only after a renewal", async (t) => {
+    const node = await startScriptedNode(t);
+    const handled: string[] = [];
+    const worker = startWorker(t, node.client, ({ id }) => handled.push(id), { concurrency: 2, visibility: 9 });
+    const pop = await node.pop();
+    await sleep(3500);
+    pop.deliver(["a", "b"]);
+    const renewal = await node.settle();
+    assert.deepEqual([renewal.outcomes, handled], [["renew a", "renew b"], []]);
+    renewal.reply({ missing: ["a"] });
+    assert.deepEqual([(await node.confirm()).outcomes, handled, worker.errors], [["ack b"], ["b"], []]);
+    await worker.stop();
+  });
+
+  test("a job that must run alone waits for confirmed outcomes, and is renewed meanwhile", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 9, visibility: 15 });
+    (await node.pop()).deliver(["a"]);
+    (await node.pop()).deliver(["suspect"], { alone: true });
+    while (!(await node.confirm()).outcomes.includes("renew suspect")) assert.equal(handler.runs.size, 1);
+
+    const finish = async (text: string) => {
+      (await handler.started(text)).resolve();
+      let settle = await node.settle();
+      for (; !settle.outcomes.includes(`ack ${text}`); settle = await node.settle()) settle.reply();
+      await quiet();
+      assert.deepEqual([[...handler.runs.keys()].at(-1), node.pops.length], [text, 0]);
+      settle.reply();
+    };
+    await finish("a");
+    await finish("suspect");
+    assert.equal((await node.pop()).count, 9);
+    await worker.stop();
+  });
+
+  test("a stop releases the jobs that arrive, and those that fail", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 9 });
+    (await node.pop()).deliver(["a", "b", "c", "d"]);
+    await node.pop();
+    node.late.push("x", "y");
+    const stopped = worker.stop();
+    assert.deepEqual((await node.confirm()).outcomes, ["release x", "release y"]);
+
+    handler.runs.get("a")?.resolve();
+    handler.runs.get("b")?.reject(new Error("interrupted"));
+    handler.runs.get("c")?.reject(new GiveUp("interrupted"));
+    handler.runs.get("d")?.reject(new Snooze(9));
+    const { outcomes, entries } = await node.confirm();
+    await stopped;
+    assert.deepEqual(outcomes, ["ack a", "release b", "release c", "release d"]);
+    assert.deepEqual([entries[3]?.delay, handler.runs.size, node.pops.length, worker.errors], ["9000ms", 4, 0, []]);
+  });
+
+  test("a node that confirms nothing blocks no shutdown", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, () => {}, { grace: 0 });
+    (await node.pop()).deliver(["a"]);
+    await node.settle();
+    await worker.stop();
+    assert.match(String(worker.errors.at(-1)), /stopped before a node confirmed/);
+  });
+
+  test("a failed settle is sent again, and no pop begins until it succeeds", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 2 });
+    (await node.pop()).deliver(["a", "b"]);
+    (await handler.started("a")).resolve();
+    (await node.settle()).reply({ error: { reason: "internal" } }, 500);
+    const retry = await node.settle();
+    (await node.pop()).reply({}, 204);
+    await quiet();
+    assert.deepEqual([retry.outcomes, node.pops.length], [["ack a"], 0]);
+
+    // The first request may have been applied.
+    retry.reply({ missing: ["a"] });
+    await node.pop();
+    (await handler.started("b")).resolve();
+    await node.confirm("b");
+    await worker.stop();
+    assert.deepEqual(
+      worker.errors.map(({ reason }) => reason),
+      ["internal", "not_taken"],
+    );
+  });
+
+  test("a permanent error lets the running handlers finish", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const denied = fails(startWorker(t, node.client, handler.handle, { concurrency: 2 }).done, "denied");
+    (await node.pop()).deliver(["a"]);
+    (await node.pop()).reply({ error: { reason: "denied" } }, 403);
+    await quiet();
+    (await handler.started("a")).resolve();
+    assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
+    await denied;
+  });
+
+  test("a node of 1.4 is named as the cause", async (t) => {
+    const node = await startScriptedNode(t);
+    const rejected = assert.rejects(startWorker(t, node.client, () => {}).done, /unsupported: .* newer than kvd 1.4/);
+    const message = 'POST /v1/queues has no parameter "count": valid parameters are priority, visibility';
+    (await node.pop()).reply({ error: { reason: "invalid", message } }, 400);
+    await rejected;
+  });
+});
