@@ -31,7 +31,7 @@ import (
 // Close ends the session and releases its locks and keys. It may be called at any time, concurrently, and more than
 // once.
 //
-// Close first cancels the contexts of the functions that Do, Lead and Once are running, and waits for them to return.
+// Close first cancels the contexts of the functions that Do, Lead and Once are running, and waits for them and for Work to return.
 // Until then the session keeps all its locks. Close cannot wait for work under a lock from Lock or Campaign: stop that
 // work first.
 //
@@ -44,6 +44,7 @@ import (
 func (s *Session) Close(ctx context.Context) error {
 	s.closers.Add(1)
 	s.closeOnce.Do(func() {
+		close(s.closing)
 		s.cancel(ErrSessionClosed)
 		go s.shutDown()
 	})

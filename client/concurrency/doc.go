@@ -8,7 +8,7 @@
 //   - one leader: [Session.Election], and [Election.Lead] to run a function while leading
 //   - run once, on any host: [Session.Once]
 //   - wait for others: [Session.Barrier], [Session.DoubleBarrier]
-//   - distribute work: [Session.Queue], [Session.PriorityQueue], and [Queue.Do] to process a message
+//   - distribute work: [Session.Queue], [Session.PriorityQueue], and [Queue.Work] to process the jobs
 //
 // They are built from the leases, locks, fences, transactions and watches of package client. The cluster grants a lock
 // in the order of the requests.

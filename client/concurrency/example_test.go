@@ -76,11 +76,10 @@ func ExampleSession_Queue() {
 		log.Fatal(err)
 	}
 
-	m, err := queue.Pop(context.Background())
-	if err != nil {
-		log.Fatal(err)
-	}
-	err = queue.Do(context.Background(), m, func(ctx context.Context) error {
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	err = queue.Work(ctx, func(ctx context.Context, m concurrency.Message) error {
+		defer stop() // a real worker runs until its process is told to exit
 		_, err := fmt.Printf("send %s\n", m.Value)
 		return err
 	})

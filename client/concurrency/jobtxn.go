@@ -47,6 +47,12 @@ func (t JobTxn) Commit(ctx context.Context, c *client.Client) (JobTxnResult, err
 	// A wrong guess would use up the caller's latch.
 	reads := jobReads{ctx: ctx, client: c, assumeFree: onlyPushes && len(ops) > 0 && t.Latch == ""}
 
+	for _, op := range ops {
+		if op.action == ackJob {
+			expectGone(ctx, op.id, true)
+		}
+	}
+
 	var pause time.Duration
 	hadTurn := false
 	for range maxJobAttempts {

@@ -77,6 +77,7 @@ type Session struct {
 	clockReading     atomic.Pointer[clockReading] // see Queue.clusterTime
 	suspendedTime    atomic.Int64                 // see now
 	wake             chan struct{}                // wakes an idle renewLoop; capacity 1
+	revoked          sync.Map                     // has the IDs of the deliveries whose handlers Work has aborted, until they return
 	stopOnReplaced   func()                       // unregisters the callback for replaced clusters
 
 	// See shutDown for the order in which these end.
@@ -84,6 +85,7 @@ type Session struct {
 	releases  *gate          // calls and goroutines that release something
 	renewing  sync.WaitGroup // renewLoop and its goroutines
 	renewOnce sync.Once      // starts renewLoop with the first lease
+	closing   chan struct{}  // closed by Close, even if the session is lost
 	closeOnce sync.Once      // starts shutDown
 	closers   atomic.Int32   // number of calls of Close that wait for shutDown
 	closed    chan struct{}  // closed when shutDown has finished
@@ -121,6 +123,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 		wake:          make(chan struct{}, 1),
 		calls:         newGate(),
 		releases:      newGate(),
+		closing:       make(chan struct{}),
 		closed:        make(chan struct{}),
 		sharedLeases:  make(map[uint16]*sharedLease),
 		renewedLeases: make(map[uint64]renewedLease),
@@ -200,10 +203,15 @@ func (s *Session) stopRenewing(id uint64) {
 // time is updated before each check of the leases.
 func (s *Session) now() time.Time { return time.Now().Add(time.Duration(s.suspendedTime.Load())) }
 
-// pollExpired updates suspendedTime, because the host may just have resumed, and reports whether deadline has passed.
-func (s *Session) pollExpired(deadline time.Time) bool {
+// pollClock is now after an update of suspendedTime, because the host may just have resumed.
+func (s *Session) pollClock() time.Time {
 	s.suspendedTime.Store(int64(suspended()))
-	return !s.now().Before(deadline)
+	return s.now()
+}
+
+// pollExpired reports whether deadline has passed by pollClock.
+func (s *Session) pollExpired(deadline time.Time) bool {
+	return !s.pollClock().Before(deadline)
 }
 
 // validUntil returns a conservative expiry time for a lease whose renewal was sent at the given time. The cluster measures

@@ -210,6 +210,10 @@ func (s *flagScene) run(ctx context.Context, command string) string {
 func TestEveryFlagIsListed(t *testing.T) {
 	root := program.Root()
 	covered := map[string]bool{"kvctl ls --internal": true} // it changes only the listing of the whole cluster: see folders.txtar
+	// A worker runs until it gets a signal: see TestQueueWork in test/e2e/process. It shares the last four flags with 'queue pop'.
+	for _, flag := range []string{"concurrency", "time-limit", "grace", "snooze", "visibility", "max-attempts", "backoff", "max-backoff"} {
+		covered["kvctl queue work --"+flag] = true
+	}
 	for _, c := range flagCases {
 		cmd, _, err := root.Find(strings.Fields(c.command))
 		if err != nil {

@@ -140,6 +140,12 @@ queue pop q --
 queue pop -- cat
 queue pop q --visibility 1ms
 queue pop q --wait -1s
+queue work q
+queue work q cat
+queue work -- cat
+queue work q --concurrency 0 -- cat
+queue work q --time-limit -1s -- cat
+queue work q --backoff 2s --max-backoff 1s -- cat
 queue ack q
 queue renew q
 queue renew q a-b --visibility 0s

@@ -9,8 +9,10 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -43,7 +45,7 @@ func listings(t *testing.T, page, language string) (blocks []string) {
 
 // TestPages: the pages show the Go code that is tested.
 func TestPages(t *testing.T) {
-	for _, page := range []string{"transactions", "watches"} {
+	for _, page := range []string{"transactions", "watches", "workers"} {
 		source, err := os.ReadFile(page + ".go")
 		noError(t, err)
 		for _, listing := range listings(t, page, "go") {
@@ -59,6 +61,7 @@ type shop struct {
 	t       *testing.T
 	cluster *kvdtest.Cluster
 	client  *client.Client
+	session *concurrency.Session
 	jobs    *concurrency.Queue
 }
 
@@ -68,7 +71,7 @@ func openShop(t *testing.T) shop {
 	session, err := concurrency.NewSession(cluster.Client())
 	noError(t, err)
 	t.Cleanup(func() { _ = session.Close(context.WithoutCancel(t.Context())) })
-	return shop{t: t, cluster: cluster, client: cluster.Client(), jobs: session.Queue("{shop}/shipping", concurrency.Backoff(0, 0))}
+	return shop{t: t, cluster: cluster, client: cluster.Client(), session: session, jobs: session.Queue("{shop}/shipping", concurrency.Backoff(0, 0))}
 }
 
 func (s shop) put(key, value string) (revision uint64) {
@@ -98,6 +101,34 @@ func (s shop) wantWaitingJobs(want uint64) {
 	if depth != (concurrency.Depth{Waiting: want}) {
 		s.t.Errorf("got the depth %+v, want %d waiting jobs and no others", depth, want)
 	}
+}
+
+// drain runs a worker until no job is waiting or taken.
+func (s shop) drain(work func(context.Context) error) {
+	s.t.Helper()
+	ctx, stop := context.WithCancel(s.t.Context())
+	defer stop()
+	var worker errgroup.Group
+	worker.Go(func() error { return work(ctx) })
+	for {
+		depth, err := s.jobs.Depth(ctx)
+		noError(s.t, err)
+		if depth.Waiting+depth.Taken == 0 {
+			break
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	stop()
+	noError(s.t, worker.Wait())
+}
+
+func (s shop) onlyDeadLetter(wantReason string) concurrency.ListedMessage {
+	s.t.Helper()
+	page, err := s.jobs.List(s.t.Context(), concurrency.StateDead, 2, "" /* token */)
+	if len(page.Messages) != 1 || !strings.Contains(page.Messages[0].Reason, wantReason) {
+		s.t.Fatalf("got the dead letters %+v (%v), want one with the reason %q", page.Messages, err, wantReason)
+	}
+	return page.Messages[0]
 }
 
 // race runs a function in eight goroutines.
@@ -173,17 +204,19 @@ func TestOutbox(t *testing.T) {
 	s.race(func(ctx context.Context, _ int) error { return markPaid(ctx, s.client, s.jobs, "17") })
 	s.wantKeys("orders/", "orders/17=paid")
 
-	for _, outcome := range []error{io.ErrUnexpectedEOF, nil} {
-		s.wantWaitingJobs(1)
-		err := relayNext(t.Context(), s.jobs, func(_ context.Context, order string) error {
+	s.wantWaitingJobs(1)
+	outcomes := []error{io.ErrUnexpectedEOF, nil}
+	s.drain(func(ctx context.Context) error {
+		return relay(ctx, s.jobs, func(_ context.Context, order string) (outcome error) {
 			if order != "17" {
 				t.Errorf("got the order %q, want 17", order)
 			}
+			outcome, outcomes = outcomes[0], outcomes[1:]
 			return outcome
 		})
-		if !errors.Is(err, outcome) {
-			t.Errorf("got %v, want %v", err, outcome)
-		}
+	})
+	if len(outcomes) > 0 {
+		t.Error("the job has left the queue before it was shipped")
 	}
 	s.wantWaitingJobs(0)
 }
@@ -199,11 +232,12 @@ func TestExactlyOnce(t *testing.T) {
 	// The first attempt fails, and must not consume the job.
 	s.put("points/alice", "not a number")
 	noError(t, s.jobs.Push(t.Context(), []byte("alice")))
-	if err := rewardNext(t.Context(), s.client, s.jobs); !errors.Is(err, client.ErrNotNumber) {
-		t.Fatalf("got %v, want ErrNotNumber", err)
-	}
+	impatient := s.session.Queue(s.jobs.Name(), concurrency.MaxAttempts(1))
+	s.drain(func(ctx context.Context) error { return reward(ctx, s.client, impatient) })
 	s.put("points/alice", "0")
-	noError(t, rewardNext(t.Context(), s.client, s.jobs))
+	_, err := s.jobs.RetryDead(t.Context(), s.onlyDeadLetter(client.ErrNotNumber.Error()).ID)
+	noError(t, err)
+	s.drain(func(ctx context.Context) error { return reward(ctx, s.client, s.jobs) })
 	s.wantKeys("points/", "points/alice=10")
 	s.wantWaitingJobs(0)
 }
@@ -302,5 +336,22 @@ func TestCache(t *testing.T) {
 	noError(t, cache.Sync(t.Context()))
 	if limit, err := currentLimit(cache); limit != "10" || err != nil {
 		t.Errorf("got the limit %q (%v), want 10", limit, err)
+	}
+}
+
+// TestWorker: a webhook is sent, postponed or abandoned, according to its response.
+func TestWorker(t *testing.T) {
+	s := openShop(t)
+	s.jobs = s.session.Queue("webhooks")
+	for _, status := range []string{"200", "429", "410"} {
+		noError(t, s.jobs.Push(t.Context(), []byte(status)))
+	}
+	s.drain(func(ctx context.Context) error {
+		return sendWebhooks(ctx, s.session, func(_ context.Context, url string) (int, error) { return strconv.Atoi(url) })
+	})
+	s.onlyDeadLetter("the endpoint is gone")
+	page, err := s.jobs.List(t.Context(), concurrency.StateDelayed, 2, "" /* token */)
+	if len(page.Messages) != 1 || page.Messages[0].Attempts != 0 {
+		t.Errorf("got the delayed jobs %+v (%v), want one without an attempt", page.Messages, err)
 	}
 }

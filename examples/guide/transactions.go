@@ -49,13 +49,11 @@ func markPaid(ctx context.Context, c *client.Client, outbox *concurrency.Queue, 
 	return err
 }
 
-// relayNext may call ship more than once for an order. Run it in a loop.
-func relayNext(ctx context.Context, outbox *concurrency.Queue, ship func(context.Context, string) error) error {
-	job, err := outbox.Pop(ctx)
-	if err != nil {
-		return err
-	}
-	return outbox.Do(ctx, job, func(ctx context.Context) error { return ship(ctx, string(job.Value)) })
+// relay may call ship more than once for an order.
+func relay(ctx context.Context, outbox *concurrency.Queue, ship func(context.Context, string) error) error {
+	return outbox.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
+		return ship(ctx, string(job.Value))
+	})
 }
 
 // creditOnce ignores a payment that it has credited in the last 30 days.
@@ -70,13 +68,9 @@ func creditOnce(ctx context.Context, c *client.Client, payment, account string, 
 	return err
 }
 
-// rewardNext gives ten points to the customer whom the next job names.
-func rewardNext(ctx context.Context, c *client.Client, rewards *concurrency.Queue) error {
-	job, err := rewards.Pop(ctx)
-	if err != nil {
-		return err
-	}
-	return rewards.Do(ctx, job, func(ctx context.Context) error {
+// reward gives ten points to the customer whom each job names.
+func reward(ctx context.Context, c *client.Client, rewards *concurrency.Queue) error {
+	return rewards.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error {
 			return errors.Join(tx.Increment("points/"+string(job.Value), 10), rewards.AckTx(tx, job.ID))
 		})

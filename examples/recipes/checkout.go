@@ -61,7 +61,7 @@ func (s shop) payOrder(ctx context.Context, order string) (paid bool, err error)
 	return paid && err == nil, err
 }
 
-// expireOrder handles a timeout. Run it with work(ctx, s.timeouts, s.expireOrder).
+// expireOrder handles a timeout. Run it with s.timeouts.Work(ctx, s.expireOrder).
 func (s shop) expireOrder(ctx context.Context, job concurrency.Message) error {
 	var r reservation
 	if err := json.Unmarshal(job.Value, &r); err != nil {

@@ -65,7 +65,7 @@ func (a *app) run() error {
 	}
 	for _, recipe := range []func() error{
 		func() error { return runWorker(ctx, a.client, process) },
-		func() error { return work(ctx, a.shop.timeouts, a.expire) },
+		func() error { return a.shop.timeouts.Work(ctx, a.expire) },
 		func() error { return runRecurring(ctx, a.client, a.ticks, 1, tick) },
 		func() error { return runInOrder(ctx, a.client, a.customers, logTask) },
 		func() error { return campaign(ctx, a.client, a.name, a.lead) },

@@ -55,7 +55,7 @@ func runInOrder(ctx context.Context, c *client.Client, customers *concurrency.Qu
 		}
 		return errors.Join(run(tx, customer, string(tasks[0].Value)), tx.Delete(tasks[0].Key))
 	}
-	return work(ctx, customers, func(ctx context.Context, job concurrency.Message) error {
+	return customers.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error { return advance(tx, job) })
 		return err
 	})

@@ -26,7 +26,7 @@ func runRecurring(ctx context.Context, c *client.Client, queue *concurrency.Queu
 	if _, err := c.Transact(ctx, func(tx *client.Tx) error { return schedule(tx, 0) }); err != nil {
 		return err
 	}
-	return work(ctx, queue, func(ctx context.Context, job concurrency.Message) error {
+	return queue.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		due, err := strconv.ParseInt(string(job.Value), 10, 64)
 		if err != nil {
 			return err

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"log"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -19,7 +18,7 @@ func runWorker(ctx context.Context, c *client.Client, process func(ctx context.C
 	defer func() { err = errors.Join(err, session.Close(context.WithoutCancel(ctx))) }()
 	jobs := session.Queue("jobs", concurrency.Visibility(10*time.Second), concurrency.MaxAttempts(5))
 
-	return work(ctx, jobs, func(ctx context.Context, job concurrency.Message) error {
+	return jobs.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		if err := process(ctx, string(job.Value)); err != nil {
 			return err
 		}
@@ -28,24 +27,4 @@ func runWorker(ctx context.Context, c *client.Client, process func(ctx context.C
 		})
 		return err
 	})
-}
-
-// work handles one job at a time until ctx is done, and outlasts outages.
-func work(ctx context.Context, jobs *concurrency.Queue, handle func(context.Context, concurrency.Message) error) error {
-	for {
-		job, err := jobs.Pop(ctx)
-		isOutage := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown)
-		if isOutage && ctx.Err() == nil {
-			continue
-		}
-		if err != nil {
-			return err
-		}
-
-		// WithoutCancel lets the job finish during a shutdown.
-		err = jobs.Do(context.WithoutCancel(ctx), job, func(ctx context.Context) error { return handle(ctx, job) })
-		if err != nil {
-			log.Printf("attempt %d at job %q failed: %v", job.Attempts, job.Value, err)
-		}
-	}
 }

@@ -33,27 +33,20 @@ func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session, tok
 	}
 
 	shipments := session.Queue(queueName, concurrency.MaxAttempts(5))
-	for {
-		message, err := shipments.Pop(ctx)
-		if err != nil {
-			return err
-		}
-
-		id := string(message.Value)
+	err := shipments.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
+		id := string(job.Value)
 		status := fmt.Sprintf("shipped by %s", s.carrier.Load())
-		err = shipments.Do(ctx, message, func(ctx context.Context) error {
-			_, err := s.kv.Transact(ctx, func(tx *client.Tx) error {
-				return errors.Join(
-					tx.Fence(election, token),
-					shipments.AckTx(tx, message.ID),
-					tx.Put(orderPrefix+id, []byte(status)),
-				)
-			})
-			return err
+		_, err := s.kv.Transact(ctx, func(tx *client.Tx) error {
+			return errors.Join(
+				tx.Fence(election, token),
+				shipments.AckTx(tx, job.ID),
+				tx.Put(orderPrefix+id, []byte(status)),
+			)
 		})
-		if err != nil {
-			return err
+		if err == nil {
+			s.log.Printf("order %s %s", id, status)
 		}
-		s.log.Printf("order %s %s", id, status)
-	}
+		return err
+	})
+	return errors.Join(err, context.Cause(ctx))
 }

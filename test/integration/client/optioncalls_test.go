@@ -5,6 +5,7 @@ import (
 	"errors"
 	"iter"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -184,6 +185,8 @@ var optionCalls = map[string]optionCall{
 		s.work(s.session.PriorityQueue(s.dir, opts...).Queue)
 	}),
 
+	"Queue.Work": callWith((*optionScene).runWorker),
+
 	"Queue.PushWith": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
 		return q.PushWith(s.ctx, nil, opts...)
 	}),
@@ -303,4 +306,23 @@ func (s *optionScene) work(q *concurrency.Queue) {
 	for range 2 {
 		s.note(errorOf(q.TryPop(s.ctx)) == nil)
 	}
+}
+
+// runWorker lets one job fail, and stops the worker while two others hang.
+func (s *optionScene) runWorker(opts []concurrency.WorkOption) {
+	q := s.session.Queue(s.dir, concurrency.MaxAttempts(1))
+	s.note(q.Push(s.ctx, []byte("fails")), q.Push(s.ctx, nil), q.Push(s.ctx, nil))
+	ctx, stop := context.WithTimeout(s.ctx, 5*time.Second)
+	defer stop()
+
+	var runs atomic.Int64
+	began := time.Now()
+	err := q.Work(ctx, func(ctx context.Context, m concurrency.Message) error {
+		runs.Add(1)
+		if len(m.Value) == 0 {
+			<-ctx.Done()
+		}
+		return errors.ErrUnsupported
+	}, opts...)
+	s.note(err, runs.Load(), time.Since(began).Round(5*time.Second))
 }

@@ -102,6 +102,13 @@ var options = map[string]option{
 	"Backoff":     fixed(concurrency.Backoff(time.Hour, time.Hour)),
 	"WallClock":   fixed(concurrency.WallClock(func() time.Time { return time.Now().AddDate(50, 0, 0) })),
 
+	"Concurrency": fixed(concurrency.Concurrency(2)),
+	"Timeout":     fixed(concurrency.Timeout(time.Second)),
+	"Grace":       fixed(concurrency.Grace(time.Second)),
+	"OnError": derived(func(s *optionScene) concurrency.WorkOption {
+		return concurrency.OnError(func(concurrency.Message, error) { s.note("error") })
+	}),
+
 	"Priority":  fixed(concurrency.Priority(1)),
 	"PushDelay": fixed(concurrency.PushDelay(time.Hour)),
 	"PushAt": derived(func(s *optionScene) concurrency.PushOption {

@@ -56,8 +56,8 @@ func TestJobBackoff(t *testing.T) {
 			noError(t, q.Ack(ctx, popJob(t, q, "good").ID))
 
 			m = popJob(t, q, "poison")
-			if got := time.Since(failed); got < want || got > want+time.Second/2 {
-				t.Errorf("attempt %d came after %v, want %v", m.Attempts, got, want)
+			if got := time.Since(failed); got < want || got > want*3/2+time.Second/2 {
+				t.Errorf("attempt %d came after %v, want %v and up to 50%% of jitter", m.Attempts, got, want)
 			}
 		}
 	})

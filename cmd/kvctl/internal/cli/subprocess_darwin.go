@@ -73,3 +73,10 @@ func (f *ProcessTree) interruptBackground() {
 		_ = f.cmd.Process.Signal(os.Interrupt) // it may have exited
 	}
 }
+
+func ownSession() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setsid: true} }
+
+// signalSession signals the process group of a session's leader, and reports whether it has any process.
+func signalSession(leader *os.Process, s syscall.Signal) bool {
+	return syscall.Kill(-leader.Pid, s) == nil
+}

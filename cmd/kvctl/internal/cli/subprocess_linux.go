@@ -203,15 +203,46 @@ func childrenOf(pid int) (children []int) {
 
 // scanForChildren is childrenOf for kernels without CONFIG_PROC_CHILDREN. It reads every process of the host.
 func scanForChildren(parent int) (children []int) {
+	for _, p := range allProcesses() {
+		if p.parent == parent {
+			children = append(children, p.pid)
+		}
+	}
+	return children
+}
+
+func allProcesses() (processes []process) {
 	entries, _ := os.ReadDir("/proc")
 	for _, entry := range entries {
 		pid, err := strconv.Atoi(entry.Name())
 		if err != nil {
 			continue
 		}
-		if p, ok := readProcess(pid); ok && p.parent == parent {
-			children = append(children, pid)
+		if p, ok := readProcess(pid); ok {
+			processes = append(processes, p)
 		}
 	}
-	return children
+	return processes
+}
+
+func ownSession() *syscall.SysProcAttr {
+	return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setsid: true}
+}
+
+// signalSession signals each process group in the session of a subprocess, and reports whether there is any. Some programs, such as
+// timeout(1), leave their parent's group.
+func signalSession(leader *os.Process, s syscall.Signal) (found bool) {
+	groups := map[int]bool{leader.Pid: true}
+	for _, p := range allProcesses() {
+		if p.session == leader.Pid && p.pid != leader.Pid {
+			groups[p.group] = true
+			_, _ = syscall.Wait4(p.pid, nil, syscall.WNOHANG, nil) // as a container's init, kvctl adopts the orphans
+		}
+	}
+	for group := range groups {
+		if syscall.Kill(-group, s) == nil {
+			found = true
+		}
+	}
+	return found
 }

@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"os"
 	"os/exec"
 	"syscall"
 )
@@ -34,3 +35,8 @@ func (*ProcessTree) signalOtherGroups(syscall.Signal) {}
 
 // interruptBackground does nothing, because process groups are not tracked.
 func (*ProcessTree) interruptBackground() {}
+
+func ownSession() *syscall.SysProcAttr { return nil }
+
+// signalSession signals a subprocess, and reports whether it is running.
+func signalSession(leader *os.Process, s syscall.Signal) bool { return leader.Signal(s) == nil }

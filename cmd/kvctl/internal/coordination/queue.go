@@ -1,13 +1,10 @@
 package coordination
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"os/exec"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -20,18 +17,18 @@ import (
 
 func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "queue push|pop|ack|nack|release|renew|list|depth|cancel|purge|dead",
+		Use:   "queue push|work|pop|ack|nack|release|renew|list|depth|cancel|purge|dead",
 		Short: "Push, pop and manage queue messages",
 		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority. Later messages\n" +
 			"can overtake one that was taken and is then returned. Delivery is at least once:\n" +
 			"a message that is not acknowledged within its visibility timeout (--visibility) is redelivered.",
 		Example: "  kvctl queue push jobs 'resize 17.png'\n" +
-			"  kvctl queue pop jobs --wait 1m -- ./resize.sh\n" +
+			"  kvctl queue work jobs --concurrency 4 -- ./resize.sh\n" +
 			"  kvctl queue pop jobs --visibility 5m\n" +
 			"  kvctl queue ack jobs ID",
 	}
 	cli.AddCommands(cmd,
-		newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRelease(a),
+		newQueuePush(a), newQueueWork(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRelease(a),
 		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueCancel(a), newQueuePurge(a), newQueueDead(a))
 	return cmd
 }
@@ -46,18 +43,9 @@ func withQueue(
 	})
 }
 
-type popFlags struct {
-	name        string
-	visibility  time.Duration
-	wait        time.Duration
-	backoff     time.Duration
-	maxBackoff  time.Duration
-	maxAttempts int
-	command     []string
-}
-
 func newQueuePop(a *cli.App) *cobra.Command {
-	var f popFlags
+	var f consumerFlags
+	var wait time.Duration
 	cmd := &cobra.Command{
 		Use:   "pop NAME [-- COMMAND ARGS...]",
 		Short: "Receive the next message from a queue",
@@ -66,10 +54,10 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			"to acknowledge the message ('kvctl queue ack'), requeue it ('nack'), or extend the timeout ('renew'). Exits with\n" +
 			"status 4 if the queue is empty. The value is never quoted, so it can span several lines.\n\n" +
 			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
-			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. COMMAND receives the message on stdin,\n" +
-			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
-			"message is too large or contains NUL bytes. After a signal, the message stays hidden until the processes that\n" +
-			"COMMAND has started have exited too. If COMMAND then fails, the delivery does not count as an attempt.\n\n" +
+			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. After a signal, it stays hidden\n" +
+			"until the processes that COMMAND has started have exited too. If COMMAND then fails, the delivery does not count as an\n" +
+			"attempt. To process one message after another, use 'kvctl queue work'.\n\n" +
+			commandInputHelp + "\n\n" +
 			"The reason of a dead letter is COMMAND's exit status and the end of its stderr, which is a pipe in the last attempt.\n\n" +
 			"COMMAND must not acknowledge or requeue the message itself: kvctl treats that as a lost message and terminates\n" +
 			"COMMAND. To acknowledge a message in a transaction, pop it without COMMAND.",
@@ -79,13 +67,8 @@ func newQueuePop(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			opts := []concurrency.QueueOption{
-				concurrency.Visibility(f.visibility),
-				concurrency.MaxAttempts(f.maxAttempts),
-				concurrency.Backoff(f.backoff, f.maxBackoff),
-			}
-			return withQueue(a, cmd, f.name, opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				m, err := popMessage(ctx, q, f.wait)
+			return withQueue(a, cmd, f.name, f.options(), func(ctx context.Context, q concurrency.PriorityQueue) error {
+				m, err := popMessage(ctx, q, wait)
 				switch {
 				case err != nil:
 					return err
@@ -97,14 +80,8 @@ func newQueuePop(a *cli.App) *cobra.Command {
 		},
 	}
 
-	cli.DurationVar(cmd.Flags(), &f.visibility, "visibility", concurrency.DefaultVisibility,
-		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
-	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
-	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0,
-		"dead-letter the message after `N` failed deliveries (0 for no limit)")
-	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
-		"how long to delay the message if COMMAND fails; doubles with each attempt (0 requeues it immediately)")
-	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff, "upper limit for the backoff")
+	f.add(cmd)
+	cli.DurationVar(cmd.Flags(), &wait, "wait", 0, "how long to wait for a message if the queue is empty")
 	return cmd
 }
 
@@ -117,28 +94,6 @@ func checkVisibility(d time.Duration) error {
 		return cli.Usagef("invalid --visibility %v: must be at least %v", d, concurrency.MinVisibility)
 	}
 	return nil
-}
-
-func (f *popFlags) check(cmd *cobra.Command, args []string) error {
-	args, command, err := cli.SplitCommand(cmd, args)
-	if err != nil {
-		return err
-	}
-	f.command = command
-
-	switch {
-	case len(args) != 1:
-		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
-	case f.maxAttempts < 0:
-		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
-	case len(command) == 0 && (cmd.Flags().Changed("backoff") || cmd.Flags().Changed("max-backoff")):
-		return cli.Usagef("--backoff and --max-backoff require COMMAND: without one, use 'kvctl queue nack --delay'")
-	case f.backoff > f.maxBackoff:
-		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
-	}
-
-	f.name = args[0]
-	return checkVisibility(f.visibility)
 }
 
 // popMessage pops the next message, waiting up to wait if the queue is empty. The first attempt is exempt from that
@@ -165,23 +120,14 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 // errMessageLost is returned if the message disappeared while the command was running. kvctl cannot tell why.
 var errMessageLost = errors.New("lost the message: the command has acknowledged or requeued it, or it was redelivered after its visibility timeout")
 
-// shutdownSignalDelay is how long kvctl waits for a signal after the command has failed. A terminal or a service manager signals
-// both processes, and the command can exit first.
-const shutdownSignalDelay = 50 * time.Millisecond
-
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
-func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
+func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *consumerFlags) error {
 	doCtx, reportShutdown := context.WithCancel(context.WithoutCancel(ctx))
 	defer reportShutdown()
 
 	var runErr error
 	err := q.Do(doCtx, m, func(deliveryCtx context.Context) error {
-		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
-		cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"), "KVD_QUEUE_ID="+m.ID, "KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts))
-		cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
-		cmd.Stdin = bytes.NewReader(m.Value)
-		cmd.Stdout = a.RawStdout
-		cmd.Stderr = a.RawStderr
+		cmd := f.commandFor(a, &m)
 		var stderr outputTail
 		if f.maxAttempts > 0 && m.Attempts >= f.maxAttempts { // a pipe hides the terminal, so it is used only if needed
 			cmd.Stderr = io.MultiWriter(&stderr, a.RawStderr)

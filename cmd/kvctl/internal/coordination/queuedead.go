@@ -90,24 +90,3 @@ func newDeadLetterCommand(
 	cmd.Flags().BoolVar(&selectAll, "all", false, "select all dead letters")
 	return cmd
 }
-
-// maxTailBytes leaves space for an exit status in the reason of a dead letter.
-const maxTailBytes = concurrency.MaxReasonSize - 32
-
-// outputTail keeps the end of a command's output.
-type outputTail struct{ data []byte }
-
-func (t *outputTail) Write(p []byte) (int, error) {
-	t.data = append(t.data, p...)
-	t.data = t.data[max(len(t.data)-maxTailBytes, 0):]
-	return len(p), nil
-}
-
-// explain adds the output to the command's error, which may be nil.
-func (t *outputTail) explain(err error) error {
-	text := strings.TrimSpace(strings.ToValidUTF8(string(t.data), "?"))
-	if err == nil || text == "" {
-		return err
-	}
-	return fmt.Errorf("%w: %s", err, text)
-}

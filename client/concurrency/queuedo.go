@@ -11,7 +11,8 @@ import (
 )
 
 // Do runs fn to process a message that was just delivered, and keeps the message hidden for as long as fn runs. It
-// calls Ack if fn succeeds, and otherwise Fail with a delay (see Backoff) and fn's error. fn may use AckTx.
+// calls Ack if fn succeeds, and otherwise Fail with a delay (see Backoff) and fn's error. fn may use AckTx, and return
+// Snooze or GiveUp. It is for a consumer with its own loop; others use Work.
 //
 // The context of fn is canceled if the message cannot be renewed, or the session is lost or closed. Session.Close waits
 // for fn and for the acknowledgment. If the session has already ended, fn does not run, and Do calls Release. It also
@@ -28,10 +29,10 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	}
 	defer endFunction()
 
-	// Once fn has acknowledged the message in a transaction, its absence is expected.
-	var ackedInTx atomic.Bool
-	isFailure := func(err error) bool { return !ackedInTx.Load() || !errors.Is(err, ErrNotTaken) }
-	fnCtx, cancelFn := context.WithCancelCause(context.WithValue(fnCtx, txAckKey{m.ID}, &ackedInTx))
+	// Once fn has tried to settle the message, its absence is expected.
+	var mayBeGone atomic.Bool
+	isFailure := func(err error) bool { return !mayBeGone.Load() || !errors.Is(err, ErrNotTaken) }
+	fnCtx, cancelFn := context.WithCancelCause(context.WithValue(fnCtx, mayBeGoneKey{m.ID}, &mayBeGone))
 	defer cancelFn(nil)
 
 	// The message has to stay hidden until fn returns, which may be long after its context has ended.
@@ -44,30 +45,20 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	})
 
 	// Requeue the message unless fn succeeds. This also covers a panic in fn, and runtime.Goexit.
-	reason := "the handler panicked, or exited its goroutine"
-	ackOrNack := func(cleanupCtx context.Context, id string) error {
-		if errors.Is(ctx.Err(), context.Canceled) || errors.Is(q.session.Err(), ErrSessionClosed) {
-			return q.Release(cleanupCtx, id) // a shutdown is not the message's fault
-		}
-		return q.Fail(cleanupCtx, id, q.backoffAfter(m.Attempts), reason)
-	}
+	result := errHandlerExited
 	defer func() {
 		stopRenewing()
 		renewing.Wait()
 		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		if endErr := ackOrNack(cleanupCtx, m.ID); isFailure(endErr) {
+		stopping := errors.Is(ctx.Err(), context.Canceled) || errors.Is(q.session.Err(), ErrSessionClosed)
+		if endErr := q.settleOne(cleanupCtx, q.outcomeOf(m, result, stopping)); isFailure(endErr) {
 			err = errors.Join(err, endErr)
 		}
 	}()
 
-	err = fn(fnCtx)
-	if err == nil {
-		ackOrNack = q.Ack
-	} else {
-		reason = fmt.Sprint(err)
-	}
-	return err
+	result = fn(fnCtx)
+	return result
 }
 
 // keepHidden renews a message until ctx ends, or until others may have taken it. It returns the reason.

@@ -1,0 +1,119 @@
+package coordination
+
+import (
+	"bytes"
+	"fmt"
+	"os/exec"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+)
+
+// This file has what 'queue work' and 'queue pop' share.
+
+// commandInputHelp describes commandFor.
+const commandInputHelp = "COMMAND receives the message on stdin. Its environment has KVD_QUEUE_NAME, KVD_QUEUE_ID, KVD_QUEUE_PUSH_ID, KVD_QUEUE_ATTEMPTS,\n" +
+	"KVD_QUEUE_PRIORITY, KVD_QUEUE_JOB (the job's name, or empty), KVD_QUEUE_REASON (its last error, or empty) and KVD_QUEUE_VALUE.\n" +
+	"A variable is omitted if it is too large or contains NUL bytes."
+
+// shutdownSignalDelay is how long kvctl waits for a signal after the command has failed. A terminal or a service manager signals
+// both processes, and the command can exit first.
+const shutdownSignalDelay = 50 * time.Millisecond
+
+type consumerFlags struct {
+	name        string
+	visibility  time.Duration
+	backoff     time.Duration
+	maxBackoff  time.Duration
+	maxAttempts int
+	command     []string
+}
+
+func (f *consumerFlags) add(cmd *cobra.Command) {
+	cli.DurationVar(cmd.Flags(), &f.visibility, "visibility", concurrency.DefaultVisibility,
+		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
+	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0,
+		"dead-letter the message after `N` failed deliveries (0 for no limit)")
+	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
+		"how long to delay the message if COMMAND fails, plus up to 50% of jitter; doubles with each attempt (0 requeues it immediately)")
+	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff,
+		"upper limit for the backoff; a longer --backoff raises the default")
+}
+
+func (f *consumerFlags) check(cmd *cobra.Command, args []string) error {
+	args, command, err := cli.SplitCommand(cmd, args)
+	if err != nil {
+		return err
+	}
+	f.command = command
+	if !cmd.Flags().Changed("max-backoff") {
+		f.maxBackoff = max(f.maxBackoff, f.backoff)
+	}
+
+	switch {
+	case len(args) != 1:
+		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
+	case f.maxAttempts < 0:
+		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
+	case len(command) == 0 && (cmd.Flags().Changed("backoff") || cmd.Flags().Changed("max-backoff")):
+		return cli.Usagef("--backoff and --max-backoff require COMMAND: without one, use 'kvctl queue nack --delay'")
+	case f.backoff > f.maxBackoff:
+		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
+	}
+
+	f.name = args[0]
+	return checkVisibility(f.visibility)
+}
+
+func (f *consumerFlags) options() []concurrency.QueueOption {
+	return []concurrency.QueueOption{
+		concurrency.Visibility(f.visibility),
+		concurrency.MaxAttempts(f.maxAttempts),
+		concurrency.Backoff(f.backoff, f.maxBackoff),
+	}
+}
+
+// commandFor returns the subprocess that processes a message.
+func (f *consumerFlags) commandFor(a *cli.App, m *concurrency.Message) *exec.Cmd {
+	cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // the caller ends it gracefully
+	cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"),
+		"KVD_QUEUE_ID="+m.ID,
+		"KVD_QUEUE_PUSH_ID="+m.PushID(),
+		"KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts),
+		"KVD_QUEUE_PRIORITY="+strconv.Itoa(m.Priority))
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_NAME", f.name)
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_JOB", m.Name)
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_REASON", m.Reason)
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
+
+	cmd.Stdin = bytes.NewReader(m.Value)
+	cmd.Stdout = a.RawStdout
+	cmd.Stderr = a.RawStderr
+	return cmd
+}
+
+// maxTailBytes leaves space for an exit status in a reason.
+const maxTailBytes = concurrency.MaxReasonSize - 32
+
+// outputTail keeps the end of a command's output.
+type outputTail struct{ data []byte }
+
+func (t *outputTail) Write(p []byte) (int, error) {
+	t.data = append(t.data, p...)
+	t.data = t.data[max(len(t.data)-maxTailBytes, 0):]
+	return len(p), nil
+}
+
+// explain adds the output to the command's error, which may be nil.
+func (t *outputTail) explain(err error) error {
+	text := strings.TrimSpace(strings.ToValidUTF8(string(t.data), "?"))
+	if err == nil || text == "" {
+		return err
+	}
+	return fmt.Errorf("%w: %s", err, text)
+}

@@ -1,0 +1,122 @@
+package coordination
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/notify"
+)
+
+// The exit statuses with which a command gives up and snoozes are EX_DATAERR and EX_TEMPFAIL of sysexits.h.
+const (
+	exitGiveUp = 65
+	exitSnooze = 75
+)
+
+const defaultSnooze = 30 * time.Second
+
+type workFlags struct {
+	consumerFlags
+	concurrency int
+	timeLimit   time.Duration
+	grace       time.Duration
+	snooze      time.Duration
+}
+
+func newQueueWork(a *cli.App) *cobra.Command {
+	var f workFlags
+	cmd := &cobra.Command{
+		Use:   "work NAME -- COMMAND ARGS...",
+		Short: "Run a command for each job of a queue",
+		Long: "Run COMMAND for each job of a queue, until kvctl is interrupted. The job stays hidden while COMMAND runs, whose exit\n" +
+			"status decides what becomes of it:\n\n" +
+			"  0      it is acknowledged\n" +
+			"  75     it is postponed by --snooze, without using up an attempt\n" +
+			"  65     it becomes a dead letter\n" +
+			"  other  it is retried after --backoff; the status and the end of COMMAND's stderr are the reason\n\n" +
+			commandInputHelp + "\n\n" +
+			"COMMAND has no terminal, and must leave the ack to kvctl. It and its descendants receive SIGTERM if it exceeds --time-limit,\n" +
+			"or if the job is canceled or cannot be renewed. SIGKILL follows after a twentieth of --visibility.\n\n" +
+			"After SIGTERM or SIGINT, kvctl takes no more jobs, and terminates the commands that do not finish within --grace. Their jobs,\n" +
+			"and those that fail meanwhile, do not use up an attempt. kvctl then exits with status 0. It outlasts outages.",
+		Example: "  kvctl queue work jobs -- ./resize.sh\n  kvctl queue work jobs --concurrency 8 --max-attempts 5 --time-limit 10m -- ./resize.sh",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := f.check(cmd, args); err != nil {
+				return err
+			}
+			a.RunsUntilInterrupted = true
+			return withQueue(a, cmd, f.name, f.options(), func(ctx context.Context, q concurrency.PriorityQueue) error {
+				return f.work(ctx, a, q.Queue)
+			})
+		},
+	}
+
+	f.add(cmd)
+	cmd.Flags().IntVar(&f.concurrency, "concurrency", 1, "run up to `N` commands at a time")
+	cli.DurationVar(cmd.Flags(), &f.timeLimit, "time-limit", 0, "how long COMMAND may run before its job fails (0 for no limit)")
+	cli.DurationVar(cmd.Flags(), &f.grace, "grace", concurrency.DefaultGrace, "how long running commands have to finish after a signal")
+	cli.DurationVar(cmd.Flags(), &f.snooze, "snooze", defaultSnooze, "how long to postpone a job whose command exits with status 75")
+	return cmd
+}
+
+func (f *workFlags) check(cmd *cobra.Command, args []string) error {
+	switch {
+	case cmd.ArgsLenAtDash() < 0:
+		return cli.Usagef("missing command: put it after --")
+	case f.concurrency < 1:
+		return cli.Usagef("invalid --concurrency %d: must be positive", f.concurrency)
+	}
+	return f.consumerFlags.check(cmd, args)
+}
+
+func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) error {
+	// Work does not wait for aborted handlers, but kvctl must not exit before they have terminated their commands.
+	var running sync.RWMutex
+	defer running.Lock()
+	handle := func(jobCtx context.Context, m concurrency.Message) error {
+		running.RLock()
+		defer running.RUnlock()
+		return f.runJob(ctx, jobCtx, a, &m)
+	}
+
+	var reporting sync.Mutex
+	report := func(m concurrency.Message, err error) {
+		text := err.Error()
+		if m.ID != "" {
+			text = fmt.Sprintf("queue %q: job %q failed in attempt %d: %s", f.name, cmp.Or(m.Name, m.PushID()), m.Attempts, text)
+		}
+		reporting.Lock()
+		defer reporting.Unlock()
+		fmt.Fprintln(a.Stderr, "kvctl:", cli.OneLine(text))
+	}
+
+	return q.Work(ctx, handle,
+		concurrency.Concurrency(f.concurrency), concurrency.Timeout(f.timeLimit), concurrency.Grace(f.grace), concurrency.OnError(report))
+}
+
+// runJob runs the command for a job. ctx ends with a signal, and jobCtx when the job is aborted.
+func (f *workFlags) runJob(ctx, jobCtx context.Context, a *cli.App, m *concurrency.Message) error {
+	var stderr outputTail
+	cmd := f.commandFor(a, m)
+	cmd.Stderr = io.MultiWriter(&stderr, a.RawStderr)
+	err := stderr.explain(cli.RunIsolated(jobCtx, cmd, f.visibility/graceDivisor))
+
+	switch cmd.ProcessState.ExitCode() {
+	case 0:
+		return nil
+	case exitSnooze:
+		return concurrency.Snooze(f.snooze)
+	case exitGiveUp:
+		return concurrency.GiveUp(err)
+	}
+	_ = notify.Pause(ctx, shutdownSignalDelay) // after a signal, Work releases the job
+	return err
+}

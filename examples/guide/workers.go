@@ -1,0 +1,31 @@
+package guide
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+)
+
+// postFunc sends a webhook, and returns the status of its response.
+type postFunc func(ctx context.Context, url string) (status int, err error)
+
+func sendWebhooks(ctx context.Context, session *concurrency.Session, post postFunc) error {
+	send := func(ctx context.Context, job concurrency.Message) error {
+		status, err := post(ctx, string(job.Value))
+		switch {
+		case status == http.StatusTooManyRequests:
+			return concurrency.Snooze(30 * time.Second)
+		case status == http.StatusGone:
+			return concurrency.GiveUp(errors.New("the endpoint is gone"))
+		case status >= 300:
+			return fmt.Errorf("status %d", status)
+		}
+		return err
+	}
+	webhooks := session.Queue("webhooks", concurrency.MaxAttempts(5))
+	return webhooks.Work(ctx, send, concurrency.Concurrency(20), concurrency.Timeout(time.Minute))
+}

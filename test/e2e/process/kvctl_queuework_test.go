@@ -1,0 +1,73 @@
+package process
+
+import (
+	"fmt"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+// TestQueueWork checks the rules of 'kvctl queue work'.
+func TestQueueWork(t *testing.T) {
+	t.Parallel()
+	k := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1}).Endpoints()...)
+	push := func(t *testing.T, queue string, values ...string) {
+		for _, value := range values {
+			k.runOK(t, "queue", "push", queue, value)
+		}
+	}
+	// list returns the value, attempts and reason of each message in a state.
+	list := func(t *testing.T, queue, state string) (text string) {
+		for _, m := range k.runJSON(t, "queue", "list", queue, "--state", state)["messages"].([]any) {
+			m := m.(map[string]any)
+			text += fmt.Sprintf("%v %v %v;", m["text"], m["attempts"], m["reason"])
+		}
+		return text
+	}
+
+	t.Run("exit statuses", func(t *testing.T) {
+		push(t, "statuses", "0", "75", "65", "3")
+		worker := k.start(t, "queue", "work", "statuses", "--max-attempts", "2", "--backoff", "0", "--snooze", "1h",
+			"--", "sh", "-c", `echo "why $KVD_QUEUE_ATTEMPTS" >&2; exit "$(cat)"`)
+		eventually(t, func() bool { return strings.Count(list(t, "statuses", "dead"), ";") == 2 })
+		worker.signal(t, syscall.SIGTERM)
+		res := worker.awaitEnd(t)
+		if res.status != 0 || !strings.Contains(res.stderr, "failed in attempt 2: exit status 3: why 2") {
+			t.Errorf("got %+v, want status 0 and the failures", res)
+		}
+		wantEqual(t, "dead letters", list(t, "statuses", "dead"), "65 1 exit status 65: why 1;3 2 exit status 3: why 2;")
+		wantEqual(t, "snoozed jobs", list(t, "statuses", "delayed"), "75 0 <nil>;")
+	})
+
+	t.Run("environment", func(t *testing.T) {
+		id := k.runJSON(t, "queue", "push", "details", "a b", "--name", "job/1", "--priority", "7")["push_id"]
+		worker := k.start(t, "queue", "work", "details", "--", "sh", "-c",
+			`echo "$KVD_QUEUE_NAME,$KVD_QUEUE_JOB,$KVD_QUEUE_PRIORITY,$KVD_QUEUE_VALUE,$KVD_QUEUE_PUSH_ID"`)
+		wantEqual(t, "variables", worker.readLine(t), fmt.Sprint("details,job/1,7,a b,", id))
+	})
+
+	// The time limit reaches a descendant in another process group, and kills a command that ignores SIGTERM.
+	t.Run("time limit", func(t *testing.T) {
+		push(t, "limit", "hangs")
+		const script = `timeout 600 sh -c 'trap "echo terminated; exit" TERM; sleep 600 & wait' & trap '' TERM; sleep 600`
+		worker := k.start(t, "queue", "work", "limit", "--time-limit", "3s", "--max-attempts", "1", "--", "sh", "-c", script)
+		wantEqual(t, "output", worker.readLine(t), "terminated")
+		worker.signal(t, syscall.SIGTERM)
+		wantEqual(t, "status", worker.awaitEnd(t).status, 0)
+		wantEqual(t, "dead letters", list(t, "limit", "dead"), "hangs 1 the job exceeded its time limit of 3s;")
+	})
+
+	// Two commands run at a time. After the signal, one finishes within the grace, and the other is terminated.
+	t.Run("shutdown", func(t *testing.T) {
+		push(t, "shutdown", "3", "600", "0")
+		worker := k.start(t, "queue", "work", "shutdown", "--concurrency", "2", "--grace", "8s", "--", "sh", "-c", `echo started; sleep "$(cat)"`)
+		worker.readLine(t)
+		worker.readLine(t)
+		worker.signal(t, syscall.SIGINT)
+		wantEqual(t, "status", worker.awaitEnd(t).status, 0)
+		wantEqual(t, "waiting jobs", list(t, "shutdown", "waiting"), "600 0 <nil>;0 0 <nil>;")
+		wantEqual(t, "taken jobs", list(t, "shutdown", "taken"), "")
+	})
+}
