@@ -80,6 +80,9 @@ class _Worker:
         self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts)
         self._bell = transport.runtime.bell()
         self._posted: deque[Callable[[], None]] = deque()
+        # The handlers that are about to get a thread. The last one rings the bell for those that have finished by then,
+        # or short jobs would be split into smaller batches. That saves a third of the requests.
+        self._starting: set[_Delivery] = set()
 
         self._held: dict[str, _Delivery] = {}  # those that have no outcome yet, by ID
         self._unstarted: deque[_Delivery] = deque()
@@ -224,7 +227,8 @@ class _Worker:
         delivery.limit = now + self._timeout
         self._extend_claim(delivery)
         self._running.add(delivery)
-        work, done = partial(self._handle, delivery.job), partial(self._report, delivery)
+        self._starting.add(delivery)
+        work, done = partial(self._handle, delivery), partial(self._report, delivery)
         delivery.execution = self._runner.start_handler(work, done)
 
     def _extend_claim(self, delivery: _Delivery) -> None:
@@ -234,9 +238,15 @@ class _Worker:
             delivery.job._claim.set_deadline(delivery.abort_at)
             self._abort_due = min(self._abort_due, delivery.abort_at)
 
-    async def _handle(self, job: Job) -> None:
-        if not job.lost:
-            await self._handler(job)
+    async def _handle(self, delivery: _Delivery) -> None:
+        self._note_started(delivery)
+        if not delivery.job.lost:
+            await self._handler(delivery.job)
+
+    def _note_started(self, delivery: _Delivery) -> None:
+        self._starting.discard(delivery)
+        if self._posted and not self._starting:
+            self._bell.ring()
 
     def _report(self, delivery: _Delivery, error: BaseException | None) -> None:
         """Runs in the handler's context, for the sake of logging filters, and because describing runs user code."""
@@ -248,7 +258,8 @@ class _Worker:
             elif not is_lost:
                 outcome = _ACK
         finally:
-            self._post(partial(self._finish, delivery, outcome, error))
+            self._posted.append(partial(self._finish, delivery, outcome, error))
+            self._note_started(delivery)  # it may have been aborted before its start
 
     def _outcome_of(self, job: Job, error: BaseException, is_lost: bool) -> Json | None:
         """Returns None if the loop decides, because the handler was aborted."""
