@@ -42,10 +42,10 @@ func TestQueueWork(t *testing.T) {
 	})
 
 	t.Run("environment", func(t *testing.T) {
-		id := k.runJSON(t, "queue", "push", "details", "a b", "--name", "job/1", "--priority", "7")["push_id"]
+		id := k.runJSON(t, "queue", "push", "details", "a b", "--priority", "7")["push_id"]
 		worker := k.start(t, "queue", "work", "details", "--", "sh", "-c",
-			`echo "$KVD_QUEUE_NAME,$KVD_QUEUE_JOB,$KVD_QUEUE_PRIORITY,$KVD_QUEUE_VALUE,$KVD_QUEUE_PUSH_ID"`)
-		wantEqual(t, "variables", worker.readLine(t), fmt.Sprint("details,job/1,7,a b,", id))
+			`echo "$KVD_QUEUE_NAME,$KVD_QUEUE_PRIORITY,$KVD_QUEUE_VALUE,$KVD_QUEUE_PUSH_ID"`)
+		wantEqual(t, "variables", worker.readLine(t), fmt.Sprint("details,7,a b,", id))
 	})
 
 	// The time limit reaches a descendant in another process group, and kills a command that ignores SIGTERM.
