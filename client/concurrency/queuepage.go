@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // keysPerQueueRead is how many keys QueuePage reads at a time, before it skips the rest of a queue's part.
@@ -28,39 +29,85 @@ func (c *queueCursor) advance(key string) {
 	c.From = []byte(key)
 }
 
-// QueuePage is Queues for one page. token is empty, or the next of the previous page. next is empty on the last page. Other pages
-// may have fewer names than limit, or none. Errors: client.ErrInvalid, and any error from client.Range.
-func QueuePage(ctx context.Context, c *client.Client, limit int, token string) (names []string, next string, err error) {
-	cursor, err := parseQueueToken(token)
+// PageOption is an option for QueuePage.
+type PageOption func(*queuePager)
+
+// NamePrefix selects the queues whose names begin with a prefix.
+func NamePrefix(prefix string) PageOption { return func(p *queuePager) { p.namePrefix = prefix } }
+
+// queuePager collects a page of queues.
+type queuePager struct {
+	namePrefix string
+	limit      int
+	readable   *client.Readable
+
+	cursor         queueCursor
+	names          []string
+	unrelatedReads int
+}
+
+// QueuePage is Queues for one page. token is empty, or the next of the previous page, which had the same options. next is empty on the
+// last page. Other pages may have fewer names than limit, or none. Errors: client.ErrInvalid, and any error from client.Range.
+func QueuePage(ctx context.Context, c *client.Client, limit int, token string, opts ...PageOption) (names []string, next string, err error) {
+	p := queuePager{limit: limit}
+	for _, opt := range opts {
+		opt(&p)
+	}
+	p.cursor, err = parseQueueToken(token)
 	if err != nil {
 		return nil, "", err
 	}
-	readable, err := c.Internal().Readable(ctx)
-	if err != nil || !readable.Overlaps(queue.Root) {
+	p.readable, err = c.Internal().Readable(ctx)
+	if err != nil || !p.readable.Overlaps(queue.Root) {
 		return nil, "", err
 	}
 
-	for unrelatedReads := 0; unrelatedReads < maxUnrelated; {
-		keys, err := readQueueKeys(ctx, readable, string(cursor.From))
+	// The keys of a name without a tag have it in braces.
+	keyPrefixes := []string{queue.Root + p.namePrefix, queue.Root + "{" + p.namePrefix}
+	slices.Sort(keyPrefixes)
+	for _, keyPrefix := range keyPrefixes {
+		more, err := p.add(ctx, keyPrefix)
 		if err != nil {
 			return nil, "", err
+		}
+		if more {
+			return p.names, p.cursor.token(), nil
+		}
+	}
+	return p.names, "", nil
+}
+
+// add adds the queues that have keys with a prefix, from the cursor on. It reports whether the page has ended first.
+func (p *queuePager) add(ctx context.Context, keyPrefix string) (more bool, err error) {
+	cursor, end := &p.cursor, string(slot.EndOfPrefix([]byte(keyPrefix)))
+	for string(cursor.From) < end {
+		if p.unrelatedReads == maxUnrelated {
+			return true, nil
+		}
+		keys, err := readQueueKeys(ctx, p.readable, keyPrefix, max(keyPrefix, string(cursor.From)))
+		if err != nil {
+			return false, err
 		}
 
 		for _, key := range keys {
 			cursor.advance(key)
 			prefix, _, _, ok := queue.Split(key)
 			// A producer may read only the queue's timers.
-			if !ok || slices.Contains(cursor.Listed, len(prefix)) || !readable.Covers(string(prefix)) {
+			if !ok || slices.Contains(cursor.Listed, len(prefix)) || !p.readable.Covers(string(prefix)) {
 				continue
 			}
-			if len(names) == limit {
-				return names, cursor.token(), nil
+			if !strings.HasPrefix(prefix.Name(), p.namePrefix) {
+				continue
 			}
-			names = append(names, prefix.Name())
+			if len(p.names) == p.limit {
+				return true, nil
+			}
+			p.names = append(p.names, prefix.Name())
 			cursor.Listed = append(cursor.Listed, len(prefix))
 		}
 		if len(keys) < keysPerQueueRead {
-			return names, "", nil
+			cursor.advance(end)
+			break
 		}
 
 		last := keys[len(keys)-1]
@@ -70,17 +117,17 @@ func QueuePage(ctx context.Context, c *client.Client, limit int, token string) (
 			_, from = prefix.Range(part)
 		}
 		if !ok || !slices.Contains(cursor.Listed, len(prefix)) {
-			unrelatedReads++
+			p.unrelatedReads++
 		}
 		cursor.advance(from)
 	}
-	return names, cursor.token(), nil
+	return false, nil
 }
 
-// readQueueKeys returns up to keysPerQueueRead keys under queue.Root.
-func readQueueKeys(ctx context.Context, readable *client.Readable, from string) (keys []string, err error) {
+// readQueueKeys returns up to keysPerQueueRead keys with a prefix.
+func readQueueKeys(ctx context.Context, readable *client.Readable, prefix, from string) (keys []string, err error) {
 	opts := []client.RangeOption{
-		client.Prefix(queue.Root), client.IncludeReserved(), client.From(from), client.KeysOnly(), client.Limit(keysPerQueueRead),
+		client.Prefix(prefix), client.IncludeReserved(), client.From(from), client.KeysOnly(), client.Limit(keysPerQueueRead),
 	}
 	for kv, err := range readable.Range(ctx, opts...) {
 		if err != nil {

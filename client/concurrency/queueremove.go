@@ -1,9 +1,12 @@
 package concurrency
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
@@ -22,90 +25,252 @@ var (
 	ErrInFlight = errors.New("message is in flight")
 )
 
+// CancelOption is an option for canceling messages.
+type CancelOption func(*cancelOptions)
+
+type cancelOptions struct{ running bool }
+
+func newCancelOptions(opts []CancelOption) (o cancelOptions) {
+	for _, opt := range opts {
+		opt(&o)
+	}
+	return o
+}
+
+// CancelRunning also cancels a message that a consumer has. Its ack then fails with ErrNotTaken, and its next renewal aborts its handler.
+func CancelRunning() CancelOption { return func(o *cancelOptions) { o.running = true } }
+
+// CancelResult is the result of CancelMany. IDs that it does not mention had no message.
+type CancelResult struct {
+	Canceled int
+	InFlight []string // the IDs of the messages that consumers have, sorted
+}
+
 // Cancel deletes a message that no consumer has, so that it is not delivered again. id is the ID that its push returned, or its
-// current ID from List. Cancel reads the keys of all messages in the queue.
+// current ID from List. For a push ID, Cancel reads the keys of all messages in the queue.
 //
 // Errors: ErrNoMessage, ErrInFlight, client.ErrInvalid, and any error from client.Txn.
-func (q *Queue) Cancel(ctx context.Context, id string) error {
-	if err := q.check(); err != nil {
+func (q *Queue) Cancel(ctx context.Context, id string, opts ...CancelOption) error {
+	res, err := q.CancelMany(ctx, []string{id}, opts...)
+	switch {
+	case err != nil || res.Canceled > 0:
 		return err
+	case len(res.InFlight) > 0:
+		err = ErrInFlight
+	default:
+		err = ErrNoMessage
 	}
-	_, isTaken := q.prefix.KeyOf(queue.StateTaken, id)
-	_, isDelayed := q.prefix.KeyOf(queue.StateDelayed, id)
-	if !queue.IsPushID(id) && !isTaken && !isDelayed {
-		return fmt.Errorf("queue %q: %w: %q is not the ID of a pushed or listed message", q.name, client.ErrInvalid, id)
+	return fmt.Errorf("cancel message %s in queue %q: %w", id, q.name, err)
+}
+
+// CancelMany is Cancel for any number of messages. It commits up to 256 at a time, and all push IDs share one scan of the queue, which
+// is repeated only for messages that have moved meanwhile.
+//
+// It is not atomic. After an error, the result counts the messages that are known to be canceled. Errors: client.ErrInvalid, and any
+// error from client.Txn.
+func (q *Queue) CancelMany(ctx context.Context, ids []string, opts ...CancelOption) (res CancelResult, err error) {
+	if err := q.check(); err != nil {
+		return res, err
+	}
+	c := &cancellation{cancelOptions: newCancelOptions(opts), queue: q, ids: slices.Compact(slices.Sorted(slices.Values(ids)))}
+	for _, id := range c.ids {
+		switch keys := q.listedKeys(id); {
+		case len(keys) > 0:
+			c.located = append(c.located, cancelTarget{id, keys})
+		case queue.IsPushID(id):
+			c.unlocated = append(c.unlocated, id)
+		default:
+			return res, q.invalidID(id, "the ID of a pushed or listed message")
+		}
 	}
 
-	for canceled := false; !canceled; {
-		err := q.withSnapshot(ctx, func(read queue.Reader) (err error) {
-			canceled, err = q.tryCancel(ctx, read, id)
+	res.Canceled, res.InFlight, err = q.runBulk(ctx, c, len(c.ids))
+	if err != nil {
+		return res, fmt.Errorf("cancel messages in queue %q: %w", q.name, err)
+	}
+	return res, nil
+}
+
+// listedKeys returns the keys that a message can have if id is its ID in a list.
+func (q *Queue) listedKeys(id string) (keys []string) {
+	for state := range queue.StateCount {
+		if key, ok := q.prefix.KeyOf(state, id); ok {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// cancelTarget is an ID, and the keys at which its message is expected.
+type cancelTarget struct {
+	id   string
+	keys []string
+}
+
+// cancellation is the bulkOp of CancelMany.
+type cancellation struct {
+	cancelOptions
+	queue *Queue
+	ids   []string
+
+	located   []cancelTarget
+	unlocated []string // these need a scan
+	inFlight  []string
+	last      cancelPlan
+}
+
+// cancelPlan is what a plan has found for the first located messages.
+type cancelPlan struct {
+	seen, deleted   int
+	moved, inFlight []string
+}
+
+func (c *cancellation) isDone() bool { return len(c.located)+len(c.unlocated) == 0 }
+
+func (c *cancellation) plan(b jobBranch, limit int) (int, error) {
+	q := c.queue
+	if len(c.located) == 0 {
+		err := q.withSnapshot(b.ctx, func(read queue.Reader) (err error) {
+			c.located, err = q.findMessages(read, c.unlocated)
 			return err
 		})
 		if err != nil {
-			return fmt.Errorf("cancel message %s in queue %q: %w", id, q.name, err)
+			return 0, err
+		}
+		c.unlocated = nil
+	}
+
+	targets := c.located[:min(limit, len(c.located))]
+	var keys, messageIDs []string
+	for _, target := range targets {
+		for _, key := range target.keys {
+			m := q.messageAt(key)
+			keys = append(keys, key)
+			messageIDs = append(messageIDs, m.ID)
+			if timer, isTaken := q.visibilityTimer(&m); isTaken {
+				keys = append(keys, timer)
+			}
 		}
 	}
-	return nil
+	if err := b.fetch(keys...); err != nil {
+		return 0, err
+	}
+	if err := q.fetchNames(b, messageIDs); err != nil {
+		return 0, err
+	}
+
+	c.last = cancelPlan{seen: len(targets)}
+	for _, target := range targets {
+		if err := c.planOne(b, target); err != nil {
+			return 0, err
+		}
+	}
+	return c.last.deleted, nil
 }
 
-// tryCancel returns false if the message has changed since the snapshot.
-func (q *Queue) tryCancel(ctx context.Context, read queue.Reader, id string) (canceled bool, err error) {
-	m, err := q.findMessage(read, id)
-	if err != nil {
-		return false, err
-	}
-
-	records, err := q.nameKeys(q.getter(ctx), m.ID)
-	if err != nil {
-		return false, err
-	}
-	_, state, _ := queue.StateOf(m.Key)
-	if state == queue.StateDead { // its name is free, so another job may get it
-		records = []string{q.prefix.Key(queue.Reasons, m.ID)}
-	}
-
-	txn := client.Txn{If: []client.Compare{client.IfExists(m.Key)}, Then: []client.Op{client.OpDelete(m.Key).AlsoDeleting(records...)}}
-	timer, isOwn := q.timerOf(&m)
-	if isOwn {
-		txn.Then = append(txn.Then, client.OpDelete(timer))
-	}
-	if state == queue.StateTaken {
-		timers, _, err := read(timer, timer+"\x00", 1, false /* withValues */)
-		if err != nil {
-			return false, err
-		}
-		if len(timers) > 0 && timers[0].Lease != 0 {
-			return false, ErrInFlight
-		}
-
-		// A late renewal can restart the timer.
-		txn.If = append(txn.If, client.IfLease(timer, client.Equal, 0))
-	}
-
-	res, err := q.session.client.Txn(ctx, txn)
-	return res.Succeeded, err
-}
-
-// findMessage returns the only message with a push ID, or with the position in a listed ID.
-func (q *Queue) findMessage(read queue.Reader, id string) (queue.Message, error) {
-	var found []queue.Message
-	wantedPosition := queue.PositionOf(id)
-	err := q.scanKeys(read, func(m queue.Message) bool {
-		if position := queue.PositionOf(m.ID); position == wantedPosition || queue.PushID(position) == id {
-			found = append(found, m)
-		}
-		return len(found) < 2
+func (c *cancellation) planOne(b jobBranch, target cancelTarget) error {
+	q := c.queue
+	i := slices.IndexFunc(target.keys, func(key string) bool {
+		_, isDeleted := b.writes[key] // under another of its IDs
+		return b.entries[key].Key != "" && !isDeleted
 	})
-
-	switch {
-	case err != nil:
-		return queue.Message{}, err
-	case len(found) == 0:
-		return queue.Message{}, ErrNoMessage
-	case len(found) > 1: // stored messages may have only 32 random bits
-		return queue.Message{}, fmt.Errorf("%w: several messages have this ID: use %s or %s instead", client.ErrInvalid, found[0].ID, found[1].ID)
+	if i < 0 {
+		c.last.moved = append(c.last.moved, target.id)
+		return nil
 	}
-	return found[0], nil
+
+	m := q.messageAt(target.keys[i])
+	if timer, isTaken := q.visibilityTimer(&m); isTaken && !c.running {
+		if b.entries[timer].Lease != 0 {
+			c.last.inFlight = append(c.last.inFlight, target.id)
+			return nil
+		}
+		// This adds a guard, because a late renewal can restart the timer.
+		if _, err := b.get(timer); err != nil {
+			return err
+		}
+	}
+	c.last.deleted++
+	return q.deleteIn(b, &m)
+}
+
+func (c *cancellation) advance() {
+	c.located = c.located[c.last.seen:]
+	c.unlocated = append(c.unlocated, c.last.moved...)
+	c.inFlight = append(c.inFlight, c.last.inFlight...)
+}
+
+func (c *cancellation) skipped() []string { return slices.Sorted(slices.Values(c.inFlight)) }
+
+func (c *cancellation) changedAt(ctx context.Context, revision uint64) (int, error) {
+	before, err := c.queue.findMessages(c.queue.reader(ctx, client.AtRevision(revision-1)), c.ids)
+	if err != nil {
+		return 0, err
+	}
+	keys := make(map[string]bool)
+	for _, target := range before {
+		keys[target.keys[0]] = true
+	}
+	after, err := c.queue.session.client.Internal().GetEach(ctx, slices.Collect(maps.Keys(keys)), revision, isRecord)
+	return len(keys) - len(after), err
+}
+
+func (c *cancellation) leftAt(ctx context.Context, revision uint64) (ids []string, err error) {
+	left, err := c.queue.findMessages(c.queue.reader(ctx, client.AtRevision(revision)), c.ids)
+	for _, target := range left {
+		ids = append(ids, target.id)
+	}
+	slices.Sort(ids)
+	return ids, err
+}
+
+// messageAt returns the message with a key, which must be that of a message.
+func (q *Queue) messageAt(key string) queue.Message {
+	id, _ := q.prefix.IDOf(key)
+	return queue.Message{Entry: queue.Entry{Key: key}, ID: id}
+}
+
+// visibilityTimer returns the timer of a message, if it is taken.
+func (q *Queue) visibilityTimer(m *queue.Message) (key string, isTaken bool) {
+	_, state, _ := queue.StateOf(m.Key)
+	key, _ = q.timerOf(m)
+	return key, state == queue.StateTaken
+}
+
+// findMessages scans for the messages with some push IDs, or with the positions in listed IDs. It omits the IDs that have none. The
+// last keys come first, because consumers take from the front.
+func (q *Queue) findMessages(read queue.Reader, ids []string) (found []cancelTarget, _ error) {
+	wanted := make(map[string][]string)
+	for _, id := range ids {
+		wanted[queue.PositionOf(id)] = append(wanted[queue.PositionOf(id)], id)
+	}
+
+	var ambiguous error
+	firstMatch := make(map[string]string)
+	err := q.scanKeys(read, func(m queue.Message) bool {
+		position := queue.PositionOf(m.ID)
+		for _, lookup := range slices.Compact([]string{position, queue.PushID(position)}) {
+			for _, id := range wanted[lookup] {
+				if other, ok := firstMatch[id]; ok { // stored messages may have only 32 random bits
+					ambiguous = fmt.Errorf("%w: several messages have the ID %s: use %s or %s instead", client.ErrInvalid, id, other, m.ID)
+				}
+				firstMatch[id] = m.ID
+				found = append(found, cancelTarget{id, []string{m.Key}})
+			}
+		}
+		return ambiguous == nil
+	})
+	slices.Reverse(found)
+	return found, cmp.Or(err, ambiguous)
+}
+
+// findMessage is findMessages for one ID. Errors: ErrNoMessage.
+func (q *Queue) findMessage(read queue.Reader, id string) (queue.Message, error) {
+	found, err := q.findMessages(read, []string{id})
+	if len(found) == 0 || err != nil {
+		return queue.Message{}, cmp.Or(err, ErrNoMessage)
+	}
+	return q.messageAt(found[0].keys[0]), nil
 }
 
 // scanKeys calls visit with each message, without its value, until it returns false.

@@ -52,6 +52,7 @@ var reasonsByError = []struct {
 	{client.ErrNotHeld, http.StatusConflict, "not_held"},
 	{concurrency.ErrNotTaken, http.StatusConflict, "not_taken"},
 	{concurrency.ErrInFlight, http.StatusConflict, "in_flight"},
+	{concurrency.ErrNameInUse, http.StatusConflict, "name_in_use"},
 	{concurrency.ErrNoMessage, http.StatusNotFound, "not_found"},
 	{client.ErrConflict, http.StatusConflict, "conflict"},
 	{client.ErrRefused, http.StatusConflict, "refused"},

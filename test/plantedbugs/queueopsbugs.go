@@ -9,16 +9,26 @@ var (
 var queueOpsBugs = []bug{
 	{"cancel-ignores-move", "A cancel reports success although a consumer has just moved the message.",
 		queueRacesTest, []edit{{"client/concurrency", `
-			- return res.Succeeded, err
-			+ return res.Succeeded || BUG, err`}}},
+			- case errors.Is(err, client.ErrConditionFailed):
+			- limit = max(1, limit/2)
+			+ case errors.Is(err, client.ErrConditionFailed):
+			+ limit = max(1, limit/2); if BUG { return count + n, nil, nil }`}}},
 	{"cancel-ignores-renewal", "A cancel deletes a message that its consumer has just renewed.",
 		queueRacesTest, []edit{{"client/concurrency", `
-			- txn.If = append(txn.If, client.IfLease(timer, client.Equal, 0))
-			+ if !BUG { txn.If = append(txn.If, client.IfLease(timer, client.Equal, 0)) }`}}},
+			- if _, err := b.get(timer); err != nil {
+			+ if _, err := b.get(map[bool]string{false: timer, true: m.Key}[BUG]); err != nil {`}}},
 	{"cancel-without-snapshot", "A cancel misses a message that moves to a part of the queue that it has already read.",
 		queueRacesTest, []edit{{"client/concurrency", `
 			- read := q.reader(ctx, client.AtRevision(first.Revision))
 			+ read := q.reader(ctx, client.AtRevision(first.Revision)); if BUG { read = q.reader(ctx) }`}}},
+	{"bulk-retry-recounts", "The retry of a bulk operation reports what it has planned instead of what was committed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestQueueBulkExactlyOnce$", wantMessage: "want {"}, []edit{{"client/concurrency", `
+			- case res.Replayed:
+			+ case res.Replayed && !BUG:`}}},
+	{"retry-all-never-ends", "A retry of all dead letters includes those that die while it runs.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRetryOfAllStopsAtItsStart$", wantMessage: "want the count"}, []edit{{"client/concurrency", `
+			- if m.ModRevision <= d.upTo {
+			+ if m.ModRevision <= d.upTo || BUG {`}}},
 	{"purge-misses-moved", "A message survives a purge because a consumer has taken it meanwhile.",
 		queueOpsSwarm, []edit{{"client/concurrency", `
 			- if len(p.moved) == 0 {

@@ -1,7 +1,6 @@
 package web
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"net/http"
@@ -78,7 +77,7 @@ func (c *call) checkNoBody(ctx context.Context, route *route) error {
 	if err != nil && !isTooLarge {
 		return err
 	}
-	if isTooLarge || !slices.Contains([]string{"", "{}", "null"}, string(bytes.TrimSpace(c.body))) {
+	if isTooLarge || !isEmptyBody(c.body) {
 		return badRequest("%s takes no body: pass parameters in the URL", route.pattern())
 	}
 

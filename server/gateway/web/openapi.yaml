@@ -323,6 +323,7 @@ paths:
       summary: List non-empty queues
       description: A page can be short or empty, and still have a next_token.
       parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: Selects the queues whose names begin with this}
         - {name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}
         - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
       responses: {"200": {description: Queues and their message counts, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -373,6 +374,24 @@ paths:
       summary: List dead-lettered messages
       parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/dead/retry:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: retryDeadLetters
+      summary: Requeue many dead letters
+      description: A letter stays if another job has its name. The request is not atomic, so retry it after an error.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/DeadSet"}, example: {all: true}}}}
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The number of dead letters, content: {application/json: {schema: {$ref: "#/components/schemas/EndedDeadLetters"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/dead/drop:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: dropDeadLetters
+      summary: Delete many dead letters
+      description: The request is not atomic, so retry it after an error.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/DeadSet"}, example: {all: true}}}}
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The number of dead letters, content: {application/json: {schema: {$ref: "#/components/schemas/EndedDeadLetters"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     delete:
@@ -385,6 +404,7 @@ paths:
     post:
       operationId: retryDeadLetter
       summary: Requeue a dead letter and reset its attempt count
+      description: Fails with 409 name_in_use if another job has its name.
       parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/purge:
@@ -406,9 +426,10 @@ paths:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: cancelJob
-      summary: Cancel a named job
-      description: Deletes the job and frees its name, unless a consumer has it.
-      parameters: [{$ref: "#/components/parameters/job"}, {$ref: "#/components/parameters/idempotency-key"}]
+      summary: Cancel a named job, or many messages
+      description: Deletes the job and frees its name, unless a consumer has it. Instead of `job`, a body can list the IDs of messages, which are not canceled atomically.
+      requestBody: {content: {application/json: {schema: {$ref: "#/components/schemas/MessageIDs"}}}}
+      parameters: [{name: job, in: query, schema: {type: string}, description: The name of the job, example: order-17}, {$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: Whether the job was canceled, content: {application/json: {schema: {$ref: "#/components/schemas/Canceled"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/cancel:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
@@ -416,7 +437,7 @@ paths:
       operationId: cancelMessage
       summary: Cancel a message
       description: Takes the push_id of a message, or its ID from a list. Fails with 404 if the message is gone, and with 409 in_flight while a consumer has it.
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -432,7 +453,7 @@ paths:
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
       responses:
-        "200": {description: "The message and the ID used to acknowledge it, or a list if `count` is set", content: {application/json: {schema: {oneOf: [{$ref: "#/components/schemas/Message"}, {$ref: "#/components/schemas/Deliveries"}]}}}}
+        "200": {description: "The message and the ID used to acknowledge it, or a list if `count` is set", content: {application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Message"}, {$ref: "#/components/schemas/Deliveries"}]}}}}
         "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
   /queues/{name}/settle:
@@ -533,6 +554,7 @@ components:
     queue: {name: name, in: path, required: true, schema: {type: string}, description: "The queue name, with slashes encoded as %2F", example: jobs%2Fresize}
     id: {name: id, in: path, required: true, schema: {type: string}, description: The ID from an earlier response}
     job: {name: job, in: query, required: true, schema: {type: string}, description: The name of the job, example: order-17}
+    running: {name: running, in: query, schema: {type: boolean}, description: "Also cancels a job that a consumer has, which aborts its handler"}
     delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
     maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
     visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
@@ -928,7 +950,7 @@ components:
         reason: {type: string, description: "For fail: why. The first 1,024 bytes are kept"}
         max_attempts: {type: integer, format: int64, minimum: 0, description: "For fail: dead-letters a message that has been delivered this many times"}
         visibility: {type: string, description: "For renew: the new timeout. The default is its current length, or 30 seconds if that is longer"}
-    Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, maxItems: 1000, items: {$ref: "#/components/schemas/Outcome"}}}}
+    Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, description: "Up to 1,000", items: {$ref: "#/components/schemas/Outcome"}}}}
     Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}
     Messages:
       type: object
@@ -941,7 +963,26 @@ components:
     JobState: {type: string, enum: [none, pending, taken], description: "A pending job is waiting, delayed, or past its visibility timeout"}
     JobStatus: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
     Job: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
-    Canceled: {type: object, required: [canceled, found], properties: {canceled: {type: boolean}, found: {$ref: "#/components/schemas/JobState"}}}
+    Canceled:
+      type: object
+      required: [canceled]
+      properties:
+        canceled: {anyOf: [{type: boolean}, {type: integer, format: int64}], description: "Whether the named job was canceled, or the number of canceled messages"}
+        found: {$ref: "#/components/schemas/JobState"}
+        in_flight: {type: array, items: {type: string}, description: The IDs of the messages that consumers have}
+    MessageIDs: {type: object, required: [ids], properties: {ids: {type: array, items: {type: string}, description: "Up to 10,000 push IDs or IDs from a list"}}}
+    DeadSet:
+      type: object
+      description: Has either ids or all
+      properties:
+        ids: {type: array, items: {type: string}, description: "Up to 10,000 IDs"}
+        all: {type: boolean, description: Selects the dead letters that exist when the request begins}
+    EndedDeadLetters:
+      type: object
+      required: [count, name_in_use]
+      properties:
+        count: {type: integer, format: int64}
+        name_in_use: {type: array, items: {type: string}, description: "Up to 10,000 IDs of letters that were not retried, because other jobs have their names"}
     MessageID: {type: object, required: [id], properties: {id: {type: string}}}
     Purged: {type: object, required: [purged], properties: {purged: {type: integer, format: int64}}}
     Replica: {type: object, required: [node, role], properties: {node: {type: string}, role: {type: string, description: Empty if the node is unreachable}, applied: {type: integer, format: int64}}}

@@ -89,7 +89,7 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
-	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, " +
+	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, NAME/dead/retry, NAME/dead/drop, " +
 		"NAME/job, NAME/cancel, NAME/pop, NAME/settle, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
 		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }
@@ -137,7 +137,11 @@ func renewMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id 
 }
 
 func cancelMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
-	return c.respondWithID(id, c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id) }))
+	opts, err := c.cancelOptions()
+	if err != nil {
+		return err
+	}
+	return c.respondWithID(id, c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id, opts...) }))
 }
 
 func retryDeadLetter(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {

@@ -232,7 +232,8 @@ func (f *fixture) observe(method, request string) (status int, result string, to
 	start := time.Now()
 	got := call(f.t, method, f.addr, "/v1/"+parts[0], parts[2], headers...)
 	took = time.Since(start)
-	return got.StatusCode, normalize(got.Status + got.Header.Get("Idempotency-Key") + got.body + f.state()), took
+	body := strings.ReplaceAll(got.body, f.values["$TAKEN"], "_")
+	return got.StatusCode, normalize(got.Status + got.Header.Get("Idempotency-Key") + body + f.state()), took
 }
 
 // state describes the data of the node.

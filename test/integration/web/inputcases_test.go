@@ -72,7 +72,7 @@ var inputCases = map[string]struct {
 	}},
 	"releaseLock": {"locks/held?token=$TOKEN", map[string]string{"token": "locks/held?token=$TOKEN -> locks/held?token=1"}},
 
-	"listQueues":          {"queues?limit=1", map[string]string{"limit": "queues?limit=1 -> queues?limit=2", "token": "token=$NEXT"}},
+	"listQueues":          {"queues?limit=1", map[string]string{"prefix": "prefix=r", "limit": "queues?limit=1 -> queues?limit=2", "token": "token=$NEXT"}},
 	"listWaitingMessages": {"queues/q/waiting?", pageChanges("waiting")},
 	"listDelayedMessages": {"queues/q/delayed?", pageChanges("delayed")},
 	"listDeadLetters":     {"queues/q/dead?", pageChanges("dead")},
@@ -80,8 +80,14 @@ var inputCases = map[string]struct {
 		"priority": "priority=3", "delay": "delay=1h", "at": "at=2035-01-01T00:00:00Z", "job": "job=j4",
 		"replace": "queues/q?job=j4 -> queues/q?job=j4&replace", "body": "||x",
 	}},
-	"getJob":    {"queues/q/job?job=j4", map[string]string{"job": "queues/q/job?job=j4 -> queues/q/job?job=j3"}},
-	"cancelJob": {"queues/q/cancel?job=j4", map[string]string{"job": "queues/q/cancel?job=j4 -> queues/q/cancel?job=j5"}},
+	"getJob": {"queues/q/job?job=j4", map[string]string{"job": "queues/q/job?job=j4 -> queues/q/job?job=j3"}},
+	"cancelJob": {"queues/q/cancel?job=j4", map[string]string{
+		"job":     "queues/q/cancel?job=j4 -> queues/q/cancel?job=j5",
+		"body":    `queues/q/cancel||{"ids":[]} -> queues/q/cancel||{"ids":["$DEAD"]}`,
+		"running": `queues/q/cancel||{"ids":["$TAKEN"]} -> queues/q/cancel?running||{"ids":["$TAKEN"]}`,
+	}},
+	"retryDeadLetters": {`queues/q/dead/retry?||{"all":true}`, deadSetChanges("retry")},
+	"dropDeadLetters":  {`queues/q/dead/drop?||{"all":true}`, deadSetChanges("drop")},
 	"popMessage": {"queues/q/pop?", map[string]string{
 		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h", "count": "count=2",
 	}},
@@ -95,10 +101,15 @@ var inputCases = map[string]struct {
 	"renewMessage":    {"queues/q/$TAKEN/renew?", map[string]string{"visibility": "visibility=8h"}},
 	"releaseMessage":  {base: "queues/q/$TAKEN/release?"},
 	"ackMessage":      {base: "queues/q/$TAKEN?"},
-	"cancelMessage":   {base: "queues/r/$PUSHED/cancel?"},
+	"cancelMessage":   {"queues/r/$PUSHED/cancel?", map[string]string{"running": "queues/q/$TAKEN/cancel -> queues/q/$TAKEN/cancel?running"}},
 	"retryDeadLetter": {base: "queues/q/dead/$DEAD/retry?"},
 	"dropDeadLetter":  {base: "queues/q/dead/$DEAD?"},
 	"purgeQueue":      {base: "queues/q/purge?"},
+}
+
+func deadSetChanges(action string) map[string]string {
+	path := "queues/q/dead/" + action
+	return map[string]string{"body": path + `||{"all":true} -> ` + path + `||{"ids":["$DEAD"]}`}
 }
 
 func pageChanges(state string) map[string]string {

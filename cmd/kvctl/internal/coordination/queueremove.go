@@ -27,7 +27,8 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 				return cli.Usagef("specify either a message ID or --name")
 			}
 			if hasID {
-				return withMessage(a, cmd, args, "canceled", concurrency.PriorityQueue.Cancel)
+				cancelMessage := func(q concurrency.PriorityQueue, ctx context.Context, id string) error { return q.Cancel(ctx, id) }
+				return withMessage(a, cmd, args, "canceled", cancelMessage)
 			}
 
 			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
