@@ -35,7 +35,7 @@ type heldJob struct {
 	Message
 	cancel    context.CancelCauseFunc // nil unless its handler is running
 	renewedAt time.Time               // when its visibility timeout began at the earliest, on the clock of Session.now
-	settled   bool                    // its handler has settled it, as a renewal has shown
+	gone      bool                    // a renewal has found it missing, so it needs no further request
 	outcome   Outcome                 // set once it is decided
 
 	// mayBeGone is set if its absence is no news, for example because its handler has tried to settle it.
@@ -347,9 +347,20 @@ func (w *worker) handlerReturned(job *heldJob, err error) {
 func (w *worker) decide(job *heldJob, err error) {
 	delete(w.held, job)
 	job.outcome = w.source.outcomeOf(job.Message, err, w.stopping)
-	w.decided = append(w.decided, job)
 	if job.outcome.Action == ActionFail {
 		w.report(job.Message, err)
+	}
+	if job.gone {
+		w.forget(job)
+	} else {
+		w.decided = append(w.decided, job)
+	}
+}
+
+// forget is called when a job needs no further request.
+func (w *worker) forget(job *heldJob) {
+	if job == w.alone {
+		w.alone = nil
 	}
 }
 
@@ -387,7 +398,7 @@ func (w *worker) checkHeld() {
 	validFor := w.queue.visibility - w.queue.visibility/marginFraction
 	now := w.queue.session.pollClock()
 	for job := range w.held {
-		if now.Sub(job.renewedAt) >= validFor && !job.settled {
+		if now.Sub(job.renewedAt) >= validFor && !job.gone {
 			w.abort(job, errors.New("the job could not be renewed within its visibility timeout"))
 		}
 	}
@@ -407,7 +418,7 @@ func (w *worker) settle() {
 	if w.renewalsDue {
 		w.renewalsDue = false
 		for job := range w.held {
-			if sentAt.Sub(job.renewedAt) >= w.queue.visibility/renewalsPerTTL && !job.settled {
+			if sentAt.Sub(job.renewedAt) >= w.queue.visibility/renewalsPerTTL && !job.gone {
 				jobs = append(jobs, job)
 				outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
 			}
@@ -450,8 +461,8 @@ func (w *worker) retry(jobs []*heldJob, outcomes []Outcome, err error) {
 		if action == ActionAck || (action != ActionRenew && !isRejection(err)) {
 			job.mayBeGone.Store(true)
 			w.decided = append(w.decided, job)
-		} else if job == w.alone && action != ActionRenew {
-			w.alone = nil
+		} else if action != ActionRenew {
+			w.forget(job)
 		}
 	}
 }
@@ -467,13 +478,12 @@ func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, 
 			if isLost {
 				w.report(job.Message, w.queue.notTaken(job.ID))
 			}
-			if job == w.alone {
-				w.alone = nil
-			}
-		case isLost:
-			w.abort(job, w.queue.notTaken(job.ID))
+			w.forget(job)
 		case isMissing:
-			job.settled = true
+			job.gone = true
+			if isLost {
+				w.abort(job, w.queue.notTaken(job.ID))
+			}
 		default:
 			job.renewedAt = sentAt
 		}

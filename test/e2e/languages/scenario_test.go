@@ -5,6 +5,7 @@ package languages
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -39,13 +40,34 @@ import (
 //	task                  it has run a task, which it appends to app/log/CUSTOMER
 var recipeSteps = []string{"session", "rate", "job", "leader", "observed", "config", "transfer", "order", "expired", "tick", "submitted", "task"}
 
+// scenarioPrograms returns the programs of the working tree, and those of the latest release with its own clients.
 func scenarioPrograms(t *testing.T) map[string][]string {
-	binary := filepath.Join(t.TempDir(), "recipes")
-	run(t, example(t, "recipes"), "go", "build", "-o", binary, ".")
+	released := cluster.LatestSource(t)
+	typeScript := filepath.Join(released, "client/typescript")
+	run(t, typeScript, "ln", "-sfn", example(t, "../client/typescript/node_modules"), "node_modules")
+	run(t, typeScript, "npm", "run", "--silent", "build")
+
+	programs := make(map[string][]string)
+	for prefix, source := range map[string]string{"": example(t, ".."), "released-": released} {
+		binary := filepath.Join(t.TempDir(), "recipes")
+		run(t, source, "go", "build", "-trimpath", "-o", binary, "./examples/recipes")
+		python := filepath.Join(source, "client/python")
+		programs[prefix+"go"] = []string{binary}
+		programs[prefix+"python"] = []string{installPython(t, python), "-B", filepath.Join(python, "recipes/scenario.py")}
+		programs[prefix+"typescript"] = []string{"node", filepath.Join(source, "client/typescript/dist/recipes/scenario.js")}
+	}
+	return programs
+}
+
+// shellWorkers returns kvctl workers for the queue "jobs". They print the step "job", but cannot count it together with their ack.
+func shellWorkers(t *testing.T) map[string][]string {
+	const job = `case $KVD_QUEUE_VALUE in poison) echo "this job always fails" >&2; exit 1 ;; slow*) sleep 12 ;; esac; echo "job $KVD_QUEUE_VALUE"`
+	const args = `jobs --visibility 10s --max-attempts 5 -- sh -c "$1"`
 	return map[string][]string{
-		"go":         {binary},
-		"python":     {installPython(t, example(t, "../client/python")), filepath.Join(copyPython(t, "recipes"), "scenario.py")},
-		"typescript": {"node", example(t, "../client/typescript/dist/recipes/scenario.js")},
+		"kvctl": {"sh", "-c", `exec "$0" queue work --concurrency 2 ` + args, filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"), job},
+		"released-kvctl": {
+			"sh", "-c", `trap 'exit 0' TERM; while :; do "$0" queue pop --wait 10s ` + args + `; done`, cluster.BuildLatestKvctl(t), job,
+		},
 	}
 }
 
@@ -70,13 +92,14 @@ type scenario struct {
 	admin    *client.Client
 	session  *concurrency.Session
 	queue    *concurrency.Queue
-	programs map[string]*exec.Cmd
+	programs map[string]*exec.Cmd // those that run all recipes
+	shells   map[string]*exec.Cmd // see shellWorkers
 	jobs     []string
 	version  int
 }
 
-// TestScenario: the recipes of all languages share a cluster with TLS and tokens. Each makes progress while any node is paused,
-// killed or stopped, and the results add up. Use "make test-recipes".
+// TestScenario: the recipes of all languages and kvctl workers, current and released, share a cluster with TLS and tokens. Each makes
+// progress while any node is paused, killed or stopped, and the results add up. Use "make test-recipes".
 func TestScenario(t *testing.T) {
 	s := startScenario(t)
 	c := s.cluster
@@ -101,10 +124,12 @@ func TestScenario(t *testing.T) {
 	s.put("app/rate/shared", 0) // removes the TTL
 	s.awaitProgress("the counter was reset")
 	s.eventually(s.checkDrained)
-	for _, program := range s.programs {
+	all := maps.Clone(s.programs)
+	maps.Copy(all, s.shells)
+	for _, program := range all {
 		s.check(program.Process.Signal(syscall.SIGTERM))
 	}
-	for name, program := range s.programs {
+	for name, program := range all {
 		timer := time.AfterFunc(progressTimeout, func() { _ = program.Process.Kill() })
 		if err := program.Wait(); err != nil {
 			t.Errorf("%s: got %v after SIGTERM, want status 0", name, err)
@@ -123,7 +148,7 @@ func TestScenario(t *testing.T) {
 
 func startScenario(t *testing.T) *scenario {
 	commands := scenarioPrograms(t)
-	s := &scenario{t: t, dir: t.TempDir(), programs: map[string]*exec.Cmd{}}
+	s := &scenario{t: t, dir: t.TempDir(), programs: map[string]*exec.Cmd{}, shells: map[string]*exec.Cmd{}}
 	root, app := secure.NewToken(), secure.NewToken()
 	for name, text := range map[string]string{"root": root, "app": app, "users.yaml": scenarioUsers} {
 		writeFile(t, filepath.Join(s.dir, name), []byte(text))
@@ -149,13 +174,16 @@ func startScenario(t *testing.T) *scenario {
 	ca := filepath.Join(c.TLSDir, "ca.crt")
 	for name, command := range commands {
 		s.put("app/accounts/"+name, 0)
-		s.startProgram(name, command, "NAME="+name, "KVD_TOKEN="+app, "KVD_CA="+ca, "NODE_EXTRA_CA_CERTS="+ca,
+		s.programs[name] = s.startProgram(name, command, "NAME="+name, "KVD_TOKEN="+app, "KVD_CA="+ca, "NODE_EXTRA_CA_CERTS="+ca,
 			"KVD_ENDPOINTS="+strings.Join(urls, ","), "KVD_GRPC_ENDPOINTS="+strings.Join(c.Endpoints(), ","))
+	}
+	for name, command := range shellWorkers(t) {
+		s.shells[name] = s.startProgram(name, command, "KVCTL_TOKEN="+app, "KVCTL_CA="+ca, "KVCTL_ENDPOINTS="+strings.Join(c.Endpoints(), ","))
 	}
 	return s
 }
 
-func (s *scenario) startProgram(name string, command []string, env ...string) {
+func (s *scenario) startProgram(name string, command []string, env ...string) *exec.Cmd {
 	out, err := os.Create(filepath.Join(s.dir, name))
 	s.check(err)
 	defer out.Close()
@@ -165,13 +193,13 @@ func (s *scenario) startProgram(name string, command []string, env ...string) {
 	program.Stdout = out
 	program.Stderr = new(strings.Builder)
 	s.check(program.Start())
-	s.programs[name] = program
 	s.t.Cleanup(func() {
 		_ = program.Wait()
 		if s.t.Failed() {
 			s.t.Logf("stderr of %s:\n%s", name, program.Stderr)
 		}
 	})
+	return program
 }
 
 func (s *scenario) check(err error) {
@@ -219,6 +247,9 @@ func (s *scenario) awaitProgress(situation string) {
 			before[[2]string{name, step}] = len(s.steps(name, step))
 		}
 	}
+	for name := range s.shells {
+		before[[2]string{name, "job"}] = len(s.steps(name, "job"))
+	}
 
 	s.eventually(func() (err error) {
 		s.version++
@@ -253,11 +284,21 @@ func (s *scenario) checkDrained() error {
 	return nil
 }
 
-// checkCounts checks that each job and each transfer was applied exactly once.
+// checkCounts checks that each job and each transfer was applied exactly once, or that kvctl has run the job.
 func (s *scenario) checkCounts() {
 	want := map[string]int{"app/accounts/hot": openingBalance}
 	for _, job := range s.jobs {
 		want["app/done/"+job] = 1
+	}
+	counted := s.values("app/done/")
+	for name := range s.shells {
+		jobs := s.steps(name, "job")
+		s.t.Logf("%s: %d jobs", name, len(jobs))
+		for _, job := range jobs {
+			if counted[job] == "" {
+				delete(want, "app/done/"+job)
+			}
+		}
 	}
 	for name := range s.programs {
 		transfers := len(s.steps(name, "transfer"))

@@ -156,6 +156,12 @@ func BuildLatestKvctl(t testing.TB) string {
 	return filepath.Join(filepath.Dir(BuildLatest(t)), "kvctl")
 }
 
+// LatestSource returns a checkout of LatestRelease.
+func LatestSource(t testing.TB) string {
+	t.Helper()
+	return filepath.Join(filepath.Dir(BuildLatest(t)), "source")
+}
+
 // BuildLatestWithFaults returns the path of the kvd of LatestRelease, which is built with support for faults. In the same
 // directory is test/e2e/faults/recipeclient with the release's client library.
 func BuildLatestWithFaults(t testing.TB) string { t.Helper(); return latestFaultsBuild.kvdPath(t) }

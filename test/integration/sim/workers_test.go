@@ -394,3 +394,64 @@ func TestWorkPermanentErrors(t *testing.T) {
 		}
 	})
 }
+
+// TestWorkAfterRollback: after a rollback, a worker aborts its handler, and leaves alone the next delivery, whose ID is the same. Only a
+// watch tells its client that the cluster was replaced.
+func TestWorkAfterRollback(t *testing.T) {
+	for _, wantCause := range []error{client.ErrClusterReplaced, concurrency.ErrNotTaken} {
+		withRollbackTest(t, func(t *rollbackTest) {
+			s := openSession(t.T, t.app)
+			defer s.Close(t.Context())
+			q := s.Queue("jobs", concurrency.Visibility(5*time.Minute))
+			pushNumbered(t.T, s, q, 1)
+			t.takeSnapshot()
+			if errors.Is(wantCause, client.ErrClusterReplaced) {
+				cache := t.newCache()
+				t.put("config/limit", "lost")
+				t.wantCached(cache, "config/limit", "lost")
+			}
+
+			var runs atomic.Int64
+			ended := make(chan error, 2)
+			w := startWorker(t.T, q, func(ctx context.Context, _ concurrency.Message) error {
+				if runs.Add(1) == 1 {
+					<-ctx.Done()
+				}
+				ended <- context.Cause(ctx)
+				return nil
+			})
+			time.Sleep(time.Second)
+			t.rollBack()
+			if err := <-ended; !errors.Is(err, wantCause) {
+				t.Errorf("the first run has ended with %v, want %v", err, wantCause)
+			}
+			noError(t.T, <-ended)
+			w.stop()
+			wantQueueDepth(t.T, q, concurrency.Depth{})
+		})
+	}
+}
+
+// TestWorkInFullQuota: jobs that fail do not keep a worker from draining a queue that has no space for their backoff.
+func TestWorkInFullQuota(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs")
+		pushNumbered(t, s, q, 20)
+		_, err := s.Client().Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: concurrency.QueuePrefix("jobs"), Bytes: new(uint64(1))})
+		noError(t, err)
+		time.Sleep(time.Minute)
+		if err := q.Push(t.Context(), nil); !errors.Is(err, client.ErrQuota) {
+			t.Fatalf("got %v, want ErrQuota", err)
+		}
+
+		w := startWorker(t, q, func(_ context.Context, m concurrency.Message) error {
+			if len(m.Value) == 1 && m.Attempts == 1 {
+				return errors.ErrUnsupported
+			}
+			return nil
+		}, concurrency.Concurrency(3))
+		time.Sleep(2 * time.Minute)
+		w.stop()
+		wantQueueDepth(t, q, concurrency.Depth{})
+	})
+}

@@ -1,0 +1,106 @@
+//go:build languages
+
+package languages
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
+)
+
+func workerListing(t *testing.T, language string) string {
+	t.Helper()
+	code := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(readCheckoutFile(t, "docs/using/workers.md"))
+	if code == nil {
+		t.Fatalf("workers.md has no listing in %s", language)
+	}
+	return code[1]
+}
+
+// TestWorkersPage: each worker of the manual sends, postpones, abandons or retries a webhook, according to its response.
+func TestWorkersPage(t *testing.T) {
+	hooks := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		status, _ := strconv.Atoi(r.URL.Path[1:])
+		w.WriteHeader(status)
+	}))
+	defer hooks.Close()
+
+	dir := newNodeProject(t)
+	run(t, dir, "npm", "install", "--install-links", example(t, "../client/typescript"))
+	writeFile(t, filepath.Join(dir, "worker.ts"), []byte(workerListing(t, "ts")+
+		`await sendWebhooks(new (await import("kvd")).Client([process.env.URL!]));`))
+	compileTypeScript(t, dir, "worker.ts")
+	python := "import http.client, os, urllib.parse\nfrom collections.abc import Callable\nimport kvd\n" + workerListing(t, "python") + `
+def post(url):
+    parts = urllib.parse.urlsplit(url)
+    connection = http.client.HTTPConnection(parts.netloc)
+    connection.request("POST", parts.path)
+    return connection.getresponse().status
+send_webhooks(kvd.Client([os.environ["URL"]]), post)`
+
+	c := cluster.Start(t, cluster.Options{Nodes: 1})
+	session, err := concurrency.NewSession(c.Client())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer session.Close(t.Context())
+	q := session.Queue("webhooks")
+	t.Setenv("URL", httpEndpoints(c)[0])
+	t.Setenv("KVCTL_ENDPOINTS", c.Endpoints()[0])
+	t.Setenv("PATH", filepath.Dir(cluster.Build(t))+string(os.PathListSeparator)+os.Getenv("PATH"))
+
+	for language, command := range map[string][]string{
+		"python":     {installPython(t, example(t, "../client/python")), "-c", python},
+		"typescript": {"node", filepath.Join(dir, "worker.js")},
+		"kvctl":      {"sh", "-c", "exec " + workerListing(t, "sh")},
+	} {
+		t.Run(language, func(t *testing.T) {
+			if _, err := q.Purge(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			for _, status := range []string{"200", "429", "410", "500"} {
+				if err := q.Push(t.Context(), []byte(hooks.URL+"/"+status)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			worker := exec.CommandContext(t.Context(), command[0], command[1:]...)
+			if err := worker.Start(); err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(func() { _ = worker.Wait() })
+			poll.Eventually(t, progressTimeout, 100*time.Millisecond, func() error { return checkWebhooks(t, q) })
+		})
+	}
+}
+
+func checkWebhooks(t *testing.T, q *concurrency.Queue) error {
+	var got strings.Builder
+	for _, state := range []concurrency.MessageState{concurrency.StateWaiting, concurrency.StateTaken, concurrency.StateDelayed, concurrency.StateDead} {
+		page, err := q.List(t.Context(), state, 10, "" /* token */)
+		if err != nil {
+			return err
+		}
+		for _, m := range page.Messages {
+			fmt.Fprintf(&got, "%s %s %d %s\n", state, filepath.Base(string(m.Value)), m.Attempts, m.Reason)
+		}
+	}
+
+	want := regexp.MustCompile(`^delayed 500 [1-4] .*\ndelayed 429 0 \ndead 410 1 .*the endpoint is gone\n$`)
+	if !want.MatchString(got.String()) {
+		return fmt.Errorf("got the jobs %q, want %s", &got, want)
+	}
+	return nil
+}
