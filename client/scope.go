@@ -99,3 +99,16 @@ func (c *Client) confirmLevel(ctx context.Context, featureLevel uint32) (bool, e
 	}
 	return false, fmt.Errorf("confirm the feature level: %w", fetchErr)
 }
+
+// HasLevel reports whether the cached map has a feature level.
+func (in Internal) HasLevel(ctx context.Context, featureLevel uint32) (bool, error) {
+	return in.client.cluster.HasLevel(ctx, featureLevel)
+}
+
+// RequireLevel fails with ErrRefused unless the cluster has reached the level of a feature.
+func (in Internal) RequireLevel(ctx context.Context, featureLevel uint32, feature string) error {
+	if supported, err := in.client.confirmLevel(ctx, featureLevel); supported || err != nil {
+		return err
+	}
+	return &explainedError{Kind: ErrRefused, Message: fmt.Sprintf("%s needs feature level %d: run `kvctl upgrade finish`", feature, featureLevel)}
+}

@@ -159,7 +159,7 @@ func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took tim
 	n.latch.release(ctx)
 	n.latch = keyLatch{}
 	n.snapshot = nil
-	n.doubted = slices.Concat(n.doubted, tx.guesses, tx.alternatives)
+	n.doubted = slices.Concat(n.doubted, tx.guessedKeys)
 	if n.seenRevision == 0 { // the client had seen no revision before
 		n.seenRevision = n.client.cluster.Revision()
 	}

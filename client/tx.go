@@ -51,18 +51,18 @@ type Tx struct {
 	latchID         uint64 // latch that protects the keys, or 0
 	lostUnderLatch  bool   // the commit had a latch, but a read had changed anyway
 
-	readable     *Readable // see ReadableIn
-	prefetched   map[string]prefetchedKey
-	guesses      []string // keys that the attempt takes to exist; see GuessExists
-	alternatives []string // what the function reads if a guess is wrong
-	doubted      []string // the guesses and alternatives of earlier attempts, until they are prefetched
+	readable    *Readable // see ReadableIn
+	prefetched  map[string]prefetchedKey
+	guesses     []guess
+	guessedKeys []string // their keys, and what the function reads if they are wrong
+	doubted     []string // the guessedKeys of earlier attempts, until they are prefetched
 
 	writes      map[string]Op
 	writeOrder  []string            // keys of writes, in call order: without increments, the first one chooses the anchor
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges  []txRange
 	fences      []Fence
-	assumptions []Compare   // see AssumeMissing and GuessExists
+	assumptions []Compare   // see AssumeMissing and Guess
 	rejection   error       // see Reject
 	snapshot    *txSnapshot // covers reads that need no validation; may be nil
 	currentSlot *uint16     // slot of the first read, if reads in it need no validation

@@ -71,9 +71,15 @@ func (Internal) Stat(tx *Tx, key string) (KeyValue, error) {
 	return tx.getOrReject(key, false /* needsValue */)
 }
 
-// GuessExists lets the transaction go on as if a key existed, without reading it. If the attempt conflicts, the next one prefetches
-// the key and its alternatives. GuessExists returns false if the transaction knows the key, which the caller must then read.
-func (Internal) GuessExists(tx *Tx, key string, alternatives ...string) (bool, error) {
+// guess is what an attempt takes a key to be, without a read.
+type guess struct {
+	key    string
+	exists bool
+}
+
+// Guess lets a transaction that writes go on as if a key existed, or did not, without reading it. If the attempt conflicts, the next one
+// prefetches the key and its alternatives. Guess returns false if the transaction knows the key, which the caller must then read.
+func (Internal) Guess(tx *Tx, key string, exists bool, alternatives ...string) (bool, error) {
 	if err := tx.calls.begin(); err != nil {
 		return false, &Error{Op: "transact", Key: key, Err: err}
 	}
@@ -91,9 +97,13 @@ func (Internal) GuessExists(tx *Tx, key string, alternatives ...string) (bool, e
 	if isPrefetched || isRead || isWritten {
 		return false, nil
 	}
-	tx.guesses = append(tx.guesses, key)
-	tx.alternatives = append(tx.alternatives, alternatives...)
-	tx.assumptions = append(tx.assumptions, IfExists(key))
+	tx.guesses = append(tx.guesses, guess{key, exists})
+	tx.guessedKeys = append(append(tx.guessedKeys, key), alternatives...)
+	holds := IfMissing(key)
+	if exists {
+		holds = IfExists(key)
+	}
+	tx.assumptions = append(tx.assumptions, holds)
 	return true, nil
 }
 
@@ -101,13 +111,14 @@ func needsNoValue(string) bool { return false }
 
 // checkGuesses turns the guesses of an attempt that commits nothing into reads, and sets hasConflict if one was wrong.
 func (tx *Tx) checkGuesses() error {
-	if err := tx.prefetch(tx.guesses, needsNoValue); err != nil {
+	if err := tx.prefetch(tx.guessedKeys, needsNoValue); err != nil {
 		return err
 	}
-	for _, key := range tx.guesses {
-		kv := tx.prefetched[key].kv
-		tx.readKeys[key] = kv
-		tx.hasConflict = tx.hasConflict || kv.ModRevision == 0
+	for _, g := range tx.guesses {
+		kv := tx.prefetched[g.key].kv
+		tx.readKeys[g.key] = kv
+		isWrong := g.exists != (kv.ModRevision != 0)
+		tx.hasConflict = tx.hasConflict || isWrong
 	}
 	return nil
 }

@@ -44,7 +44,7 @@ func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
 		if err != nil {
 			return plan, err
 		}
-		holds = holds && res.Found == compare.want
+		holds = holds && res.Found == compare.want && (compare.hasNext == nil || *compare.hasNext == res.HasNext)
 	}
 
 	for _, op := range t.ThenJobs {
@@ -106,6 +106,8 @@ func (b jobBranch) get(key string) (queue.Entry, error) {
 	}
 	return b.read(key)
 }
+
+func (b jobBranch) guessMissing(_ *Queue, key string) (queue.Entry, error) { return b.get(key) }
 
 func (b jobBranch) Put(key string, value []byte, opts ...client.PutOption) error {
 	b.writes[key] = jobWrite{op: client.OpPut(key, value, opts...), result: queue.Entry{Key: key, Value: value}}

@@ -27,7 +27,7 @@ type jobReads struct {
 }
 
 // Prefetch reads what the operations need, in three round trips for any number of them and of their queues. It applies none of them.
-// The corresponding calls of PushJobTx, ReplaceJobTx, CancelJobTx and AckTx then need no request.
+// The corresponding calls of PushJobTx, ReplaceJobTx, PutJobTx, CancelJobTx and AckTx then need no request.
 //
 // Errors: client.ErrInvalid for more than client.MaxTxnOps operations, and any error from Tx.Get.
 func Prefetch(tx *client.Tx, ops ...JobOp) error {
@@ -55,7 +55,11 @@ func (r *jobReads) prefetch(ops []JobOp) error {
 	var keys []string
 	ops = slices.DeleteFunc(slices.Clone(ops), func(op JobOp) bool { return op.checkTarget() != nil })
 	for _, op := range ops {
-		keys = append(keys, op.namedKeys()...)
+		named, err := op.namedKeys(r.ctx)
+		if err != nil {
+			return err
+		}
+		keys = append(keys, named...)
 	}
 	if err := r.fetch(keys...); err != nil {
 		return err
@@ -73,16 +77,17 @@ func (r *jobReads) prefetch(ops []JobOp) error {
 }
 
 // namedKeys returns the keys that an operation reads first.
-func (op JobOp) namedKeys() []string {
+func (op JobOp) namedKeys(ctx context.Context) ([]string, error) {
 	q := op.queue
 	if op.action != ackJob {
-		return []string{q.prefix.LocationKey(op.name)}
+		next, err := q.nextKeys(ctx, op.name)
+		return append([]string{q.prefix.LocationKey(op.name)}, next[:min(len(next), 1)]...), err
 	}
 	taken := q.takenKeys(op.id)
 	if queue.MayHaveName(op.id) {
-		return append(taken[:], q.prefix.NameKey(op.id))
+		return append(taken[:], q.prefix.NameKey(op.id)), nil
 	}
-	return taken[:]
+	return taken[:], nil
 }
 
 // linkedKeys returns the keys to which the fetched namedKeys of an operation lead.

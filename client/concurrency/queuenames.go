@@ -17,6 +17,8 @@ type jobStore interface {
 	AssumeMissing(key string) error
 
 	get(key string) (queue.Entry, error)
+	// guessMissing is get for a key that rarely exists, in a transaction that is about to write.
+	guessMissing(q *Queue, key string) (queue.Entry, error)
 	// scan calls use with a snapshot of the whole queue, whose reads are not validated.
 	scan(q *Queue, use func(queue.Reader) error) error
 	// mayRead reports whether the user may read the whole queue.
@@ -31,6 +33,13 @@ type jobStore interface {
 type txStore struct{ *client.Tx }
 
 func (s txStore) get(key string) (queue.Entry, error) { return entryOf(s.Get(key)) }
+
+func (s txStore) guessMissing(q *Queue, key string) (queue.Entry, error) {
+	if isGuessed, err := q.session.client.Internal().Guess(s.Tx, key, false /* exists */); isGuessed || err != nil {
+		return queue.Entry{}, err
+	}
+	return entryOf(q.session.client.Internal().Stat(s.Tx, key))
+}
 
 func (s txStore) scan(q *Queue, use func(queue.Reader) error) error {
 	return q.withSnapshot(s.Context(), use)
@@ -88,18 +97,22 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	}
 
 	// An invalid message is an error in any state, and must not leave half of a replacement in the transaction.
-	var push *pushRequest
-	if op.action == pushJob || op.action == replaceJob {
-		push, err = q.newPushRequest(op.value, op.opts)
-		if err != nil {
-			return res, err
-		}
-		push.sequence = queue.NamedSequence(s.sequence(push.sequence))
+	push, err := op.newPush(ctx, s)
+	if err != nil {
+		return res, err
 	}
 
 	location, err := s.get(q.prefix.LocationKey(op.name))
 	if err != nil {
 		return res, err
+	}
+	if op.action == inspectJob {
+		job, err := q.findJob(ctx, s, op.name, location)
+		hasNext := job.next.Key != ""
+		if hasNext && job.state == JobPending { // it replaces what is left of the job
+			return JobResult{Found: JobPending}, err
+		}
+		return JobResult{Found: job.state, PushID: q.pushIDOf(job, location), HasNext: hasNext}, err
 	}
 	if op.action == pushJob && location.Key != "" {
 		if isMissing, err := q.lacksMessage(s, location); !isMissing || err != nil {
@@ -107,29 +120,61 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 		}
 	}
 
-	job, err := q.findJob(s, op.name, location)
-	if op.action == inspectJob {
-		return JobResult{Found: job.state, PushID: q.pushIDOf(job, location)}, err
+	job, err := q.findCurrent(s, op.name, location)
+	switch {
+	case err != nil, op.action == pushJob && job.state != JobNone:
+		return res, err
+	case job.state == JobTaken && op.action == putJob:
+		return JobResult{Found: JobTaken}, q.putNext(s, op.name, job, location, push)
+	case job.state == JobTaken && !op.running:
+		return JobResult{Found: JobTaken}, nil
 	}
-	if op.action != pushJob {
-		res.Found = job.state
+	return op.supersede(ctx, s, job, push)
+}
+
+// newPush returns the message that the operation may push, or nil.
+func (op JobOp) newPush(ctx context.Context, s jobStore) (*pushRequest, error) {
+	if op.action == inspectJob || op.action == cancelJob {
+		return nil, nil
 	}
-	isDuplicate := op.action == pushJob && job.state != JobNone
-	if isDuplicate || job.state == JobTaken || err != nil {
+	push, err := op.queue.newPushRequest(op.value, op.opts)
+	if err != nil {
+		return nil, err
+	}
+	push.sequence = queue.NamedSequence(s.sequence(push.sequence))
+	if op.action == putJob {
+		return push, op.queue.requireNextJobs(ctx)
+	}
+	return push, nil
+}
+
+// supersede deletes the result of findCurrent and any next job, and then writes push unless that is nil.
+func (op JobOp) supersede(ctx context.Context, s jobStore, current foundJob, push *pushRequest) (res JobResult, err error) {
+	q := op.queue
+	get := s.get
+	if willWrite := push != nil || len(current.keys) > 0; willWrite {
+		get = func(key string) (queue.Entry, error) { return s.guessMissing(q, key) }
+	}
+	job, err := q.addNext(ctx, get, op.name, current)
+	if isDuplicate := op.action == pushJob && job.state != JobNone; isDuplicate || err != nil {
 		return res, err
 	}
 
+	if op.action != pushJob {
+		res.Found = job.state
+	}
 	for _, key := range job.keys {
 		if err := s.Delete(key); err != nil {
 			return res, err
 		}
 	}
 	if push == nil {
+		res.Canceled = job.state != JobNone
 		return res, nil
 	}
 	res.Pushed = true
 	res.PushID = queue.PushID(push.position(0 /* revision */))
-	return res, q.putJob(ctx, s, op.name, push)
+	return res, q.writeJob(ctx, s, op.name, push)
 }
 
 // lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, and needs no
@@ -148,8 +193,8 @@ func (q *Queue) lacksMessage(s jobStore, location queue.Entry) (bool, error) {
 	return s.lacks(q, m.Key)
 }
 
-// putJob writes a job under a name that is free.
-func (q *Queue) putJob(ctx context.Context, s jobStore, name string, req *pushRequest) error {
+// writeJob writes a job under a name that is free.
+func (q *Queue) writeJob(ctx context.Context, s jobStore, name string, req *pushRequest) error {
 	writes, err := q.pushPuts(ctx, req)
 	if err != nil {
 		return err
@@ -169,12 +214,23 @@ func (q *Queue) putJob(ctx context.Context, s jobStore, name string, req *pushRe
 
 // foundJob is the state of a name, with the keys that a cancel deletes.
 type foundJob struct {
-	state JobState
-	keys  []string
+	state   JobState
+	message queue.Message // only its key and its ID; zero if it was not found
+	next    queue.Entry   // the record of the next job, if there is one; see addNext
+	keys    []string
 }
 
-// findJob follows the location record of a name to its message. It also finds records that have outlived their message.
-func (q *Queue) findJob(s jobStore, name string, location queue.Entry) (foundJob, error) {
+// findJob returns the state of a name, given its location record.
+func (q *Queue) findJob(ctx context.Context, s jobStore, name string, location queue.Entry) (foundJob, error) {
+	job, err := q.findCurrent(s, name, location)
+	if err != nil {
+		return job, err
+	}
+	return q.addNext(ctx, s.get, name, job)
+}
+
+// findCurrent is findJob without the next job. It also finds records that have outlived their message.
+func (q *Queue) findCurrent(s jobStore, name string, location queue.Entry) (foundJob, error) {
 	job := foundJob{state: JobNone}
 	if location.Key == "" {
 		return job, nil
@@ -197,21 +253,21 @@ func (q *Queue) findJob(s jobStore, name string, location queue.Entry) (foundJob
 	case err != nil:
 		return job, err
 	case !exists: // it has just moved again without an update of its record
-		return foundJob{state: JobTaken}, nil
+		return foundJob{state: JobTaken, message: m, keys: append(q.prefix.KeysOfJob(&m), location.Key)}, nil
 	case state == queue.StateDead:
 		return job, nil
 	}
 
-	timerKey, isOwn := q.timerOf(&m)
-	if state == queue.StateTaken {
-		if timer, err := s.get(timerKey); timer.Lease != 0 || err != nil {
-			return foundJob{state: JobTaken}, err
-		}
+	job = foundJob{state: JobPending, message: m, keys: append(q.prefix.KeysOfJob(&m), location.Key)}
+	if state != queue.StateTaken {
+		return job, nil
 	}
-	if isOwn {
-		job.keys = append(job.keys, timerKey)
+	timerKey, _ := q.timerOf(&m)
+	timer, err := s.get(timerKey)
+	if timer.Lease != 0 {
+		job.state = JobTaken
 	}
-	return foundJob{state: JobPending, keys: append(job.keys, m.Key)}, nil
+	return job, err
 }
 
 // pushIDOf returns the push ID of a job that findJob has returned, or "" if the name is free.

@@ -35,7 +35,11 @@ func (q *Queue) Purge(ctx context.Context) (n int, err error) {
 		return 0, err
 	}
 
+	// The next jobs go first, because the later snapshots have those that the leader promotes meanwhile.
 	p := purge{queue: q}
+	if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.deleteNextJobs(ctx, read) }); err != nil {
+		return p.deleted, fmt.Errorf("purge the next jobs of queue %q: %w", q.name, err)
+	}
 	for {
 		if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.runPass(ctx, read) }); err != nil {
 			return p.deleted, fmt.Errorf("purge queue %q: %w", q.name, err)
@@ -63,6 +67,40 @@ type purge struct {
 	wanted  map[string]bool // the lastingID of each message that this pass deletes; nil means all
 	moved   map[string]bool // those whose keys were already gone
 	deleted int
+}
+
+// deleteNextJobs deletes both records of each next job, even if only one of them exists.
+func (p *purge) deleteNextJobs(ctx context.Context, read queue.Reader) error {
+	q := p.queue
+	from, _ := q.prefix.Range(queue.NextJobs)
+	_, to := q.prefix.Range(queue.NextMessages)
+	for {
+		page, _, err := read(from, to, queue.MaxBatch, false /* withValues */)
+		if len(page) == 0 {
+			return err
+		}
+		from = q.prefix.After(page[len(page)-1].Key)
+
+		hashes := make(map[string]bool)
+		var ops []client.Op
+		for _, e := range page {
+			owner, part, _, ok := queue.Split(e.Key)
+			if hash, _ := owner.HashOf(e.Key, part); ok && owner == q.prefix && !hashes[hash] {
+				hashes[hash] = true
+				ops = append(ops, client.OpDelete(owner.Key(queue.NextJobs, hash)).AlsoDeleting(owner.Key(queue.NextMessages, hash)))
+			}
+		}
+		if len(ops) == 0 {
+			continue
+		}
+		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
+		if err != nil {
+			return err
+		}
+		for _, result := range res.Results {
+			p.deleted += int(result.Count)
+		}
+	}
 }
 
 // lastingID returns the part of a message's position that no move changes. Unlike a push ID, it need not be unique.

@@ -191,7 +191,13 @@ func (c *cancellation) planOne(b jobBranch, target cancelTarget) error {
 		}
 	}
 	c.last.deleted++
-	return q.deleteIn(b, &m)
+	if err := q.deleteIn(b, &m); err != nil {
+		return err
+	}
+	if _, isTaken := q.visibilityTimer(&m); isTaken && c.running && m.Name != "" {
+		return q.deleteNext(b.ctx, b, m.Name)
+	}
+	return nil
 }
 
 func (c *cancellation) advance() {

@@ -102,13 +102,7 @@ type CancelResponse struct {
 
 // NewCancelResponse converts the result of canceling a named job.
 func NewCancelResponse(res concurrency.JobResult) CancelResponse {
-	return CancelResponse{Canceled: res.Found == concurrency.JobPending, Found: res.Found}
-}
-
-// Job is the state of a job's name.
-type Job struct {
-	State  concurrency.JobState `json:"state"`
-	PushID string               `json:"push_id,omitempty"`
+	return CancelResponse{Canceled: res.Canceled, Found: res.Found}
 }
 
 // ParseDue parses the due time of a message.

@@ -73,6 +73,7 @@ type Op struct {
 	Push      *Push      `json:"push"   yaml:"push"`
 	Ack       *Ack       `json:"ack"    yaml:"ack"`
 	Cancel    *Cancel    `json:"cancel" yaml:"cancel"`
+	PutJob    *PutJob    `json:"put_job" yaml:"put_job"`
 	JobState  *JobName   `json:"job_state" yaml:"job_state"`
 }
 
@@ -365,7 +366,7 @@ func (o *Op) toClient() (client.Op, error) {
 	kinds := 0
 	for _, given := range []bool{
 		o.Put != nil, o.Increment != nil, o.Get != nil, o.Delete != nil, o.Range != nil,
-		o.Push != nil, o.Ack != nil, o.Cancel != nil, o.JobState != nil,
+		o.Push != nil, o.Ack != nil, o.Cancel != nil, o.PutJob != nil, o.JobState != nil,
 	} {
 		if given {
 			kinds++
@@ -374,9 +375,12 @@ func (o *Op) toClient() (client.Op, error) {
 
 	switch {
 	case kinds != 1:
-		return client.Op{}, errors.New("an operation must be exactly one of put, increment, get, delete, range, push, ack, cancel or job_state")
+		return client.Op{}, errors.New("an operation must be exactly one of put, increment, get, delete, range, push, ack, cancel, put_job or job_state")
 	case o.Push != nil: // queue operations are placeholders until ResolveQueueOps
 		_, _, err := o.Push.decode()
+		return client.Op{}, err
+	case o.PutJob != nil:
+		_, _, err := o.PutJob.decode()
 		return client.Op{}, err
 	case o.Ack != nil, o.Cancel != nil, o.JobState != nil:
 		return client.Op{}, nil

@@ -21,6 +21,7 @@ type OpResult struct {
 	Push      *PushResponse      `json:"push,omitempty"`
 	Ack       *MessageID         `json:"ack,omitempty"`
 	Cancel    *CancelResponse    `json:"cancel,omitempty"`
+	PutJob    *PutJobResponse    `json:"put_job,omitempty"`
 	JobState  *JobStatus         `json:"job_state,omitempty"`
 	// Error says why the result is missing, although the operation was executed.
 	Error string `json:"error,omitempty"`
@@ -60,7 +61,9 @@ func NewTxnResult(res client.TxnResult, ops []ExecutedOp) TxnResult {
 		case op.Cancel != nil:
 			converted.Cancel = new(NewCancelResponse(op.Job))
 		case op.JobState != nil:
-			converted.JobState = &JobStatus{State: op.Job.Found, PushID: op.Job.PushID}
+			converted.JobState = &JobStatus{State: op.Job.Found, PushID: op.Job.PushID, HasNext: op.Job.HasNext}
+		case op.PutJob != nil:
+			converted.PutJob = &PutJobResponse{Found: op.Job.Found}
 		case op.Ack != nil:
 			converted.Ack = &MessageID{ID: op.Ack.ID}
 		case result.Err != nil:

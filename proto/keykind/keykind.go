@@ -29,6 +29,10 @@ const (
 	JobName
 	// DeadLetterReason says why a message has failed.
 	DeadLetterReason
+	// NextJob exists while a name has a job that follows its taken one.
+	NextJob
+	// NextMessage holds the payload of that job.
+	NextMessage
 	// QueueData is any other key of a queue.
 	QueueData
 	// EtcdCompaction holds the revision to which a keyspace is compacted.
@@ -73,6 +77,8 @@ var layouts = []layout{
 	{kind: JobLocation, root: queue.Root, matches: inQueuePart(queue.Locations)},
 	{kind: JobName, root: queue.Root, matches: inQueuePart(queue.Names)},
 	{kind: DeadLetterReason, root: queue.Root, matches: inQueuePart(queue.Reasons)},
+	{kind: NextJob, root: queue.Root, matches: inQueuePart(queue.NextJobs)},
+	{kind: NextMessage, root: queue.Root, matches: inQueuePart(queue.NextMessages)},
 	{kind: QueueData, root: queue.Root, matches: isInQueue},
 
 	{kind: EtcdCompaction, root: etcdRoot, prefix: kvdpb.SpaceCompactedKey, matches: isKeyspaceRecord},

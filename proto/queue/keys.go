@@ -18,7 +18,7 @@
 //   - A delayed message waits in a bucket whose name begins with Delayed. It then moves to the end of the queue. To a release
 //     without delays, it looks like a message whose visibility timeout has expired, so none delivers it early.
 //
-// names.go describes the records of named jobs and of dead letters.
+// names.go describes the records of named jobs and of dead letters, and next.go those of next jobs.
 //
 // Searches skip keys of any other form. They can belong to another queue, because names are not escaped: the keys of the queue
 // "jobs}/p/9x" begin like the keys of "jobs".

@@ -43,12 +43,14 @@ func MayHaveName(id string) bool {
 }
 
 // IsRecord reports whether a part holds records.
-func IsRecord(part string) bool { return part == Locations || part == Names || part == Reasons }
+func IsRecord(part string) bool {
+	return part == Locations || part == Names || part == Reasons || part == NextJobs || part == NextMessages
+}
 
 // isRecordKey reports whether rest can follow a part that holds records.
 func isRecordKey(part, rest string) bool {
 	switch part {
-	case Locations:
+	case Locations, NextJobs, NextMessages:
 		return len(rest) == 2*nameHashBytes && isHex(rest)
 	case Names:
 		return IsPushID(rest)
@@ -123,6 +125,16 @@ func (p Prefix) SetNames(read Reader, messages []Message) error {
 		}
 	}
 	return nil
+}
+
+// KeysOfJob returns the keys that are deleted with a named job that is no dead letter, apart from its location: the message, its timer
+// unless others may share that, and its own records.
+func (p Prefix) KeysOfJob(m *Message) []string {
+	keys := []string{m.Key, p.NameKey(m.ID)}
+	if timer, isOwn := p.OwnTimer(m.ID); isOwn || IsDelayed(m.Bucket()) {
+		keys = append(keys, timer)
+	}
+	return keys
 }
 
 // NameUpdates returns the writes that accompany the move of a message to a key, or its deletion if that is "". An entry without a

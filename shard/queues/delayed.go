@@ -161,10 +161,7 @@ func (q *Queue) addDueMessage(txn *logpb.Txn, m *queue.Message) {
 		return
 	}
 
-	// A message keeps its sequence number, so only the revisions can order a batch.
-	q.delayed.lastRevision = max(q.delayed.lastRevision+1, q.queues.replica.Store().State().Revision)
-	position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)
-	waiting := []byte(q.prefix.Key(queue.Waiting, position))
+	waiting := []byte(q.prefix.Key(queue.Waiting, q.lastPosition(queue.PositionOf(m.ID))))
 	// Sequence numbers are not certain to be unique, so another message may have this position.
 	txn.Compares = append(txn.Compares,
 		&logpb.Compare{Key: waiting, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{}})
@@ -173,4 +170,11 @@ func (q *Queue) addDueMessage(txn *logpb.Txn, m *queue.Message) {
 		&logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: timer}}}, // it may still exist
 		&logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: waiting, Value: m.Value}}})
 	txn.Then = append(txn.Then, fsm.NameWrites(q.prefix, m, string(waiting))...)
+}
+
+// lastPosition returns the position of a message at the end of the queue. It keeps its sequence number, so only the revisions can
+// order a batch.
+func (q *Queue) lastPosition(position string) string {
+	q.delayed.lastRevision = max(q.delayed.lastRevision+1, q.queues.replica.Store().State().Revision)
+	return queue.WithRevision(position, q.delayed.lastRevision)
 }

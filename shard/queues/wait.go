@@ -113,7 +113,7 @@ func (q *Queue) dispatch(ctx context.Context) error {
 	switch {
 	case q.round != nil:
 		q.round.expected += woken
-	case woken > 0, len(q.expired.byName) > 0: // no change is reported if a transaction that locks a bucket aborts
+	case woken > 0, len(q.expired.byName)+len(q.next.ready) > 0: // no change is reported if a transaction that locks them aborts
 		q.beginRound(woken)
 	}
 	if len(q.delayed.due) == 0 && !q.delayed.unchecked.isEmpty() {

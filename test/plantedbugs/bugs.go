@@ -561,5 +561,5 @@ var bugs = append([]bug{
 	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	migrationBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, sampleBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
-	kvctlBugs, protectionBugs, jobBugs, workerBugs, txnJobBugs, pipelineBugs,
+	kvctlBugs, protectionBugs, jobBugs, workerBugs, txnJobBugs, nextJobBugs, pipelineBugs,
 )...)

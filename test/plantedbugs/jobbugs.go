@@ -28,8 +28,8 @@ var jobBugs = append([]bug{
 			+ if !BUG { plan.txn.If = append(plan.txn.If, client.Guard(client.IfModRevision(key, client.Equal, reads.entries[key].ModRevision))) }`}}},
 	{"cancel-takes-running-job", "A cancel by name deletes a job that a consumer has.",
 		namedJobsSwarm, []edit{{"client/concurrency", `
-			- if timer, err := s.get(timerKey); timer.Lease != 0 || err != nil {
-			+ if timer, err := s.get(timerKey); timer.Lease != 0 && !BUG || err != nil {`}}},
+			- job.state = JobTaken
+			+ if !BUG { job.state = JobTaken }`}}},
 	{"ack-keeps-name", "A name stays in use after the ack of its job.",
 		namedJobsSwarm, []edit{{"client/concurrency", `
 			- changesKey := d.Action == ActionAck || d.isRead

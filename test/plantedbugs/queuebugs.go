@@ -23,8 +23,8 @@ var queueBugs = []bug{
 		queuesSwarm, []edit{{"fsm", `
 			- put(&logpb.Put{Key: []byte(timer), Ttl: op.Timer})
 			+ if !BUG { put(&logpb.Put{Key: []byte(timer), Ttl: op.Timer}) }`}, {"fsm", `
-			- r.queueChanges = r.queueChanges[:changes]
-			+ if !BUG { r.queueChanges = r.queueChanges[:changes] }`}}},
+			- freedNames := slices.DeleteFunc(r.queueChanges[changes:], func(c QueueChange) bool { return c.NameHash == "" || c.Added })
+			+ freedNames := slices.DeleteFunc(r.queueChanges[changes:], func(c QueueChange) bool { return (c.NameHash == "" || c.Added) && !BUG })`}}},
 	{"take-ignores-renewal", "A take delivers a message whose timer was restarted after the leader had seen it expire.",
 		testRun{pkg: "fsm", pattern: "^TestTakeChecksBuckets$"}, []edit{{"proto/queue", `
 			- if err != nil || running[bucket] {
@@ -47,7 +47,7 @@ var queueBugs = []bug{
 			+ retry = !BUG`}}},
 	{"due-message-overwrites", "A message whose delay has ended overwrites a waiting message.",
 		testRun{pkg: "shard/queues", pattern: "^TestDueMessageKeepsWaitingMessage$", wantMessage: "taken messages"}, []edit{{"shard/queues", `
-			  waiting := []byte(q.prefix.Key(queue.Waiting, position))
+			  waiting := []byte(q.prefix.Key(queue.Waiting, q.lastPosition(queue.PositionOf(m.ID))))
 			+ if BUG { defer func() { txn.Compares = txn.Compares[:len(txn.Compares)-1] }() }`}}},
 	{"push-wakes-all", "Each push wakes all waiting consumers.",
 		queueRuleTest("TestMessageWakesOne", "were woken"), []edit{{"shard/queues", `
@@ -67,9 +67,9 @@ var queueBugs = []bug{
 			+ if r.owed > 0 && !BUG {`}}},
 	{"due-messages-unordered", "The due messages of a batch join the queue in any order.",
 		queueRuleTest("TestDueOrder", "got the message"), []edit{{"shard/queues", `
-			- position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)
+			- return queue.WithRevision(position, q.delayed.lastRevision)
 			+ if BUG { q.delayed.lastRevision = 1 }
-			+ position := queue.WithRevision(queue.PositionOf(m.ID), q.delayed.lastRevision)`}}},
+			+ return queue.WithRevision(position, q.delayed.lastRevision)`}}},
 	{"clock-postpones-message", "A clock postpones a message whose timer has run out.",
 		queueRuleTest("TestElapsedTimerOverridesClocks", "got the message"), []edit{{"shard/queues", `
 			- if early && !q.hasElapsed(m) {

@@ -4,12 +4,12 @@ package main
 var txnJobBugs = []bug{
 	{"guessed-ack-unchecked", "The commit does not check that a message which AckTx has not read is still taken.",
 		jobTest("TestAckTxOfLostMessage", "for a lost message"), []edit{{"client", `
-			- tx.assumptions = append(tx.assumptions, IfExists(key))
-			+ if !BUG { tx.assumptions = append(tx.assumptions, IfExists(key)) }`}}},
+			- tx.assumptions = append(tx.assumptions, holds)
+			+ if !BUG { tx.assumptions = append(tx.assumptions, holds) }`}}},
 	{"error-after-wrong-guess", "Transact returns an error that the function would not have reached after a failed AckTx.",
 		jobTest("TestAckTxOfLostMessage", "for a lost message"), []edit{{"client", `
-			- tx.hasConflict = tx.hasConflict || kv.ModRevision == 0
-			+ tx.hasConflict = tx.hasConflict || kv.ModRevision == 0 && !BUG`}}},
+			- tx.hasConflict = tx.hasConflict || isWrong
+			+ tx.hasConflict = tx.hasConflict || isWrong && !BUG`}}},
 	{"prefetched-key-unvalidated", "A transaction commits although a prefetched job has changed.",
 		jobTest("TestPrefetchIsValidated", "the attempts found"), []edit{{"client", `
 			- tx.readKeys[key] = early.kv

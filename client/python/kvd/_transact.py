@@ -109,6 +109,8 @@ async def _await_turn(transport: _Transport, state: _TransactionState, took: flo
     replaced = [op["push"] for op in state.queue_ops if op.get("push", {}).get("replace")]
     jobs: list[Json] = [{"cancel": {"queue": push["queue"], "name": push["name"]}} for push in replaced]
     jobs += [op for op in state.queue_ops if "cancel" in op]
+    puts = [op["put_job"] for op in state.queue_ops if "put_job" in op]
+    jobs += [{"put_job": {"queue": put["queue"], "name": put["name"], "text": ""}} for put in puts]
     body = _txn_body([*writes, *increments, *jobs], state.compares, ())
     node = transport.nodes.current
     for _ in transport.nodes.addresses:

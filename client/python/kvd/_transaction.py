@@ -40,7 +40,7 @@ class _TransactionState:
         self._overwritten: list[_Increment] = []  # a write has replaced them, but their bounds must still hold
         self.rejection: Exception | None = None  # of a call; it fails the attempt even if the function catches it
         self.queue_ops: list[Json] = []
-        self.named_pushes: dict[int, Deferred[bool]] = {}  # by their index in queue_ops
+        self.named_pushes: dict[int, Deferred[Any]] = {}  # and puts, by their index in queue_ops
         self.sums: list[Deferred[int]] = []
         self._stored = _SharedReads(self._fetch, is_async)
         self.jobs = _TransactionJobs(transport, self.compares, is_async)
@@ -144,11 +144,12 @@ class _TransactionState:
         with self.active():
             index = len(self.queue_ops)
             self.queue_ops.append(op)
-            self.jobs.note(index, job, kind)
+            self.jobs.note(index, job, "cancel running" if fields.get("running") else kind)
         return index
 
-    async def will_cancel(self, index: int, job: _JobName) -> bool:
-        return await self.jobs.states_before(index, [job]) == ["pending"]
+    async def will_cancel(self, index: int, job: _JobName, running: bool) -> bool:
+        [state] = await self.jobs.states_before(index, [job])
+        return state == "pending" or (running and state == "taken")
 
     def write(self, key: str, op: Json, kv: KeyValue | None) -> None:
         self.writes[key] = _txn_item(op)
@@ -199,6 +200,8 @@ class _TransactionState:
         for index, pushed in self.named_pushes.items():
             if "push" in results[index]:
                 pushed._value = bool(results[index]["push"]["pushed"])
+            elif "put_job" in results[index]:
+                pushed._value = results[index]["put_job"]["found"]
             pushed._is_committed = True
 
 
@@ -293,6 +296,17 @@ class _Writes:
         """Calls Client.replace_job at the commit, which succeeds even if a worker has the job."""
         return self._push_named(queue, name, value, {**_delivery(priority, delay, at), "replace": True})
 
+    @_operation
+    def put_job(
+        self, queue: str, name: str, value: Value, *,
+        priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
+    ) -> Deferred[JobState]:
+        """Calls Client.put_job at the commit. The result is the state that it has found."""
+        fields = {"value": _bytes(value), **_delivery(priority, delay, at)}
+        index = self._state.add_job_op(_checked_job(queue, name), "put_job", fields)
+        found = self._state.named_pushes[index] = Deferred[JobState]()
+        return found
+
     def _push_named(self, queue: str, name: str, value: Value, options: Json) -> Deferred[bool]:
         index = self._state.add_job_op(_checked_job(queue, name), "push", {"value": _bytes(value), **options})
         pushed = self._state.named_pushes[index] = Deferred[bool]()
@@ -329,11 +343,13 @@ class AsyncTransaction(_Writes):
         return self._state.read(lambda: self._state.jobs.states_before(index, checked))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> Coroutine[Any, Any, bool]:
+    def cancel_job(self, queue: str, name: str, *, running: bool = False) -> Coroutine[Any, Any, bool]:
         """See Transaction.cancel_job."""
         job = _checked_job(queue, name)
-        index = self._state.add_job_op(job, "cancel", {})
-        return self._state.read(lambda: self._state.will_cancel(index, job))
+        if not isinstance(running, bool):
+            raise TypeError(f"running must be a bool, not {type(running).__name__}")
+        index = self._state.add_job_op(job, "cancel", {"running": True} if running else {})
+        return self._state.read(lambda: self._state.will_cancel(index, job, running))
 
     @_operation
     def list(
@@ -363,9 +379,12 @@ class Transaction(_Writes):
         return _run(AsyncTransaction(self._state).job_states(jobs))
 
     @_operation
-    def cancel_job(self, queue: str, name: str) -> bool:
-        """Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict."""
-        return _run(AsyncTransaction(self._state).cancel_job(queue, name))
+    def cancel_job(self, queue: str, name: str, *, running: bool = False) -> bool:
+        """Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict.
+
+        With running, it also deletes a job that a worker has.
+        """
+        return _run(AsyncTransaction(self._state).cancel_job(queue, name, running=running))
 
     @_operation
     def list(

@@ -31,6 +31,7 @@ class _TransactionJobs:
     def __init__(self, transport: _Transport, compares: list[Json], is_async: bool) -> None:
         self._transport = transport
         self._compares = compares
+        self._compared: dict[_JobName, dict[str, object]] = {}  # the fields of the comparisons
         self._stored = _SharedReads(self._fetch, is_async)
         self._changes: dict[_JobName, list[tuple[int, str]]] = defaultdict(list)
         self._acks: dict[tuple[str, str | None], int] = {}  # by queue and push ID
@@ -52,10 +53,17 @@ class _TransactionJobs:
             changes.append((ack, "ack"))
 
         state: JobState = stored["state"]
+        has_next = had_next = bool(stored.get("has_next") or stored.get("next"))
         for change in (change for at, change in sorted(changes) if at < index):
-            if change == "ack" or (change == "cancel" and state == "pending"):
-                state = "none"
-            elif change == "push" and state == "none":
+            if change == "ack":
+                if state == "taken":  # only now does the result depend on the next job
+                    self._compared[job]["has_next"] = had_next
+                state, has_next = "pending" if has_next else "none", False
+            elif change == "cancel running" or (change == "cancel" and state == "pending"):
+                state, has_next = "none", False
+            elif change == "put_job" and state == "taken":
+                has_next = True
+            elif change != "cancel" and state == "none":
                 state = "pending"
         return state
 
@@ -69,5 +77,7 @@ class _TransactionJobs:
             body = _txn_body([{"job_state": job} for job in names], (), ())
             response = await self._transport.send(_Request("POST", "txn", body).repeatable())
             found = [result["job_state"] for result in response["results"]]
-        self._compares += [{"job": {**job, "state": stored["state"]}} for job, stored in zip(names, found)]
+        for job, fields, stored in zip(jobs, names, found):
+            self._compared[job] = {**fields, "state": stored["state"]}
+            self._compares.append({"job": self._compared[job]})
         return found

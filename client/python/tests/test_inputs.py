@@ -35,6 +35,7 @@ OPTIONS: dict[str, Any] = {
     "visibility": 70, "max_attempts": 7, "reason": "r", "state": "dead", "stop": STOPPED, "cancel": STOPPED,
     "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7,
     **dict.fromkeys(["stale", "reverse", "keys_only", "keep_ttl", "all_keys", "initial", "prev", "shared"], True),
+    "running": True,
 }
 # The arguments without which a call, or one of its options, would be rejected in any case.
 BASELINES: dict[str, dict[str, Any]] = {"lock": {"ttl": 600}, "delete_range": {"start": "a"}}
@@ -55,6 +56,8 @@ class TestOptions(MockCase):
             until(lambda: "queues/q/settle" in self.node.paths())
         if request.path == "queues/q/settle":
             return Response({})
+        if request.path == "queues/q/job" and request.method == "GET":
+            return Response({"state": "none"})
         if request.path == "keys" and "limit" in request.params:
             return Response({"revision": 1, "kvs": [], "entries": []})
         return failure(400, "invalid")

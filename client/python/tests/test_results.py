@@ -45,7 +45,7 @@ class TestRejections(Case):
         mistakes: dict[str, tuple[Any, ...]] = {
             "get": ("",), "list": (None,), "put": ("k", 7), "delete": (None,), "increment": ("k", 0.5),
             "push": ("q", None), "push_job": ("q", "", ""), "replace_job": ("q", "", ""), "cancel_job": ("q", ""),
-            "ack": ("q", None), "get_many": ("k",), "job_states": ("k",),
+            "ack": ("q", None), "get_many": ("k",), "job_states": ("k",), "put_job": ("q", "", ""),
         }
 
         def run(tx: kvd.Transaction) -> None:

@@ -333,6 +333,7 @@ export type Compare = (TxnKey & {
         queue: string;
         name: string;
         state: JobState;
+        has_next?: boolean;
     };
 };
 export type Op = {
@@ -375,7 +376,13 @@ export type Op = {
     cancel: {
         queue: string;
         name: string;
+        running?: boolean;
     };
+} | {
+    put_job: {
+        queue: string;
+        name: string;
+    } & TxnValue & Delivery;
 } | {
     job_state: {
         queue: string;
@@ -421,9 +428,13 @@ export type TxnResult = {
             canceled: boolean;
             found: JobState;
         };
+        put_job?: {
+            found: JobState;
+        };
         job_state?: {
             state: JobState;
             push_id?: string;
+            has_next?: boolean;
         };
         error?: string;
     }[];
@@ -438,7 +449,7 @@ export type Deferred<T> = {
     readonly value: T;
 };
 /** The result of a named push. Awaiting it reads the job, so that a change of its state causes a conflict. */
-export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
+export type JobPush<T = boolean> = Deferred<T> & PromiseLike<T>;
 /**
  * Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. If a call fails,
  * nothing is written, even if the function catches the error.
@@ -459,8 +470,12 @@ export type Transaction = {
     pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
     /** The result is false if a worker had the job, which does not fail the commit. */
     replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
+    /** The result is the state that the put has found. */
+    putJob(queue: string, name: string, value: Value, options?: Delivery): JobPush<JobState>;
     /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
-    cancelJob(queue: string, name: string): Promise<boolean>;
+    cancelJob(queue: string, name: string, options?: {
+        running?: boolean;
+    }): Promise<boolean>;
     ack(queue: string, message: Delivered): void;
 };
 export type Params = Record<string, string | number | bigint | boolean | string[] | undefined>;
@@ -500,7 +515,7 @@ export declare class GiveUp extends Error {
 }
 type Change = {
     index: number;
-    kind: "push" | "cancel" | "ack";
+    kind: "push" | "put" | "cancel" | "cancelRunning" | "ack";
 };
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 /**

@@ -292,6 +292,7 @@ const PARAMETERS = {
     priority: ["priority", toCount],
     reverse: ["reverse", toFlag],
     revision: ["revision", toCount],
+    running: ["running", toFlag],
     shared: ["shared", toFlag],
     stale: ["stale", toFlag],
     token: ["token", toName],
@@ -2443,7 +2444,7 @@ class SumResult extends CommitResult {
         };
     }
 }
-/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
+/** The result of a named push or a put. It reads the job only if it is awaited, so that other pushes do not conflict. */
 class PushResult {
     committed;
     #run;
@@ -2584,6 +2585,8 @@ function toJobs(jobs) {
 /** Predicts the states that the buffered operations will find. An index is a position among these operations. */
 class TransactionJobs {
     #stored;
+    /** The fields of the comparisons, by queue and name. */
+    #compared = new Map();
     /** By queue and name. */
     #changes = new Map();
     /** By queue and push ID. */
@@ -2593,8 +2596,11 @@ class TransactionJobs {
             checkReads(ids.length);
             const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]) => ({ queue, name }));
             const found = await readJobs(cluster, jobs, scope);
-            for (const [index, { state }] of found.entries())
-                compares.push({ job: { ...jobs[index], state } });
+            for (const [index, { state }] of found.entries()) {
+                const job = { ...jobs[index], state };
+                this.#compared.set(idOf(job.queue, job.name), job);
+                compares.push({ job });
+            }
             return found;
         });
     }
@@ -2611,12 +2617,27 @@ class TransactionJobs {
         const stored = await this.#stored.read(idOf(queue, name));
         const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
         const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
+        const hadNext = Boolean(stored.has_next || stored.next);
         let { state } = stored;
+        let hasNext = hadNext;
         for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
-            if (kind === "ack" || (kind === "cancel" && state === "pending"))
+            if (kind === "ack") {
+                // Only now does the result depend on the next job.
+                if (state === "taken")
+                    Object.assign(this.#compared.get(idOf(queue, name)) ?? {}, { has_next: hadNext });
+                state = hasNext ? "pending" : "none";
+                hasNext = false;
+            }
+            else if (kind === "cancelRunning" || (kind === "cancel" && state === "pending")) {
                 state = "none";
-            if (kind === "push" && state === "none")
+                hasNext = false;
+            }
+            else if (kind === "put" && state === "taken") {
+                hasNext = true;
+            }
+            else if (kind !== "cancel" && state === "none") {
                 state = "pending";
+            }
         }
         return state;
     }
@@ -2644,6 +2665,7 @@ const OPERATIONS = [
     "push",
     "pushJob",
     "replaceJob",
+    "putJob",
     "cancelJob",
     "ack",
 ];
@@ -2662,6 +2684,7 @@ class TransactionRun {
     #increments = new Map();
     #queueOps = [];
     #namedPushes = new Map();
+    #jobPuts = new Map();
     #cancels = [];
     #jobs;
     /** The errors of calls. They fail the run even if the function catches them. */
@@ -2707,7 +2730,7 @@ class TransactionRun {
         }
         // The caller may expect the object with `value`, which a function that is not async would have returned.
         if (returned instanceof PushResult) {
-            throw new TypeError('an async function has returned the result of a named push, so nothing was written: use "return await", which gives a boolean');
+            throw new TypeError('an async function has returned the result of a named push, so nothing was written: use "return await", which gives its value');
         }
         // An overwritten increment is not sent, but its bounds must still hold.
         const overwritten = [...this.#increments.values()].filter(({ key }) => this.#writes.has(key));
@@ -2833,14 +2856,25 @@ class TransactionRun {
     replaceJob(queue, name, value, options = {}) {
         return this.#pushNamed(queue, name, value, options, { replace: true });
     }
-    cancelJob(queue, name, ...extra) {
+    putJob(queue, name, value, options = {}) {
         this.#requireActive();
-        rejectExtraOptions("tx.cancelJob", extra);
         const job = toJob(queue, name);
-        const index = this.#queueOps.push({ cancel: job }) - 1;
-        this.#jobs.note(job, { index, kind: "cancel" });
-        const found = this.#stateBefore(index, job);
-        const canceled = new CancelResult((resolve) => resolve(found.then((state) => state === "pending")));
+        const op = { put_job: { ...job, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
+        const index = this.#queueOps.push(op) - 1;
+        this.#jobs.note(job, { index, kind: "put" });
+        const found = new PushResult(this, this.#awaits, () => this.#guard(this.#stateBefore(index, job)));
+        this.#jobPuts.set(op, found.committed);
+        return found;
+    }
+    cancelJob(queue, name, options = {}) {
+        this.#requireActive();
+        toTxParams(options, "running");
+        const { running } = options;
+        const job = toJob(queue, name);
+        const index = this.#queueOps.push({ cancel: running ? { ...job, running } : job }) - 1;
+        this.#jobs.note(job, { index, kind: running ? "cancelRunning" : "cancel" });
+        const willCancel = (state) => (running ? state !== "none" : state === "pending");
+        const canceled = new CancelResult((resolve) => resolve(this.#stateBefore(index, job).then(willCancel)));
         this.#cancels.push(canceled);
         return canceled;
     }
@@ -2872,9 +2906,11 @@ class TransactionRun {
                 setSum(increment, BigInt(result.number));
         }
         for (const op of this.#queueOps) {
-            const result = results[next++]?.push;
-            if (result)
-                this.#namedPushes.get(op)?.set(Boolean(result.pushed));
+            const { push, put_job } = results[next++] ?? {};
+            if (push)
+                this.#namedPushes.get(op)?.set(Boolean(push.pushed));
+            if (put_job)
+                this.#jobPuts.get(op)?.set(put_job.found);
         }
     }
     get #sentIncrements() {

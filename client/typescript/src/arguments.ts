@@ -152,6 +152,7 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   priority: ["priority", toCount],
   reverse: ["reverse", toFlag],
   revision: ["revision", toCount],
+  running: ["running", toFlag],
   shared: ["shared", toFlag],
   stale: ["stale", toFlag],
   token: ["token", toName],

@@ -85,26 +85,26 @@ export class SumResult extends CommitResult<number | bigint> {
   }
 }
 
-/** The result of a named push. It reads the job only if it is awaited, so that other pushes do not conflict. */
-export class PushResult implements JobPush {
-  readonly committed: CommitResult<boolean>;
+/** The result of a named push or a put. It reads the job only if it is awaited, so that other pushes do not conflict. */
+export class PushResult<T> implements JobPush<T> {
+  readonly committed: CommitResult<T>;
   readonly #run: Run;
   readonly #awaits: AwaitTracker;
-  readonly #predict: () => Promise<boolean>;
+  readonly #predict: () => Promise<T>;
 
-  constructor(run: Run, awaits: AwaitTracker, predict: () => Promise<boolean>) {
+  constructor(run: Run, awaits: AwaitTracker, predict: () => Promise<T>) {
     this.committed = new CommitResult(run);
     this.#run = run;
     this.#awaits = awaits;
     this.#predict = predict;
   }
 
-  get value(): boolean {
+  get value(): T {
     return this.committed.value;
   }
 
-  then<A = boolean, B = never>(
-    onResult?: ((pushed: boolean) => A | PromiseLike<A>) | null,
+  then<A = T, B = never>(
+    onResult?: ((pushed: T) => A | PromiseLike<A>) | null,
     onError?: ((error: unknown) => B | PromiseLike<B>) | null,
   ): Promise<A | B> {
     const outcome = this.#run.isCommitted ? Promise.resolve().then(() => this.value) : this.#predict();
@@ -117,11 +117,11 @@ export class PushResult implements JobPush {
     }, onError);
   }
 
-  [Symbol.toPrimitive](): boolean {
+  [Symbol.toPrimitive](): T {
     return this.value;
   }
 
-  toJSON(): boolean {
+  toJSON(): T {
     return this.value;
   }
 }

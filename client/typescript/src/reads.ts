@@ -86,7 +86,7 @@ export async function readPages<F extends string, P extends Page & Record<F, unk
   }
 }
 
-export type StoredJob = { state: JobState; push_id?: string };
+export type StoredJob = { state: JobState; push_id?: string; has_next?: boolean; next?: object };
 
 export async function readJob(cluster: Cluster, queue: string, name: string, scope: Scope): Promise<StoredJob> {
   const call = { method: "GET", route: toRoute("queues", queue, "job"), params: { name: toJobName(name) } };

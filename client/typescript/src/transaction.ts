@@ -44,6 +44,7 @@ const OPERATIONS = [
   "push",
   "pushJob",
   "replaceJob",
+  "putJob",
   "cancelJob",
   "ack",
 ] as const;
@@ -63,6 +64,7 @@ export class TransactionRun implements Transaction {
   readonly #increments = new Map<string, Increment>();
   readonly #queueOps: Op[] = [];
   readonly #namedPushes = new Map<Op, CommitResult<boolean>>();
+  readonly #jobPuts = new Map<Op, CommitResult<JobState>>();
   readonly #cancels: CancelResult[] = [];
   readonly #jobs: TransactionJobs;
   /** The errors of calls. They fail the run even if the function catches them. */
@@ -113,7 +115,7 @@ export class TransactionRun implements Transaction {
     // The caller may expect the object with `value`, which a function that is not async would have returned.
     if (returned instanceof PushResult) {
       throw new TypeError(
-        'an async function has returned the result of a named push, so nothing was written: use "return await", which gives a boolean',
+        'an async function has returned the result of a named push, so nothing was written: use "return await", which gives its value',
       );
     }
 
@@ -254,14 +256,26 @@ export class TransactionRun implements Transaction {
     return this.#pushNamed(queue, name, value, options, { replace: true });
   }
 
-  cancelJob(queue: string, name: string, ...extra: never[]): Promise<boolean> {
+  putJob(queue: string, name: string, value: Value, options: Delivery = {}): JobPush<JobState> {
     this.#requireActive();
-    rejectExtraOptions("tx.cancelJob", extra);
     const job = toJob(queue, name);
-    const index = this.#queueOps.push({ cancel: job }) - 1;
-    this.#jobs.note(job, { index, kind: "cancel" });
-    const found = this.#stateBefore(index, job);
-    const canceled = new CancelResult((resolve) => resolve(found.then((state) => state === "pending")));
+    const op = { put_job: { ...job, value: toBuffer(value), ...toTxParams(options, "priority", "delay", "at") } };
+    const index = this.#queueOps.push(op) - 1;
+    this.#jobs.note(job, { index, kind: "put" });
+    const found = new PushResult(this, this.#awaits, () => this.#guard(this.#stateBefore(index, job)));
+    this.#jobPuts.set(op, found.committed);
+    return found;
+  }
+
+  cancelJob(queue: string, name: string, options: { running?: boolean } = {}): Promise<boolean> {
+    this.#requireActive();
+    toTxParams(options, "running");
+    const { running } = options;
+    const job = toJob(queue, name);
+    const index = this.#queueOps.push({ cancel: running ? { ...job, running } : job }) - 1;
+    this.#jobs.note(job, { index, kind: running ? "cancelRunning" : "cancel" });
+    const willCancel = (state: JobState) => (running ? state !== "none" : state === "pending");
+    const canceled = new CancelResult((resolve) => resolve(this.#stateBefore(index, job).then(willCancel)));
     this.#cancels.push(canceled);
     return canceled;
   }
@@ -294,8 +308,9 @@ export class TransactionRun implements Transaction {
       if (result) setSum(increment, BigInt(result.number));
     }
     for (const op of this.#queueOps) {
-      const result = results[next++]?.push;
-      if (result) this.#namedPushes.get(op)?.set(Boolean(result.pushed));
+      const { push, put_job } = results[next++] ?? {};
+      if (push) this.#namedPushes.get(op)?.set(Boolean(push.pushed));
+      if (put_job) this.#jobPuts.get(op)?.set(put_job.found);
     }
   }
 

@@ -8,7 +8,7 @@ import { SharedReads } from "./sharedreads.js";
 import type { Compare, Delivered, JobState, TxnResult } from "./types.js";
 
 export type JobName = { queue: string; name: string };
-type Change = { index: number; kind: "push" | "cancel" | "ack" };
+type Change = { index: number; kind: "push" | "put" | "cancel" | "cancelRunning" | "ack" };
 
 export function toJob(queue: unknown, name: unknown): JobName {
   return { queue: toName("the queue", queue), name: toJobName(name) };
@@ -24,6 +24,8 @@ export function toJobs(jobs: unknown): JobName[] {
 /** Predicts the states that the buffered operations will find. An index is a position among these operations. */
 export class TransactionJobs {
   readonly #stored: SharedReads<StoredJob>;
+  /** The fields of the comparisons, by queue and name. */
+  readonly #compared = new Map<string, { has_next?: boolean }>();
   /** By queue and name. */
   readonly #changes = new Map<string, Change[]>();
   /** By queue and push ID. */
@@ -34,7 +36,11 @@ export class TransactionJobs {
       checkReads(ids.length);
       const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]): JobName => ({ queue, name }));
       const found = await readJobs(cluster, jobs, scope);
-      for (const [index, { state }] of found.entries()) compares.push({ job: { ...(jobs[index] as JobName), state } });
+      for (const [index, { state }] of found.entries()) {
+        const job: JobName & { state: JobState; has_next?: boolean } = { ...(jobs[index] as JobName), state };
+        this.#compared.set(idOf(job.queue, job.name), job);
+        compares.push({ job });
+      }
       return found;
     });
   }
@@ -54,10 +60,23 @@ export class TransactionJobs {
     const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
     const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
 
+    const hadNext = Boolean(stored.has_next || stored.next);
     let { state } = stored;
+    let hasNext = hadNext;
     for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
-      if (kind === "ack" || (kind === "cancel" && state === "pending")) state = "none";
-      if (kind === "push" && state === "none") state = "pending";
+      if (kind === "ack") {
+        // Only now does the result depend on the next job.
+        if (state === "taken") Object.assign(this.#compared.get(idOf(queue, name)) ?? {}, { has_next: hadNext });
+        state = hasNext ? "pending" : "none";
+        hasNext = false;
+      } else if (kind === "cancelRunning" || (kind === "cancel" && state === "pending")) {
+        state = "none";
+        hasNext = false;
+      } else if (kind === "put" && state === "taken") {
+        hasNext = true;
+      } else if (kind !== "cancel" && state === "none") {
+        state = "pending";
+      }
     }
     return state;
   }

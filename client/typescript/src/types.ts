@@ -178,7 +178,7 @@ type TxnMetadata = { version: number } | { mod_revision: number } | { create_rev
 export type Compare =
   | (TxnKey & { op?: "=" | "!=" | "<" | ">" } & (TxnValue | TxnMetadata))
   | (TxnRange & { none_newer: number; count?: number })
-  | { job: { queue: string; name: string; state: JobState } };
+  | { job: { queue: string; name: string; state: JobState; has_next?: boolean } };
 export type Op =
   | { put: TxnKey & TxnValue & { ttl?: Duration; keep_ttl?: boolean; lease?: string; prev?: boolean } }
   | { increment: TxnKey & { add: Integer; min?: Integer; max?: Integer; ttl?: Duration; ensure_ttl?: Duration } }
@@ -186,7 +186,8 @@ export type Op =
   | { delete: (TxnKey & { prev?: boolean }) | TxnRange | { all: true } }
   | { range: TxnRange & { limit?: number; reverse?: boolean; keys_only?: boolean; count_only?: boolean } }
   | { push: { queue: string; name?: string; replace?: boolean } & TxnValue & Delivery }
-  | { cancel: { queue: string; name: string } }
+  | { cancel: { queue: string; name: string; running?: boolean } }
+  | { put_job: { queue: string; name: string } & TxnValue & Delivery }
   | { job_state: { queue: string; name: string } }
   | { ack: { queue: string; id: string } };
 export type TxnOptions = FenceOptions & { compares?: Compare[]; otherwise?: Op[] };
@@ -201,7 +202,8 @@ export type TxnResult = {
     increment?: { number: Integer };
     push?: { pushed?: number; found?: JobState };
     cancel?: { canceled: boolean; found: JobState };
-    job_state?: { state: JobState; push_id?: string };
+    put_job?: { found: JobState };
+    job_state?: { state: JobState; push_id?: string; has_next?: boolean };
     error?: string;
   }[];
 };
@@ -209,7 +211,7 @@ export type TxListOptions = { limit?: number; reverse?: boolean; keysOnly?: bool
 /** The result of a write. Return it from the function of `transact`, and then read its value. */
 export type Deferred<T> = { readonly value: T };
 /** The result of a named push. Awaiting it reads the job, so that a change of its state causes a conflict. */
-export type JobPush = Deferred<boolean> & PromiseLike<boolean>;
+export type JobPush<T = boolean> = Deferred<T> & PromiseLike<T>;
 /**
  * Reads see the transaction's own writes, with revision 0. Writes are buffered until the commit. If a call fails,
  * nothing is written, even if the function catches the error.
@@ -230,8 +232,10 @@ export type Transaction = {
   pushJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
   /** The result is false if a worker had the job, which does not fail the commit. */
   replaceJob(queue: string, name: string, value: Value, options?: Delivery): JobPush;
+  /** The result is the state that the put has found. */
+  putJob(queue: string, name: string, value: Value, options?: Delivery): JobPush<JobState>;
   /** Returns whether the commit will delete the job. This is a read, so a pop of the job causes a conflict. */
-  cancelJob(queue: string, name: string): Promise<boolean>;
+  cancelJob(queue: string, name: string, options?: { running?: boolean }): Promise<boolean>;
   ack(queue: string, message: Delivered): void;
 };
 

@@ -34,7 +34,7 @@ const TX_CALLS = [
   ...methods("jobStates", [["q", "n"]]),
   ...methods("put push cancelJob", "k", "v"),
   ...methods("increment", "k", 1),
-  ...methods("pushJob replaceJob", "q", "n", "v"),
+  ...methods("pushJob putJob replaceJob", "q", "n", "v"),
   ...methods("ack", "q", MESSAGE),
 ];
 
@@ -42,7 +42,7 @@ const each = (names: string, value: unknown) => Object.fromEntries(names.split("
 
 /** A value of each option that differs from its default. */
 const OPTIONS: Record<string, unknown> = {
-  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared", true),
+  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared running", true),
   ...each("revision ifRevision after asOf limit priority maxAttempts backoff concurrency", 7),
   ...each("ttl ensureTtl delay visibility wait", 70),
   ...each("token contains lease lock owner reason", "7"),
@@ -73,6 +73,7 @@ async function newObserver(t: TestContext): Promise<(invoke: Invoke, options: ob
     // These let calls get as far as their last request.
     if (pathname === "/v1/queues/work/pop" && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
     else if (pathname.endsWith("/nack") || pathname.endsWith("/settle")) res.end("{}");
+    else if (pathname.endsWith("/job") && req.method === "GET") res.end('{"state": "none"}');
     else if (searchParams.get("limit") === "1") res.end('{"revision": 1, "kvs": []}');
     else res.writeHead(400).end('{"error": {"reason": "invalid"}}');
   });

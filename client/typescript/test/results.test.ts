@@ -117,6 +117,7 @@ describe("results before the commit", { concurrency: 4, timeout: 240_000 }, () =
       push: ["q", 7],
       pushJob: ["q", "", ""],
       replaceJob: ["q", "n", "", { typo: 1 }],
+      putJob: ["q", "", ""],
       jobStates: [["q", "n"]],
       cancelJob: ["q", ""],
       ack: ["q", {}],

@@ -227,7 +227,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
       ...methods("getMany jobStates", []),
       ...methods("put push cancelJob", "k", "v"),
       ...methods("increment", "k", 1),
-      ...methods("pushJob replaceJob", "q", "n", "v"),
+      ...methods("pushJob putJob replaceJob", "q", "n", "v"),
       ...methods("ack", "q", message),
     ];
     for (const [name, args] of txCalls) {

@@ -419,9 +419,21 @@ paths:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getJob
-      summary: Get the state of a named job
+      summary: Get a named job
       parameters: [{$ref: "#/components/parameters/job"}]
-      responses: {"200": {description: The state of the name, content: {application/json: {schema: {$ref: "#/components/schemas/Job"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses: {"200": {description: The state of the name and its job, content: {application/json: {schema: {$ref: "#/components/schemas/Job"}}}}, default: {$ref: "#/components/responses/error"}}
+    put:
+      operationId: putJob
+      summary: Put a named job
+      description: The body is the message. It replaces a pending job of that name, and runs next after a taken one. Requires feature level 9.
+      requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: page 7}}}
+      parameters:
+        - {$ref: "#/components/parameters/job"}
+        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}}
+        - {$ref: "#/components/parameters/delay"}
+        - {name: at, in: query, schema: {type: string}, description: "When the job is due (RFC 3339), instead of a delay. A past time means now"}
+        - {$ref: "#/components/parameters/idempotency-key"}
+      responses: {"200": {description: The state that the put has found, content: {application/json: {schema: {$ref: "#/components/schemas/JobPut"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/cancel:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
@@ -731,7 +743,7 @@ components:
           type: object
           description: Holds if a named job is in this state. It excludes all other fields
           required: [queue, name, state]
-          properties: {queue: {type: string}, name: {type: string}, state: {$ref: "#/components/schemas/JobState"}}
+          properties: {queue: {type: string}, name: {type: string}, state: {$ref: "#/components/schemas/JobState"}, has_next: {type: boolean, description: Whether the job must be taken and have a next one}}
     Op:
       type: object
       description: Has exactly one field
@@ -744,6 +756,7 @@ components:
         push: {$ref: "#/components/schemas/PushOp"}
         ack: {$ref: "#/components/schemas/AckOp"}
         cancel: {$ref: "#/components/schemas/CancelOp"}
+        put_job: {$ref: "#/components/schemas/PutJobOp"}
         job_state: {$ref: "#/components/schemas/JobStateOp"}
     PutOp:
       type: object
@@ -819,6 +832,20 @@ components:
       properties:
         queue: {type: string}
         name: {type: string}
+        running: {type: boolean, description: "Also delete a job that a consumer has, and its next job"}
+    PutJobOp:
+      type: object
+      description: Replaces a pending job of that name, and runs next after a taken one. Requires feature level 9
+      required: [queue, name]
+      properties:
+        queue: {type: string}
+        name: {type: string}
+        text: {type: string, description: The value as plain text}
+        value_base64: {type: string}
+        value: {type: string, description: An alias for text}
+        priority: {type: integer, format: int64, minimum: 0, maximum: 9}
+        delay: {type: string, description: How long the job stays hidden}
+        at: {type: string, description: "When the job is due (RFC 3339), instead of a delay"}
     JobStateOp:
       type: object
       description: Returns the state of a named job after the earlier operations
@@ -846,6 +873,7 @@ components:
             properties:
               push: {$ref: "#/components/schemas/Pushed"}
               cancel: {$ref: "#/components/schemas/Canceled"}
+              put_job: {$ref: "#/components/schemas/JobPut"}
               job_state: {$ref: "#/components/schemas/JobStatus"}
               ack: {$ref: "#/components/schemas/MessageID"}
               put: {type: object, properties: {prev: {$ref: "#/components/schemas/KeyValue"}}}
@@ -961,8 +989,38 @@ components:
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}
     JobState: {type: string, enum: [none, pending, taken], description: "A pending job is waiting, delayed, or past its visibility timeout"}
-    JobStatus: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
-    Job: {type: object, required: [state], properties: {state: {$ref: "#/components/schemas/JobState"}, push_id: {type: string, description: Absent if the name is free}}}
+    JobStatus:
+      type: object
+      required: [state]
+      properties:
+        state: {$ref: "#/components/schemas/JobState"}
+        push_id: {type: string, description: "Absent if the name is free, or its next job has not joined the queue yet"}
+        has_next: {type: boolean, description: The job is taken and has a next one}
+    Job:
+      type: object
+      description: Has only the state if the name is free
+      required: [state]
+      properties:
+        state: {$ref: "#/components/schemas/JobState"}
+        push_id: {type: string, description: Absent for a next job that has not joined the queue yet}
+        text: {type: string, description: The value if it is UTF-8}
+        value_base64: {type: string, description: Any other value}
+        priority: {type: integer, format: int64}
+        due: {type: string, description: When its delay ends (RFC 3339)}
+        attempts: {type: integer, format: int64, description: The deliveries so far}
+        since: {type: string, description: "When it was last pushed, taken or given back (RFC 3339)"}
+        worker: {type: string, description: The worker that has taken it}
+        reason: {type: string, description: Why its last attempt has failed}
+        next: {$ref: "#/components/schemas/NextJob"}
+    NextJob:
+      type: object
+      description: The job that follows a taken one
+      properties:
+        text: {type: string, description: The value if it is UTF-8}
+        value_base64: {type: string, description: Any other value}
+        priority: {type: integer, format: int64}
+        due: {type: string, description: When its delay ends (RFC 3339)}
+    JobPut: {type: object, required: [found], properties: {found: {$ref: "#/components/schemas/JobState"}}}
     Canceled:
       type: object
       required: [canceled]

@@ -169,21 +169,9 @@ func endDeadLetter(ctx context.Context, id string, end func(context.Context, ...
 }
 
 func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
-	delay, err := c.durationParam("delay")
+	opts, err := c.pushOptions()
 	if err != nil {
 		return err
-	}
-	priority, err := c.uintParam("priority", concurrency.MaxPriority)
-	if err != nil {
-		return err
-	}
-	opts := []concurrency.PushOption{concurrency.Priority(int(priority)), concurrency.PushDelay(delay)}
-	if c.hasParam("at") {
-		due, err := c.dueParam()
-		if err != nil {
-			return badRequest("%v", err)
-		}
-		opts = append(opts, concurrency.PushAt(due))
 	}
 	if c.hasParam(jobParamAlias) || c.hasParam("replace") {
 		return pushJob(ctx, c, q, opts)

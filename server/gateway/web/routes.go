@@ -203,6 +203,7 @@ var routes = []route{
 	queueRoute(http.MethodGet, "taken", listMessages(concurrency.StateTaken), "limit", "token"),
 	queueRoute(http.MethodGet, "dead", listMessages(concurrency.StateDead), "limit", "token"),
 	queueRoute(http.MethodGet, "job", showJob, jobParam),
+	queueRoute(http.MethodPut, "job", putJob, jobParam, "priority", "delay", "at").withBody(client.MaxValueSize),
 	queueRoute(http.MethodPost, "", pushMessage, "priority", "delay", "at", jobParam, "replace").withBody(client.MaxValueSize),
 	queueRoute(http.MethodPost, "pop", popMessages, "count", "wait", "visibility", "max_attempts", "worker"),
 	queueRoute(http.MethodPost, "settle", settleMessages, "worker").withBody(maxSettleBody),

@@ -165,8 +165,12 @@ func (c *Caller) MayAccessKey(kind kvdpb.Grant_Kind, key []byte) bool {
 		return true
 	}
 	if prefix, part, ok := keykind.MessagesOf(key); ok {
-		// A producer has to learn whether a name is in use.
-		checksName := kind == ReadGrant && keykind.Of(key, 0 /* lease */) == keykind.JobLocation
+		// A producer has to learn whether a name is in use. It must not create a next job, which would replace the current one.
+		record := keykind.Of(key, 0 /* lease */)
+		if kind == createGrant && (record == keykind.NextJob || record == keykind.NextMessage) {
+			return false
+		}
+		checksName := kind == ReadGrant && (record == keykind.JobLocation || record == keykind.NextJob)
 		mayPush := c.user.MayAccessQueuePart(createGrant, prefix, part) || c.user.MayAccessQueuePart(writeGrant, prefix, part)
 		return c.user.MayAccessQueuePart(kind, prefix, part) || (checksName && mayPush)
 	}

@@ -103,7 +103,7 @@ func TestNamedJobOnFullDisks(t *testing.T) {
 	})
 }
 
-// TestNamedJobsAreCopied: names, due times and reasons survive a restore, a failover to a standby and a slot move.
+// TestNamedJobsAreCopied: names, due times, reasons and next jobs survive a restore, a failover to a standby and a slot move.
 func TestNamedJobsAreCopied(t *testing.T) {
 	for _, how := range []string{"restore", "mirror", "move"} {
 		store := archive.New(archive.FolderStore(t.TempDir()))
@@ -115,6 +115,12 @@ func TestNamedJobsAreCopied(t *testing.T) {
 				for _, name := range []string{"kept", "canceled"} {
 					pushNamed(t, s.Queue("jobs"), name, true, concurrency.PushAt(due.Add(bubbleClockOffset)))
 				}
+				next := &nextJobLab{t: t, session: s}
+				next.take("{jobs}/acked", 1 /* maxAttempts */)
+				next.put("after an ack", concurrency.JobTaken)
+				next.ack()
+				next.take("{jobs}/taken", 1 /* maxAttempts */)
+				next.put("after an expiry", concurrency.JobTaken)
 
 				_, to := startAtLevel(t, level.Newest)
 				switch how {
@@ -147,6 +153,9 @@ func TestNamedJobsAreCopied(t *testing.T) {
 					t.Errorf("got the dead letter %+v, want its reason", dead)
 				}
 				noError(t, q.Cancel(ctx, dead.ID))
+				for name, value := range map[string]string{"{jobs}/acked": "after an ack", "{jobs}/taken": "after an expiry"} {
+					(&nextJobLab{t: t, client: to, queue: copied.Queue(name)}).wantLast(value)
+				}
 				wantNoQueueKeys(t, to)
 			})
 		})

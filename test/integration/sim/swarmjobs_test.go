@@ -33,7 +33,7 @@ func startNamedJobs(s *swarm) {
 		defer session.Close(s.t.Context())
 		for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(time.Second))); i++ {
 			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i))
-			round := &jobRound{swarm: s, client: cl, number: number, rng: rng, queue: q}
+			round := &jobRound{swarm: s, workload: namedJobs, client: cl, number: number, rng: rng, queue: q}
 			round.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, 2 /* maxAttempts */)
 			round.run(ctx)
 		}
@@ -43,6 +43,7 @@ func startNamedJobs(s *swarm) {
 
 type jobRound struct {
 	swarm    *swarm
+	workload string
 	client   *client.Client
 	number   int
 	rng      *rand.Rand
@@ -84,7 +85,7 @@ func (r *jobRound) race(ctx context.Context, step string, requests ...jobRequest
 		racers.Go(func() {
 			time.Sleep(delay)
 			won, err := request(timeoutContext(s.t, s.longCallTimeout()))
-			s.recorder.RecordCall(namedJobs, r.number, history.CallRequest, err)
+			s.recorder.RecordCall(r.workload, r.number, history.CallRequest, err)
 			if err != nil {
 				failures.Add(1)
 			} else if won {
@@ -102,7 +103,7 @@ func (r *jobRound) race(ctx context.Context, step string, requests ...jobRequest
 
 // commit executes an operation together with an increment, which is usually on another shard.
 func (r *jobRound) commit(ctx context.Context, op concurrency.JobOp) (concurrency.JobResult, error) {
-	count := client.Txn{Then: []client.Op{client.OpIncrement(namedJobs, 1)}}
+	count := client.Txn{Then: []client.Op{client.OpIncrement(r.workload, 1)}}
 	res, err := concurrency.JobTxn{Txn: count, ThenJobs: []concurrency.JobOp{op}}.Commit(ctx, r.client)
 	if err != nil {
 		return concurrency.JobResult{}, err

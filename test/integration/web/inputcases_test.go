@@ -80,6 +80,9 @@ var inputCases = map[string]struct {
 		"priority": "priority=3", "delay": "delay=1h", "at": "at=2035-01-01T00:00:00Z", "job": "job=j4",
 		"replace": "queues/q?job=j4 -> queues/q?job=j4&replace", "body": "||x",
 	}},
+	"putJob": {"queues/q/job?job=j4", map[string]string{
+		"job": "queues/q/job?job=j4 -> queues/q/job?job=j5", "priority": "priority=3", "delay": "delay=1h", "at": "at=2035-01-01T00:00:00Z", "body": "||x",
+	}},
 	"getJob": {"queues/q/job?job=j4", map[string]string{"job": "queues/q/job?job=j4 -> queues/q/job?job=j3"}},
 	"cancelJob": {"queues/q/cancel?job=j4", map[string]string{
 		"job":     "queues/q/cancel?job=j4 -> queues/q/cancel?job=j5",
@@ -155,6 +158,7 @@ var txnFieldCases = map[string]struct{ others, base, changed string }{
 	"if.count":           {`"none_newer":$REVISION,"prefix":"a"`, ``, `2`},
 	"if.job.queue":       {`"name":"j4","state":"pending"`, `"q"`, `"r"`},
 	"if.job.name":        {`"queue":"q","state":"pending"`, `"j4"`, `"j3"`},
+	"if.job.has_next":    {`"queue":"q","name":"j3","state":"taken"`, ``, `true`},
 	"if.job.state":       {`"queue":"q","name":"j4"`, `"pending"`, `"none"`},
 
 	"then.put.key":          {`"text":"x"`, `"a"`, `"c"`},
@@ -204,10 +208,19 @@ var txnFieldCases = map[string]struct{ others, base, changed string }{
 	"then.push.name":         {`"queue":"q","text":"x"`, ``, `"j4"`},
 	"then.push.replace":      {`"queue":"q","text":"x","name":"j4"`, ``, `true`},
 
-	"then.cancel.queue":    {`"name":"j4"`, `"q"`, `"r"`},
-	"then.cancel.name":     {`"queue":"q"`, `"j4"`, `"j5"`},
-	"then.job_state.queue": {`"name":"j4"`, `"q"`, `"r"`},
-	"then.job_state.name":  {`"queue":"q"`, `"j4"`, `"j5"`},
-	"then.ack.queue":       {`"id":"$TAKEN"`, `"q"`, `"r"`},
-	"then.ack.id":          {`"queue":"q"`, `"$TAKEN"`, `"1-1"`},
+	"then.cancel.queue":         {`"name":"j4"`, `"q"`, `"r"`},
+	"then.cancel.name":          {`"queue":"q"`, `"j4"`, `"j5"`},
+	"then.cancel.running":       {`"queue":"q","name":"j3"`, ``, `true`},
+	"then.put_job.queue":        {`"name":"j4","text":"x"`, `"q"`, `"r"`},
+	"then.put_job.name":         {`"queue":"q","text":"x"`, `"j4"`, `"j5"`},
+	"then.put_job.text":         {`"queue":"q","name":"j4"`, `"x"`, `"y"`},
+	"then.put_job.value":        {`"queue":"q","name":"j4"`, `"x"`, `"y"`},
+	"then.put_job.value_base64": {`"queue":"q","name":"j4"`, `"Mg=="`, `"Mw=="`},
+	"then.put_job.priority":     {`"queue":"q","name":"j4","text":"x"`, ``, `3`},
+	"then.put_job.delay":        {`"queue":"q","name":"j4","text":"x"`, ``, `"1h"`},
+	"then.put_job.at":           {`"queue":"q","name":"j4","text":"x"`, ``, `"2035-01-01T00:00:00Z"`},
+	"then.job_state.queue":      {`"name":"j4"`, `"q"`, `"r"`},
+	"then.job_state.name":       {`"queue":"q"`, `"j4"`, `"j3"`},
+	"then.ack.queue":            {`"id":"$TAKEN"`, `"q"`, `"r"`},
+	"then.ack.id":               {`"queue":"q"`, `"$TAKEN"`, `"1-1"`},
 }

@@ -33,10 +33,10 @@ func newTxn(a *cli.App) *cobra.Command {
 			"              with status 3.\n\n" +
 			"The operation increment (key, add, min, max; ttl or ensure_ttl) works like 'kvctl incr'. If it is rejected, nothing is\n" +
 			"written and the command exits with status 3.\n\n" +
-			"The operations push (queue, value, priority, name, replace; delay or at), cancel (queue, name) and ack (queue, id)\n" +
-			"act on queues. An ack is only valid in \"then\", and adds the comparison that its message is in flight. Do not renew the\n" +
-			"message concurrently. The comparison job (queue, name, state) checks whether a named job is none, pending or taken,\n" +
-			"and the operation job_state (queue, name) returns that state.\n\n" +
+			"The operations push (queue, value, priority, name, replace; delay or at), put_job (queue, name, value, priority;\n" +
+			"delay or at), cancel (queue, name, running), job_state (queue, name) and ack (queue, id) act on queues. An ack is\n" +
+			"only valid in \"then\", and adds the comparison that its message is in flight. Do not renew the message concurrently.\n" +
+			"The comparison job (queue, name, state, has_next) checks whether a named job is none, pending or taken.\n\n" +
 			"For binary keys and values, use key_base64 and value_base64. The field text is an alias for value.\n\n" +
 			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
@@ -101,7 +101,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) e
 			res.TxnResult = client.TxnResult{Succeeded: s.Succeeded, Revision: s.Revision}
 			for _, op := range spec.ExecutedOps(s.Succeeded) {
 				// A settled outcome has no per-operation results, so it only suffices for operations that return no data.
-				isQueueOp := op.Push != nil || op.Ack != nil || op.Cancel != nil || op.JobState != nil
+				isQueueOp := op.Push != nil || op.Ack != nil || op.Cancel != nil || op.PutJob != nil || op.JobState != nil
 				isPlainPut := op.Put != nil && !op.Put.Prev
 				if !isQueueOp && !isPlainPut {
 					return client.ErrAnswerLost
@@ -154,7 +154,7 @@ func printResult(a *cli.App, result *client.OpResult, op view.ExecutedOp) {
 		fmt.Fprintln(a.Stdout, "canceled 1")
 	case op.Cancel != nil:
 		fmt.Fprintln(a.Stdout, "canceled 0, found", op.Job.Found)
-	case op.JobState != nil:
+	case op.JobState != nil, op.PutJob != nil:
 		fmt.Fprintln(a.Stdout, "found", op.Job.Found)
 	case op.Ack != nil:
 		fmt.Fprintln(a.Stdout, "acknowledged", op.Ack.ID)

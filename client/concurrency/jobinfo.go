@@ -1,0 +1,96 @@
+package concurrency
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/revision"
+)
+
+// JobInfo describes the job that has a name. If State is JobNone, all other fields are zero.
+type JobInfo struct {
+	State    JobState
+	PushID   string // empty for a next job that has not joined the queue yet
+	Value    []byte
+	Attempts int // deliveries so far
+	Priority int
+	Since    time.Time // when it was last pushed, taken or given back
+	Due      time.Time // when its delay ends; zero unless it is delayed
+	Worker   string    // that has taken it, if that is known
+	Reason   string    // why its last attempt has failed
+	Next     *NextJob  // only for a taken job; see PutJob
+}
+
+// NextJob is the job that follows a taken one.
+type NextJob struct {
+	Value    []byte
+	Priority int
+	Due      time.Time // zero if it has no delay
+}
+
+// GetJob returns the job that has a name, as of one point in time. It returns the same errors as PushJob.
+func (q *Queue) GetJob(ctx context.Context, name string) (info JobInfo, err error) {
+	if err := cmp.Or(q.JobStateOp(name).check(), q.session.Err()); err != nil {
+		return info, err
+	}
+	_, err = q.session.client.Transact(ctx, func(tx *client.Tx) (err error) {
+		info, err = q.readJob(txStore{tx}, name)
+		return err
+	})
+	if err != nil {
+		return JobInfo{}, err
+	}
+	return info, nil
+}
+
+func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
+	location, err := s.get(q.prefix.LocationKey(name))
+	if err != nil {
+		return JobInfo{}, err
+	}
+	job, err := q.findJob(s.Context(), s, name, location)
+	info := JobInfo{State: job.state, PushID: q.pushIDOf(job, location)}
+	if job.state == JobNone || err != nil {
+		return info, err
+	}
+
+	next, err := q.readNext(s, name, job, location)
+	if err != nil {
+		return info, err
+	}
+	if next != nil && job.state == JobPending {
+		return JobInfo{State: JobPending, Value: next.Value, Priority: next.Priority, Due: next.Due, Since: revision.Time(job.next.ModRevision)}, nil
+	}
+	if job.message.Key == "" { // the record of the next job is invalid
+		return info, nil
+	}
+	info.Next = next
+
+	stored, err := s.get(job.message.Key)
+	if stored.Key == "" {
+		return info, err
+	}
+	m, _ := q.prefix.Parse(stored)
+	info.Value = m.Payload
+	info.Attempts = m.Attempts
+	info.Priority = queue.PriorityOf(queue.PositionOf(job.message.ID))
+	info.Since = revision.Time(m.ModRevision)
+	info.Due = m.Due()
+	return info, nil
+}
+
+// readNext returns nil unless a name has a next job that the leader will promote.
+func (q *Queue) readNext(s txStore, name string, job foundJob, location queue.Entry) (*NextJob, error) {
+	next, ok := queue.DecodeNext(job.next.Value)
+	isOvertaken := job.message.Key != "" && next.After != q.pushIDOf(job, location)
+	if !ok || isOvertaken {
+		return nil, nil
+	}
+	_, key := q.prefix.NextKeys(name)
+	stored, err := s.get(key)
+	_, value, _ := queue.Decode(stored.Value)
+	return &NextJob{Value: value, Priority: next.Priority, Due: next.DueAt(job.next.ModRevision)}, err
+}

@@ -1,0 +1,95 @@
+package concurrency
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/queue"
+)
+
+// This file writes the records of next jobs, which proto/queue/next.go describes. Only the leader promotes them.
+
+// PutJob makes sure that a job of that name starts after the call, with this value or a later one. It pushes the job if the name is
+// free, and replaces a pending one. If a consumer has the job, this becomes its next job, and replaces any earlier one. As soon as the
+// delivery ends in any way, the next job takes over the name, so the taken job is not retried. PutJob returns the state that it has found.
+//
+// Errors: client.ErrRefused below feature level 9, and any error from PushJob.
+func (q *Queue) PutJob(ctx context.Context, name string, value []byte, opts ...PushOption) (found JobState, err error) {
+	res, err := q.PutJobOp(name, value, opts...).transact(ctx)
+	return res.Found, err
+}
+
+// PutJobTx is PutJob in a transaction.
+func (q *Queue) PutJobTx(tx *client.Tx, name string, value []byte, opts ...PushOption) (found JobState, err error) {
+	res, err := q.PutJobOp(name, value, opts...).applyTx(tx)
+	return res.Found, err
+}
+
+// PutJobOp is PutJob for a JobTxn.
+func (q *Queue) PutJobOp(name string, value []byte, opts ...PushOption) JobOp {
+	return JobOp{queue: q, action: putJob, name: name, value: value, opts: opts}
+}
+
+// requireNextJobs rejects a put that the leaders of release 1.4 would never promote.
+func (q *Queue) requireNextJobs(ctx context.Context) error {
+	if err := q.session.client.Internal().RequireLevel(ctx, level.NextJobs, "a put of a job"); err != nil {
+		return fmt.Errorf("queue %q: %w", q.name, err)
+	}
+	return nil
+}
+
+// nextKeys returns the records of a name's next job, or none below their feature level, where nodes may deny access to them. With an
+// outdated map, the client therefore acts like one of release 1.4.
+func (q *Queue) nextKeys(ctx context.Context, name string) ([]string, error) {
+	if ok, err := q.session.client.Internal().HasLevel(ctx, level.NextJobs); !ok {
+		return nil, err
+	}
+	job, message := q.prefix.NextKeys(name)
+	return []string{job, message}, nil
+}
+
+// addNext adds the next job of a name, if there is one. Until the leader promotes it, it keeps the name pending.
+func (q *Queue) addNext(ctx context.Context, get queue.Getter, name string, job foundJob) (foundJob, error) {
+	keys, err := q.nextKeys(ctx, name)
+	if len(keys) == 0 {
+		return job, err
+	}
+	job.next, err = get(keys[0])
+	if job.next.Key == "" {
+		return job, err
+	}
+
+	job.keys = append(job.keys, keys...)
+	if job.state == JobNone {
+		job.state = JobPending
+	}
+	return job, nil
+}
+
+// putNext writes the next job of a name whose job is taken.
+func (q *Queue) putNext(s jobStore, name string, taken foundJob, location queue.Entry, req *pushRequest) error {
+	next := queue.Next{Name: name, After: q.pushIDOf(taken, location), Priority: req.priority, Delay: req.delay}
+	if req.due != nil {
+		next.Due = *req.due
+	}
+	job, message := q.prefix.NextKeys(name)
+	writes := puts{{key: job, value: next.Encode()}, {key: message, value: req.encoded}}
+
+	// The leader would take a job with an outdated record for gone.
+	if key := taken.message.Key; string(q.prefix.Location(key)) != string(location.Value) {
+		writes = append(writes, puts{{key: location.Key, value: q.prefix.Location(key)}}...)
+	}
+	return writes.addTo(s)
+}
+
+// deleteNext deletes the next job of a name, if it has one.
+func (q *Queue) deleteNext(ctx context.Context, s jobStore, name string) error {
+	keys, err := q.nextKeys(ctx, name)
+	for _, key := range keys {
+		err = errors.Join(err, s.Delete(key))
+	}
+	return err
+}
