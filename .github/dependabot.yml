@@ -33,7 +33,7 @@ updates:
         versions: [">= 1.8.0"]
 
   - package-ecosystem: npm
-    directories: [/client/typescript, /examples/typescript]
+    directories: [/client/typescript, /examples/typescript, /test/bench/drainworker]
     schedule:
       interval: weekly
     groups:

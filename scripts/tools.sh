@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
 # engine, a browser, Node.js, Python and shell linters, PostgreSQL, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|postgres|patroni|zookeeper|zookeeper-apps
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|postgres|drain|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -26,6 +26,14 @@ install_packages() { # WHAT PACKAGE...: from Debian, as root
 		echo "install $1, then run this again" >&2
 		exit 1
 	fi
+}
+
+install_npm() { # DIRECTORY...: the packages in their lock files
+	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
+	local package
+	for package; do
+		[ "$package/node_modules/.package-lock.json" -nt "$package/package-lock.json" ] || (cd "$package" && npm ci >&2)
+	done
 }
 
 install_conda() { # NAME PACKAGE=VERSION...: from conda-forge into .tools/NAME, once per list of packages
@@ -101,13 +109,15 @@ languages)
 	/usr/bin/python3 -c "import aiohttp, pip, pytest" 2>/dev/null ||
 		install_packages "aiohttp, pip and pytest" python3-aiohttp python3-pip python3-pytest
 	{ [ -x /usr/sbin/nginx ] && command -v jq && command -v curl; } >/dev/null || install_packages "nginx, jq and curl" nginx-light jq curl
-	command -v npm >/dev/null || install_packages "Node.js and npm" nodejs npm
-	for package in client/typescript examples/typescript; do
-		[ "$package/node_modules/.package-lock.json" -nt "$package/package-lock.json" ] || (cd "$package" && npm ci)
-	done
+	install_npm client/typescript examples/typescript
 	;;
 postgres)
 	ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || install_packages PostgreSQL postgresql
+	;;
+drain)
+	scripts/tools.sh postgres
+	{ command -v redis-server && command -v python3; } >/dev/null || install_packages "Redis and Python" redis-server python3
+	install_npm test/bench/drainworker
 	;;
 patroni)
 	{ command -v patroni && command -v etcd && command -v etcdctl && ls /usr/lib/postgresql/*/bin/postgres && python3 -c "import consul"; } >/dev/null 2>&1 ||
@@ -132,7 +142,7 @@ engine)
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|postgres|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|shellcheck|govulncheck|cc|spin|engine|haproxy|iproute|browser|languages|postgres|drain|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

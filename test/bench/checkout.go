@@ -88,7 +88,7 @@ func runCheckout(ctx context.Context, o options) (err error) {
 	o.distance = &distance{proxy.New()}
 	defer o.distance.links.Close()
 
-	pg, err := startPostgres(ctx, o, filepath.Join(o.dir, "postgres"))
+	pg, err := startPostgres(ctx, o, filepath.Join(o.dir, "postgres"), true /* slowable */)
 	if err != nil {
 		return err
 	}

@@ -30,12 +30,13 @@ var postgresSettings = []string{
 type postgres struct {
 	binDir    string
 	url       string // of the primary, for clients and standbys
+	slowable  bool   // see node
 	processes nodes
 	admin     *pgx.Conn
 }
 
-// startPostgres starts Debian's PostgreSQL on disks that can be slowed down, and waits until all standbys count for the quorum.
-func startPostgres(ctx context.Context, o options, dir string) (*postgres, error) {
+// startPostgres starts Debian's PostgreSQL, and waits until all standbys count for the quorum.
+func startPostgres(ctx context.Context, o options, dir string, slowable bool) (*postgres, error) {
 	installed, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres") // the pattern is valid
 	if len(installed) == 0 {
 		return nil, errors.New("PostgreSQL is not installed: run scripts/tools.sh postgres")
@@ -52,7 +53,7 @@ func startPostgres(ctx context.Context, o options, dir string) (*postgres, error
 		return nil, err
 	}
 
-	p := &postgres{binDir: filepath.Dir(slices.Max(installed)), url: "postgres://bench@" + primary[0] + "/postgres?sslmode=disable"}
+	p := &postgres{binDir: filepath.Dir(slices.Max(installed)), url: "postgres://bench@" + primary[0] + "/postgres?sslmode=disable", slowable: slowable}
 	ctx, cancel := context.WithTimeout(ctx, readyWait)
 	defer cancel()
 	if err := p.launch(ctx, dir, addrs); err != nil {
@@ -110,7 +111,7 @@ func (p *postgres) addInstance(ctx context.Context, dir, addr string, create []s
 
 	host, port, _ := net.SplitHostPort(addr) // ports.take returns valid addresses
 	command := append(p.command("postgres", "-D", dataDir, "-h", host, "-p", port), postgresSettings...)
-	n := &node{name: name, binary: command[0], args: command[1:], dataDir: dataDir, logFile: dataDir + ".log", slowable: true}
+	n := &node{name: name, binary: command[0], args: command[1:], dataDir: dataDir, logFile: dataDir + ".log", slowable: p.slowable}
 	p.processes = append(p.processes, n)
 	return n.start()
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -28,6 +29,35 @@ func (u usage) add(o usage) usage {
 	return usage{CPU: u.CPU + o.CPU, Anon: u.Anon + o.Anon, Written: u.Written + o.Written, Faults: u.Faults + o.Faults}
 }
 
+// Indexes into the result of statFields.
+const ppid, majflt, utime, stime, cutime, cstime = 1, 9, 11, 12, 13, 14
+
+// statFields splits /proc/PID/stat after the command's name, which may contain spaces.
+func statFields(stat []byte) []string {
+	return strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
+}
+
+// cpuWithChildren returns the CPU time of the nodes and of their child processes, including those that have exited.
+func (ns nodes) cpuWithChildren() (time.Duration, error) {
+	processes, err := os.ReadDir("/proc")
+	if err != nil {
+		return 0, err
+	}
+	isNode := func(pid string) bool {
+		return slices.ContainsFunc(ns, func(n *node) bool { return n.pid.Load() == atoi(pid) })
+	}
+
+	var ticks int64
+	for _, process := range processes {
+		stat, _ := os.ReadFile(filepath.Join("/proc", process.Name(), "stat")) // it may be no process, or have exited
+		fields := statFields(stat)
+		if len(fields) > cstime && (isNode(process.Name()) || isNode(fields[ppid])) {
+			ticks += atoi(fields[utime]) + atoi(fields[stime]) + atoi(fields[cutime]) + atoi(fields[cstime])
+		}
+	}
+	return time.Duration(ticks) * time.Second / clockTicks, nil
+}
+
 // processUsage reads the usage of a process from /proc.
 func processUsage(pid int) (usage, error) {
 	var u usage
@@ -37,9 +67,7 @@ func processUsage(pid int) (usage, error) {
 		return u, err
 	}
 
-	// The command's name may contain spaces, so count the fields after its closing parenthesis.
-	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
-	const majflt, utime, stime = 9, 11, 12
+	fields := statFields(stat)
 	if len(fields) <= stime {
 		return u, fmt.Errorf("%s/stat: %d fields", dir, len(fields))
 	}

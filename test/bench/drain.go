@@ -1,0 +1,308 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/kvd-io/kvd/test/harness/proxy"
+)
+
+const (
+	// drainHandlers is the number of concurrent jobs in all worker processes together.
+	drainHandlers = 100
+	// drainSources has the workers, relative to the root of the checkout.
+	drainSources = "test/bench/drainworker"
+	drainBinary  = "bin/drainworker"
+)
+
+// drainLoad is a backlog, and the way in which it is worked off.
+type drainLoad struct {
+	name, label string
+	jobs, bytes int
+	processes   int
+	named       bool
+	handler     time.Duration
+	roundTrip   time.Duration
+	// aims has the lowest ratios for Go, TypeScript and Python, or zeros.
+	aims [3]float64
+}
+
+var drainLoads = []drainLoad{
+	{name: "empty", label: "empty jobs", jobs: 12_000, bytes: 128, processes: 1, aims: [3]float64{1.1, 1.25, 1.1}},
+	{name: "20ms", label: "20 ms handlers", jobs: 5000, bytes: 128, processes: 1, handler: 20 * time.Millisecond, aims: [3]float64{1.1, 0.8, 0.8}},
+	{name: "named", label: "named jobs", jobs: 8000, bytes: 128, processes: 1, named: true},
+	{name: "processes", label: "ten processes", jobs: 6000, bytes: 128, processes: 10},
+	{name: "large", label: "1 MB jobs", jobs: 100, bytes: 1_000_000, processes: 1},
+	{name: "zones", label: "2 ms round trips", jobs: 8000, bytes: 128, processes: 1, roundTrip: 2 * time.Millisecond, aims: [3]float64{1, 1, 1}},
+}
+
+// drainSystem is a worker with its servers.
+type drainSystem struct {
+	name    string
+	peer    int // the index of the system to which its ratio refers
+	aim     float64
+	servers nodes
+	filler  drainProgram
+	worker  drainProgram
+	kvd     *kvd // nil for a peer
+}
+
+// drainServers has the clusters of all systems.
+type drainServers struct {
+	postgres *postgres
+	redis    *redis
+	kvd      *kvd
+	kvdURLs  []string
+	distance *distance
+}
+
+func startDrainServers(ctx context.Context, o options, roundTrip time.Duration) (s *drainServers, err error) {
+	s = new(drainServers)
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, s.close())
+		}
+	}()
+	if roundTrip > 0 { // even without a delay, the proxies would cost CPU time
+		s.distance = &distance{proxy.New()}
+	}
+	o.distance = s.distance
+	dir := func(name string) string { return filepath.Join(o.dir, fmt.Sprint(name, "-", roundTrip)) }
+
+	s.kvd, err = newKvd(o, dir(kvdName), o.shards)
+	if err != nil {
+		return s, err
+	}
+	started := time.Now()
+	if err := launch(ctx, s.kvd, 0 /* settle */); err != nil {
+		return s, err
+	}
+	addrs, err := s.distance.reach(s.kvd.httpAddrs)
+	if err != nil {
+		return s, err
+	}
+	for _, addr := range addrs {
+		s.kvdURLs = append(s.kvdURLs, "http://"+addr)
+	}
+
+	s.postgres, err = startPostgres(ctx, o, dir("postgres"), false /* slowable */)
+	if err != nil {
+		return s, err
+	}
+	s.redis, err = startRedis(ctx, o, dir("redis"))
+	if err != nil {
+		return s, err
+	}
+	if s.distance != nil {
+		s.distance.setRoundTrip(roundTrip)
+	}
+	return s, pause(ctx, startupTime-time.Since(started))
+}
+
+func (s *drainServers) close() (err error) {
+	if s.redis != nil {
+		err = s.redis.processes.kill()
+	}
+	if s.postgres != nil {
+		err = errors.Join(err, s.postgres.close())
+	}
+	if s.kvd != nil {
+		err = errors.Join(err, s.kvd.processes.kill())
+	}
+	if s.distance != nil {
+		s.distance.links.Close()
+	}
+	return err
+}
+
+// check fails if a server has exited, or a replica has dropped out.
+func (s *drainServers) check(ctx context.Context) error {
+	processes := slices.Concat(s.postgres.processes, s.redis.processes, s.kvd.processes)
+	return errors.Join(processes.checkRunning(), s.postgres.checkQuorum(ctx), s.redis.checkReplicas(ctx))
+}
+
+func (s *drainServers) systems(aims [3]float64) []drainSystem {
+	const river, bullMQ = 0, 2
+	script := filepath.Join(drainSources, "worker.mjs")
+	riverGo := drainProgram{[]string{drainBinary, "river"}, []string{s.postgres.url}}
+	kvdGo := drainProgram{[]string{drainBinary, kvdName}, s.kvd.endpoints}
+	bullMQNode := drainProgram{[]string{"node", script, "bullmq"}, []string{s.redis.addr}}
+	kvdNode := drainProgram{[]string{"node", script, kvdName}, s.kvdURLs}
+	kvdPython := drainProgram{[]string{"python3", filepath.Join(drainSources, "worker.py"), kvdName}, s.kvdURLs}
+	return []drainSystem{
+		{"River, Go", river, 0, s.postgres.processes, riverGo, riverGo, nil},
+		{"kvd, Go", river, aims[0], s.kvd.processes, kvdGo, kvdGo, s.kvd},
+		{"BullMQ, TypeScript", bullMQ, 0, s.redis.processes, bullMQNode, bullMQNode, nil},
+		{"kvd, TypeScript", bullMQ, aims[1], s.kvd.processes, kvdGo, kvdNode, s.kvd},
+		{"kvd, Python", bullMQ, aims[2], s.kvd.processes, kvdGo, kvdPython, s.kvd},
+	}
+}
+
+// drainResult is a row of the report. CPU times are in microseconds per job.
+type drainResult struct {
+	Load      string  `json:"load"`
+	System    string  `json:"system"`
+	Rate      float64 `json:"jobs_per_second"`
+	Ratio     summary `json:"ratio,omitzero"`
+	Aim       float64 `json:"aim,omitzero"`
+	ServerCPU float64 `json:"server_cpu_us"`
+	WorkerCPU float64 `json:"worker_cpu_us"`
+}
+
+// runDrain compares how fast workers empty a backlog with River on PostgreSQL, and with BullMQ on Redis.
+func runDrain(ctx context.Context, o options) error {
+	loads, err := selectByName(drainLoads, func(l drainLoad) string { return l.name }, o.onlyRows)
+	if err != nil {
+		return err
+	}
+	if o.quick {
+		o.rounds = cmp.Or(o.rounds, 1)
+	}
+	o.rounds = cmp.Or(o.rounds, 3)
+
+	var results []drainResult
+	for len(loads) > 0 {
+		roundTrip := loads[0].roundTrip
+		isOther := func(l drainLoad) bool { return l.roundTrip != roundTrip }
+		rows, err := drainOnNewServers(ctx, o, slices.DeleteFunc(slices.Clone(loads), isOther))
+		if err != nil {
+			return err
+		}
+		results = append(results, rows...)
+		loads = slices.DeleteFunc(slices.Clone(loads), func(l drainLoad) bool { return !isOther(l) })
+	}
+	o.printProgress("every job has run exactly once\n")
+
+	missed := slices.ContainsFunc(results, func(r drainResult) bool { return r.Ratio.Median < r.Aim })
+	return printReport(o, results, missed, printDrainTable)
+}
+
+// drainOnNewServers measures loads that have the same round trip.
+func drainOnNewServers(ctx context.Context, o options, loads []drainLoad) (results []drainResult, err error) {
+	servers, err := startDrainServers(ctx, o, loads[0].roundTrip)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, servers.close()) }()
+
+	for _, load := range loads {
+		rows, err := servers.compare(ctx, o, load)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", load.label, err)
+		}
+		results = append(results, rows...)
+	}
+	return results, servers.check(ctx)
+}
+
+// compare interleaves the rounds of the systems, and returns a row for each.
+func (s *drainServers) compare(ctx context.Context, o options, load drainLoad) (rows []drainResult, err error) {
+	systems := s.systems(load.aims)
+	samples := make([][]sample, len(systems))
+	for round := range o.rounds {
+		queue := func(system int) string { return fmt.Sprintf("%s-%d-%d", load.name, round, system) }
+		for i, sys := range systems {
+			if err := sys.filler.fill(ctx, load, queue(i)); err != nil {
+				return nil, fmt.Errorf("fill the queue of %s: %w", sys.name, err)
+			}
+		}
+		if err := waitCheckpointed(ctx, s.kvd); err != nil {
+			return nil, err
+		}
+
+		for i, sys := range systems {
+			result, err := sys.measure(ctx, load, queue(i))
+			if err != nil {
+				return nil, fmt.Errorf("%s: %w", sys.name, err)
+			}
+			o.printProgress("%s, %s: %.0f jobs/s\n", sys.name, load.label, result.OpsPerSecond)
+			samples[i] = append(samples[i], result)
+		}
+	}
+
+	for i, sys := range systems {
+		row := drainResult{
+			Load:      load.label,
+			System:    sys.name,
+			Rate:      medianBy(samples[i], throughput),
+			Aim:       sys.aim,
+			ServerCPU: medianBy(samples[i], serverCPU),
+			WorkerCPU: medianBy(samples[i], clientCPU),
+		}
+		if sys.peer != i {
+			row.Ratio = ratioOf(samples[i], samples[sys.peer], throughput)
+		}
+		rows = append(rows, row)
+	}
+	return rows, nil
+}
+
+// measure drains a queue, and leaves the servers idle. Their CPU time includes kvd's checkpoints.
+func (sys drainSystem) measure(ctx context.Context, load drainLoad, queue string) (s sample, err error) {
+	workers, err := sys.worker.start(ctx, load, queue)
+	if err != nil {
+		return s, err
+	}
+	defer workers.kill()
+
+	before, err := sys.servers.cpuWithChildren()
+	if err != nil {
+		return s, err
+	}
+	window, err := workers.drain()
+	if err != nil {
+		return s, err
+	}
+	workers.kill()
+
+	if sys.kvd != nil {
+		if err := waitCheckpointed(ctx, sys.kvd); err != nil {
+			return s, err
+		}
+	}
+	after, err := sys.servers.cpuWithChildren()
+	if err != nil {
+		return s, err
+	}
+
+	jobs := float64(load.jobs)
+	s.OpsPerSecond = jobs / window.elapsed.Seconds()
+	s.ServerCPU = float64((after - before).Microseconds()) / jobs
+	s.ClientCPU = float64(window.used.Microseconds()) / jobs
+	if sys.kvd != nil {
+		err = sys.kvd.checkEmpty(ctx, queue)
+	}
+	return s, err
+}
+
+// checkEmpty fails if a queue has messages. Unlike the workers of the peers, those of kvd report a job before its ack.
+func (k *kvd) checkEmpty(ctx context.Context, queue string) error {
+	q, err := k.newGoQueue(queue)
+	if err != nil {
+		return err
+	}
+	depth, err := q.queue.Depth(ctx)
+	if err == nil && depth.Waiting+depth.Delayed+depth.Taken+depth.Dead > 0 {
+		err = fmt.Errorf("the workers have stopped, but the queue still has the depth %+v", depth)
+	}
+	return errors.Join(err, q.close())
+}
+
+func printDrainTable(w io.Writer, results []drainResult) error {
+	table := markdownTable{{"load", "system", "jobs/s", "ratio (range)", "server CPU µs/job", "worker CPU µs/job"}}
+	for _, r := range results {
+		ratio := ""
+		if r.Ratio != (summary{}) {
+			ratio = fmt.Sprintf("%s (%s–%s)", formatRatio(r.Ratio.Median), formatRatio(r.Ratio.Min), formatRatio(r.Ratio.Max))
+		}
+		table = append(table, []string{r.Load, r.System, formatNumber(r.Rate), ratio, formatNumber(r.ServerCPU), formatNumber(r.WorkerCPU)})
+	}
+	_, err := io.WriteString(w, table.compact())
+	return err
+}

@@ -1,0 +1,53 @@
+package main
+
+import (
+	"context"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+)
+
+type kvdQueue struct {
+	*settings
+	client *client.Client
+	queue  *concurrency.Queue
+}
+
+func connectKvd(s *settings) (system, error) {
+	c, err := client.New(client.Config{Endpoints: s.Endpoints})
+	if err != nil {
+		return nil, err
+	}
+	session, err := concurrency.NewSession(c)
+	if err != nil {
+		return nil, err
+	}
+	return kvdQueue{s, c, session.Queue(s.Queue)}, nil
+}
+
+func (k kvdQueue) fill(ctx context.Context) error {
+	return k.forEachBatch(func(payloads []string) error {
+		var txn concurrency.JobTxn
+		for _, payload := range payloads {
+			if k.Named {
+				txn.ThenJobs = append(txn.ThenJobs, k.queue.PushJobOp(payload[:numberDigits], []byte(payload)))
+				continue
+			}
+			ops, err := k.queue.PushOps(ctx, []byte(payload))
+			if err != nil {
+				return err
+			}
+			txn.Then = append(txn.Then, ops...)
+		}
+		_, err := txn.Commit(ctx, k.client)
+		return err
+	})
+}
+
+func (k kvdQueue) work(ctx context.Context, report func([]byte)) error {
+	return k.queue.Work(ctx, func(_ context.Context, m concurrency.Message) error {
+		k.handle()
+		report(m.Value)
+		return nil
+	}, concurrency.Concurrency(k.Concurrency))
+}

@@ -1,0 +1,58 @@
+"""A process of the drain benchmark, for kvd's Python client. See main.go for its arguments and protocol."""
+
+import json
+import sys
+import threading
+import time
+from collections import deque
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python"))
+import kvd  # noqa: E402
+
+NUMBER_DIGITS = 8
+REPORT_INTERVAL = 0.01
+
+settings = json.loads(sys.argv[3])
+numbers: deque[bytes] = deque()
+stop = threading.Event()
+
+
+def handle(job: kvd.Message) -> None:
+    if settings["handler_ms"]:
+        time.sleep(settings["handler_ms"] / 1000)
+    numbers.append(job.value[:NUMBER_DIGITS])
+
+
+def print_numbers() -> None:
+    if numbers:
+        print(b" ".join([numbers.popleft() for _ in range(len(numbers))]).decode(), flush=True)
+
+
+def print_until_stop() -> None:
+    while not stop.wait(REPORT_INTERVAL):
+        print_numbers()
+
+
+def await_stop() -> None:
+    sys.stdin.readline()
+    stop.set()
+
+
+def main() -> None:
+    client = kvd.Client(settings["endpoints"])
+    print("ready", flush=True)
+    sys.stdin.readline()
+
+    printer = threading.Thread(target=print_until_stop, daemon=True)
+    printer.start()
+    threading.Thread(target=await_stop, daemon=True).start()
+    client.work(settings["queue"], handle, stop=stop, concurrency=settings["concurrency"])
+
+    printer.join()
+    print_numbers()
+    print("stopped", flush=True)
+    sys.stdin.readline()
+
+
+main()
