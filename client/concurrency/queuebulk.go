@@ -150,11 +150,7 @@ func (q *Queue) deleteIn(b jobBranch, m *queue.Message) (err error) {
 		return err
 	}
 	m.Name, err = q.prefix.NameOf(b.get, m.ID)
-	keys := q.keysOf(m)
-	if queue.MayHaveName(m.ID) { // a dead letter has only this record of its name
-		keys = append(keys, q.prefix.NameKey(m.ID))
-	}
-	for _, key := range keys {
+	for _, key := range q.keysOf(m) {
 		err = errors.Join(err, b.Delete(key))
 	}
 	return err

@@ -243,7 +243,7 @@ func (q *Queue) findCurrent(s jobStore, name string, location queue.Entry) (foun
 	if stored, err := q.prefix.NameOf(s.get, m.ID); stored != name || err != nil {
 		return job, err
 	}
-	job.keys = append(job.keys, q.prefix.NameKey(m.ID))
+	job.keys = append(job.keys, q.prefix.NameKey(m.ID), q.prefix.LastErrorKey(m.ID))
 
 	m, exists, err := q.locate(s, m)
 	_, state, _ := queue.StateOf(m.Key)
@@ -297,14 +297,11 @@ func (q *Queue) locate(s jobStore, recorded queue.Message) (m queue.Message, exi
 	return m, e.Key != "", err
 }
 
-// nameKeys returns the records of a message's name. They are its own for as long as it exists, so a transaction may delete them
-// on that condition.
-func (q *Queue) nameKeys(get queue.Getter, id string) (keys []string, err error) {
+// nameKeys returns the records of a message that is not dead. They are its own for as long as it exists, so a transaction may delete
+// them on that condition.
+func (q *Queue) nameKeys(get queue.Getter, id string) ([]string, error) {
 	name, err := q.prefix.NameOf(get, id)
-	for _, e := range q.prefix.NameUpdates(&queue.Message{ID: id, Name: name}, "" /* movedTo */) {
-		keys = append(keys, e.Key)
-	}
-	return keys, err
+	return q.prefix.RecordsOf(&queue.Message{ID: id, Name: name}), err
 }
 
 // getter reads outside a transaction.

@@ -18,15 +18,16 @@ import (
 const (
 	// maxPurgeBatch limits the messages that one transaction deletes.
 	maxPurgeBatch = 1000
-	// keysPerMessage bounds what a message adds to that transaction, in keys as long as the queue's prefix: six deletes, one
+	// keysPerMessage bounds what a message adds to that transaction, in keys as long as the queue's prefix: seven deletes, one
 	// condition, and the rest of their keys.
-	keysPerMessage = 8
+	keysPerMessage = 9
 	// maxMovedMessages limits the IDs that a purge remembers for its next pass.
 	maxMovedMessages = 100_000
 )
 
 // Purge deletes all messages that were pushed before the call, in every state, and returns their number. Those that are pushed
-// while it runs may be deleted too. A consumer that has one of the messages gets ErrNotTaken.
+// while it runs may be deleted too. A consumer that has one of the messages gets ErrNotTaken. That includes the
+// consumers of its dead letters. A pause stays in effect.
 //
 // Purge is not atomic, but it frees each name together with its job. After an error, n counts the messages that are known to be
 // deleted, and another call deletes the rest. It returns the same errors as client.Txn.
@@ -35,6 +36,16 @@ func (q *Queue) Purge(ctx context.Context) (n int, err error) {
 		return 0, err
 	}
 
+	// Dead letters move to the companion, so it comes second.
+	n, err = q.purge(ctx)
+	if _, isCompanion := q.prefix.Parent(); isCompanion || q.onlyDrains() || err != nil {
+		return n, err
+	}
+	consumed, err := q.session.Queue(q.name, DeadLetters()).purge(ctx)
+	return n + consumed, err
+}
+
+func (q *Queue) purge(ctx context.Context) (n int, err error) {
 	// The next jobs go first, because the later snapshots have those that the leader promotes meanwhile.
 	p := purge{queue: q}
 	if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.deleteNextJobs(ctx, read) }); err != nil {
@@ -130,10 +141,11 @@ func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
 
 // deleteBatch deletes messages with their records. If a named job moves meanwhile, it tries again with each half.
 func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
-	if err := p.queue.followNames(ctx, batch); err != nil {
+	records, err := p.queue.followNames(ctx, batch)
+	if err != nil {
 		return err
 	}
-	deleted, err := p.tryDelete(ctx, batch)
+	deleted, err := p.tryDelete(ctx, batch, records)
 	switch {
 	case deleted || err != nil:
 		return err
@@ -151,7 +163,7 @@ func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
 
 // tryDelete deletes messages by their keys, because a range could include the keys of another queue. It does nothing, and returns
 // false, if the key of a named job is gone.
-func (p *purge) tryDelete(ctx context.Context, batch []queue.Message) (deleted bool, err error) {
+func (p *purge) tryDelete(ctx context.Context, batch []queue.Message, records map[string]queue.Entry) (deleted bool, err error) {
 	q := p.queue
 	var txn client.Txn
 	var keys []string
@@ -159,7 +171,7 @@ func (p *purge) tryDelete(ctx context.Context, batch []queue.Message) (deleted b
 		// A consumer that keeps taking and returning a message would outrun each pass, but it always returns it to the same key.
 		keys = append(keys, q.prefix.Key(queue.Waiting, queue.PositionOf(m.ID)))
 		keys = append(keys, q.keysOf(&m)...)
-		if m.Name != "" {
+		if _, hasName := records[q.prefix.NameKey(m.ID)]; hasName { // so does a dead letter
 			txn.If = append(txn.If, client.IfExists(m.Key))
 		}
 	}
@@ -238,11 +250,21 @@ func (q *Queue) keysOf(m *queue.Message) []string {
 	if timer, isOwn := q.timerOf(m); isOwn {
 		keys = append(keys, timer)
 	}
-	if _, state, _ := queue.StateOf(m.Key); state == queue.StateDead {
-		keys = append(keys, q.prefix.Key(queue.Reasons, m.ID))
+	if !isDead(m) {
+		return append(keys, q.prefix.RecordsOf(m)...)
 	}
-	for _, record := range q.prefix.NameUpdates(m, "" /* movedTo */) {
-		keys = append(keys, record.Key)
+
+	keys = append(keys, q.prefix.Key(queue.Reasons, m.ID))
+	if m.Name != "" { // a released consumer has not freed it
+		keys = append(keys, q.prefix.LocationKey(m.Name))
+	}
+	if queue.MayHaveName(m.ID) {
+		keys = append(keys, q.prefix.NameKey(m.ID))
 	}
 	return keys
+}
+
+func isDead(m *queue.Message) bool {
+	_, state, _ := queue.StateOf(m.Key)
+	return state == queue.StateDead
 }

@@ -11,7 +11,7 @@ import (
 
 // This file lists and purges the records of names and reasons; see proto/queue/names.go.
 
-// MaxReasonSize is the size to which the reason of a dead letter is truncated.
+// MaxReasonSize is the size to which the reason of a failure is truncated.
 const MaxReasonSize = 1024
 
 // storedReason returns a reason as UTF-8 of at most MaxReasonSize bytes.
@@ -20,37 +20,64 @@ func storedReason(reason string) string {
 	return strings.ToValidUTF8(reason[:min(len(reason), MaxReasonSize)], "") // the last character may be incomplete
 }
 
-// recordKey returns the key of a dead letter's reason or of another message's name, or "" if it can have none.
-func (q *Queue) recordKey(id string, isDead bool) string {
-	switch {
-	case isDead:
-		return q.prefix.Key(queue.Reasons, id)
-	case queue.MayHaveName(id):
-		return q.prefix.NameKey(id)
+// detailKeys returns the keys of the name, the reason and the worker of a message in a state. Those that cannot exist are "".
+func (q *Queue) detailKeys(id string, state queue.State) (name, reason, worker string) {
+	if queue.MayHaveName(id) {
+		name = q.prefix.NameKey(id)
 	}
-	return ""
+	switch state {
+	case queue.StateDead:
+		return name, q.prefix.Key(queue.Reasons, id), ""
+	case queue.StateTaken:
+		worker, _ = q.prefix.OwnTimer(id)
+	}
+	return name, q.prefix.PossibleLastError(id), worker
 }
 
-// addRecords sets the names or the reasons of listed messages.
-func (q *Queue) addRecords(ctx context.Context, messages []ListedMessage, areDead bool) error {
+// addRecords sets the names, the reasons and the workers of listed messages.
+func (q *Queue) addRecords(ctx context.Context, messages []ListedMessage, state queue.State) error {
 	var keys []string
 	for _, m := range messages {
-		if key := q.recordKey(m.ID, areDead); key != "" {
-			keys = append(keys, key)
-		}
+		name, reason, worker := q.detailKeys(m.ID, state)
+		keys = append(keys, name, reason, worker)
 	}
-	records := make(map[string]queue.Entry)
-	if err := q.readRecords(ctx, keys, records); err != nil {
+	records, err := q.readKeys(ctx, keys, 0 /* revision */)
+	if err != nil {
 		return err
 	}
 
 	for i := range messages {
-		text := string(records[q.recordKey(messages[i].ID, areDead)].Value)
-		if areDead {
-			messages[i].Reason = text
-		} else {
-			messages[i].Name = text
+		m := &messages[i]
+		name, reason, worker := q.detailKeys(m.ID, state)
+		m.Name = string(records[name].Value)
+		m.Reason = string(records[reason].Value)
+		m.Worker = string(records[worker].Value)
+	}
+	return nil
+}
+
+// addDetails sets what the response to a take at a revision says about its messages.
+func (q *Queue) addDetails(ctx context.Context, messages []Message, revision uint64) error {
+	var keys []string
+	for _, m := range messages {
+		details := q.prefix.DetailsOf(m.ID, len(messages), q.maxAttempts)
+		keys = append(keys, details.Name, details.LastError)
+	}
+	records, err := q.readKeys(ctx, keys, revision)
+	if err != nil {
+		return err
+	}
+
+	for i := range messages {
+		m := &messages[i]
+		details := q.prefix.DetailsOf(m.ID, len(messages), q.maxAttempts)
+		expired, err := q.readKeys(ctx, []string{details.Expired}, revision-1) // only a single message has that key
+		if err != nil {
+			return err
 		}
+		m.Name = string(records[details.Name].Value)
+		m.Reason = string(records[details.LastError].Value)
+		m.Alone = len(expired) > 0
 	}
 	return nil
 }
@@ -81,11 +108,11 @@ func (q *Queue) readNames(ctx context.Context, messages []queue.Message) (map[st
 	return records, nil
 }
 
-// followNames sets the current names of messages. A named job that has moved since it was read also gets its new key.
-func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error {
+// followNames is readNames, but a named job that has moved since it was read also gets its new key.
+func (q *Queue) followNames(ctx context.Context, messages []queue.Message) (map[string]queue.Entry, error) {
 	records, err := q.readNames(ctx, messages)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for i := range messages {
 		m := &messages[i]
@@ -101,7 +128,7 @@ func (q *Queue) followNames(ctx context.Context, messages []queue.Message) error
 			m.ModRevision = location.ModRevision
 		}
 	}
-	return nil
+	return records, nil
 }
 
 // readRecords adds those of the keys that exist to records.
@@ -115,10 +142,13 @@ func (q *Queue) readRecords(ctx context.Context, keys []string, records map[stri
 
 // purgeRecords deletes the records that have no message in a snapshot. Stored data may hold such records.
 func (q *Queue) purgeRecords(ctx context.Context, read queue.Reader) error {
-	inUse := make(map[string]bool)
+	inUse, isLive := make(map[string]bool), make(map[string]bool)
 	err := q.scanKeys(read, func(m queue.Message) bool {
 		_, state, _ := queue.StateOf(m.Key)
-		inUse[q.recordKey(m.ID, state == queue.StateDead)] = true
+		name, reason, _ := q.detailKeys(m.ID, state)
+		inUse[name] = true
+		inUse[reason] = true
+		isLive[name] = state != queue.StateDead
 		return true
 	})
 	if err != nil {
@@ -131,7 +161,7 @@ func (q *Queue) purgeRecords(ctx context.Context, read queue.Reader) error {
 			return true
 		}
 		if m, ok := q.prefix.ParseLocation(e.Value); ok && part == queue.Locations {
-			return inUse[q.prefix.NameKey(m.ID)]
+			return isLive[q.prefix.NameKey(m.ID)]
 		}
 		return inUse[e.Key]
 	}

@@ -1,12 +1,14 @@
 package concurrency
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -51,6 +53,7 @@ type delivery struct {
 	isRead bool
 	value  []byte // as stored, if isRead
 	name   string
+	worker string // for the timer of a renewal
 }
 
 // settlement is the state of settling up to maxSettled deliveries.
@@ -58,17 +61,22 @@ type settlement struct {
 	queue   *Queue
 	pending []*delivery
 
-	attempts    int  // transactions whose outcomes are recorded
-	mustLocate  bool // the keys of the messages cannot be assumed
-	omitReasons bool // the quota is full
-	deferMoves  bool // moves were rejected, which must not hold up the other outcomes
+	hasJobRecords bool // see level.Jobs
+	attempts      int  // transactions whose outcomes are recorded
+	mustLocate    bool // the keys of the messages cannot be assumed
+	omitReasons   bool // the quota is full
+	deferMoves    bool // moves were rejected, which must not hold up the other outcomes
 }
 
 // settleAll settles deliveries with distinct IDs. After an error, some remain unsettled.
 func (q *Queue) settleAll(ctx context.Context, all []*delivery) error {
+	hasJobRecords, err := q.session.client.Internal().HasLevel(ctx, level.Jobs)
+	if err != nil {
+		return err
+	}
 	deliveryBytes := keysPerDelivery*(len(q.prefix)+keySuffixBytes) + MaxReasonSize
 	for part := range slices.Chunk(all, min(maxSettled, max(1, maxMovedBytes/deliveryBytes))) {
-		s := settlement{queue: q}
+		s := settlement{queue: q, hasJobRecords: hasJobRecords}
 		for _, d := range part {
 			s.add(d)
 		}
@@ -92,6 +100,9 @@ func (s *settlement) add(d *delivery) {
 	}
 	if d.Visibility == 0 && q.hasVisibility {
 		d.Visibility = q.visibility
+	}
+	if s.hasJobRecords {
+		d.worker = q.worker
 	}
 	_, isOwn := q.prefix.OwnTimer(d.ID)
 	s.mustLocate = s.mustLocate || !isOwn
@@ -228,12 +239,16 @@ func (s *settlement) replay(ctx context.Context, revision uint64) error {
 	return nil
 }
 
-// readKeys reads keys without the payloads of messages, at a revision unless that is 0.
+// readKeys reads keys without the payloads of messages, at a revision unless that is 0. It skips empty keys.
 func (q *Queue) readKeys(ctx context.Context, keys []string, revision uint64) (map[string]client.KeyValue, error) {
+	keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "" })
 	if len(keys) == 0 {
 		return nil, nil
 	}
-	return q.session.client.Internal().GetEach(ctx, keys, revision, isRecord)
+	return q.session.client.Internal().GetEach(ctx, keys, revision, func(key string) bool {
+		_, _, isMessage := queue.StateOf(key)
+		return !isMessage
+	})
 }
 
 // findTaken returns the key of a taken message among those that were read, or "".
@@ -265,7 +280,7 @@ func (s *settlement) read(ctx context.Context) error {
 	if err := s.readNames(ctx); err != nil {
 		return err
 	}
-	return s.readTimeouts(ctx)
+	return s.readTimers(ctx)
 }
 
 func (s *settlement) locate(ctx context.Context) error {
@@ -341,13 +356,15 @@ func (s *settlement) readNames(ctx context.Context) error {
 	return nil
 }
 
-// readTimeouts gives each renewal without a visibility timeout the full length of its current timer, or the default if that is longer.
-func (s *settlement) readTimeouts(ctx context.Context) error {
+// readTimers completes the renewals that lack a visibility timeout or a worker. They keep the worker of the current timer, and its full
+// length unless the default is longer.
+func (s *settlement) readTimers(ctx context.Context) error {
 	q := s.queue
 	var renewals []*delivery
 	var timers []string
 	for _, d := range s.pending {
-		if d.Action == ActionRenew && d.Visibility == 0 && d.key != "" {
+		isIncomplete := d.Visibility == 0 || (s.hasJobRecords && d.worker == "")
+		if d.Action == ActionRenew && isIncomplete && d.key != "" {
 			timer, _ := q.timerAt(d.ID, d.key)
 			renewals = append(renewals, d)
 			timers = append(timers, timer)
@@ -359,7 +376,12 @@ func (s *settlement) readTimeouts(ctx context.Context) error {
 	}
 
 	for i, d := range renewals {
-		current, err := q.lengthOf(ctx, found[timers[i]])
+		timer := found[timers[i]]
+		d.worker = cmp.Or(string(timer.Value), d.worker)
+		if d.Visibility != 0 {
+			continue
+		}
+		current, err := q.lengthOf(ctx, timer)
 		if err != nil {
 			return err
 		}

@@ -59,32 +59,59 @@ func (s *settlement) addWrites(p *settlePlan, d *delivery) {
 	m := queue.Message{Entry: queue.Entry{Key: d.key}, ID: d.ID, Name: d.name}
 	if d.Action == ActionRenew && !s.moves(d) {
 		timer, _ := q.timerAt(d.ID, d.key)
-		p.put(timer, nil /* value */, client.WithTTL(d.Visibility))
+		p.put(timer, []byte(d.worker), client.WithTTL(d.Visibility))
 		return
 	}
 
 	for _, key := range q.keysOfDelivery(&m) {
 		p.delete(key)
 	}
-	movedTo := ""
-	if d.Action != ActionAck {
-		writes, isDead := q.movePuts(d)
-		movedTo = writes[0].key
-		for _, w := range writes {
-			p.put(w.key, w.value, w.opts...)
+	if d.Action == ActionAck {
+		for _, key := range q.prefix.RecordsOf(&m) {
+			p.delete(key)
 		}
-		if isDead && d.Reason != "" && !s.omitReasons {
-			p.put(q.prefix.Key(queue.Reasons, queue.PositionOf(d.ID)), []byte(storedReason(d.Reason)))
-			p.hasReasons = true
-		}
+		return
 	}
 
-	for _, record := range q.prefix.NameUpdates(&m, movedTo) {
+	writes, isDead := q.movePuts(d)
+	for _, w := range writes {
+		p.put(w.key, w.value, w.opts...)
+	}
+	if d.Action == ActionFail {
+		s.addReason(p, d, isDead)
+	}
+	updates := q.prefix.NameUpdates(&m, writes[0].key)
+	if isDead && s.hasJobRecords {
+		updates = q.prefix.DeadLetterUpdates(&m)
+	}
+	for _, record := range updates {
 		if record.Value == nil {
 			p.delete(record.Key)
 		} else {
 			p.put(record.Key, record.Value)
 		}
+	}
+}
+
+// addReason replaces the last error of a message that has failed.
+func (s *settlement) addReason(p *settlePlan, d *delivery, isDead bool) {
+	prefix := s.queue.prefix
+	var key string
+	switch _, isCompanion := prefix.Parent(); {
+	case isDead:
+		key = prefix.Key(queue.Reasons, queue.PositionOf(d.ID))
+	case isCompanion: // its next attempt needs the reason of the dead letter
+		return
+	case s.hasJobRecords:
+		key = prefix.LastErrorKey(d.ID)
+	}
+
+	if key != "" && d.Reason != "" && !s.omitReasons {
+		p.put(key, []byte(storedReason(d.Reason)))
+		p.hasReasons = true
+	}
+	if previous := prefix.PossibleLastError(d.ID); previous != "" {
+		p.delete(previous) // unless it was just put
 	}
 }
 
@@ -96,7 +123,7 @@ func (q *Queue) movePuts(d *delivery) (writes puts, isDead bool) {
 	case d.Action == ActionRenew:
 		key := q.takenKeys(d.ID)[1]
 		timer, _ := q.timerAt(d.ID, key)
-		return puts{{key: key, value: value}, {key: timer, opts: []client.PutOption{client.WithTTL(d.Visibility)}}}, false
+		return puts{{key: key, value: value}, {key: timer, value: []byte(d.worker), opts: []client.PutOption{client.WithTTL(d.Visibility)}}}, false
 	case d.Action == ActionFail && d.MaxAttempts > 0 && attempts >= d.MaxAttempts:
 		return puts{{key: q.prefix.Key(queue.Dead, position), value: value}}, true
 	case d.Action == ActionRelease && err == nil:

@@ -17,6 +17,9 @@ type Message struct {
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
 	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
 	PushID      string  `json:"push_id"`        // the same for all deliveries
+	Priority    int     `json:"priority"`
+	Name        string  `json:"name,omitempty"`
+	Reason      string  `json:"reason,omitempty"` // why its last attempt has failed
 }
 
 // NewMessage converts a message that was taken.
@@ -29,17 +32,18 @@ func NewMessage(m *concurrency.Message) Message {
 		Text:        TextOrNil(m.Value),
 		Attempts:    m.Attempts,
 		PushID:      m.PushID(),
+		Priority:    m.Priority,
+		Name:        m.Name,
+		Reason:      m.Reason,
 	}
 }
 
 // ListedMessage is a message in a list.
 type ListedMessage struct {
 	Message
-	Priority int    `json:"priority"`
-	Since    string `json:"since"`         // when it entered its state, in RFC 3339
-	Due      string `json:"due,omitempty"` // when its delay ends
-	Name     string `json:"name,omitempty"`
-	Reason   string `json:"reason,omitempty"` // why a dead letter has failed
+	Since  string `json:"since"`            // when it entered its state, in RFC 3339
+	Due    string `json:"due,omitempty"`    // when its delay ends
+	Worker string `json:"worker,omitempty"` // that has a taken message
 }
 
 // Messages is a page of the messages in one state.
@@ -61,11 +65,9 @@ func NewMessages(page concurrency.MessagePage) Messages {
 // NewListedMessage converts a message of a page.
 func NewListedMessage(m concurrency.ListedMessage) ListedMessage {
 	listed := ListedMessage{
-		Message:  NewMessage(&m.Message),
-		Priority: m.Priority,
-		Since:    m.Since.UTC().Format(time.RFC3339),
-		Name:     m.Name,
-		Reason:   m.Reason,
+		Message: NewMessage(&m.Message),
+		Since:   m.Since.UTC().Format(time.RFC3339),
+		Worker:  m.Worker,
 	}
 	if !m.Due.IsZero() {
 		listed.Due = m.Due.UTC().Format(time.RFC3339)

@@ -19,6 +19,8 @@ type Deliveries struct {
 	Messages []Delivery `json:"messages"`
 	// WaitedMs is how long the request waited before it began to take the messages.
 	WaitedMs int64 `json:"waited_ms"`
+	// Queue is where the messages must be settled, if they are dead letters.
+	Queue string `json:"queue,omitempty"`
 }
 
 // Delivery is like Message, but has the value only once.
@@ -59,6 +61,11 @@ func NewDeliveries(messages []concurrency.Message, waited time.Duration) Deliver
 // Settled lists the deliveries that were not in flight any more.
 type Settled struct {
 	Missing []string `json:"missing"`
+}
+
+// Paused is the state that a pause or a resume has set.
+type Paused struct {
+	Paused bool `json:"paused"`
 }
 
 // outcome is an element of the body of a settle request.

@@ -49,6 +49,8 @@ const (
 	MaxLockDelay = time.Hour
 	// MaxQueueNameBytes is the maximum size of a name in requests to the Queue service. It leaves space for the longest key.
 	MaxQueueNameBytes = MaxKeyBytes - 128
+	// MaxWorkerBytes is the maximum size of the name of a queue's consumer.
+	MaxWorkerBytes = 256
 	// MaxTxnFences is the maximum number of fences in a transaction.
 	MaxTxnFences = 256
 	// MaxMessageBytes is the maximum gRPC message size. It accommodates any request within the limits above.

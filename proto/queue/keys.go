@@ -18,7 +18,7 @@
 //   - A delayed message waits in a bucket whose name begins with Delayed. It then moves to the end of the queue. To a release
 //     without delays, it looks like a message whose visibility timeout has expired, so none delivers it early.
 //
-// names.go describes the records of named jobs and of dead letters, and next.go those of next jobs.
+// names.go describes the records of named jobs and of dead letters, next.go those of next jobs, and delivery.go the others.
 //
 // Searches skip keys of any other form. They can belong to another queue, because names are not escaped: the keys of the queue
 // "jobs}/p/9x" begin like the keys of "jobs".
@@ -95,7 +95,14 @@ func PriorityOf(position string) int { return MaxPriority - int(position[0]-'0')
 // IsPosition reports whether s has the form of a position. The IDs of waiting messages and dead letters are their positions.
 func IsPosition(s string) bool { return len(s) == PositionLength && isHex(s) && s[0] <= '9' }
 
-func isHex(s string) bool { return s != "" && strings.Trim(s, "0123456789abcdef") == "" }
+func isHex(s string) bool {
+	for i := range len(s) {
+		if c := s[i]; (c < '0' || c > '9') && (c < 'a' || c > 'f') {
+			return false
+		}
+	}
+	return s != ""
+}
 
 // PositionOf returns the position in a message's ID.
 func PositionOf(id string) string {

@@ -13,8 +13,9 @@ import (
 //	v/PUSHID    the name of that message
 //	w/POSITION  why a dead letter has failed
 //
-// A name belongs to its message until that is deleted or becomes a dead letter. Each write that moves the message also updates or
-// deletes its records, except for the writes of released consumers. So u/HASH can have an outdated key, but never a wrong push ID.
+// A name belongs to its message until that is deleted or becomes a dead letter, which from feature level 9 on keeps v/PUSHID. Each
+// write that moves the message also updates or deletes its records, except for the writes of released consumers. So u/HASH can have an
+// outdated key, but never a wrong push ID.
 
 // The parts that hold records. They sort after the other parts, because released clients recognize a queue by its first key.
 const (

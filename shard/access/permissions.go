@@ -46,8 +46,10 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 		switch {
 		case mutates && readOnly:
 		case isQueueGrant:
-			key := queueGrantKey{owner, g.Kind}
-			p.keysByQueue[key] = mergeKeyRanges(append(p.keysByQueue[key], keyRangeOf(g)))
+			// The range of a grant on a whole queue includes its companion.
+			for _, key := range []queueGrantKey{{owner, g.Kind}, {owner.Companion(), g.Kind}} {
+				p.keysByQueue[key] = mergeKeyRanges(append(p.keysByQueue[key], keyRangeOf(g)))
+			}
 		case g.Kind.AppliesToKeys():
 			ranges[g.Kind] = append(ranges[g.Kind], keyRangeOf(g))
 		case uint(g.Kind) < uint(len(p.clusterGrants)):

@@ -9,8 +9,8 @@ import (
 )
 
 // A queue permission is stored as grants on the queue's prefix or on its parts (kvdpb.QueueGrants). These prefixes can also
-// contain other queues, so such a grant covers only the keys that its queue owns. The rule applies when grants are evaluated,
-// and therefore to the roles of every release.
+// contain other queues, so such a grant covers only the keys that its queue or its companion owns. The rule applies when grants
+// are evaluated, and therefore to the roles of every release.
 
 // queueGrantKey identifies the grants of one kind on one queue.
 type queueGrantKey struct {

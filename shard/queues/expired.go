@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -21,6 +22,7 @@ type expiredBuckets struct {
 // expiredBucket describes the messages in a bucket.
 type expiredBucket struct {
 	position string // of the first
+	attempts int    // likewise
 	count    int
 }
 
@@ -33,7 +35,7 @@ func (e *expiredBuckets) update(bucket string, found []queue.Message, limit int)
 	case !known && (e.incomplete || len(e.byName) >= limit):
 		e.incomplete = true
 	default:
-		e.byName[bucket] = expiredBucket{position: queue.PositionOf(found[0].ID), count: len(found)}
+		e.byName[bucket] = expiredBucket{position: queue.PositionOf(found[0].ID), attempts: found[0].Attempts, count: len(found)}
 	}
 }
 
@@ -79,4 +81,19 @@ func (q *Queue) chooseBuckets(skip, n int) []string {
 	slices.SortFunc(buckets, func(a, b string) int { return cmp.Compare(q.expired.byName[a].position, q.expired.byName[b].position) })
 	skip %= len(buckets)
 	return slices.Concat(buckets[skip:], buckets[:skip])[:min(n, len(buckets))]
+}
+
+// chooseExpired sets the expired buckets of a take. A message that may have crashed its consumer gets a take of its own, so that it
+// cannot use up the attempts of others.
+func (q *Queue) chooseExpired(op *logpb.Take, skip int) {
+	needsIsolation := func(bucket string) bool {
+		return queue.NeedsIsolation(q.expired.byName[bucket].attempts, int(op.MaxAttempts))
+	}
+	buckets := q.chooseBuckets(skip, int(op.Count))
+	if len(buckets) > 0 && needsIsolation(buckets[0]) {
+		op.Count = 1
+		op.EndedBuckets = buckets[:1]
+		return
+	}
+	op.EndedBuckets = slices.DeleteFunc(buckets, needsIsolation)
 }

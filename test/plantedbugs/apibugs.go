@@ -61,8 +61,8 @@ var apiBugs = []bug{
 			+ if err != nil || res.Succeeded { return false, err }
 			+ }
 			  res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(b.key)}})`}}},
-	{"compacted-ack-not-taken", "An executed Ack whose result is compacted returns ErrNotTaken.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestQueueResultsCompacted$"}, []edit{{"client/concurrency", `
+	{"compacted-ack-not-taken", "The retry of an ack whose history is compacted reports that the message was not in flight.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSettleRetryAfterCompaction$"}, []edit{{"client/concurrency", `
 			- if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {
 			+ if BUG { setState(s.pending, gone) } else if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {`}}},
 }

@@ -4,8 +4,8 @@ package main
 var finalityBugs = []bug{
 	{"purge-frees-names-last", "An interrupted purge leaves the names of deleted jobs in use.",
 		jobTest("TestInterruptedPurge", "records for"), []edit{{"client/concurrency", `
-			  for _, record := range q.prefix.NameUpdates(m, "" /* movedTo */) {
-			+ if BUG { break }`}}},
+			+ if BUG { return keys }
+			  return append(keys, q.prefix.RecordsOf(m)...)`}}},
 	{"purge-frees-name-of-moved-job", "A purge frees the name of a job that has moved, and so survives.",
 		jobTest("TestPurgeOfMovingJobs", "records for"), []edit{{"client/concurrency", `
 			- txn.If = append(txn.If, client.IfExists(m.Key))

@@ -17,12 +17,12 @@ var queueBugs = []bug{
 			+ if BUG { txn.If = nil }`}}},
 	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
 		queuesSwarm, []edit{{"client/concurrency", `
-			- p.put(timer, nil /* value */, client.WithTTL(d.Visibility))
-			+ if !BUG { p.put(timer, nil /* value */, client.WithTTL(d.Visibility)) }`}}},
+			- p.put(timer, []byte(d.worker), client.WithTTL(d.Visibility))
+			+ if !BUG { p.put(timer, []byte(d.worker), client.WithTTL(d.Visibility)) }`}}},
 	{"message-taken-twice", "Another consumer gets a message immediately, although it was already taken.",
 		queuesSwarm, []edit{{"fsm", `
-			- put(&logpb.Put{Key: []byte(timer), Ttl: op.Timer})
-			+ if !BUG { put(&logpb.Put{Key: []byte(timer), Ttl: op.Timer}) }`}, {"fsm", `
+			- put(&logpb.Put{Key: []byte(timer), Value: worker, Ttl: op.Timer})
+			+ if !BUG { put(&logpb.Put{Key: []byte(timer), Value: worker, Ttl: op.Timer}) }`}, {"fsm", `
 			- freedNames := slices.DeleteFunc(r.queueChanges[changes:], func(c QueueChange) bool { return c.NameHash == "" || c.Added })
 			+ freedNames := slices.DeleteFunc(r.queueChanges[changes:], func(c QueueChange) bool { return (c.NameHash == "" || c.Added) && !BUG })`}}},
 	{"take-ignores-renewal", "A take delivers a message whose timer was restarted after the leader had seen it expire.",

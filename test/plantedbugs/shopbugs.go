@@ -12,6 +12,6 @@ var shopBugs = []bug{
 			+ if BUG && key == reads.keys[0] { plan.txn.If = append(plan.txn.If, client.Guard(client.IfMissing(key+"x"))); continue }`}}},
 	{"purge-keeps-name", "A purge deletes a job, and frees its name only later.",
 		narrowSwarm("shop,no-faults", "violation: shop-.*wrong records"), []edit{{"client/concurrency", `
-			- keys = append(keys, record.Key)
-			+ if !BUG { keys = append(keys, record.Key) }`}}},
+			- keys = append(keys, q.keysOf(&m)...)
+			+ if BUG { keys = append(keys, m.Key) } else { keys = append(keys, q.keysOf(&m)...) }`}}},
 }

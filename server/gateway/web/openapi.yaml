@@ -459,6 +459,7 @@ paths:
       parameters:
         - {name: count, in: query, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "Returns a list of up to this many messages. It may be shorter although the queue has more"}
         - {$ref: "#/components/parameters/worker"}
+        - {name: dead, in: query, schema: {type: boolean}, description: "With `count`: receives dead letters, which move to the queue that the response names"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
@@ -468,6 +469,20 @@ paths:
         "200": {description: "The message and the ID used to acknowledge it, or a list if `count` is set", content: {application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Message"}, {$ref: "#/components/schemas/Deliveries"}]}}}}
         "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
+  /queues/{name}/pause:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: pauseQueue
+      summary: Stop the deliveries of a queue
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The new state, content: {application/json: {schema: {$ref: "#/components/schemas/Paused"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/resume:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: resumeQueue
+      summary: Resume the deliveries of a paused queue
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      responses: {"200": {description: The new state, content: {application/json: {schema: {$ref: "#/components/schemas/Paused"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/settle:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
@@ -489,7 +504,7 @@ paths:
     post:
       operationId: nackMessage
       summary: Return a message to the queue
-      description: The body says why the delivery has failed. If the message has used up max_attempts, its dead letter keeps the first 1,024 bytes.
+      description: The body says why the delivery has failed. The message keeps the first 1,024 bytes.
       requestBody: {content: {text/plain: {schema: {type: string}, example: card declined}}}
       parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -949,6 +964,9 @@ components:
         text: {type: string}
         attempts: {type: integer, format: int64}
         push_id: {type: string, description: The ID that the push returned}
+        priority: {type: integer, format: int64}
+        name: {type: string, description: The name of the job}
+        reason: {type: string, description: Why its last attempt has failed}
     Delivery:
       type: object
       required: [id, attempts, push_id, priority]
@@ -968,6 +986,7 @@ components:
       properties:
         messages: {type: array, items: {$ref: "#/components/schemas/Delivery"}}
         waited_ms: {type: integer, format: int64, description: The visibility timeouts began at least this long after the first attempt of the request was sent}
+        queue: {type: string, description: "With `dead`: the queue in which to settle the messages"}
     Outcome:
       type: object
       required: [id, outcome]
@@ -979,12 +998,13 @@ components:
         max_attempts: {type: integer, format: int64, minimum: 0, description: "For fail: dead-letters a message that has been delivered this many times"}
         visibility: {type: string, description: "For renew: the new timeout. The default is its current length, or 30 seconds if that is longer"}
     Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, description: "Up to 1,000", items: {$ref: "#/components/schemas/Outcome"}}}}
+    Paused: {type: object, required: [paused], properties: {paused: {type: boolean}}}
     Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}
     Messages:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why a dead letter has failed}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}}}]}}
         next_token: {type: string, description: Set if there are more messages}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}

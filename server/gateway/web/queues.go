@@ -68,6 +68,14 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 			return err
 		}
 
+		dead, err := c.boolParam("dead")
+		if err != nil {
+			return err
+		}
+		if dead && !c.hasParam("count") {
+			return badRequest("dead requires count, whose response names the queue in which to settle the messages")
+		}
+
 		session, err := concurrency.NewSession(c.client)
 		if err != nil {
 			return err
@@ -78,7 +86,10 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 			_ = session.Close(closeCtx) // after an error, the session ends with its lease
 		}()
 
-		opts := []concurrency.QueueOption{concurrency.MaxAttempts(int(maxAttempts)), c.queueClock()}
+		opts := []concurrency.QueueOption{concurrency.MaxAttempts(int(maxAttempts)), concurrency.Worker(c.textParam("worker")), c.queueClock()}
+		if dead {
+			opts = append(opts, concurrency.DeadLetters())
+		}
 		if visibility != 0 {
 			opts = append(opts, concurrency.Visibility(visibility))
 		}
@@ -90,7 +101,7 @@ var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
 	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, NAME/dead/retry, NAME/dead/drop, " +
-		"NAME/job, NAME/cancel, NAME/pop, NAME/settle, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
+		"NAME/job, NAME/cancel, NAME/pop, NAME/settle, NAME/pause, NAME/resume, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
 		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }
 
@@ -221,7 +232,25 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	case err != nil:
 		return err
 	case c.hasParam("count"):
-		return c.respond(view.NewDeliveries(messages, p.waited))
+		deliveries := view.NewDeliveries(messages, p.waited)
+		if dead, _ := c.boolParam("dead"); dead { // withQueue has checked it
+			deliveries.Queue = q.Name()
+		}
+		return c.respond(deliveries)
 	}
 	return c.respond(view.NewMessage(&messages[0]))
+}
+
+func pauseQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+	if err := q.Pause(c.once(ctx)); err != nil {
+		return err
+	}
+	return c.respond(view.Paused{Paused: true})
+}
+
+func resumeQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+	if err := q.Resume(c.once(ctx)); err != nil {
+		return err
+	}
+	return c.respond(view.Paused{Paused: false})
 }

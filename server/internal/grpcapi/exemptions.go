@@ -3,7 +3,9 @@ package grpcapi
 import (
 	"github.com/kvd-io/kvd/proto/keykind"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // This file says which kinds of reserved keys may be written despite a full quota (quotagrowth.go) or a full disk (fulldisk.go).
@@ -23,7 +25,7 @@ func isExemptFromQuota(put *logpb.Put) bool {
 	case keykind.LockWaiter, keykind.ConsulAlive:
 		return put.Lease != 0 && len(put.Value) == 0
 	case keykind.QueueTimer:
-		return startsTimer(put)
+		return controlsDelivery(put)
 	}
 	return false
 }
@@ -40,10 +42,12 @@ func updatesState(put *logpb.Put, old *kvdpb.KeyValue) bool {
 // isCleanupRecord reports whether a put writes a small record without which clients cannot free space or end ownership.
 func isCleanupRecord(put *logpb.Put) bool {
 	kind := keykind.Of(put.Key, put.Lease)
-	if kind == keykind.DeadLetterReason {
+	switch {
+	case kind == keykind.DeadLetterReason:
 		return len(put.Value) <= maxSmallValueBytes
-	}
-	if len(put.Value) > maxRecordValueBytes {
+	case kind == keykind.QueueTimer:
+		return controlsDelivery(put)
+	case len(put.Value) > maxRecordValueBytes:
 		return false
 	}
 
@@ -52,8 +56,6 @@ func isCleanupRecord(put *logpb.Put) bool {
 		return true
 	case keykind.ZooKeeperSession, keykind.ConsulLockDelay:
 		return put.Lease != 0
-	case keykind.QueueTimer:
-		return startsTimer(put)
 	}
 	return false
 }
@@ -69,9 +71,12 @@ func growthAllowedByDeleting(kv *kvdpb.KeyValue) int {
 	return 0
 }
 
-// startsTimer reports whether a put writes an empty key that expires. Consumers need such timers to take or renew a message, and
-// to back off from a failing one.
-func startsTimer(put *logpb.Put) bool {
-	expires := put.Lease != 0 || put.Ttl != nil
-	return expires && len(put.Value) == 0
+// controlsDelivery reports whether a put among the timers of a queue starts one, or pauses the queue. Consumers need timers to take
+// or renew a message, and to back off from a failing one.
+func controlsDelivery(put *logpb.Put) bool {
+	if put.Lease != 0 || put.Ttl != nil {
+		return len(put.Value) <= limits.MaxWorkerBytes
+	}
+	prefix, _, _, _ := queue.Split(string(put.Key))
+	return string(put.Key) == prefix.PauseKey() && len(put.Value) == 0
 }

@@ -59,8 +59,8 @@ func TestQueueResultsCompacted(t *testing.T) {
 			_, err := q.DropDead(ctx, dead[0].ID)
 			return err
 		})
-		if !errors.Is(err, client.ErrAnswerLost) {
-			t.Errorf("DropDead: got %v, want ErrAnswerLost", err)
+		if err != nil {
+			t.Errorf("DropDead: got %v, want success", err)
 		}
 	})
 }

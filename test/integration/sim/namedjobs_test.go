@@ -131,9 +131,8 @@ func TestNamedJobEnds(t *testing.T) {
 			"cancel dead": func() { noError(t, q.Cancel(ctx, fail())) },
 			"retry": func() {
 				succeeds(q.RetryDead(ctx, fail()))
-				pushNamed(t, q, "job", true)
+				pushNamed(t, q, "job", false)
 				noError(t, q.Ack(ctx, pop()))
-				cancelNamed(t, q, "job", concurrency.JobPending)
 			},
 			"crash": func() {
 				pop()

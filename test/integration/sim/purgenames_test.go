@@ -28,18 +28,25 @@ func pushSyncJobs(t *testing.T, cl *client.Client, q *concurrency.Queue, count i
 	}
 }
 
-// wantRecordsOfJobs checks a snapshot of the queue "jobs", whose live jobs all have names and whose dead letters all have reasons. It
+// wantRecordsOfJobs checks a snapshot of the queue "jobs", whose jobs all have names and whose dead letters all have reasons. It
 // returns the number of messages.
 func wantRecordsOfJobs(t *testing.T, cl *client.Client, opts ...client.RangeOption) (messages int) {
 	t.Helper()
-	keys := make(map[string]int)
-	for kv, err := range cl.Range(t.Context(), append(opts, client.Prefix(concurrency.QueuePrefix("jobs")), client.KeysOnly())...) {
+	const prefix queue.Prefix = "queue/{jobs}/"
+	keys, lastErrors := make(map[string]int), make(map[string]bool)
+	for kv, err := range cl.Range(t.Context(), append(opts, client.Prefix(string(prefix)), client.KeysOnly())...) {
 		noError(t, err)
 		_, part, _, _ := queue.Split(kv.Key)
+		if lastErrors[kv.Key] { // records sort after their messages
+			continue
+		}
 		keys[part]++
+		if id, ok := prefix.IDOf(kv.Key); ok && (part == queue.Waiting || part == queue.Taken) {
+			lastErrors[prefix.LastErrorKey(id)] = true
+		}
 	}
 	live := keys[queue.Waiting] + keys[queue.Taken]
-	if keys[queue.Locations] != live || keys[queue.Names] != live || keys[queue.Reasons] != keys[queue.Dead] {
+	if keys[queue.Locations] != live || keys[queue.Names] != live+keys[queue.Dead] || keys[queue.Reasons] != keys[queue.Dead] {
 		t.Fatalf("got the wrong records for %d jobs and %d dead letters: %v", live, keys[queue.Dead], keys)
 	}
 	return live + keys[queue.Dead]

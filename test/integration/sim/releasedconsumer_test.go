@@ -48,7 +48,7 @@ func newReleasedConsumer(cl *client.Client, name string, visibility time.Duratio
 
 // TryPop returns a message without a name or a reason.
 func (c releasedConsumer) TryPop(ctx context.Context) (concurrency.Message, error) {
-	resp, err := c.client.Internal().Take(ctx, c.name, 1, c.visibility+c.visibility/4, uint32(c.maxAttempts))
+	resp, err := c.client.Internal().Take(ctx, c.name, 1, c.visibility+c.visibility/4, uint32(c.maxAttempts), nil /* worker */)
 	if len(resp.GetMessages()) == 0 {
 		return concurrency.Message{}, cmp.Or(err, concurrency.ErrQueueEmpty)
 	}

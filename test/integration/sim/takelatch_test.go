@@ -75,7 +75,7 @@ func TestTakeAmongTxns(t *testing.T) {
 				})
 				time.Sleep(100 * time.Millisecond)
 
-				resp, err := f.clients[0].Internal().Take(timeoutContext(t, 250*time.Millisecond), f.queueNameOn(2), 2, time.Minute, 0)
+				resp, err := f.clients[0].Internal().Take(timeoutContext(t, 250*time.Millisecond), f.queueNameOn(2), 2, time.Minute, 0, nil /* worker */)
 				if got := resp.GetMessages(); len(got) != 2 {
 					t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
 				}

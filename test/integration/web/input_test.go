@@ -328,6 +328,12 @@ func TestInputWithLaterEffects(t *testing.T) {
 		t.Errorf("got the pages %s and %s, want a message on each", first, second)
 	}
 
+	f.do(http.MethodPost, "queues/q/pop?worker=first:1", "", "id")
+	want(http.MethodPost, "queues/q/settle?worker=second:2", f.expand(`{"jobs":[{"id":"$TAKEN","outcome":"renew"}]}`), http.StatusOK)
+	if taken := f.do(http.MethodGet, "queues/q/taken", "", "messages"); !strings.Contains(taken, "first:1") || !strings.Contains(taken, "second:2") {
+		t.Errorf("got %s, want both workers", taken)
+	}
+
 	want(http.MethodPost, "queues/r/"+f.do(http.MethodPost, "queues/r/pop", "", "id")+"/nack", "", http.StatusOK)
 	want(http.MethodPost, "queues/r/pop?max_attempts=1", "", http.StatusNoContent)
 }

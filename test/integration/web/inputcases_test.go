@@ -93,7 +93,10 @@ var inputCases = map[string]struct {
 	"dropDeadLetters":  {`queues/q/dead/drop?||{"all":true}`, deadSetChanges("drop")},
 	"popMessage": {"queues/q/pop?", map[string]string{
 		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h", "count": "count=2",
+		"dead": "queues/q/pop?count=1 -> queues/q/pop?count=1&dead=true",
 	}},
+	"pauseQueue":  {base: "queues/q/pause?"},
+	"resumeQueue": {base: "queues/q/resume?"},
 	"settleMessages": {`queues/q/settle?||{"jobs":[]}`, map[string]string{
 		"body": `queues/q/settle||{"jobs":[]} -> queues/q/settle||{"jobs":[{"id":"$TAKEN","outcome":"ack"}]}`,
 	}},

@@ -300,6 +300,8 @@ POST /queues/{name}/cancel
 POST /queues/{name}
 POST /queues/{name}/pop count=2 worker
 POST /queues/{name}/settle worker
+POST /queues/{name}/pause
+POST /queues/{name}/resume
 POST /queues/{name}/purge
 GET /queues/{name}
 DELETE /keys/{key} prev
