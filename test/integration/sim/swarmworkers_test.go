@@ -86,8 +86,21 @@ func (r *workRound) push(q *concurrency.Queue, count int) bool {
 
 // depth returns false if any request of the round has failed.
 func (r *workRound) depth(q *concurrency.Queue) (depth concurrency.Depth, certain bool) {
-	r.call(func(ctx context.Context) (err error) {
-		depth, err = q.Depth(ctx)
+	r.call(func(ctx context.Context) error {
+		// One request reads all keys, so no compaction can overtake it.
+		page, err := r.session.Client().RangePage(ctx, client.Prefix(concurrency.QueuePrefix(q.Name())), client.KeysOnly())
+		var counts queue.Counts
+		for _, kv := range page.KVs {
+			if _, state, ok := queue.StateOf(kv.Key); ok {
+				counts[state]++
+			}
+		}
+		depth = concurrency.Depth{
+			Waiting: uint64(counts[queue.StateWaiting]),
+			Taken:   uint64(counts[queue.StateTaken]),
+			Dead:    uint64(counts[queue.StateDead]),
+			Delayed: uint64(counts[queue.StateDelayed]),
+		}
 		return err
 	})
 	return depth, !r.failed.Load()
