@@ -68,6 +68,14 @@ function decodeFields(data) {
     if (typeof number === "string")
         record.number = narrowed(BigInt(number));
 }
+/** Some responses have a payload in one form only. This adds the others that a message has. */
+function completePayload(record) {
+    if (record.value)
+        return;
+    const value = Buffer.from(record.text ?? "");
+    record.value = value;
+    record.value_base64 = value.toString("base64");
+}
 const MAX_RETRY_AFTER_MS = 60_000; // so that a wrong header or clock cannot stall a worker
 /**
  * A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. With
@@ -294,6 +302,7 @@ const PARAMETERS = {
     maxAttempts: ["max_attempts", toCount],
     min: ["min", toDecimal],
     owner: ["owner", toName],
+    prefix: ["prefix", toName],
     prev: ["prev", toFlag],
     priority: ["priority", toCount],
     reverse: ["reverse", toFlag],
@@ -379,6 +388,15 @@ function toRoute(...segments) {
         return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
     });
     return `/v1/${escaped.join("/")}`;
+}
+/** Returns the body of a request for many messages. */
+function encodeIds(ids) {
+    if (!Array.isArray(ids))
+        throw invalid("the list of IDs", ids, "an array of strings");
+    return Buffer.from(JSON.stringify({ ids: Array.from(ids, (id) => toName("an ID", id)) }));
+}
+function isAll(selection) {
+    return JSON.stringify(selection) === '{"all":true}';
 }
 function encodeTxn(then, { compares, otherwise, fences }) {
     if (!Array.isArray(then))
@@ -1275,11 +1293,16 @@ function processName() {
 function unlockCall({ lock, token }) {
     return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
 }
-function messageCall(queue, { id }, action, params) {
+/** A worker's dead letter is a message of another queue than the one that the application has named. */
+function queueOf(queue, message) {
+    return message.queue ?? queue;
+}
+function messageCall(queue, message, action, params) {
+    const path = ["queues", queueOf(queue, message), message.id];
     if (action === "ack")
-        return { method: "DELETE", route: toRoute("queues", queue, id) };
+        return { method: "DELETE", route: toRoute(...path) };
     const isRenewal = action === "renew";
-    return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
+    return { method: "POST", route: toRoute(...path, action), params, isRepeatable: isRenewal, isRenewal };
 }
 function batchCall(queue, action, params) {
     return { method: "POST", route: toRoute("queues", queue, action), params: { ...params, worker: processName() } };
@@ -1350,16 +1373,18 @@ async function popBatch(cluster, queue, params, scope) {
         await scope.backOff(0);
         return undefined;
     }
-    // A batch has each payload in one form, and a handler gets all.
     const { messages, waited_ms = 0 } = response;
     for (const message of messages) {
-        if (message.value)
-            continue;
-        const value = Buffer.from(message.text ?? "");
-        message.value = value;
-        message.value_base64 = value.toString("base64");
+        completePayload(message);
+        if (response.queue)
+            message.queue = response.queue;
     }
-    return { messages, isAlone: messages.some(({ alone }) => alone), since: started + waited_ms };
+    return {
+        queue: response.queue ?? queue,
+        messages,
+        isAlone: messages.some(({ alone }) => alone),
+        since: started + waited_ms,
+    };
 }
 /** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */
 async function waitOnce(cluster, call, scope, undo) {
@@ -1650,14 +1675,14 @@ function isTransient(error) {
     return hasReason(error, ...unknown, "unavailable", "internal", "over_quota");
 }
 class Settler {
-    /** The queue that the jobs belong to. */
-    queue;
     #cluster;
     #visibilityMs;
     #outage;
     #events;
     #renewal;
     #closed = new AbortController();
+    /** The queue of all jobs. For dead letters, only a pop tells its name. */
+    #queue = "";
     /** The jobs to renew. */
     #held = new Set();
     /** Those of them whose renewal is due, or in flight. */
@@ -1668,8 +1693,7 @@ class Settler {
     #hasFailed = false;
     #timerAt = Infinity;
     #cancelTimer = () => { };
-    constructor(cluster, queue, visibilityMs, outage, events) {
-        this.queue = queue;
+    constructor(cluster, visibilityMs, outage, events) {
         this.#cluster = cluster;
         this.#visibilityMs = visibilityMs;
         this.#outage = outage;
@@ -1690,7 +1714,8 @@ class Settler {
         return this.#held.has(taken);
     }
     /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
-    hold(jobs, since) {
+    hold(queue, jobs, since) {
+        this.#queue = queue;
         const now = performance.now();
         const renewAt = since + this.#visibilityMs * RENEW_AFTER;
         const isConfirmed = now < renewAt;
@@ -1791,7 +1816,7 @@ class Settler {
     }
     async #send(batch, body) {
         const call = {
-            ...batchCall(this.queue, "settle"),
+            ...batchCall(this.#queue, "settle"),
             body,
             silenceMs: renewalSilenceMs(this.#visibilityMs),
             isRepeatable: this.#outcomesInFlight === 0,
@@ -1868,7 +1893,7 @@ const ACK = { outcome: "ack" };
 const RELEASE = { outcome: "release" };
 function workerSettings(queue, options) {
     const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
-    checkOptions(options, ["signal", ...limits, "onError"]);
+    checkOptions(options, ["signal", ...limits, "dead", "onError"]);
     toRoute("queues", queue);
     const backoffMs = toMs("backoff", options.backoff ?? 1);
     const settings = {
@@ -1878,6 +1903,7 @@ function workerSettings(queue, options) {
         graceMs: toMs("grace", options.grace ?? 20),
         visibilityMs: toMs("visibility", options.visibility ?? 30),
         maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
+        dead: toFlag("dead", options.dead ?? false),
         backoffMs,
         maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
         onError: options.onError ?? ((error, message) => printWorkerError(queue, error, message)),
@@ -1923,7 +1949,7 @@ class QueueWorker {
         this.#handler = handler;
         this.#settings = workerSettings(queue, options);
         this.#outage = cluster.newOutageReporter((error) => this.#report(error));
-        this.#settler = new Settler(cluster, queue, this.#settings.visibilityMs, this.#outage, {
+        this.#settler = new Settler(cluster, this.#settings.visibilityMs, this.#outage, {
             onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
             onUnsettled: ({ job }, error) => this.#report(error, job),
             onPermanentError: (error) => this.#fail(error),
@@ -1976,6 +2002,7 @@ class QueueWorker {
             count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
             visibility: formatMs(this.#settings.visibilityMs),
             max_attempts: this.#settings.maxAttempts,
+            dead: this.#settings.dead,
         };
         const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
         scope.outage = this.#outage;
@@ -1994,11 +2021,11 @@ class QueueWorker {
             return undefined;
         }
     }
-    async #dispatch({ messages, isAlone, since }) {
+    async #dispatch({ queue, messages, isAlone, since }) {
         const settler = this.#settler;
         const checkClock = (taken) => settler.checkClock(taken);
         const jobs = messages.map((message) => new TakenJob(message, checkClock));
-        settler.hold(jobs, since);
+        settler.hold(queue, jobs, since);
         // A job that may have crashed its last worker must not take others with it.
         const mayStart = (taken) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));
         await this.#until(() => this.#isStopping || jobs.every(mayStart));
@@ -2886,10 +2913,11 @@ class TransactionRun {
         this.#cancels.push(canceled);
         return canceled;
     }
-    ack(queue, message, ...extra) {
+    ack(named, message, ...extra) {
         this.#requireActive();
         rejectExtraOptions("tx.ack", extra);
         requireNotLost(message);
+        const queue = queueOf(named, message);
         this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
         this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
         this.acks.push({ queue, message });
@@ -3061,9 +3089,9 @@ async function acquireLatch(cluster, body, tookMs, scope) {
 }
 const MAX_VERSIONS_PER_PAGE = 10_000;
 const MAX_QUEUES_PER_PAGE = 1000;
-/** The HTTP API omits this count if it is 0. */
-function withDelayed(depth) {
-    return { ...depth, delayed: depth.delayed ?? 0 };
+/** The HTTP API omits these fields if they are 0 or false. */
+function completeDepth(depth) {
+    return { ...depth, delayed: depth.delayed ?? 0, paused: depth.paused ?? false };
 }
 /**
  * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are
@@ -3134,8 +3162,7 @@ class Client {
     }
     /** An empty prefix or bound is rejected: deleting every key takes `{ all: true }`. */
     async deleteRange(range, options = {}) {
-        const isAll = JSON.stringify(range) === '{"all":true}';
-        const params = isAll ? { all: true } : rangeParams(range);
+        const params = isAll(range) ? { all: true } : rangeParams(range);
         checkDeletedRange(params);
         if (Object.keys(params).length === 0)
             throw invalid("the range", range, "a prefix, bounds or { all: true }");
@@ -3239,11 +3266,34 @@ class Client {
     async replaceJob(queue, name, value, options = {}) {
         return (await this.#push(queue, value, options, { name: toJobName(name), replace: true })).pushed > 0;
     }
-    /** Deletes a named job. Returns false if there is none, or if a worker has it. */
+    /**
+     * Makes a named job run with this value: it replaces a pending job, and runs after a taken one. Returns the state
+     * that it has found.
+     */
+    async putJob(queue, name, value, options = {}) {
+        const params = { ...toParams(options, "priority", "delay", "at"), job: toJobName(name) };
+        const call = { method: "PUT", route: toRoute("queues", queue, "job"), params, body: toBuffer(value) };
+        return (await this.#send(call, options)).found;
+    }
+    /** Deletes a named job. Returns false if there is none, or without the option `running`, if a worker has it. */
     async cancelJob(queue, name, options = {}) {
-        toParams(options);
-        const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: { name: toJobName(name) } };
+        const params = { ...toParams(options, "running"), name: toJobName(name) };
+        const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params };
         return (await this.#send(call, options)).canceled;
+    }
+    /** Returns undefined if the name is free, as is that of a dead letter. */
+    async getJob(queue, name, options = {}) {
+        toParams(options);
+        const stored = await readJob(this.#cluster, queue, name, this.#cluster.scope(options));
+        if (stored.state === "none")
+            return undefined;
+        if (!("since" in stored))
+            throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+        const job = stored;
+        completePayload(job);
+        if (job.next)
+            completePayload(job.next);
+        return job;
     }
     async jobState(queue, name, options = {}) {
         toParams(options);
@@ -3281,9 +3331,21 @@ class Client {
     async renewMessage(queue, message, options = {}) {
         await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
     }
-    /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
+    /** Deletes a message. Fails with "not_found" if it is gone, and without `running`, with "in_flight" if it is taken. */
     async cancelMessage(queue, pushId, options = {}) {
-        await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options);
+        await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options, "running");
+    }
+    /** Deletes up to 10,000 messages, and skips those that are gone. */
+    async cancelMessages(queue, ids, options = {}) {
+        const call = { method: "POST", route: toRoute("queues", queue, "cancel"), body: encodeIds(ids) };
+        return this.#sendBulk(call, options, "running");
+    }
+    /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
+    async pause(queue, options = {}) {
+        await this.#call("POST", ["queues", queue, "pause"], options);
+    }
+    async resume(queue, options = {}) {
+        await this.#call("POST", ["queues", queue, "resume"], options);
     }
     /** Deletes all messages of a queue, and returns their number. */
     async purge(queue, options = {}) {
@@ -3291,12 +3353,12 @@ class Client {
         return (await this.#sendBulk(call, options)).purged;
     }
     async depth(queue, options = {}) {
-        return withDelayed(await this.#call("GET", ["queues", queue], options));
+        return completeDepth(await this.#call("GET", ["queues", queue], options));
     }
-    /** Returns the queues that are not empty. */
+    /** Returns the queues that have messages or are paused. `prefix` selects them by name. */
     async queues(options = {}) {
-        const page = await this.#pages(["queues"], "queues", options, MAX_QUEUES_PER_PAGE);
-        return { ...page, queues: page.queues.map(withDelayed) };
+        const page = await this.#pages(["queues"], "queues", options, MAX_QUEUES_PER_PAGE, "prefix");
+        return { ...page, queues: page.queues.map(completeDepth) };
     }
     /** Returns messages, without taking them. */
     async messages(queue, state, options = {}) {
@@ -3311,6 +3373,13 @@ class Client {
     }
     async dropDead(queue, id, options = {}) {
         await this.#call("DELETE", ["queues", queue, "dead", id], options);
+    }
+    /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+    async retryDeadLetters(queue, ids, options = {}) {
+        return this.#endDeadLetters(queue, "retry", ids, options);
+    }
+    async dropDeadLetters(queue, ids, options = {}) {
+        return this.#endDeadLetters(queue, "drop", ids, options);
     }
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
     async request(method, route, params = {}, body, options = {}) {
@@ -3377,12 +3446,16 @@ class Client {
         settledMessages.add(message);
         return this.#send(call, options);
     }
-    #sendBulk(call, options) {
-        toParams(options);
-        return this.#send({ ...call, isBulk: true }, options);
+    #sendBulk(call, options, ...allowed) {
+        const params = { ...call.params, ...toParams(options, ...allowed) };
+        return this.#send({ ...call, params, isBulk: true }, options);
     }
-    #pages(path, field, options, pageSize) {
-        const first = toParams(options, "limit", "token");
+    #endDeadLetters(queue, action, ids, options) {
+        const body = isAll(ids) ? Buffer.from(JSON.stringify(ids)) : encodeIds(ids);
+        return this.#sendBulk({ method: "POST", route: toRoute("queues", queue, "dead", action), body }, options);
+    }
+    #pages(path, field, options, pageSize, ...allowed) {
+        const first = toParams(options, "limit", "token", ...allowed);
         const route = toRoute(...path);
         const scope = this.#cluster.scope(options);
         return readPages((params) => this.#cluster.send({ method: "GET", route, params }, scope), field, first, pageSize);

@@ -223,6 +223,10 @@ export type Message = {
     attempts: number;
     priority?: number;
     name?: string;
+    /** Why its last attempt has failed. */
+    reason?: string;
+    /** Only a dead letter that a worker has taken has it: the queue in which that is settled. */
+    queue?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
@@ -234,12 +238,52 @@ export type Job = Message & {
 export type MessageState = "waiting" | "delayed" | "taken" | "dead";
 /** A pending job is waiting or delayed. */
 export type JobState = "none" | "pending" | "taken";
+/** `due` is when a delay ends, in RFC 3339. */
+type JobContents = {
+    value: Uint8Array;
+    text?: string;
+    value_base64: string;
+    priority: number;
+    due?: string;
+};
+export type JobInfo = JobContents & {
+    state: "pending" | "taken";
+    /** Is absent while a job that was put during a run has not joined its queue. */
+    push_id?: string;
+    attempts: number;
+    /** When it entered its state. */
+    since: string;
+    /** The HOST:PID that has it. */
+    worker?: string;
+    /** Why its last attempt has failed. */
+    reason?: string;
+    /** The job that `putJob` has left to run after this one. */
+    next?: JobContents;
+};
+/** With `running`, a cancel also deletes a job that a worker has, which aborts its handler. */
+export type CancelOptions = CallOptions & {
+    running?: boolean;
+};
+/** `in_flight` has the IDs that were left because a worker has them. */
+export type CanceledMessages = {
+    canceled: number;
+    in_flight: string[];
+};
+/** The IDs of dead letters, or all of them. */
+export type DeadLetters = readonly string[] | {
+    all: true;
+};
+/** `name_in_use` has the IDs that a retry has left because another job has their name. */
+export type EndedDeadLetters = {
+    count: number;
+    name_in_use: string[];
+};
 export type Messages = {
-    /** `reason` says why a dead letter has failed. */
+    /** `worker` is the HOST:PID that has a taken message. */
     messages: (Message & {
         since?: string;
         due?: string;
-        reason?: string;
+        worker?: string;
     })[];
     next_token?: string;
 };
@@ -248,6 +292,7 @@ export type Depth = {
     taken: number;
     dead: number;
     delayed: number;
+    paused: boolean;
     oldest_age_s?: number;
 };
 export type Queues = {
@@ -269,7 +314,7 @@ export type PopOptions = CallOptions & {
     visibility?: Duration;
     maxAttempts?: number;
 };
-/** If the nack makes a dead letter, that keeps the first 1,024 bytes of `reason`. */
+/** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & {
     delay?: Duration;
     maxAttempts?: number;
@@ -291,6 +336,8 @@ export type WorkOptions = {
     /** The delay after a job's first failure (1 s), which has jitter, and doubles up to `maxBackoff` (5 minutes). */
     backoff?: Duration;
     maxBackoff?: Duration;
+    /** Runs the handler for the queue's dead letters instead of its messages. */
+    dead?: boolean;
     /** Gets the errors that the worker survives. By default, they go to `console.error`. */
     onError?: (error: unknown, message?: Message) => void;
 };
@@ -607,8 +654,15 @@ export declare class Client {
     pushJob(queue: string, name: string, value: Value, options?: PushOptions): Promise<boolean>;
     /** Cancels any job of that name, and pushes this one. Returns false and does nothing if a worker has the job. */
     replaceJob(queue: string, name: string, value: Value, options?: PushOptions): Promise<boolean>;
-    /** Deletes a named job. Returns false if there is none, or if a worker has it. */
-    cancelJob(queue: string, name: string, options?: CallOptions): Promise<boolean>;
+    /**
+     * Makes a named job run with this value: it replaces a pending job, and runs after a taken one. Returns the state
+     * that it has found.
+     */
+    putJob(queue: string, name: string, value: Value, options?: PushOptions): Promise<JobState>;
+    /** Deletes a named job. Returns false if there is none, or without the option `running`, if a worker has it. */
+    cancelJob(queue: string, name: string, options?: CancelOptions): Promise<boolean>;
+    /** Returns undefined if the name is free, as is that of a dead letter. */
+    getJob(queue: string, name: string, options?: CallOptions): Promise<JobInfo | undefined>;
     jobState(queue: string, name: string, options?: CallOptions): Promise<JobState>;
     /**
      * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
@@ -626,18 +680,28 @@ export declare class Client {
     renewMessage(queue: string, message: Delivered, options?: CallOptions & {
         visibility?: Duration;
     }): Promise<void>;
-    /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
-    cancelMessage(queue: string, pushId: string, options?: CallOptions): Promise<void>;
+    /** Deletes a message. Fails with "not_found" if it is gone, and without `running`, with "in_flight" if it is taken. */
+    cancelMessage(queue: string, pushId: string, options?: CancelOptions): Promise<void>;
+    /** Deletes up to 10,000 messages, and skips those that are gone. */
+    cancelMessages(queue: string, ids: readonly string[], options?: CancelOptions): Promise<CanceledMessages>;
+    /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
+    pause(queue: string, options?: CallOptions): Promise<void>;
+    resume(queue: string, options?: CallOptions): Promise<void>;
     /** Deletes all messages of a queue, and returns their number. */
     purge(queue: string, options?: CallOptions): Promise<number>;
     depth(queue: string, options?: CallOptions): Promise<Depth>;
-    /** Returns the queues that are not empty. */
-    queues(options?: PageOptions): Promise<Queues>;
+    /** Returns the queues that have messages or are paused. `prefix` selects them by name. */
+    queues(options?: PageOptions & {
+        prefix?: string;
+    }): Promise<Queues>;
     /** Returns messages, without taking them. */
     messages(queue: string, state: MessageState, options?: PageOptions): Promise<Messages>;
     /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
     retryDead(queue: string, id: string, options?: CallOptions): Promise<void>;
     dropDead(queue: string, id: string, options?: CallOptions): Promise<void>;
+    /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+    retryDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
+    dropDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
     request<T>(method: string, route: string, params?: Params, body?: Value, options?: CallOptions): Promise<T>;
 }

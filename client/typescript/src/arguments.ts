@@ -100,7 +100,7 @@ export function toReason(reason: unknown = ""): Buffer {
   return body.subarray(0, body.write(reason));
 }
 
-function toFlag(name: string, value: unknown): true | undefined {
+export function toFlag(name: string, value: unknown): true | undefined {
   if (typeof value !== "boolean") throw invalid(name, value, "true or false");
   return value || undefined;
 }
@@ -148,6 +148,7 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   maxAttempts: ["max_attempts", toCount],
   min: ["min", toDecimal],
   owner: ["owner", toName],
+  prefix: ["prefix", toName],
   prev: ["prev", toFlag],
   priority: ["priority", toCount],
   reverse: ["reverse", toFlag],
@@ -235,6 +236,16 @@ export function toRoute(...segments: string[]): string {
     return name === "." || name === ".." ? "%2E".repeat(name.length) : percentEncode(name);
   });
   return `/v1/${escaped.join("/")}`;
+}
+
+/** Returns the body of a request for many messages. */
+export function encodeIds(ids: unknown): Buffer {
+  if (!Array.isArray(ids)) throw invalid("the list of IDs", ids, "an array of strings");
+  return Buffer.from(JSON.stringify({ ids: Array.from(ids, (id) => toName("an ID", id)) }));
+}
+
+export function isAll(selection: unknown): boolean {
+  return JSON.stringify(selection) === '{"all":true}';
 }
 
 export function encodeTxn(then: Op[], { compares, otherwise, fences }: TxnOptions): Buffer {

@@ -1,8 +1,10 @@
 import {
   checkDeletedRange,
   conditionHeaders,
+  encodeIds,
   encodeTxn,
   invalid,
+  isAll,
   rangeParams,
   rejectExtraOptions,
   toBuffer,
@@ -19,28 +21,34 @@ import {
   toRoute,
 } from "./arguments.js";
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
-import { ignoring } from "./errors.js";
+import { ignoring, KvdError } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
 import { type Page, readJob, readKey, readKeys, readPages, readRange } from "./reads.js";
+import { completePayload } from "./responses.js";
 import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
 import { beginAck, settledMessages } from "./taken.js";
 import { runTransaction } from "./transact.js";
 import type { TransactionBody } from "./transaction.js";
 import type {
   CallOptions,
+  CanceledMessages,
+  CancelOptions,
   Change,
   ClientOptions,
+  DeadLetters,
   Deferred,
   Deleted,
   DeleteOptions,
   Delivered,
   Depth,
   Duration,
+  EndedDeadLetters,
   FenceOptions,
   HoldOptions,
   IncrementOptions,
   Integer,
   Job,
+  JobInfo,
   JobPush,
   JobState,
   KeyHistory,
@@ -84,9 +92,9 @@ import { QueueWorker } from "./worker.js";
 const MAX_VERSIONS_PER_PAGE = 10_000;
 const MAX_QUEUES_PER_PAGE = 1000;
 
-/** The HTTP API omits this count if it is 0. */
-function withDelayed<T extends Depth>(depth: T): T {
-  return { ...depth, delayed: depth.delayed ?? 0 };
+/** The HTTP API omits these fields if they are 0 or false. */
+function completeDepth<T extends Depth>(depth: T): T {
+  return { ...depth, delayed: depth.delayed ?? 0, paused: depth.paused ?? false };
 }
 
 /**
@@ -175,8 +183,7 @@ export class Client {
 
   /** An empty prefix or bound is rejected: deleting every key takes `{ all: true }`. */
   async deleteRange(range: KeyRange | { all: true }, options: CallOptions = {}): Promise<Deleted> {
-    const isAll = JSON.stringify(range) === '{"all":true}';
-    const params = isAll ? { all: true } : rangeParams(range as KeyRange);
+    const params = isAll(range) ? { all: true } : rangeParams(range as KeyRange);
     checkDeletedRange(params);
     if (Object.keys(params).length === 0) throw invalid("the range", range, "a prefix, bounds or { all: true }");
     return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
@@ -325,11 +332,34 @@ export class Client {
     return (await this.#push(queue, value, options, { name: toJobName(name), replace: true })).pushed > 0;
   }
 
-  /** Deletes a named job. Returns false if there is none, or if a worker has it. */
-  async cancelJob(queue: string, name: string, options: CallOptions = {}): Promise<boolean> {
-    toParams(options);
-    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: { name: toJobName(name) } };
+  /**
+   * Makes a named job run with this value: it replaces a pending job, and runs after a taken one. Returns the state
+   * that it has found.
+   */
+  async putJob(queue: string, name: string, value: Value, options: PushOptions = {}): Promise<JobState> {
+    const params = { ...toParams(options, "priority", "delay", "at"), job: toJobName(name) };
+    const call = { method: "PUT", route: toRoute("queues", queue, "job"), params, body: toBuffer(value) };
+    return (await this.#send<{ found: JobState }>(call, options)).found;
+  }
+
+  /** Deletes a named job. Returns false if there is none, or without the option `running`, if a worker has it. */
+  async cancelJob(queue: string, name: string, options: CancelOptions = {}): Promise<boolean> {
+    const params = { ...toParams(options, "running"), name: toJobName(name) };
+    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params };
     return (await this.#send<{ canceled: boolean }>(call, options)).canceled;
+  }
+
+  /** Returns undefined if the name is free, as is that of a dead letter. */
+  async getJob(queue: string, name: string, options: CallOptions = {}): Promise<JobInfo | undefined> {
+    toParams(options);
+    const stored = await readJob(this.#cluster, queue, name, this.#cluster.scope(options));
+    if (stored.state === "none") return undefined;
+    if (!("since" in stored)) throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+
+    const job = stored as JobInfo;
+    completePayload(job);
+    if (job.next) completePayload(job.next);
+    return job;
   }
 
   async jobState(queue: string, name: string, options: CallOptions = {}): Promise<JobState> {
@@ -384,9 +414,24 @@ export class Client {
     await this.#send(messageCall(queue, message, "renew", toParams(options, "visibility")), options);
   }
 
-  /** Deletes a message. Fails with "in_flight" while a worker has it, and with "not_found" if it is gone. */
-  async cancelMessage(queue: string, pushId: string, options: CallOptions = {}): Promise<void> {
-    await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options);
+  /** Deletes a message. Fails with "not_found" if it is gone, and without `running`, with "in_flight" if it is taken. */
+  async cancelMessage(queue: string, pushId: string, options: CancelOptions = {}): Promise<void> {
+    await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options, "running");
+  }
+
+  /** Deletes up to 10,000 messages, and skips those that are gone. */
+  async cancelMessages(queue: string, ids: readonly string[], options: CancelOptions = {}): Promise<CanceledMessages> {
+    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), body: encodeIds(ids) };
+    return this.#sendBulk(call, options, "running");
+  }
+
+  /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
+  async pause(queue: string, options: CallOptions = {}): Promise<void> {
+    await this.#call("POST", ["queues", queue, "pause"], options);
+  }
+
+  async resume(queue: string, options: CallOptions = {}): Promise<void> {
+    await this.#call("POST", ["queues", queue, "resume"], options);
   }
 
   /** Deletes all messages of a queue, and returns their number. */
@@ -396,13 +441,13 @@ export class Client {
   }
 
   async depth(queue: string, options: CallOptions = {}): Promise<Depth> {
-    return withDelayed<Depth>(await this.#call("GET", ["queues", queue], options));
+    return completeDepth<Depth>(await this.#call("GET", ["queues", queue], options));
   }
 
-  /** Returns the queues that are not empty. */
-  async queues(options: PageOptions = {}): Promise<Queues> {
-    const page = await this.#pages<"queues", Queues>(["queues"], "queues", options, MAX_QUEUES_PER_PAGE);
-    return { ...page, queues: page.queues.map(withDelayed) };
+  /** Returns the queues that have messages or are paused. `prefix` selects them by name. */
+  async queues(options: PageOptions & { prefix?: string } = {}): Promise<Queues> {
+    const page = await this.#pages<"queues", Queues>(["queues"], "queues", options, MAX_QUEUES_PER_PAGE, "prefix");
+    return { ...page, queues: page.queues.map(completeDepth) };
   }
 
   /** Returns messages, without taking them. */
@@ -419,6 +464,15 @@ export class Client {
 
   async dropDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
     await this.#call("DELETE", ["queues", queue, "dead", id], options);
+  }
+
+  /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+  async retryDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
+    return this.#endDeadLetters(queue, "retry", ids, options);
+  }
+
+  async dropDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
+    return this.#endDeadLetters(queue, "drop", ids, options);
   }
 
   /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
@@ -499,18 +553,24 @@ export class Client {
     return this.#send(call, options);
   }
 
-  #sendBulk<T>(call: Call, options: CallOptions): Promise<T> {
-    toParams(options);
-    return this.#send({ ...call, isBulk: true }, options);
+  #sendBulk<T>(call: Call, options: CancelOptions, ...allowed: "running"[]): Promise<T> {
+    const params = { ...call.params, ...toParams(options, ...allowed) };
+    return this.#send({ ...call, params, isBulk: true }, options);
+  }
+
+  #endDeadLetters(queue: string, action: string, ids: DeadLetters, options: CallOptions): Promise<EndedDeadLetters> {
+    const body = isAll(ids) ? Buffer.from(JSON.stringify(ids)) : encodeIds(ids);
+    return this.#sendBulk({ method: "POST", route: toRoute("queues", queue, "dead", action), body }, options);
   }
 
   #pages<F extends string, P extends Page & Record<F, unknown[]>>(
     path: string[],
     field: F,
-    options: PageOptions,
+    options: PageOptions & { prefix?: string },
     pageSize?: number,
+    ...allowed: "prefix"[]
   ): Promise<P> {
-    const first = toParams(options, "limit", "token");
+    const first = toParams(options, "limit", "token", ...allowed);
     const route = toRoute(...path);
     const scope = this.#cluster.scope(options);
     return readPages(

@@ -27,3 +27,11 @@ function decodeFields(data: unknown): void {
   if (typeof value_base64 === "string") record.value = Buffer.from(value_base64, "base64");
   if (typeof number === "string") record.number = narrowed(BigInt(number));
 }
+
+/** Some responses have a payload in one form only. This adds the others that a message has. */
+export function completePayload(record: { text?: string; value?: Uint8Array; value_base64?: string }): void {
+  if (record.value) return;
+  const value = Buffer.from(record.text ?? "");
+  record.value = value;
+  record.value_base64 = value.toString("base64");
+}

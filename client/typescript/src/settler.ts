@@ -42,8 +42,6 @@ export function isTransient(error: unknown): error is KvdError {
 }
 
 export class Settler {
-  /** The queue that the jobs belong to. */
-  queue: string;
   readonly #cluster: Cluster;
   readonly #visibilityMs: number;
   readonly #outage: OutageReporter;
@@ -51,6 +49,8 @@ export class Settler {
   readonly #renewal: Outcome;
   readonly #closed = new AbortController();
 
+  /** The queue of all jobs. For dead letters, only a pop tells its name. */
+  #queue = "";
   /** The jobs to renew. */
   readonly #held = new Set<TakenJob>();
   /** Those of them whose renewal is due, or in flight. */
@@ -62,8 +62,7 @@ export class Settler {
   #timerAt = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, queue: string, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
-    this.queue = queue;
+  constructor(cluster: Cluster, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
     this.#cluster = cluster;
     this.#visibilityMs = visibilityMs;
     this.#outage = outage;
@@ -89,7 +88,8 @@ export class Settler {
   }
 
   /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
-  hold(jobs: TakenJob[], since: number): void {
+  hold(queue: string, jobs: TakenJob[], since: number): void {
+    this.#queue = queue;
     const now = performance.now();
     const renewAt = since + this.#visibilityMs * RENEW_AFTER;
     const isConfirmed = now < renewAt;
@@ -191,7 +191,7 @@ export class Settler {
 
   async #send(batch: Settlement[], body: Buffer): Promise<void> {
     const call = {
-      ...batchCall(this.queue, "settle"),
+      ...batchCall(this.#queue, "settle"),
       body,
       silenceMs: renewalSilenceMs(this.#visibilityMs),
       isRepeatable: this.#outcomesInFlight === 0,

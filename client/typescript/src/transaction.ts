@@ -29,6 +29,7 @@ import type {
   TxnResult,
   Value,
 } from "./types.js";
+import { queueOf } from "./waits.js";
 
 export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
@@ -280,10 +281,11 @@ export class TransactionRun implements Transaction {
     return canceled;
   }
 
-  ack(queue: string, message: Delivered, ...extra: never[]): void {
+  ack(named: string, message: Delivered, ...extra: never[]): void {
     this.#requireActive();
     rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
+    const queue = queueOf(named, message);
     this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
     this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
     this.acks.push({ queue, message });

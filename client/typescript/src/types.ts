@@ -130,6 +130,10 @@ export type Message = {
   attempts: number;
   priority?: number;
   name?: string;
+  /** Why its last attempt has failed. */
+  reason?: string;
+  /** Only a dead letter that a worker has taken has it: the queue in which that is settled. */
+  queue?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
@@ -138,18 +142,49 @@ export type Job = Message & { readonly signal: AbortSignal; readonly lost: boole
 export type MessageState = "waiting" | "delayed" | "taken" | "dead";
 /** A pending job is waiting or delayed. */
 export type JobState = "none" | "pending" | "taken";
+/** `due` is when a delay ends, in RFC 3339. */
+type JobContents = { value: Uint8Array; text?: string; value_base64: string; priority: number; due?: string };
+export type JobInfo = JobContents & {
+  state: "pending" | "taken";
+  /** Is absent while a job that was put during a run has not joined its queue. */
+  push_id?: string;
+  attempts: number;
+  /** When it entered its state. */
+  since: string;
+  /** The HOST:PID that has it. */
+  worker?: string;
+  /** Why its last attempt has failed. */
+  reason?: string;
+  /** The job that `putJob` has left to run after this one. */
+  next?: JobContents;
+};
+/** With `running`, a cancel also deletes a job that a worker has, which aborts its handler. */
+export type CancelOptions = CallOptions & { running?: boolean };
+/** `in_flight` has the IDs that were left because a worker has them. */
+export type CanceledMessages = { canceled: number; in_flight: string[] };
+/** The IDs of dead letters, or all of them. */
+export type DeadLetters = readonly string[] | { all: true };
+/** `name_in_use` has the IDs that a retry has left because another job has their name. */
+export type EndedDeadLetters = { count: number; name_in_use: string[] };
 export type Messages = {
-  /** `reason` says why a dead letter has failed. */
-  messages: (Message & { since?: string; due?: string; reason?: string })[];
+  /** `worker` is the HOST:PID that has a taken message. */
+  messages: (Message & { since?: string; due?: string; worker?: string })[];
   next_token?: string;
 };
-export type Depth = { waiting: number; taken: number; dead: number; delayed: number; oldest_age_s?: number };
+export type Depth = {
+  waiting: number;
+  taken: number;
+  dead: number;
+  delayed: number;
+  paused: boolean;
+  oldest_age_s?: number;
+};
 export type Queues = { queues: (Depth & { queue: string })[]; more: boolean; next_token?: string };
 /** A message is due after `delay`, or `at` a time. A past time means now. */
 export type Delivery = { priority?: number; delay?: Duration; at?: Date };
 export type PushOptions = CallOptions & Delivery;
 export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number };
-/** If the nack makes a dead letter, that keeps the first 1,024 bytes of `reason`. */
+/** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number; reason?: string };
 export type WorkOptions = {
   /** Stops the worker once its running jobs have ended. A handler that gives up early must throw. */
@@ -167,6 +202,8 @@ export type WorkOptions = {
   /** The delay after a job's first failure (1 s), which has jitter, and doubles up to `maxBackoff` (5 minutes). */
   backoff?: Duration;
   maxBackoff?: Duration;
+  /** Runs the handler for the queue's dead letters instead of its messages. */
+  dead?: boolean;
   /** Gets the errors that the worker survives. By default, they go to `console.error`. */
   onError?: (error: unknown, message?: Message) => void;
 };

@@ -6,6 +6,7 @@ import { toCount, toParams, toRoute } from "./arguments.js";
 import type { Call, Cluster } from "./cluster.js";
 import { hasReason, KvdError } from "./errors.js";
 import { KeyedWrite } from "./idempotency.js";
+import { completePayload } from "./responses.js";
 import { Scope } from "./scope.js";
 import type { Delivered, Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
 
@@ -22,10 +23,16 @@ export function unlockCall({ lock, token }: Lock): Call {
   return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
 }
 
-export function messageCall(queue: string, { id }: Delivered, action: string, params?: Params): Call {
-  if (action === "ack") return { method: "DELETE", route: toRoute("queues", queue, id) };
+/** A worker's dead letter is a message of another queue than the one that the application has named. */
+export function queueOf(queue: string, message: Delivered): string {
+  return message.queue ?? queue;
+}
+
+export function messageCall(queue: string, message: Delivered, action: string, params?: Params): Call {
+  const path = ["queues", queueOf(queue, message), message.id];
+  if (action === "ack") return { method: "DELETE", route: toRoute(...path) };
   const isRenewal = action === "renew";
-  return { method: "POST", route: toRoute("queues", queue, id, action), params, isRepeatable: isRenewal, isRenewal };
+  return { method: "POST", route: toRoute(...path, action), params, isRepeatable: isRenewal, isRenewal };
 }
 
 export function batchCall(queue: string, action: "pop" | "settle", params?: Params): Call {
@@ -79,9 +86,9 @@ export async function popMessage(cluster: Cluster, queue: string, options: PopOp
   }
 }
 
-/** The visibility timeout of the messages has begun at `since` or later. */
-export type Batch = { messages: Message[]; isAlone: boolean; since: number };
-type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number };
+/** The messages are settled in `queue`. Their visibility timeout has begun at `since` or later. */
+export type Batch = { queue: string; messages: Message[]; isAlone: boolean; since: number };
+type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number; queue?: string };
 
 /** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
 export async function popBatch(
@@ -106,15 +113,17 @@ export async function popBatch(
     return undefined;
   }
 
-  // A batch has each payload in one form, and a handler gets all.
   const { messages, waited_ms = 0 } = response;
   for (const message of messages) {
-    if (message.value) continue;
-    const value = Buffer.from(message.text ?? "");
-    message.value = value;
-    message.value_base64 = value.toString("base64");
+    completePayload(message);
+    if (response.queue) message.queue = response.queue;
   }
-  return { messages, isAlone: messages.some(({ alone }) => alone), since: started + waited_ms };
+  return {
+    queue: response.queue ?? queue,
+    messages,
+    isAlone: messages.some(({ alone }) => alone),
+    since: started + waited_ms,
+  };
 }
 
 /** If the caller cancels, a retry without a wait ends the request, and reveals what has to be given back. */

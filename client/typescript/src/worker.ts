@@ -1,6 +1,6 @@
 // Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
 
-import { checkFunction, checkOptions, formatMs, invalid, toCount, toMs, toRoute } from "./arguments.js";
+import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMs, toRoute } from "./arguments.js";
 import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
@@ -20,7 +20,7 @@ const RELEASE: Outcome = { outcome: "release" };
 
 function workerSettings(queue: string, options: WorkOptions) {
   const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
-  checkOptions(options, ["signal", ...limits, "onError"]);
+  checkOptions(options, ["signal", ...limits, "dead", "onError"]);
   toRoute("queues", queue);
   const backoffMs = toMs("backoff", options.backoff ?? 1);
   const settings = {
@@ -30,6 +30,7 @@ function workerSettings(queue: string, options: WorkOptions) {
     graceMs: toMs("grace", options.grace ?? 20),
     visibilityMs: toMs("visibility", options.visibility ?? 30),
     maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
+    dead: toFlag("dead", options.dead ?? false),
     backoffMs,
     maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
     onError: options.onError ?? ((error: unknown, message?: Message) => printWorkerError(queue, error, message)),
@@ -76,7 +77,7 @@ export class QueueWorker {
     this.#handler = handler;
     this.#settings = workerSettings(queue, options);
     this.#outage = cluster.newOutageReporter((error) => this.#report(error));
-    this.#settler = new Settler(cluster, queue, this.#settings.visibilityMs, this.#outage, {
+    this.#settler = new Settler(cluster, this.#settings.visibilityMs, this.#outage, {
       onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
       onUnsettled: ({ job }, error) => this.#report(error, job),
       onPermanentError: (error) => this.#fail(error),
@@ -134,6 +135,7 @@ export class QueueWorker {
       count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
       visibility: formatMs(this.#settings.visibilityMs),
       max_attempts: this.#settings.maxAttempts,
+      dead: this.#settings.dead,
     };
     const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
     scope.outage = this.#outage;
@@ -150,11 +152,11 @@ export class QueueWorker {
     }
   }
 
-  async #dispatch({ messages, isAlone, since }: Batch): Promise<void> {
+  async #dispatch({ queue, messages, isAlone, since }: Batch): Promise<void> {
     const settler = this.#settler;
     const checkClock = (taken: TakenJob) => settler.checkClock(taken);
     const jobs = messages.map((message) => new TakenJob(message, checkClock));
-    settler.hold(jobs, since);
+    settler.hold(queue, jobs, since);
 
     // A job that may have crashed its last worker must not take others with it.
     const mayStart = (taken: TakenJob) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));

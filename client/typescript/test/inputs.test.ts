@@ -14,9 +14,10 @@ const methods = (names: string, ...args: unknown[]) => names.split(" ").map((nam
 const CLIENT_CALLS = [
   ...methods("locks queues"),
   ...methods("get list count names history delete deleteRange watch watchRevisions renewLease revokeLease", "k"),
-  ...methods("leaseState lock hold lockState leader observe pop purge depth", "k"),
-  ...methods("put push enqueue cancelMessage retryDead dropDead messages cancelJob jobState", "k", "dead"),
-  ...methods("pushJob replaceJob", "q", "n", "v"),
+  ...methods("leaseState lock hold lockState leader observe pop purge depth pause resume", "k"),
+  ...methods("put push enqueue cancelMessage retryDead dropDead messages cancelJob jobState getJob", "k", "dead"),
+  ...methods("pushJob replaceJob putJob", "q", "n", "v"),
+  ...methods("cancelMessages retryDeadLetters dropDeadLetters", "q", ["m"]),
   ...methods("setTtl increment", "k", 1),
   ...methods("grantLease", 1),
   ...methods("compareAndSwap", "k", "v", 1),
@@ -42,10 +43,10 @@ const each = (names: string, value: unknown) => Object.fromEntries(names.split("
 
 /** A value of each option that differs from its default. */
 const OPTIONS: Record<string, unknown> = {
-  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared running", true),
+  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared running dead", true),
   ...each("revision ifRevision after asOf limit priority maxAttempts backoff concurrency", 7),
   ...each("ttl ensureTtl delay visibility wait", 70),
-  ...each("token contains lease lock owner reason", "7"),
+  ...each("token contains lease lock owner reason prefix", "7"),
   ...each("min max timeout maxBackoff", 0),
   at: new Date("2100-01-01"),
   fences: [LOCK],

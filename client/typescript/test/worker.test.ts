@@ -179,6 +179,21 @@ describe("worker", { concurrency: 4, timeout: 240_000 }, () => {
     );
   });
 
+  test("a job that ends its process is the only one to die", async (t) => {
+    await pushAll(t.name, numbers(10));
+    const code = `await c.work(${JSON.stringify(t.name)}, async ({ text }) => {
+        await new Promise((resolve) => setTimeout(resolve, text === "3" ? 100 : 500));
+        if (text === "3") process.exit(3);
+      }, { concurrency: 10, visibility: 6, maxAttempts: 2 });`;
+    for (let run = 0; run < 2; run++) assert.deepEqual(await startProgram(t, ENDPOINTS, code).exit, [3, null]);
+    startProgram(t, ENDPOINTS, code);
+    await drained(t.name);
+    assert.deepEqual(
+      (await dead(t.name)).map(({ text }) => text),
+      ["3"],
+    );
+  });
+
   test("invalid options are rejected", async () => {
     const invalid = { concurrency: [0, 1.5, Infinity], timeout: [0, -1], grace: ["soon"], visibility: [0.5, Infinity] };
     for (const [name, values] of Object.entries(invalid)) {
