@@ -234,17 +234,19 @@ export class Settler {
     this.#checkAt(taken.renewAt);
   }
 
-  /** An ID names one delivery, so an outcome can be sent again. That ends when the job may be with another worker. */
+  /** An ID names one delivery, so an outcome can be sent again. */
   #recordFailure(batch: Settlement[], error: unknown): void {
     const isClosed = this.#closed.signal.aborted;
     if (isClosed) this.#due.clear();
     else if (isTransient(error)) this.#outage.report(error);
     else this.#events.onPermanentError(error);
 
+    // An outage may have stopped the visibility timeouts too. Other errors could recur for the same jobs forever.
+    const isOutage = hasReason(error, "unavailable", "outcome_unknown");
     const retries: Settlement[] = [];
     for (const { taken, outcome } of batch) {
       if (outcome === this.#renewal) continue;
-      const isRetried = !isClosed && isTransient(error) && performance.now() < taken.lostAt;
+      const isRetried = !isClosed && isTransient(error) && (isOutage || performance.now() < taken.lostAt);
       if (isRetried) retries.push({ taken, outcome, mayBeApplied: true });
       else this.#events.onUnsettled(taken, error);
     }

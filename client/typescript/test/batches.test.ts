@@ -252,6 +252,30 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     );
   });
 
+  for (const [reason, isKept] of [
+    ["outcome_unknown", true],
+    ["internal", false],
+  ] as const) {
+    test(`an ack that fails with ${reason} is ${isKept ? "kept" : "dropped"} after the visibility timeout`, async (t) => {
+      const node = await startScriptedNode(t);
+      const worker = startWorker(t, node.client, () => {}, { visibility: 9 });
+      (await node.pop()).deliver(["a"]);
+      const end = performance.now() + 11_000;
+      await until(() => {
+        node.settles.shift()?.reply({ error: { reason } }, 409);
+        return performance.now() > end;
+      });
+
+      // Each is reported once as an outage, and a dropped ack also with its job.
+      if (isKept) assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
+      await worker.stop();
+      assert.deepEqual(
+        worker.errors.map((error) => error.reason),
+        isKept ? [reason] : [reason, reason],
+      );
+    });
+  }
+
   test("a permanent error lets the running handlers finish", async (t) => {
     const node = await startScriptedNode(t);
     const handler = newManualHandler();
