@@ -79,6 +79,19 @@ func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
 	info.Priority = queue.PriorityOf(queue.PositionOf(job.message.ID))
 	info.Since = revision.Time(m.ModRevision)
 	info.Due = m.Due()
+
+	_, state, _ := queue.StateOf(stored.Key)
+	_, reason, worker := q.detailKeys(job.message.ID, state)
+	for key, field := range map[string]*string{reason: &info.Reason, worker: &info.Worker} {
+		if key == "" {
+			continue
+		}
+		record, err := s.get(key)
+		if err != nil {
+			return info, err
+		}
+		*field = string(record.Value)
+	}
 	return info, nil
 }
 

@@ -131,7 +131,7 @@ func (p Prefix) SetNames(read Reader, messages []Message) error {
 // KeysOfJob returns the keys that are deleted with a named job that is no dead letter, apart from its location: the message, its timer
 // unless others may share that, and its own records.
 func (p Prefix) KeysOfJob(m *Message) []string {
-	keys := []string{m.Key, p.NameKey(m.ID)}
+	keys := append(p.RecordsOf(&Message{ID: m.ID}), m.Key)
 	if timer, isOwn := p.OwnTimer(m.ID); isOwn || IsDelayed(m.Bucket()) {
 		keys = append(keys, timer)
 	}

@@ -40,7 +40,7 @@ var nextJobBugs = []bug{
 			  func (p *purge) deleteNextJobs(ctx context.Context, read queue.Reader) error {
 			+ if BUG { return nil }`}}},
 	{"running-cancel-keeps-message", "A cancel of a running job succeeds, and so does its ack.", nextJobsSwarm, []edit{{"client/concurrency", `
-			+ if BUG && job.state == JobTaken { job.keys = job.keys[1:] }
+			+ if BUG && job.state == JobTaken { job.keys = []string{job.keys[len(job.keys)-1]} }
 			  for _, key := range job.keys {`}}},
 	{"producer-forges-next-job", "A role that may only push can create a next job, which replaces another job.",
 		jobTest("TestNextJobPermissions", "want ErrDenied"), []edit{{"server/internal/authz", `

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"reflect"
 	"strconv"
 	"strings"
 	"testing"
@@ -244,6 +245,38 @@ func TestCancelRunningJob(t *testing.T) {
 			}
 			l.wantEmpty()
 		}
+	})
+}
+
+// TestGetJob: a name yields its job with the last error, which ends with the job in whatever way that is superseded.
+func TestGetJob(t *testing.T) {
+	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {
+		ctx := l.t.Context()
+		failTwice := func(name string) {
+			l.take(name, 5 /* maxAttempts */)
+			noError(l.t, l.queue.Fail(ctx, l.taken.ID, 0, "first"))
+			m, err := l.session.Queue(name, concurrency.Worker("host:1")).TryPop(ctx)
+			noError(l.t, err)
+			got := l.getJob()
+			want := concurrency.JobInfo{
+				State: concurrency.JobTaken, PushID: m.PushID(), Value: []byte("old"), Attempts: 2, Since: got.Since, Worker: "host:1", Reason: "first",
+			}
+			if !reflect.DeepEqual(got, want) || time.Now().Add(bubbleClockOffset).Sub(got.Since).Abs() > 2*time.Second {
+				l.t.Errorf("got %+v, want %+v since now", got, want)
+			}
+			noError(l.t, l.queue.Fail(ctx, m.ID, time.Hour, "second"))
+			got = l.getJob()
+			if got.State != concurrency.JobPending || got.Reason != "second" || got.Worker != "" || time.Until(got.Due).Round(time.Minute) != time.Hour {
+				l.t.Errorf("got %+v, want a pending job with its reason, due in an hour", got)
+			}
+		}
+
+		failTwice("put")
+		l.put("new", concurrency.JobPending)
+		l.wantLast("new")
+		failTwice("cancel")
+		noError(l.t, wantResult(l.queue.CancelJob(ctx, "job"))(concurrency.JobPending))
+		l.wantEmpty()
 	})
 }
 

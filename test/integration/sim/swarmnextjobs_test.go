@@ -272,12 +272,16 @@ func (r *nextRound) checkKeys(ctx context.Context, maxJobs int) bool {
 	return r.race(ctx, "check", does(func(ctx context.Context) error {
 		page, err := r.client.RangePage(ctx, client.Prefix(concurrency.QueuePrefix(r.queue.Name())), client.KeysOnly())
 		jobs := 0
+		hasDeadLetter := slices.ContainsFunc(page.KVs, func(kv client.KeyValue) bool {
+			_, state, ok := queue.StateOf(kv.Key)
+			return ok && state == queue.StateDead
+		})
 		for _, kv := range page.KVs {
 			_, part, _, _ := queue.Split(kv.Key)
 			if part == queue.Waiting || part == queue.Taken {
 				jobs++
 			}
-			mayRemain := part == queue.Dead || part == queue.Names || part == queue.Reasons
+			mayRemain := hasDeadLetter && (part == queue.Dead || part == queue.Names || part == queue.Reasons)
 			if jobs > maxJobs || (maxJobs == 0 && !mayRemain) {
 				r.violate("the key %s is left, want at most %d jobs", kv.Key, maxJobs)
 			}
