@@ -75,10 +75,12 @@ func (w *watcher) catchUp() {
 	w.inCatchUps = false
 	if w.completeRevision() < w.awaitedRevision() {
 		rev := max(w.newestPendingRevision(), w.presentRevision)
-		if w.wantsFutureRevision() {
+		switch wanted := w.nextWantedRevision(); {
+		case wanted == noRevision:
+		case w.isFutureRevision(wanted):
 			w.pollPresent()
-		} else {
-			rev = max(rev, w.wantedRevision)
+		default:
+			rev = max(rev, wanted)
 		}
 		if rev != 0 {
 			w.queryShardsBehind(rev)
@@ -117,7 +119,7 @@ func (w *watcher) requestProgress(rev uint64) {
 	w.mu.Lock()
 	defer w.unlockAndWake()
 	w.wantedRevision = max(w.wantedRevision, rev)
-	if !w.wantsFutureRevision() {
+	if !w.isFutureRevision(w.wantedRevision) {
 		w.queryShardsBehind(rev)
 	}
 }
@@ -129,10 +131,10 @@ const (
 	presentPollInterval = 100 * time.Millisecond
 )
 
-// wantsFutureRevision reports whether the cluster may be far from reaching wantedRevision. The caller holds mu.
-func (w *watcher) wantsFutureRevision() bool {
+// isFutureRevision reports whether the cluster may be far from reaching a revision. The caller holds mu.
+func (w *watcher) isFutureRevision(rev uint64) bool {
 	newestSeen := max(w.client.cluster.Revision(), w.returnedUpTo)
-	return w.wantedRevision > newestSeen+revision.FromDuration(maxProgressLead)
+	return rev > newestSeen+revision.FromDuration(maxProgressLead)
 }
 
 // pollPresent requests progress up to the present, at most once per presentPollInterval. The caller holds mu.

@@ -59,6 +59,8 @@ type watchOptions struct {
 	oneKey           bool
 	fromRevision     uint64
 	startsAtCall     bool // pinWatchStart has chosen fromRevision
+	hasEnd           bool
+	untilRevision    uint64 // valid if hasEnd; 0 until pinWatchStart has found the present
 	includeInitial   bool
 	includePuts      bool
 	includeDeletes   bool
@@ -86,6 +88,15 @@ func Key(key string) WatchOption {
 // does not go back that far.
 func FromRevision(rev uint64) WatchOption {
 	return watchOption(func(o *watchOptions) { o.fromRevision = rev })
+}
+
+// UntilRevision ends the watch after the changes at revision rev, which may be in the past or in the future. 0 is the present: it
+// covers every write that was acknowledged before the call. The last Update has that Revision, unless the watch starts later.
+func UntilRevision(rev uint64) WatchOption {
+	return watchOption(func(o *watchOptions) {
+		o.hasEnd = true
+		o.untilRevision = rev
+	})
 }
 
 // Initial makes the watch return a snapshot of the existing keys before any changes.
@@ -153,7 +164,7 @@ const defaultWatchBuffer = 16 << 20
 const defaultProgressInterval = 30 * time.Second
 
 // Watch returns each change of the selected keys once, in the order of revisions. Without options it watches all keys.
-// It runs until ctx is done or the loop exits, and resumes automatically when nodes fail or leaders change.
+// It runs until ctx is done, the loop exits or it reaches UntilRevision, and resumes automatically when nodes fail or leaders change.
 //
 // Without FromRevision and Initial, the watch starts at the call, at one revision on all shards. It returns no change that
 // was acknowledged before the call, and every change that is sent after Watch has returned. Watch blocks until the shards
@@ -212,6 +223,14 @@ func (c *Client) checkWatch(o *watchOptions) error {
 // the present.
 func (o *watchOptions) afterRevision() uint64 { return max(o.fromRevision, 2) - 1 }
 
+// endRevision returns the last revision that the watch may return.
+func (o *watchOptions) endRevision() uint64 {
+	if !o.hasEnd {
+		return noRevision
+	}
+	return o.untilRevision
+}
+
 func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) bool) error {
 	if err := c.checkWatch(o); err != nil {
 		return err
@@ -228,6 +247,13 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 		if err != nil || after == 0 {
 			return err
 		}
+	}
+
+	if after >= o.endRevision() {
+		if o.startsAtCall && after == o.endRevision() {
+			yield(Update{Revision: after})
+		}
+		return nil
 	}
 
 	w, err := c.newWatcher(ctx, o, after)
@@ -249,7 +275,7 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 		if err != nil {
 			return err
 		}
-		if !yield(u) {
+		if !yield(u) || u.Revision == o.endRevision() {
 			return nil
 		}
 	}

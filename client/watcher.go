@@ -269,7 +269,7 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	}
 
 	u = Update{Events: mergeSegments(taken), Revision: w.returnedUpTo, AsOf: w.asOfTime}
-	reachedWanted := w.wantedRevision > w.reportedRevision && upTo >= w.wantedRevision
+	reachedWanted := upTo >= w.nextWantedRevision()
 	reportsProgress := progressDue && w.opts.progressInterval > 0
 	send = len(u.Events) > 0 || reachedWanted || reportsProgress
 	if send {
@@ -278,16 +278,25 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	return u, send
 }
 
-// completeRevision returns the revision up to which all shards have sent their events. The caller holds mu.
+// completeRevision returns the revision up to which all shards have sent their events, or the end of the watch if that
+// is lower. The caller holds mu.
 func (w *watcher) completeRevision() uint64 {
-	upTo := uint64(math.MaxUint64)
+	upTo := w.opts.endRevision()
 	for _, p := range w.parts {
 		upTo = min(upTo, p.completeUpTo())
 	}
 	return upTo
 }
 
-// noRevision means that no event is pending.
+// nextWantedRevision returns the next revision at which an update is due even without events, or noRevision. The caller holds mu.
+func (w *watcher) nextWantedRevision() uint64 {
+	if w.wantedRevision > w.reportedRevision {
+		return min(w.wantedRevision, w.opts.endRevision())
+	}
+	return w.opts.endRevision()
+}
+
+// noRevision is above all revisions. For example, it means that no event is pending.
 const noRevision = math.MaxUint64
 
 // oldestPendingRevision returns the revision of the oldest pending event, or noRevision. The caller holds mu.
@@ -546,10 +555,7 @@ func (w *watcher) readyOrCatchUp() (ready bool) {
 // awaitedRevision returns the revision that all shards must have reached before there is something to return, or
 // noRevision if there will be nothing. The caller holds mu.
 func (w *watcher) awaitedRevision() uint64 {
-	rev := w.oldestPendingRevision()
-	if w.wantedRevision > w.reportedRevision {
-		rev = min(rev, w.wantedRevision)
-	}
+	rev := min(w.oldestPendingRevision(), w.nextWantedRevision())
 	if w.presentRevisionKnown() {
 		rev = min(rev, w.presentRevision)
 	}

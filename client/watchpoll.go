@@ -18,8 +18,8 @@ func (in Internal) PollWatch(ctx context.Context, ready func(), opts ...WatchOpt
 	c := in.client
 	o := applyWatchOptions(opts)
 	o.onReady = ready
-	if o.includeInitial {
-		return nil, c.watchError(ctx, o, &explainedError{Kind: ErrInvalid, Message: "PollWatch does not support Initial"})
+	if o.includeInitial || o.hasEnd {
+		return nil, c.watchError(ctx, o, &explainedError{Kind: ErrInvalid, Message: "PollWatch does not support Initial or UntilRevision"})
 	}
 	if err := c.pinWatchStart(ctx, o); err != nil {
 		return nil, c.watchError(ctx, o, err)

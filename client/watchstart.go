@@ -19,12 +19,14 @@ import (
 // A linearizable range would yield such a revision too. But on busy keys it delays the writers with latches, and on idle keys
 // its revision may be about to be compacted.
 
-// pinWatchStart checks the options, and gives a watch that starts at the call its revision. It leaves nothing running.
+// pinWatchStart checks the options, and gives a watch that starts or ends at the call its revision. It leaves nothing running.
 func (c *Client) pinWatchStart(ctx context.Context, o *watchOptions) error {
 	if err := c.checkWatch(o); err != nil {
 		return err
 	}
-	if o.fromRevision != 0 || o.includeInitial {
+	o.startsAtCall = o.fromRevision == 0 && !o.includeInitial
+	endsAtCall := o.endRevision() == 0
+	if !o.startsAtCall && !endsAtCall {
 		return nil
 	}
 
@@ -37,8 +39,12 @@ func (c *Client) pinWatchStart(ctx context.Context, o *watchOptions) error {
 		present, err := c.closePresent(ctx, o.span())
 		switch {
 		case err == nil:
-			o.fromRevision = present + 1
-			o.startsAtCall = true
+			if o.startsAtCall {
+				o.fromRevision = present + 1
+			}
+			if endsAtCall {
+				o.untilRevision = present
+			}
 			return nil
 		case c.cluster.Closing():
 			return ErrClosed

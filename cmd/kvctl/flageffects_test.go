@@ -64,12 +64,13 @@ var flagCases = []flagCase{
 	{someKeys, "ttl @/b", []string{"--remove", "--if-revision 1"}, keyProbe},
 	{someKeys, "ttl @/b 270m", []string{"--remove", "--if-revision 1"}, keyProbe},
 	{nil, "txn -f FILE", []string{"--file missing", "--fence l=1", "--trace"}, nil},
-	{nil, "compact 1", []string{"--keep 1h"}, nil},
+	{nil, "compact 2h", []string{"--keep 1h"}, nil},
 
 	{slices.Concat(someKeys, []string{"del @/a"}), "watch --prefix @/ --from-revision $1 --limit 4 --timeout 2s", []string{
 		"--prefix @/b", "--start @/b", "--end @/b", "--from-revision $2", "--initial", "--prev", "--puts-only", "--deletes-only",
-		"--progress 1s", "--limit 1", "--keyspace consul",
+		"--progress 1s", "--limit 1", "--keyspace consul", "--until $2",
 	}, nil},
+	{someKeys, "watch --prefix @/ --since $1 --until now", []string{"--since $2", "--until $2", "--from-revision $2", "--initial"}, nil},
 	{someKeys, "watch @/a --from-revision $2 --limit 1 -o json", []string{"--prev", "--prefix @", "--start @", "--end @"}, nil},
 	{someKeys, "watch @/a --from-revision $2 --limit 1 -- cat", []string{"--prev", "--progress 1s"}, nil},
 

@@ -85,6 +85,11 @@ watch a b
 watch a --
 watch a --prefix a
 watch a --initial --from-revision 5
+watch a --since 5
+watch a --since 2100-01-01
+watch a --since 1m --until 2m
+watch a --until 1m
+watch a --until now
 watch a --puts-only --deletes-only
 watch a --prev
 watch a --limit -1
@@ -95,6 +100,10 @@ watch --prefix a --start b
 
 compact 0
 compact x
+compact 300
+compact 2100-01-01
+get a --as-of 2100-01-01
+backup restore dir --as-of 20261219
 compact 1 2
 compact --keep -1s
 compact --keep 1s 5

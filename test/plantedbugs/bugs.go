@@ -558,7 +558,7 @@ var bugs = append([]bug{
 }, slices.Concat(
 	selectionBugs, permissionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
-	counterBugs, wholeBugs, issuedKeyBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
+	counterBugs, wholeBugs, issuedKeyBugs, watchEndBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	migrationBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, sampleBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, protectionBugs, jobBugs, workerBugs, txnJobBugs, nextJobBugs, pipelineBugs,

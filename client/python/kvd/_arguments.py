@@ -17,6 +17,7 @@ _UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h":
 _NUMBER = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
 _DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
 
+_MIN_REVISION = 10**14
 _DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
 _INTEGER_PARAMS = ("add", "min", "max", "revision", "limit", "priority", "max_attempts")
 # In a transaction, None omits these, as it does for the options of the same names.
@@ -47,10 +48,14 @@ def _duration_text(name: str, duration: Duration) -> str:
     return f"{math.ceil(seconds * 1000)}ms"
 
 
-def _point_in_time(as_of: datetime | Duration | None) -> str | None:
-    if isinstance(as_of, datetime):
-        return as_of.astimezone().isoformat()
-    return None if as_of is None else _duration_text("as_of", as_of)
+def _point_in_time(name: str, point: datetime | Duration | None) -> str | None:
+    """Converts a revision, a timestamp, an age or "now". No age is as large as a revision."""
+    if isinstance(point, datetime):
+        return point.astimezone().isoformat()
+    if point is None or (isinstance(point, str) and re.match(r"now$|\d{4}-", point)):
+        return point
+    number = _seconds(name, point)
+    return str(int(number)) if _MIN_REVISION <= number < math.inf else _duration_text(name, point)
 
 
 def _due_time(at: datetime) -> str:

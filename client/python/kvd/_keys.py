@@ -55,7 +55,7 @@ class _KeyCalls(_Calls):
     async def get(
         self, key: str, *, revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False
     ) -> KeyValue | None:
-        """Returns None if the key does not exist. as_of is a point in time or an age."""
+        """Returns None if the key does not exist. as_of is a revision, a timestamp or an age."""
         request = _Request("GET", "keys", key=_text("key", key), **_snapshot(revision, as_of, stale))
         found = await self._transport.send_unless("not_found", request)
         return _key_value(found) if found else None
@@ -239,7 +239,7 @@ def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict
 
 
 def _snapshot(revision: int | None, as_of: datetime | Duration | None, stale: bool) -> dict[str, Any]:
-    return {"revision": revision, "as-of": _point_in_time(as_of), "stale": stale or None}
+    return {"revision": revision, "as-of": _point_in_time("as_of", as_of), "stale": stale or None}
 
 
 def _fences(fences: Sequence[Lock]) -> list[Json]:

@@ -4,8 +4,9 @@ import json
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from datetime import datetime
 
-from ._arguments import Duration, Json, _integer, _key_bytes, _seconds
+from ._arguments import Duration, Json, _integer, _key_bytes, _point_in_time, _seconds
 from ._errors import Error, _NotSent
 from ._keys import _Calls, _span
 from ._request import _Request
@@ -20,31 +21,37 @@ class _WatchCalls(_Calls):
         self, prefix: str = "", after: int | None = None, *,
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
+        since: datetime | Duration | None = None, until: datetime | Duration | None = None,
     ) -> AsyncGenerator[_Change, None]:
         """Yields the changes of watch_revisions one by one."""
-        return _changes(
-            self.watch_revisions(prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait)
-        )
+        return _changes(self.watch_revisions(
+            prefix, after, key=key, start=start, end=end, initial=initial, prev=prev, wait=wait,
+            since=since, until=until,
+        ))
 
     def watch_revisions(
         self, prefix: str = "", after: int | None = None, *,
         key: str | None = None, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
+        since: datetime | Duration | None = None, until: datetime | Duration | None = None,
     ) -> AsyncGenerator[Revision, None]:
         """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
 
-        With initial, the first item has all existing keys, even if there are none. With neither initial nor after, it
-        starts at this call. The iteration ends after wait, or when the call is canceled.
+        With initial, the first item has all existing keys, even if there are none. Without initial, after and since,
+        it starts at this call. The iteration ends at until, after wait, or when the call is canceled. since and until
+        are inclusive, and are a revision, a timestamp, an age or "now".
         """
-        if initial and after is not None:
-            raise ValueError("after and initial are mutually exclusive")
+        starts = bool(initial) + (after is not None) + (since is not None)
+        if starts > 1:
+            raise ValueError("after, since and initial are mutually exclusive")
         if after is not None and _integer("after", after) < 0:
             raise ValueError(f"after is {after}: must be zero or more")
         seconds = _seconds("wait", wait)
         transport = self._transport.reporting(f"watch of {key or start or prefix!r}")
         span = _span(prefix, start, end)
         params = span | {"key": key, "prev": prev}
-        if initial or after is not None:
+        params |= {"since": _point_in_time("since", since), "until": _point_in_time("until", until)}
+        if starts:
             return _stream(transport, seconds, params, after, initial, has_connected=False)
 
         selection = span if key is None else {"start": key, "end": _key_bytes("key", key) + b"\0"}
@@ -80,13 +87,16 @@ async def _stream(
     node, attempts = transport.nodes.current, 0
     while not transport.done:
         attempts += 1
-        position: Json = {"initial": initial} if after is None else {"revision": _integer("after", after) + 1}
-        request = _Request("GET", "watch", None, **params, **position)
+        position: Json = {"initial": initial} if after is None else {"revision": after + 1, "since": None}
+        request = _Request("GET", "watch", None, **{**params, **position})
         failure = None
         try:
-            async with transport.open(node, request) as (_, _, read), aclosing(_revisions(read)) as revisions:
+            async with transport.open(node, request) as (_, header, read), aclosing(_revisions(read)) as revisions:
                 has_connected = True
+                params = {**params, "until": header("Watch-Until") or params["until"]}  # an age would move on
                 async for revision, changes in revisions:
+                    if revision is None:
+                        return
                     await transport.note_progress(node, is_stalled=revision == after)
                     after = revision
                     if changes or initial:
@@ -106,8 +116,11 @@ async def _stream(
         await transport.back_off(2, failure)
 
 
-async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], None]:
-    """Parses server-sent events. An ID ends a revision or the initial keys, so a part of them is never yielded."""
+async def _revisions(read: _Read) -> AsyncGenerator[tuple[int | None, list[_Change]], None]:
+    """Parses server-sent events. An ID ends a revision or the initial keys, so a part of them is never yielded.
+
+    The revision None means that the watch has reached its end.
+    """
     rest = b""
     changes: list[_Change] = []
     while data := await read():
@@ -117,7 +130,9 @@ async def _revisions(read: _Read) -> AsyncGenerator[tuple[int, list[_Change]], N
             payload = json.loads(fields["data"])
             if fields["event"] == "error":
                 raise Error(payload["reason"], payload["message"], True)  # a permanent one recurs as a status
-            if fields["event"] != "progress":
+            if fields["event"] == "end":
+                yield None, []
+            elif fields["event"] != "progress":
                 changes.append((payload["type"], _key_value(payload)))
             if "id" in fields:
                 yield int(fields["id"]), changes

@@ -6,6 +6,7 @@ import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import datetime, timedelta
 from typing import Any
 
 import kvd
@@ -29,6 +30,32 @@ class TestRevisions(Case):
         self.assertEqual((second.revision, self.summary(second)), (written, (False, ["1", "1"])))
         self.assertEqual(next(self.client.watch_revisions(self.name, first.revision)), second)
         self.assertEqual(next(self.client.watch(self.name, first.revision)), second.changes[0])
+
+    def test_since_and_until_take_each_form_of_a_point_in_time(self) -> None:
+        def revisions(**options: Any) -> list[int]:
+            return [revision.revision for revision in self.client.watch_revisions(self.name, **options)]
+
+        first, second = self.rotate("1"), self.rotate("2")
+        self.assertEqual(revisions(since=first, until=first), [first])
+        self.assertEqual(revisions(after=first, until="now"), [second])
+        minute_ago = datetime.now().astimezone() - timedelta(minutes=1)
+        self.assertEqual(revisions(since=minute_ago.isoformat(), until=first), [first])
+        self.assertEqual(revisions(since="1m", until=datetime.now() + timedelta(seconds=3)), [first, second])
+        self.assertEqual(revisions(since=60, until=timedelta(seconds=59)), [])
+        self.assertEqual(len(list(self.client.watch(self.name, initial=True, until="now"))), 2)
+        self.assertEqual([kv.text for kv in self.client.list(self.name, as_of=first).kvs], ["1", "1"])
+        with self.assertRaisesRegex(ValueError, "mutually exclusive"):
+            revisions(since="1m", after=first)
+
+    def test_a_reconnect_keeps_the_end(self) -> None:
+        first, second = self.rotate("first"), self.rotate("second")
+        self.proxy.cuts = [b'"second"']
+        with closing(kvd.Client([PROXY])) as client:
+            revisions = client.watch_revisions(self.name, since=first, until="now")
+            self.assertEqual(next(revisions).revision, first)
+            self.rotate("later")
+            self.assertEqual([revision.revision for revision in revisions], [second])
+        self.assertEqual(self.proxy.cuts, [])
 
     def test_progress_is_not_yielded(self) -> None:
         self.assertEqual(list(self.client.watch_revisions(self.name, wait=1.5)), [])

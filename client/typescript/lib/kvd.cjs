@@ -242,6 +242,16 @@ function toTime(name, value) {
         throw invalid(name, value, "a valid Date");
     return value.toISOString();
 }
+/** No age is as large as a revision. */
+const MIN_REVISION = 1e14;
+function toPointInTime(name, value) {
+    if (node_util_1.types.isDate(value))
+        return toTime(name, value);
+    if (typeof value === "string" && /^(now$|\d{4}-)/.test(value))
+        return value;
+    const isRevision = Number.isSafeInteger(Number(value)) && Number(value) >= MIN_REVISION;
+    return isRevision ? String(value) : toDuration(name, value);
+}
 function toJobName(value) {
     if (value === "")
         throw invalid("the job's name", value, "non-empty");
@@ -286,7 +296,7 @@ function toFences(fences) {
 /** The query parameter and the conversion of each option that has one. */
 const PARAMETERS = {
     after: ["revision", (name, value) => toCount(name, value) + 1],
-    asOf: ["as-of", (name, value) => (node_util_1.types.isDate(value) ? value.toISOString() : toDuration(name, value))],
+    asOf: ["as-of", toPointInTime],
     at: ["at", toTime],
     contains: ["contains", toName],
     delay: ["delay", toDuration],
@@ -309,9 +319,11 @@ const PARAMETERS = {
     revision: ["revision", toCount],
     running: ["running", toFlag],
     shared: ["shared", toFlag],
+    since: ["since", toPointInTime],
     stale: ["stale", toFlag],
     token: ["token", toName],
     ttl: ["ttl", toDuration],
+    until: ["until", toPointInTime],
     visibility: ["visibility", toDuration],
 };
 function isPlainObject(value) {
@@ -2193,7 +2205,7 @@ function stoppable(options, start) {
 /** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
 function startWatch(cluster, selection, options, limited) {
     const params = { ...selection, ...options };
-    if (options.initial || options.revision)
+    if (options.initial || options.revision || options.since)
         return (scope) => streamRevisions(cluster, params, scope);
     const start = limited((scope) => readStart(cluster, selection, scope));
     cluster.delayRequestsUntil(start);
@@ -2233,11 +2245,15 @@ async function* streamRevisions(cluster, params, scope) {
             // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
             const response = await node.open(attempt, scope);
             scope.wasSent = true;
+            // An age would move on.
+            attempt.params = { ...attempt.params, until: response.headers["watch-until"]?.toString() ?? params.until };
             // Only the last event of a revision or of the initial keys has an ID, so an incomplete group is sent again.
             const pending = [];
             for await (const { id, event, data } of serverSentEvents(chunks(response))) {
                 if (event === "error")
                     break; // a permanent one recurs as a status
+                if (event === "end")
+                    return;
                 if (event === "put" || event === "delete")
                     pending.push(parseResponse(data));
                 if (!id)
@@ -2248,7 +2264,7 @@ async function* streamRevisions(cluster, params, scope) {
                     await node.probe(attempt, scope.signal);
                 else
                     outage.recordReady();
-                attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+                attempt.params = { ...attempt.params, initial: undefined, since: undefined, revision: group.revision + 1 };
                 wasServed = true;
                 if (group.initial || group.changes.length > 0)
                     yield group;
@@ -3423,7 +3439,8 @@ class Client {
         return stoppable(options, (limited) => {
             rejectExtraOptions(method, extra);
             const selection = rangeParams(range, ["key", "start", "end"]);
-            const stream = startWatch(this.#cluster, selection, toParams(options, "after", "initial", "prev"), limited);
+            const params = toParams(options, "after", "since", "until", "initial", "prev");
+            const stream = startWatch(this.#cluster, selection, params, limited);
             return (scope) => convert(stream(scope));
         });
     }

@@ -92,9 +92,11 @@ export type Written = {
 export type Deleted = Written & {
     deleted: number;
 };
+/** A revision, a timestamp, an age, or "now". */
+export type PointInTime = Date | Duration;
 export type ReadOptions = CallOptions & {
     revision?: number;
-    asOf?: Date | Duration;
+    asOf?: PointInTime;
     stale?: boolean;
 };
 /** `token` is the `next_token` of the previous page. */
@@ -148,6 +150,8 @@ export type TxIncrementOptions = CounterExpiry & {
 /** A watch starts `after` a revision, with the `initial` keys, or else at its call. */
 export type WatchOptions = CallOptions & {
     after?: number;
+    since?: PointInTime;
+    until?: PointInTime;
     initial?: boolean;
     prev?: boolean;
 };

@@ -88,6 +88,16 @@ function toTime(name: string, value: unknown): string {
   return value.toISOString();
 }
 
+/** No age is as large as a revision. */
+const MIN_REVISION = 1e14;
+
+function toPointInTime(name: string, value: unknown): string {
+  if (types.isDate(value)) return toTime(name, value);
+  if (typeof value === "string" && /^(now$|\d{4}-)/.test(value)) return value;
+  const isRevision = Number.isSafeInteger(Number(value)) && Number(value) >= MIN_REVISION;
+  return isRevision ? String(value) : toDuration(name, value);
+}
+
 export function toJobName(value: unknown): string {
   if (value === "") throw invalid("the job's name", value, "non-empty");
   return toName("the job's name", value);
@@ -132,7 +142,7 @@ function toFences(fences: unknown): Fence[] {
 /** The query parameter and the conversion of each option that has one. */
 const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Params[string]]> = {
   after: ["revision", (name, value) => toCount(name, value) + 1],
-  asOf: ["as-of", (name, value) => (types.isDate(value) ? value.toISOString() : toDuration(name, value))],
+  asOf: ["as-of", toPointInTime],
   at: ["at", toTime],
   contains: ["contains", toName],
   delay: ["delay", toDuration],
@@ -155,9 +165,11 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   revision: ["revision", toCount],
   running: ["running", toFlag],
   shared: ["shared", toFlag],
+  since: ["since", toPointInTime],
   stale: ["stale", toFlag],
   token: ["token", toName],
   ttl: ["ttl", toDuration],
+  until: ["until", toPointInTime],
   visibility: ["visibility", toDuration],
 };
 

@@ -522,7 +522,8 @@ export class Client {
     return stoppable(options, (limited) => {
       rejectExtraOptions(method, extra);
       const selection = rangeParams(range, ["key", "start", "end"]);
-      const stream = startWatch(this.#cluster, selection, toParams(options, "after", "initial", "prev"), limited);
+      const params = toParams(options, "after", "since", "until", "initial", "prev");
+      const stream = startWatch(this.#cluster, selection, params, limited);
       return (scope) => convert(stream(scope));
     });
   }

@@ -63,7 +63,7 @@ export function stoppable<T>(options: CallOptions, start: (limited: Limited) => 
 /** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
 export function startWatch(cluster: Cluster, selection: Params, options: Params, limited: Limited): Stream<Revision> {
   const params = { ...selection, ...options };
-  if (options.initial || options.revision) return (scope) => streamRevisions(cluster, params, scope);
+  if (options.initial || options.revision || options.since) return (scope) => streamRevisions(cluster, params, scope);
 
   const start = limited((scope) => readStart(cluster, selection, scope));
   cluster.delayRequestsUntil(start);
@@ -102,11 +102,14 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
       // A healthy node reports progress every second, so the attempt's timeout detects one that is unreachable.
       const response = await node.open(attempt, scope);
       scope.wasSent = true;
+      // An age would move on.
+      attempt.params = { ...attempt.params, until: response.headers["watch-until"]?.toString() ?? params.until };
 
       // Only the last event of a revision or of the initial keys has an ID, so an incomplete group is sent again.
       const pending: Change[] = [];
       for await (const { id, event, data } of serverSentEvents(chunks(response))) {
         if (event === "error") break; // a permanent one recurs as a status
+        if (event === "end") return;
         if (event === "put" || event === "delete") pending.push(parseResponse(data));
         if (!id) continue;
 
@@ -115,7 +118,7 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
         if (attempt.params.revision === group.revision + 1) await node.probe(attempt, scope.signal);
         else outage.recordReady();
 
-        attempt.params = { ...params, initial: undefined, revision: group.revision + 1 };
+        attempt.params = { ...attempt.params, initial: undefined, since: undefined, revision: group.revision + 1 };
         wasServed = true;
         if (group.initial || group.changes.length > 0) yield group;
       }

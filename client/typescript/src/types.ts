@@ -60,7 +60,9 @@ export type Names = { entries: { key: string; folder: boolean }[]; next_token?: 
 export type Written = { revision: number; prev?: KeyValue };
 export type Deleted = Written & { deleted: number };
 
-export type ReadOptions = CallOptions & { revision?: number; asOf?: Date | Duration; stale?: boolean };
+/** A revision, a timestamp, an age, or "now". */
+export type PointInTime = Date | Duration;
+export type ReadOptions = CallOptions & { revision?: number; asOf?: PointInTime; stale?: boolean };
 /** `token` is the `next_token` of the previous page. */
 export type PageOptions = CallOptions & { limit?: number; token?: string };
 export type ListOptions = ReadOptions & PageOptions & { reverse?: boolean; keysOnly?: boolean };
@@ -79,7 +81,13 @@ type CounterExpiry = { ttl?: Duration; ensureTtl?: Duration };
 export type IncrementOptions = FenceOptions & CounterExpiry & { min?: Integer; max?: Integer };
 export type TxIncrementOptions = CounterExpiry & { min?: Integer; max?: Integer };
 /** A watch starts `after` a revision, with the `initial` keys, or else at its call. */
-export type WatchOptions = CallOptions & { after?: number; initial?: boolean; prev?: boolean };
+export type WatchOptions = CallOptions & {
+  after?: number;
+  since?: PointInTime;
+  until?: PointInTime;
+  initial?: boolean;
+  prev?: boolean;
+};
 
 export type Lease = { lease: string; ttl_s: number };
 /** With `more`, `keys` is incomplete, because a shard has over 10,000 of them. */

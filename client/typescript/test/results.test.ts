@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, type JobState, type Transaction } from "kvd";
+import { Client, type JobState, type Transaction, type WatchOptions } from "kvd";
 import { client, fails, startMock, startProxy, text, until } from "./helpers.js";
 
 const BINARY = Buffer.of(0xff, 0, 0x68);
@@ -240,6 +240,33 @@ describe("results", { concurrency: 4, timeout: 240_000 }, () => {
       assert.deepEqual([value.revision, value.changes.length], [revision, i % 2 ? 12 : 1]);
       await watch.return(undefined);
     }
+  });
+
+  test("since and until take each form of a point in time", async ({ name }) => {
+    async function revisions(options: WatchOptions): Promise<number[]> {
+      const seen: number[] = [];
+      for await (const { revision } of client.watchRevisions({ key: name }, options)) seen.push(revision);
+      return seen;
+    }
+    const first = (await client.put(name, "1")).revision;
+    const second = (await client.put(name, "2")).revision;
+    assert.deepEqual(await revisions({ since: first, until: first }), [first]);
+    assert.deepEqual(await revisions({ after: first, until: "now" }), [second]);
+    assert.deepEqual(await revisions({ since: "1m", until: new Date(Date.now() + 3000) }), [first, second]);
+    assert.deepEqual(await revisions({ since: 60, until: new Date(Date.now() - 59_000).toISOString() }), []);
+    assert.equal((await client.get(name, { asOf: first }))?.text, "1");
+    await assert.rejects(revisions({ since: "1m", after: first }), { reason: "invalid" });
+  });
+
+  test("a watch that reconnects keeps its end", async (t) => {
+    const queries: string[] = [];
+    const node = await startMock(t, (_, res, { searchParams }) => {
+      queries.push(["since", "revision", "until"].map((name) => searchParams.get(name)).join());
+      const event = queries.length === 1 ? "id: 5\nevent: progress" : "event: end";
+      res.writeHead(200, { "Watch-Until": "9" }).end(`${event}\ndata: {}\n\n`);
+    });
+    assert.equal((await new Client([node.url]).watch("k", { since: 1, until: "now" }).next()).done, true);
+    assert.deepEqual(queries, ["1000ms,,now", ",6,9"]);
   });
 
   test("a watch that cannot start delays requests only until it ends", async (t) => {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/proto/pointintime"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -41,22 +42,18 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 	}
 
 	if c.hasParam("as-of") {
-		asOf, err := time.Parse(time.RFC3339, c.textParam("as-of"))
+		asOf, err := c.pointParam("as-of", pointintime.ParseForRead)
 		if err != nil {
-			ago, err := c.durationParam("as-of")
-			if err != nil {
-				return nil, badRequest("as-of is %q: must be a timestamp such as 2026-01-31T12:00:00Z or an age such as 5m", c.textParam("as-of"))
-			}
-			asOf = time.Now().Add(-ago)
+			return nil, err
 		}
 		if revision != 0 {
 			return nil, badRequest("revision and as-of are mutually exclusive")
 		}
 		// An age refers to the time of the first page, whose revision is in the token.
-		if isAge := err != nil; isAge && c.textParam("token") != "" && !stale {
+		if asOf.IsRelative() && c.textParam("token") != "" && !stale {
 			return nil, nil
 		}
-		revision = client.RevisionAt(asOf)
+		revision = asOf.First
 	}
 
 	switch {

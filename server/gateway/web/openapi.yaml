@@ -171,14 +171,18 @@ paths:
       operationId: watch
       summary: Watch keys for changes
       description: |
-        Streams server-sent events (put, delete, progress and error) with JSON payloads. The event ID is a revision up to which
-        all changes have been sent. To resume without gaps, send it as "Last-Event-ID", as browsers do when they reconnect.
+        Streams server-sent events (put, delete, progress, end and error) with JSON payloads. The event ID is a revision up to
+        which all changes have been sent. To resume without gaps, send it as "Last-Event-ID", as browsers do when they reconnect.
+        With "until", the stream closes after an event of the type "end". The response header "Watch-Until" then has the last
+        revision: send it as "until" when you reconnect.
       parameters:
         - {name: key, in: query, schema: {type: string}, description: Watches a single key}
         - {$ref: "#/components/parameters/prefix"}
         - {$ref: "#/components/parameters/start"}
         - {$ref: "#/components/parameters/end"}
         - {name: revision, in: query, schema: {type: integer, format: int64}, description: The revision to start from (inclusive)}
+        - {name: since, in: query, schema: {type: string}, description: "The revision, timestamp or age to start from (inclusive)", example: 5m}
+        - {name: until, in: query, schema: {type: string}, description: "The revision, timestamp or age to end at (inclusive), or now", example: now}
         - {name: initial, in: query, schema: {type: boolean}, description: Sends the existing keys first}
         - {$ref: "#/components/parameters/prev"}
         - {$ref: "#/components/parameters/last-event-id"}
@@ -591,7 +595,7 @@ components:
     end: {name: end, in: query, schema: {type: string}, description: The end of the range (exclusive)}
     limit: {name: limit, in: query, schema: {type: integer, format: int64, default: 1000, maximum: 10000}, description: The maximum number of results}
     revision: {name: revision, in: query, schema: {type: integer, format: int64}, description: Reads the data as of this revision}
-    as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data at a point in time, given as a timestamp or a duration before now", example: 5m}
+    as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data at a point in time, given as a revision, a timestamp or an age", example: 5m}
     stale: {name: stale, in: query, schema: {type: boolean}, description: Allows a stale read from any replica}
     fence: {name: fence, in: query, schema: {type: array, items: {type: string}}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
     prev: {name: prev, in: query, schema: {type: boolean}, description: Returns the previous value as well}
@@ -649,7 +653,7 @@ components:
       anyOf:
         - type: object
           required: [type, revision]
-          properties: {type: {type: string, enum: [progress]}, revision: {type: integer, format: int64, description: All changes up to this revision have been sent}}
+          properties: {type: {type: string, enum: [progress, end]}, revision: {type: integer, format: int64, description: All changes up to this revision have been sent}}
         - allOf:
             - {$ref: "#/components/schemas/KeyValue"}
             - type: object

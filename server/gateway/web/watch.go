@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/proto/pointintime"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -21,10 +22,13 @@ const progressInterval = time.Second
 // watchBytes is the cost of an open watch, in addition to its connection.
 const watchBytes = 24 << 10
 
-var watchParams = slices.Concat(selectParams, []string{"key", "revision", "initial", "prev"})
+var watchParams = slices.Concat(selectParams, []string{"key", "revision", "since", "until", "initial", "prev"})
 
-// streamChanges sends changes as server-sent events, until the caller disconnects or the node stops. The ID of an event is a
-// revision up to which the caller has received all changes. So a browser that reconnects with Last-Event-ID misses
+// untilHeader has the revision at which a watch ends, so that a caller who reconnects need not repeat a relative time.
+const untilHeader = "Watch-Until"
+
+// streamChanges sends changes as server-sent events, up to ?until= or until the caller disconnects or the node stops. The ID of an
+// event is a revision up to which the caller has received all changes. So a browser that reconnects with Last-Event-ID misses
 // nothing.
 func streamChanges(ctx context.Context, c *call) error {
 	opts, err := c.watchOptions()
@@ -37,13 +41,22 @@ func streamChanges(ctx context.Context, c *call) error {
 		return err
 	}
 
-	stream.startsNow = stream.from == 0 && !stream.initial
+	isResumed := c.request.Header.Get("Last-Event-ID") != ""
+	stream.needsStartID = !stream.initial && !isResumed && (stream.from == 0 || c.hasParam("since"))
 
 	reservation := c.memory.Watches.For(c.Host)
 	if err := reservation.Resize(ctx, watchBytes); err != nil {
 		return err
 	}
 	defer reservation.Release()
+
+	if c.hasParam("until") {
+		stream.until, err = c.watchEnd(ctx, opts)
+		if err != nil {
+			return err
+		}
+		opts = append(opts, client.UntilRevision(stream.until))
+	}
 
 	err = c.Collect(ctx, func() error { return stream.forward(ctx, opts) })
 	failedMidStream := err != nil && c.statusSent
@@ -53,7 +66,7 @@ func streamChanges(ctx context.Context, c *call) error {
 	return err
 }
 
-// forward sends updates until there is an error. If an update does not fit into memory, the next call resumes with it.
+// forward sends updates until the watch ends. If an update does not fit into memory, the next call resumes with it.
 func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) error {
 	c := s.w
 	start := client.FromRevision(s.from)
@@ -84,10 +97,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 		}
 
 		if !c.statusSent {
-			c.statusSent = true
-			c.Header().Set("Content-Type", eventStreamType)
-			c.BeginStream()
-			c.WriteHeader(http.StatusOK)
+			s.sendHeaders()
 			if err := s.sendStart(update); err != nil {
 				return err
 			}
@@ -102,7 +112,22 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			return err
 		}
 	}
-	return nil
+
+	if !c.statusSent {
+		s.sendHeaders()
+	}
+	return s.send("" /* id */, "end", view.Progress{Type: "end", Revision: s.until})
+}
+
+func (s *eventStream) sendHeaders() {
+	c := s.w
+	c.statusSent = true
+	c.Header().Set("Content-Type", eventStreamType)
+	if s.until != 0 {
+		c.Header().Set(untilHeader, strconv.FormatUint(s.until, 10))
+	}
+	c.BeginStream()
+	c.WriteHeader(http.StatusOK)
 }
 
 func (c *call) watchOptions() (opts []client.WatchOption, err error) {
@@ -138,6 +163,18 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 		return 0, false, err
 	}
 
+	if c.hasParam("since") {
+		since, err := c.pointParam("since", pointintime.Parse)
+		switch {
+		case err != nil:
+			return 0, false, err
+		case initial || from != 0:
+			return 0, false, badRequest("since cannot be combined with initial or revision")
+		case since.Form != pointintime.Now:
+			from = since.First
+		}
+	}
+
 	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
 		seen, err := strconv.ParseUint(last, 10, 63)
 		if err != nil {
@@ -152,6 +189,15 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 	return from, initial, nil
 }
 
+// watchEnd returns the revision for ?until=.
+func (c *call) watchEnd(ctx context.Context, opts []client.WatchOption) (uint64, error) {
+	until, err := c.pointParam("until", pointintime.Parse)
+	if err != nil {
+		return 0, err
+	}
+	return view.WatchEnd(ctx, c.client, until, opts)
+}
+
 // eventStream writes server-sent events.
 type eventStream struct {
 	w       *call
@@ -161,13 +207,14 @@ type eventStream struct {
 	from    uint64
 	initial bool
 
-	startsNow bool // the request names no start
+	needsStartID bool   // the request names no start, or one that may be relative
+	until        uint64 // 0 if the watch has no end
 }
 
-// sendStart precedes the first changes of a watch that starts now with an ID. If the connection broke within them, a caller
-// without an ID would reconnect at a later present, and miss them.
+// sendStart precedes the first changes of a watch with an ID, if needsStartID. If the connection broke within them, a caller
+// without an ID would reconnect with a later start, and miss them.
 func (s *eventStream) sendStart(first client.Update) error {
-	if !s.startsNow || len(first.Events) == 0 {
+	if !s.needsStartID || len(first.Events) == 0 {
 		return nil
 	}
 	return s.sendUpdate(client.Update{Revision: first.Events[0].KV.ModRevision - 1})

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
@@ -140,7 +142,11 @@ func (w *Watches) isComplete(s *watchedSpan) bool {
 func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan, rng *rand.Rand) error {
 	opts := []client.WatchOption{client.Prefix(s.prefix), client.IncludeReserved(), client.Progress(w.ProgressInterval)}
 	startsAtCall := s.upToRevision == 0 && rng.IntN(2) == 0
+	until := uint64(math.MaxUint64)
 	switch {
+	case s.upToRevision != 0 && rng.IntN(2) == 0:
+		until = s.upToRevision + 1 + rng.Uint64N(revision.FromDuration(maxBoundedWatch))
+		opts = append(opts, client.FromRevision(s.upToRevision+1), client.UntilRevision(until))
 	case s.upToRevision != 0:
 		opts = append(opts, client.FromRevision(s.upToRevision+1))
 	case !startsAtCall:
@@ -178,19 +184,25 @@ func (w *Watches) follow(ctx context.Context, cl *client.Client, s *watchedSpan,
 			s.events = append(s.events, e)
 		}
 
-		if u.Revision < s.upToRevision {
-			return fmt.Errorf("its revision goes back from %d to %d", s.upToRevision, u.Revision)
+		if u.Revision < s.upToRevision || u.Revision > until {
+			return fmt.Errorf("its revision goes from %d to %d, and its end is %d", s.upToRevision, u.Revision, until)
 		}
 		s.upToRevision = u.Revision
 		if u.Initial {
 			s.afterRevision = u.Revision
 		}
 		if w.isComplete(s) || (u.Revision > 0 && rng.IntN(200) == 0) {
-			break
+			return nil
 		}
+	}
+	if s.upToRevision != until {
+		return fmt.Errorf("it has ended by itself at revision %d instead of %d", s.upToRevision, until)
 	}
 	return nil
 }
+
+// maxBoundedWatch bounds the period that a watch with an end covers.
+const maxBoundedWatch = time.Second
 
 // maxStartPause bounds the pauses before and after the call of a watch that starts there.
 const maxStartPause = 2 * time.Second

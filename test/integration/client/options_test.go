@@ -74,6 +74,7 @@ var options = map[string]option{
 
 	"Key":                   fixed(client.Key("other")),
 	"FromRevision":          derived(func(s *optionScene) client.WatchOption { return client.FromRevision(s.firstRevision) }),
+	"UntilRevision":         fixed(client.UntilRevision(0)),
 	"Initial":               fixed(client.Initial()),
 	"PutsOnly":              fixed(client.PutsOnly()),
 	"DeletesOnly":           fixed(client.DeletesOnly()),

@@ -50,6 +50,7 @@ var inputCases = map[string]struct {
 	"getHistory": {"history/a?limit=1", map[string]string{"limit": "history/a?limit=1 -> history/a?limit=2", "token": "token=$NEXT"}},
 	"watch": {"watch?", map[string]string{
 		"key": "key=a", "prefix": "prefix=c", "start": "start=c", "end": "end=b", "revision": "watch?key=a -> watch?key=a&revision=$OLD",
+		"since": "watch?key=a -> watch?key=a&since=$OLD", "until": "watch?key=a -> watch?key=a&until=$OLD",
 		"initial": "initial", "prev": "prev", "Last-Event-ID": "watch?key=a -> watch?key=a|Last-Event-ID: $OLD",
 	}},
 	"executeTxn": {`txn?||{"then":[{"get":{"key":"a"}}]}`, map[string]string{

@@ -61,8 +61,7 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	})
 
 	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup at revision `R` (see 'kvctl backup list')")
-	cmd.Flags().StringVar(&f.asOf, "as-of", "",
-		"restore to this point in `time` (see 'kvctl backup restore' for formats); with --revision, start from that backup")
+	cmd.Flags().Var(&f.asOf, "as-of", "restore to this `TIME`: "+cli.PointFormats+"; with --revision, start from that backup")
 	cmd.Flags().StringVar(&targetContext, "in", "",
 		"restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
@@ -71,7 +70,7 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 // runDrill selects and verifies a backup, and restores it into targetContext, or into a temporary cluster if that is empty.
 func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetContext string) error {
 	source, backups, err := f.listBackups(cmd.Context(), location)
-	wantsLatest := f.revision == 0 && f.asOf == ""
+	wantsLatest := f.revision == 0 && !f.asOf.IsSet()
 	latestUnknown := wantsLatest && err != nil
 	if len(backups) == 0 || latestUnknown {
 		return suggestOlderBackup(backups, err)
@@ -83,9 +82,6 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 		return err
 	}
 
-	if err := f.parseAsOf(); err != nil {
-		return err
-	}
 	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
 	if err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -32,13 +33,12 @@ import (
 type restoreFlags struct {
 	*backupFlags
 	prefixFlags
-	revision     uint64
-	asOf         string
-	asOfRevision uint64 // asOf as a revision; see parseAsOf
-	fromHistory  string
-	withAccess   bool
-	keysOnly     bool
-	initial      bool
+	revision    uint64
+	asOf        cli.PointFlag
+	fromHistory cli.PointFlag
+	withAccess  bool
+	keysOnly    bool
+	initial     bool
 }
 
 func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
@@ -78,7 +78,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			if f.initial {
 				return restoreInitial(a, cmd, f, args[0])
 			}
-			if f.fromHistory == "" {
+			if !f.fromHistory.IsSet() {
 				return restoreFromArchive(a, cmd, f, args[0])
 			}
 			return restoreFromHistory(a, cmd, f)
@@ -89,11 +89,10 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.Uint64Var(&f.revision, "revision", 0,
 		"restore the backup at revision `R` (see 'kvctl backup list'); "+
 			"with --as-of, also replay changes up to that time, even if later backups are corrupt")
-	flags.StringVar(&f.asOf, "as-of", "",
-		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
-			"saved by 'kvctl backup follow' (default: the latest restorable time)")
-	flags.StringVar(&f.fromHistory, "from-history", "",
-		"with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
+	flags.Var(&f.asOf, "as-of",
+		"restore to this `TIME`: "+cli.PointFormats+"; requires changes saved by 'kvctl backup follow' (default: the latest restorable time)")
+	flags.Var(&f.fromHistory, "from-history",
+		"with --prefix or --missing, restore from the cluster's MVCC history at this `TIME` (same formats as --as-of)")
 	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
 	flags.StringVar(&f.into, "into", "",
 		"with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
@@ -118,10 +117,10 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 
 func (f *restoreFlags) check(args []string) error {
 	intoLiveCluster := f.prefix != "" || f.onlyMissing
-	needsLiveCluster := f.fromHistory != "" || f.dryRun || f.internal
+	needsLiveCluster := f.fromHistory.IsSet() || f.dryRun || f.internal
 	needsPrefix := f.into != "" || f.withDeletes
 	isPartial := f.withAccess || f.keysOnly || intoLiveCluster
-	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf != ""
+	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf.IsSet()
 
 	switch {
 	case f.initial && isPartial:
@@ -140,9 +139,9 @@ func (f *restoreFlags) check(args []string) error {
 		return cli.Usagef("--from-history, --dry-run and --internal require --prefix or --missing")
 	case f.onlyMissing && f.withDeletes:
 		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
-	case f.fromHistory != "" && selectsBackup:
+	case f.fromHistory.IsSet() && selectsBackup:
 		return cli.Usagef("--from-history does not use a backup: omit DIR, --revision and --as-of")
-	case f.fromHistory == "" && len(args) == 0:
+	case !f.fromHistory.IsSet() && len(args) == 0:
 		return cli.Usagef("a backup directory is required")
 	}
 	return nil
@@ -150,16 +149,12 @@ func (f *restoreFlags) check(args []string) error {
 
 // restoreFromHistory restores keys from the cluster's own MVCC history.
 func restoreFromHistory(a *cli.App, cmd *cobra.Command, f *restoreFlags) error {
-	asOf, err := parsePastTime(f.fromHistory, time.Now())
-	if err != nil {
-		return err
-	}
 	return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
-		revision := client.RevisionAt(asOf)
+		revision := f.fromHistory.First
 		release := holdHistory(ctx, c, revision)
 		defer release()
 
-		resumeFlag := "--from-history " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+		resumeFlag := "--from-history " + pointText(revision)
 		keys := historicKeys(ctx, c, f.prefix, revision)
 		return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 	})
@@ -198,7 +193,7 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location st
 // restoreFromArchive restores keys, or users and roles, from an archive.
 func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, location string) error {
 	source, backups, err := f.listBackups(cmd.Context(), location)
-	wantsLatest := f.revision == 0 && f.asOf == ""
+	wantsLatest := f.revision == 0 && !f.asOf.IsSet()
 	latestUnknown := wantsLatest && err != nil
 	if len(backups) == 0 || latestUnknown {
 		return suggestOlderBackup(backups, err)
@@ -208,11 +203,8 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 		return err
 	}
 
-	if err := f.parseAsOf(); err != nil {
-		return err
-	}
 	if f.withAccess {
-		return restoreAccess(a, cmd, source, manifest.Cluster, cmp.Or(f.asOfRevision, f.revision))
+		return restoreAccess(a, cmd, source, manifest.Cluster, cmp.Or(f.asOf.First, f.revision))
 	}
 
 	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
@@ -254,7 +246,7 @@ func (f *restoreFlags) planRestore(
 ) (_ *archive.Manifest, opts archive.RestoreOptions, err error) {
 	opts = archive.RestoreOptions{WithLeased: f.withLeased, KeysOnly: f.keysOnly, Initial: f.initial, DiscardHistory: f.overwrite}
 	switch {
-	case f.asOf != "":
+	case f.asOf.IsSet():
 		m, err = f.planAsOf(ctx, source, m, &opts)
 	case f.revision == 0:
 		opts.RevisionIsDefault = true
@@ -286,21 +278,19 @@ func (f *restoreFlags) restoreLive(
 
 	revision := max(opts.Revision, manifest.Revision)
 	resumeFlag := fmt.Sprintf("--revision %d", manifest.Revision)
-	if f.asOf != "" || revision > manifest.Revision {
-		resumeFlag = "--as-of " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+	if f.asOf.IsSet() || revision > manifest.Revision {
+		resumeFlag = "--as-of " + pointText(revision)
 	}
 	keys := source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, f.prefix)
 	return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 }
 
-// parseAsOf sets f.asOfRevision from --as-of.
-func (f *restoreFlags) parseAsOf() error {
-	if f.asOf == "" {
-		return nil
+// pointText returns the value of a flag that selects exactly this revision: its time if possible.
+func pointText(revision uint64) string {
+	if t := client.TimeOf(revision); client.RevisionAt(t) == revision {
+		return t.UTC().Format(cli.TimeFormat)
 	}
-	asOf, err := parsePastTime(f.asOf, time.Now())
-	f.asOfRevision = client.RevisionAt(asOf)
-	return err
+	return strconv.FormatUint(revision, 10)
 }
 
 // planAsOf sets o to restore the keys as of --as-of. It returns the backup to start from, which is m if --revision is given.
@@ -308,10 +298,10 @@ func (f *restoreFlags) planAsOf(
 	ctx context.Context, stored *archive.Archive, m *archive.Manifest, o *archive.RestoreOptions,
 ) (_ *archive.Manifest, err error) {
 	if f.revision != 0 {
-		o.Segments, o.Revision, err = stored.PlanRestoreFrom(ctx, m, f.asOfRevision)
+		o.Segments, o.Revision, err = stored.PlanRestoreFrom(ctx, m, f.asOf.First)
 		return m, err
 	}
-	o.Revision = f.asOfRevision
+	o.Revision = f.asOf.First
 	m, o.Segments, err = stored.PlanRestore(ctx, m.Cluster, o.Revision)
 	return m, err
 }

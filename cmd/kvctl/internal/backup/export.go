@@ -8,7 +8,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -104,13 +103,9 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 		return &cli.UsageError{Err: err}
 	}
 
-	since := f.Revision
-	if f.HasAsOf {
-		since = client.RevisionAt(time.Now().Add(-f.AsOf))
-	}
 	// Take the hold before the read picks its revision. Stale reads skip it, because they must work without leaders.
 	if !f.Stale {
-		release := holdHistory(ctx, c, since)
+		release := holdHistory(ctx, c, f.ReadRevision())
 		defer release()
 	}
 

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -44,16 +45,15 @@ func RejectEmptyPrefix(cmd *cobra.Command) error {
 type ReadFlags struct {
 	Stale    bool
 	Revision uint64
-	AsOf     time.Duration
-	HasAsOf  bool // --as-of is set, possibly to 0
+	AsOf     PointFlag
 }
 
 // AddFlags adds the flags to cmd.
 func (f *ReadFlags) AddFlags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&f.Stale, "stale", false, "allow a stale read from any replica, and report the maximum staleness")
 	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read at revision `R`")
-	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0,
-		"read historical data from `DURATION` ago, such as 5m, according to the local clock")
+	f.AsOf.isForRead = true
+	cmd.Flags().Var(&f.AsOf, "as-of", "read historical data at this `TIME`: "+PointFormats)
 }
 
 // Check rejects flags that contradict each other.
@@ -62,12 +62,11 @@ func (f *ReadFlags) Check(cmd *cobra.Command) error {
 		return Usagef("invalid --revision 0: revisions start at 1")
 	}
 
-	f.HasAsOf = cmd.Flags().Changed("as-of")
-	historical := f.HasAsOf || f.Revision != 0
+	historical := f.AsOf.IsSet() || f.Revision != 0
 	if f.Stale && historical {
 		return Usagef("--stale cannot be used with --revision or --as-of: historical reads are never stale")
 	}
-	if f.HasAsOf && f.Revision != 0 {
+	if f.AsOf.IsSet() && f.Revision != 0 {
 		return Usagef("--as-of and --revision are mutually exclusive")
 	}
 	return nil
@@ -79,15 +78,14 @@ func (f *ReadFlags) Options() []client.ReadOption {
 	if f.Stale {
 		opts = append(opts, client.Stale())
 	}
-	switch {
-	case f.Revision > 0:
-		opts = append(opts, client.AtRevision(f.Revision))
-	case f.HasAsOf:
-		revision := client.RevisionAt(time.Now().Add(-f.AsOf))
+	if revision := f.ReadRevision(); revision != 0 {
 		opts = append(opts, client.AtRevision(revision))
 	}
 	return opts
 }
+
+// ReadRevision returns the revision to read at, or 0 for the latest.
+func (f *ReadFlags) ReadRevision() uint64 { return cmp.Or(f.Revision, f.AsOf.First) }
 
 // WithStaleness annotates a stale read's error with the maximum age of the data.
 func (f *ReadFlags) WithStaleness(err error, age time.Duration) error {

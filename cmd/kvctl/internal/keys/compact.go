@@ -3,7 +3,6 @@ package keys
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,10 +14,11 @@ import (
 func newCompact(a *cli.App) *cobra.Command {
 	var keep time.Duration
 	cmd := &cobra.Command{
-		Use:   "compact [REVISION | --keep DURATION]",
+		Use:   "compact [TIME | --keep DURATION]",
 		Short: "Compact the MVCC history",
-		Long: "Discard key versions that were superseded before REVISION or the --keep retention window, and print the oldest readable\n" +
+		Long: "Discard key versions that were superseded before TIME or the --keep retention window, and print the oldest readable\n" +
 			"revision. With no arguments, all superseded versions are discarded. Current versions are always kept.\n\n" +
+			"TIME is " + cli.PointFormats + ".\n\n" +
 			"Nodes also compact automatically, retaining 10 minutes of history by default (see 'kvd start --history').",
 		Example: "  kvctl compact\n  kvctl compact --keep 1m\n  kvctl compact 893427187712000",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
@@ -26,13 +26,13 @@ func newCompact(a *cli.App) *cobra.Command {
 			compaction := client.Compaction{Keep: keep}
 			switch {
 			case len(args) > 0 && cmd.Flags().Changed("keep"):
-				return cli.Usagef("REVISION and --keep are mutually exclusive")
+				return cli.Usagef("TIME and --keep are mutually exclusive")
 			case len(args) > 0:
-				rev, err := strconv.ParseUint(args[0], 10, 64)
-				if err != nil || rev == 0 {
-					return cli.Usagef("invalid revision %q: must be a positive integer", args[0])
+				var before cli.PointFlag
+				if err := before.Set(args[0]); err != nil {
+					return cli.Usagef("invalid time %q: %v", args[0], err)
 				}
-				compaction.Before = rev
+				compaction.Before = before.First
 			}
 
 			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {

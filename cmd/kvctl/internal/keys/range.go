@@ -93,7 +93,9 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 		return cli.Usagef("--snapshot cannot be used with --stale, --revision or --as-of")
 	}
 	err := f.Check(cmd)
-	f.HasAsOf = f.HasAsOf && f.token == "" // the token has the revision that --as-of meant for the first page
+	if f.AsOf.IsRelative() && f.token != "" {
+		f.AsOf = cli.PointFlag{} // the token has the revision that --as-of meant for the first page
+	}
 	return err
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/pointintime"
 )
 
 type watchFlags struct {
@@ -24,6 +26,7 @@ type watchFlags struct {
 	prefix           string
 	start, end       string
 	fromRevision     uint64
+	since, until     cli.PointFlag
 	initial          bool
 	prev             bool
 	putsOnly         bool
@@ -34,7 +37,7 @@ type watchFlags struct {
 }
 
 func newWatch(a *cli.App) *cobra.Command {
-	var f watchFlags
+	f := watchFlags{until: cli.PointFlag{MayBeFuture: true}}
 	cmd := &cobra.Command{
 		Use:   "watch [KEY] [-- COMMAND ARGS...]",
 		Short: "Watch keys for changes",
@@ -44,11 +47,13 @@ func newWatch(a *cli.App) *cobra.Command {
 			"object, in which \"expired\" marks the deletion of a key whose TTL or lease has expired. \"last\" marks the last\n" +
 			"event of a revision and the last initial key: to see only whole transactions, buffer events until then. If there\n" +
 			"are no initial keys, only --progress shows that, with an immediate notification.\n\n" +
+			"With --since, the watch first replays the history. With --until, it exits once it has printed all changes up to that\n" +
+			"time, which may be in the future. \"--until now\" covers every write that was acknowledged before the command.\n\n" +
 			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
 		Example: "  kvctl watch --prefix 'services/{web}/' --initial\n  kvctl watch config --from-revision 773259273240576 -o json\n" +
-			"  kvctl watch config -- systemctl reload app",
+			"  kvctl watch --prefix catalog/ --since 5m --until now\n  kvctl watch config -- systemctl reload app",
 		ValidArgsFunction: f.space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			a.RunsUntilInterrupted = true
@@ -65,6 +70,8 @@ func newWatch(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&f.start, "start", "", "watch keys starting at `S` (inclusive)")
 	cmd.Flags().StringVar(&f.end, "end", "", "watch keys up to `E` (exclusive)")
 	cmd.Flags().Uint64Var(&f.fromRevision, "from-revision", 0, "start watching at revision `R`, inclusive (0 starts from now)")
+	cmd.Flags().Var(&f.since, "since", "start watching at this `TIME`, inclusive: "+cli.PointFormats)
+	cmd.Flags().Var(&f.until, "until", "exit after the changes at this `TIME`: now, or the formats of --since")
 	cmd.Flags().BoolVar(&f.initial, "initial", false, "print a consistent snapshot of the current keys first")
 	cmd.Flags().BoolVar(&f.prev, "prev", false,
 		"with -o json, include each key's previous version unless it has been compacted (up to 4 MiB per revision)")
@@ -100,8 +107,6 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 	switch {
 	case f.oneKey && hasRange:
 		return cli.Usagef("KEY cannot be used with --prefix, --start or --end")
-	case f.initial && changed("from-revision"):
-		return cli.Usagef("--initial and --from-revision are mutually exclusive")
 	case f.putsOnly && f.deletesOnly:
 		return cli.Usagef("--puts-only and --deletes-only are mutually exclusive")
 	case f.limit < 0:
@@ -115,9 +120,35 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 	case needsJSON && !emitsJSON:
 		return cli.Usagef("--prev and --progress require -o json")
 	}
+	return f.checkTimes(changed("from-revision"))
+}
+
+// checkTimes checks where the watch starts and ends, and turns --since into fromRevision.
+func (f *watchFlags) checkTimes(hasFromRevision bool) error {
+	switch {
+	case f.initial && hasFromRevision:
+		return cli.Usagef("--initial and --from-revision are mutually exclusive")
+	case f.since.IsSet() && (f.initial || hasFromRevision):
+		return cli.Usagef("--since cannot be used with --initial or --from-revision")
+	case f.since.IsSet() && f.since.Form != pointintime.Now:
+		f.fromRevision = f.since.First
+	}
+
+	if !f.until.IsSet() {
+		return nil
+	}
+	endsNow := f.until.Form == pointintime.Now
+	isOver := !client.TimeOf(f.until.First).After(time.Now())
+	switch {
+	case f.since.IsSet() && !endsNow && f.until.Last < f.since.First:
+		return cli.Usagef("--until %s is before --since %s", &f.until, &f.since)
+	case isOver && f.fromRevision == 0 && (!f.initial || !endsNow):
+		return cli.Usagef("--until %s is not in the future, so the watch needs an earlier start: add --since", &f.until)
+	}
 	return nil
 }
 
+// options returns all options but the start and the end.
 func (f *watchFlags) options() []client.WatchOption {
 	var opts []client.WatchOption
 	add := func(enabled bool, opt client.WatchOption) {
@@ -131,8 +162,6 @@ func (f *watchFlags) options() []client.WatchOption {
 	add(!f.oneKey && prefix != "", client.Prefix(prefix))
 	add(f.start != "", client.From(f.space.storedKey(f.start)))
 	add(f.end != "", client.To(f.space.storedKey(f.end)))
-	add(f.fromRevision != 0, client.FromRevision(f.fromRevision))
-	add(f.initial, client.Initial())
 	add(f.prev, client.WithPrev())
 	add(f.putsOnly, client.PutsOnly())
 	add(f.deletesOnly, client.DeletesOnly())
@@ -140,17 +169,26 @@ func (f *watchFlags) options() []client.WatchOption {
 	return opts
 }
 
-// watch prints changes until it is interrupted or --timeout expires, neither of which is an error once the watch has
-// started. If the output or the command cannot keep up, the client cancels the watch, and watch resumes it from the next
+// watch prints changes up to --until, or until it is interrupted or --timeout expires. Without --until, neither is an error once
+// the watch has started. If the output or the command cannot keep up, the client cancels the watch, and watch resumes it from the next
 // revision.
 func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) error {
 	if _, err := c.Admin().ClusterMap(ctx); err != nil {
 		return err
 	}
 
+	opts := f.options()
+	if f.until.IsSet() {
+		end, err := view.WatchEnd(ctx, c, f.until.Point, opts)
+		if err != nil {
+			return err
+		}
+		opts = append(opts, client.UntilRevision(end))
+	}
+
 	w := &watchWriter{App: a, flags: f}
 	for {
-		err := w.printAll(ctx, c)
+		err := w.printAll(ctx, c, opts)
 		interrupted := ctx.Err() != nil && errors.Is(err, ctx.Err())
 		var slow *client.SlowWatchError
 		switch {
@@ -160,6 +198,8 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 			continue
 		case !w.started && errors.Is(ctx.Err(), context.DeadlineExceeded):
 			return errWatchNotStarted
+		case interrupted && f.until.IsSet():
+			return fmt.Errorf("the watch has not reached --until, only revision %d: %w", w.printedUpTo, err)
 		case err == nil || interrupted:
 			if w.printedUpTo != 0 {
 				fmt.Fprintf(a.Stderr, "kvctl: caught up to revision %d: resume with --from-revision %d\n",
@@ -191,11 +231,15 @@ type watchWriter struct {
 }
 
 // printAll prints events until the watch ends or --limit is reached.
-func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
+func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []client.WatchOption) error {
 	var requester client.ProgressRequester
 	// Request an update as soon as the watch has started, even if no key changes.
 	requester.UpTo(max(w.flags.fromRevision, 1))
-	opts := append(w.flags.options(), client.WithProgressRequester(&requester))
+	start := client.FromRevision(w.flags.fromRevision)
+	if w.flags.initial {
+		start = client.Initial()
+	}
+	opts = append(slices.Clip(opts), start, client.WithProgressRequester(&requester))
 
 	var heldBack []*client.Event // the latest initial key, which is the last one if the rest is hidden metadata
 	for update, err := range c.Watch(ctx, opts...) {

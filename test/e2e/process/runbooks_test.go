@@ -1,0 +1,132 @@
+package process
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+// runbook runs the commands of a section of the manual against a cluster.
+type runbook struct {
+	t      *testing.T
+	client *client.Client
+	blocks []string // the code blocks that are marked as sh
+	dir    string
+	env    []string
+}
+
+func startRunbook(t *testing.T, page, heading string, wantBlocks int) *runbook {
+	t.Helper()
+	if _, err := exec.LookPath("jq"); err != nil {
+		t.Skip("the runbook needs jq")
+	}
+	text, err := os.ReadFile("../../../" + page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(text), "\n## "+heading+"\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})
+	r := &runbook{t: t, client: c.Connect(client.Config{Timeout: cluster.WaitTimeout}), dir: t.TempDir(), env: []string{
+		"PATH=" + filepath.Dir(cluster.Build(t)) + string(os.PathListSeparator) + os.Getenv("PATH"),
+		"KVCTL_ENDPOINTS=" + strings.Join(c.Endpoints(), ","),
+	}}
+	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
+		r.blocks = append(r.blocks, block[1])
+	}
+	if len(r.blocks) != wantBlocks {
+		t.Fatalf("%s, %s: got %d code blocks, want %d", page, heading, len(r.blocks), wantBlocks)
+	}
+	return r
+}
+
+// run runs code blocks, which must succeed, and returns their output.
+func (r *runbook) run(blocks ...string) string {
+	r.t.Helper()
+	ctx, cancel := context.WithTimeout(r.t.Context(), kvctlTimeout)
+	defer cancel()
+	script := strings.Join(blocks, "\n")
+	cmd := exec.CommandContext(ctx, "sh", "-e", "-c", script)
+	cmd.Dir = r.dir
+	cmd.Env = append(cmd.Environ(), r.env...)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		r.t.Fatalf("%s: %v\n%s", script, err, out)
+	}
+	return string(out)
+}
+
+func (r *runbook) check(err error) {
+	r.t.Helper()
+	if err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+// TestBadDeployRunbook: the runbook reverts the transactions of a bad release, and keeps every good write, even a concurrent one.
+func TestBadDeployRunbook(t *testing.T) {
+	t.Parallel()
+	r := startRunbook(t, "docs/operations/backup.md", "Undo the writes of a bad deploy", 5)
+	const garbage, deleted = "[object Object]", "(deleted)"
+	want := map[string]string{}
+	commit := func(isGood bool, values map[string]string) uint64 {
+		t.Helper()
+		var txn client.Txn
+		for name, value := range values {
+			key := "catalog/" + name
+			op := client.OpPut(key, []byte(value))
+			if value == deleted {
+				op = client.OpDelete(key)
+			}
+			txn.Then = append(txn.Then, op)
+			if isGood {
+				want[key] = value
+			}
+		}
+		res, err := r.client.Txn(t.Context(), txn)
+		r.check(err)
+		return res.Revision
+	}
+
+	stock, damage := map[string]string{"binary": "\xff\x00", "empty": ""}, map[string]string{"binary": garbage, "empty": garbage}
+	for i := range 250 {
+		stock[fmt.Sprint(i)] = fmt.Sprint("price ", i)
+		damage[fmt.Sprint(10+i)] = garbage
+	}
+	r.env = append(r.env, fmt.Sprint("BEFORE=", commit(true, stock)))
+	commit(true, map[string]string{"0": "changed before the damage", "1": deleted})
+	commit(false, damage)
+	commit(false, map[string]string{"0": garbage, "1": "NaN", "2": deleted, "3": garbage, "10": garbage, "undefined": "NaN"})
+	commit(true, map[string]string{"3": "corrected", "4": "changed", "11": deleted, "new": "new"})
+
+	r.run(r.blocks[:4]...)
+	commit(true, map[string]string{"12": "corrected during the repair"})
+	if out := r.run("set +e", r.blocks[4], "true"); !strings.Contains(out, "kvctl: ") {
+		t.Errorf("got the output %q, want an error for the key that has changed", out)
+	}
+	r.run(r.blocks[1:]...)
+	r.run(r.blocks[1:4]...)
+	if left := r.run("cat repair.jsonl"); left != "" {
+		t.Errorf("got the further repairs %s, want none", left)
+	}
+
+	got := map[string]string{}
+	for kv, err := range r.client.Range(t.Context()) {
+		r.check(err)
+		got[kv.Key] = string(kv.Value)
+	}
+	maps.DeleteFunc(want, func(_, value string) bool { return value == deleted })
+	if !maps.Equal(got, want) {
+		t.Errorf("got the keys %q, want %q", got, want)
+	}
+}
