@@ -42,6 +42,9 @@ type JobTxnResult struct {
 //
 // Errors: client.ErrConflict, and any error from Queue.PushJob and client.Txn.
 func (t JobTxn) Commit(ctx context.Context, c *client.Client) (JobTxnResult, error) {
+	if t.onlyReadsStates() {
+		return t.readStates(ctx, c)
+	}
 	ops := slices.Concat(t.ThenJobs, t.ElseJobs)
 	onlyPushes := len(t.IfJobs) == 0 && !slices.ContainsFunc(ops, func(op JobOp) bool { return op.action != pushJob })
 	// A wrong guess would use up the caller's latch.
