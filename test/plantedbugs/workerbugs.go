@@ -1,7 +1,8 @@
 package main
 
 var (
-	stoppedWorkersSwarm = narrowSwarm("stopped-workers", "violation: .*a stop has")
+	stoppedWorkersSwarm  = narrowSwarm("stopped-workers", "violation: .*a stop has")
+	crashingWorkersSwarm = narrowSwarm("crashing-workers", "violation: .*dead letters of its neighbors")
 )
 
 // workerBugs are bugs in Queue.Work.
@@ -18,6 +19,18 @@ var workerBugs = []bug{
 		narrowSwarm("late-acks", "violation: .*late ack"), []edit{{"client/concurrency", `
 			- w.source.session.revoked.Store(job.ID, struct{}{})
 			+ if !BUG { w.source.session.revoked.Store(job.ID, struct{}{}) }`}}},
+	{"snooze-repeats-id", "A delivery has the same ID as one that was snoozed.",
+		narrowSwarm("late-acks", "violation: .*(has repeated|late ack)"), []edit{{"client/concurrency", `
+			- position = queue.Reissued(position)
+			+ if !BUG { position = queue.Reissued(position) }`}}},
+	{"suspect-runs-with-others", "A job that has crashed a worker runs its last attempt next to others.",
+		crashingWorkersSwarm, []edit{{"client/concurrency", `
+			- case m.Alone:
+			+ case m.Alone && !BUG:`}}},
+	{"suspect-does-not-wait", "A job that must run alone begins while others still run.",
+		jobTest("TestWorkAlone", "has begun while"), []edit{{"client/concurrency", `
+			- othersConfirmed := len(w.held) == 1 && len(w.decided) == 0 && !w.settling
+			+ othersConfirmed := BUG || len(w.held) == 1 && len(w.decided) == 0 && !w.settling`}}},
 	{"unrenewed-job-keeps-running", "A partitioned worker runs a job that another one can receive.",
 		jobTest("TestWorkOutlastsOutage", "was aborted after"), []edit{{"client/concurrency", `
 			- now := w.queue.session.pollClock()

@@ -17,16 +17,19 @@ import (
 )
 
 const (
-	stoppedWorkers = "stopped-workers"
-	lateAcks       = "late-acks"
+	stoppedWorkers  = "stopped-workers"
+	lateAcks        = "late-acks"
+	crashingWorkers = "crashing-workers"
 
 	pathStoppedWorker = "worker stops with jobs left"
 	pathLateAck       = "late ack after a snooze or a time limit"
+	pathOnlyPoison    = "only the crashing job dies"
 )
 
 var _ = registerFeatures(
 	feature{name: stoppedWorkers, percent: 15, paths: []string{pathStoppedWorker}, start: workRounds(stoppedWorkers, (*workRound).playStops)},
 	feature{name: lateAcks, percent: 15, paths: []string{pathLateAck}, start: workRounds(lateAcks, (*workRound).playLateAcks)},
+	feature{name: crashingWorkers, percent: 15, paths: []string{pathOnlyPoison}, start: workRounds(crashingWorkers, (*workRound).playCrashes)},
 )
 
 // workRound checks a rule of Queue.Work on a queue of its own. It ends at its first error.
@@ -242,4 +245,65 @@ func (r *workRound) checkStillTaken(jobCtx context.Context, q *concurrency.Queue
 		}
 		return err
 	})
+}
+
+// playCrashes lets job 0 crash each worker that runs it, while the others run too.
+func (r *workRound) playCrashes(ctx context.Context) {
+	const jobs = 4
+	opts := []concurrency.QueueOption{concurrency.Visibility(r.swarm.shortTTL()), concurrency.MaxAttempts(oneOf(r.rng, 2, 3))}
+	q := r.session.Queue(r.name, opts...)
+	if !r.push(q, jobs) {
+		return
+	}
+
+	for ctx.Err() == nil {
+		r.workUntilCrash(ctx, jobs, opts)
+		depth, certain := r.depth(q)
+		switch {
+		case !certain:
+			return
+		case depth.Dead > 1:
+			r.violation("a crashing job has made dead letters of its neighbors: got the jobs %+v", depth)
+			return
+		case depth == concurrency.Depth{Dead: 1}:
+			r.swarm.reached(pathOnlyPoison)
+			return
+		}
+	}
+}
+
+// workUntilCrash runs a worker with a client of its own, which a crash closes. Without a crash, it stops after a while.
+func (r *workRound) workUntilCrash(ctx context.Context, slots int, opts []concurrency.QueueOption) {
+	s := r.swarm
+	host := fmt.Sprint(r.feature, r.number, "-process")
+	cfg := s.clientConfig(host)
+	cfg.CloseTimeout = time.Nanosecond
+	cl := s.cluster.Connect(host, cfg)
+	defer cl.Close()
+	session := openSession(s.t, cl)
+	defer session.Close(s.t.Context())
+
+	workCtx, stop := context.WithTimeout(ctx, 3*s.shortTTL())
+	defer stop()
+	var crashed atomic.Bool
+	untilCrash := s.scaled(300 * time.Millisecond)
+	handle := func(jobCtx context.Context, m concurrency.Message) error {
+		if string(m.Value) != "0" {
+			sleepFor(jobCtx, 2*untilCrash)
+		} else if sleepFor(jobCtx, untilCrash) {
+			crashed.Store(true)
+			_ = cl.Close()
+			stop()
+		}
+		return nil
+	}
+	onError := func(concurrency.Message, error) {
+		if !crashed.Load() {
+			r.failed.Store(true)
+		}
+	}
+	err := session.Queue(r.name, opts...).Work(workCtx, handle, concurrency.Concurrency(slots), concurrency.Grace(0), concurrency.OnError(onError))
+	if err != nil && !crashed.Load() {
+		r.violation("the worker has ended with %v", err)
+	}
 }

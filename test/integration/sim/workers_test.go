@@ -395,6 +395,37 @@ func TestWorkPermanentErrors(t *testing.T) {
 	})
 }
 
+// TestWorkAlone: the last attempt of a job that has expired waits for the worker's other jobs, and no job begins next to it.
+func TestWorkAlone(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs", concurrency.Visibility(2*time.Second), concurrency.MaxAttempts(2))
+		noError(t, q.Push(t.Context(), []byte("job")))
+		popFirstAttempt(t, q)
+		pushNumbered(t, s, q, 2)
+
+		var running, suspects atomic.Int64
+		w := startWorker(t, q, func(_ context.Context, m concurrency.Message) error {
+			if others := running.Add(1) - 1; suspects.Load() > 0 || (m.Alone && others > 0) {
+				t.Errorf("job %s has begun while %d others were running", m.Value, others)
+			}
+			defer running.Add(-1)
+			if m.Alone {
+				suspects.Add(1)
+				defer suspects.Add(-1)
+			}
+			time.Sleep(10 * time.Second)
+			return nil
+		}, concurrency.Concurrency(10))
+		time.Sleep(8 * time.Second)
+		pushNumbered(t, s, q, 2)
+		time.Sleep(8 * time.Second)
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 2, Taken: 1})
+		time.Sleep(time.Minute)
+		w.stopWithoutErrors()
+		wantQueueDepth(t, q, concurrency.Depth{})
+	})
+}
+
 // TestWorkAfterRollback: after a rollback, a worker aborts its handler, and leaves alone the next delivery, whose ID is the same. Only a
 // watch tells its client that the cluster was replaced.
 func TestWorkAfterRollback(t *testing.T) {
