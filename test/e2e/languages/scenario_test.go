@@ -94,7 +94,8 @@ type scenario struct {
 	queue    *concurrency.Queue
 	programs map[string]*exec.Cmd // those that run all recipes
 	shells   map[string]*exec.Cmd // see shellWorkers
-	jobs     []string
+	jobs     []string             // those that must run
+	removed  []string             // those that must not be counted
 	version  int
 }
 
@@ -107,7 +108,8 @@ func TestScenario(t *testing.T) {
 	s.check(s.queue.Push(t.Context(), []byte("poison")))
 
 	for node, stop := range []func(int){c.Kill, c.Stop, c.Kill} {
-		s.push("slow")
+		s.putWhileRunning()
+		s.cancelWhileRunning()
 		c.Pause(node)
 		s.awaitProgress(fmt.Sprint("node ", node, " is paused"))
 		c.Resume(node)
@@ -116,6 +118,7 @@ func TestScenario(t *testing.T) {
 		// The clients have moved on to the next node.
 		next := (node + 1) % 3
 		stop(next)
+		s.pauseQueue()
 		s.awaitProgress(fmt.Sprint("node ", next, " is stopped"))
 		c.StartNode(next)
 		c.WaitHealthy(cluster.WaitTimeout)
@@ -138,6 +141,7 @@ func TestScenario(t *testing.T) {
 	}
 
 	s.checkCounts()
+	s.checkRemoved()
 	s.checkLeaders()
 	s.checkOrders()
 	s.checkTicks()
@@ -219,11 +223,13 @@ func (s *scenario) put(key string, number int) {
 	s.check(err)
 }
 
-func (s *scenario) push(kind string) {
+func (s *scenario) newJob(kind string) string {
 	job := fmt.Sprint(kind, len(s.jobs))
 	s.jobs = append(s.jobs, job)
-	s.check(s.queue.Push(s.t.Context(), []byte(job)))
+	return job
 }
+
+func (s *scenario) push(kind string) { s.check(s.queue.Push(s.t.Context(), []byte(s.newJob(kind)))) }
 
 // steps returns the arguments in a program's lines for one kind of step.
 func (s *scenario) steps(name, step string) (args []string) {
