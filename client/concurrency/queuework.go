@@ -49,6 +49,8 @@ func OnError(report func(Message, error)) WorkOption {
 //   - Snooze postpones it without using up an attempt, and GiveUp makes it a dead letter.
 //   - Any other error, or a panic, fails the attempt; see Backoff and MaxAttempts.
 //
+// With the queue option DeadLetters, the jobs are the dead letters of the queue.
+//
 // handle may also settle the job itself, as with AckTx, if it uses the context that it was given.
 //
 // That context has the values of ctx. It ends when the handler is aborted: at the Timeout, if the job was canceled or could not be renewed,

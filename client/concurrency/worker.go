@@ -82,8 +82,10 @@ func newWorker(q *Queue, handle func(context.Context, Message) error, o workOpti
 
 func (w *worker) openSession() {
 	source := w.source
-	session, _ := NewSession(source.session.client, Owner(source.session.owner)) // only a TTL can be invalid
-	w.queue = session.Queue(source.name, Visibility(source.visibility), MaxAttempts(source.maxAttempts), WallClock(source.wallClock))
+	session, _ := NewSession(source.session.client) // only a TTL can be invalid
+	w.queue = session.Queue(source.name,
+		Visibility(source.visibility), MaxAttempts(source.maxAttempts), WallClock(source.wallClock), Worker(source.worker))
+	w.queue.consumesDead = source.consumesDead
 }
 
 // closeSession cancels the requests in flight, and discards their results.

@@ -85,6 +85,11 @@ var flagCases = []flagCase{
 	{takenJob, "queue nack @ $2 --max-attempts 1", []string{"--reason why"}, jobProbe},
 	{takenJob, "queue renew @ $2", []string{"--visibility 1s"}, []string{"queue pop @ --wait 3s"}},
 	{oneJob, "queue cancel @", []string{"--name job"}, jobProbe},
+	{takenJob, "queue cancel @ $2", []string{"--running"}, jobProbe},
+	{[]string{"queue push @ v --name job", "queue pop @"}, "queue cancel @ --name job", []string{"--running"}, jobProbe},
+	{oneJob, "queue put @ w --name job", []string{"--priority 1", "--delay 1h", "--at 2100-01-01T00:00:00Z", "--name other", "--from-file FILE"}, jobProbe},
+	{oneJob, "queue show @", []string{"--name job"}, nil},
+	{oneJob, "queue list --prefix @", []string{"--prefix @x"}, nil},
 	{[]string{"queue push @ v", "queue push @ w"}, "queue list @", []string{"--dead", "--state taken", "--limit 1", "--token x"}, nil},
 	{deadJobs, "queue dead list @", []string{"--limit 1", "--token x"}, nil},
 	{deadJobs, "queue dead retry @", []string{"--all"}, jobProbe},
@@ -212,7 +217,7 @@ func TestEveryFlagIsListed(t *testing.T) {
 	root := program.Root()
 	covered := map[string]bool{"kvctl ls --internal": true} // it changes only the listing of the whole cluster: see folders.txtar
 	// A worker runs until it gets a signal: see TestQueueWork in test/e2e/process. It shares the last four flags with 'queue pop'.
-	for _, flag := range []string{"concurrency", "time-limit", "grace", "snooze", "visibility", "max-attempts", "backoff", "max-backoff"} {
+	for _, flag := range []string{"concurrency", "time-limit", "grace", "snooze", "dead", "visibility", "max-attempts", "backoff", "max-backoff"} {
 		covered["kvctl queue work --"+flag] = true
 	}
 	for _, c := range flagCases {

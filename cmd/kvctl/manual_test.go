@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/backup"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cluster"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/coordination"
 	"github.com/kvd-io/kvd/test/harness/refpage"
 )
 
@@ -44,12 +45,16 @@ var jsonResponses = []struct {
 		{"lock show", "", view.Lock{}},
 		{"lock list", "locks", view.Lock{}},
 		{"queue push", "", view.PushResponse{}},
+		{"queue put", "", view.PutJobResponse{}},
 		{"queue pop", "", view.Message{}},
 		{"queue list", "", view.Queues{}},
 		{"queue depth", "", view.Depth{}},
-		{"queue cancel", "", view.MessageID{}},
+		{"queue show", "", view.Job{}},
+		{"queue pause", "", view.Paused{}},
+		{"queue cancel", "", coordination.CanceledJSON{}},
 		{"queue purge", "", view.Purged{}},
 		{"queue dead list", "", view.Messages{}},
+		{"queue dead retry", "", view.EndedDeadLetters{}},
 	}},
 	{"Cluster", []jsonResponse{
 		{"check health", "", cluster.HealthJSON{}},

@@ -155,6 +155,12 @@ queue work -- cat
 queue work q --concurrency 0 -- cat
 queue work q --time-limit -1s -- cat
 queue work q --backoff 2s --max-backoff 1s -- cat
+queue put q v
+queue show q
+queue pause
+queue cancel q
+queue cancel q a -
+queue list q --prefix q
 queue ack q
 queue renew q
 queue renew q a-b --visibility 0s

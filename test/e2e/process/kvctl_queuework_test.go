@@ -42,10 +42,26 @@ func TestQueueWork(t *testing.T) {
 	})
 
 	t.Run("environment", func(t *testing.T) {
-		id := k.runJSON(t, "queue", "push", "details", "a b", "--priority", "7")["push_id"]
+		id := k.runJSON(t, "queue", "push", "details", "a b", "--name", "job/1", "--priority", "7")["push_id"]
 		worker := k.start(t, "queue", "work", "details", "--", "sh", "-c",
-			`echo "$KVD_QUEUE_NAME,$KVD_QUEUE_PRIORITY,$KVD_QUEUE_VALUE,$KVD_QUEUE_PUSH_ID"`)
-		wantEqual(t, "variables", worker.readLine(t), fmt.Sprint("details,7,a b,", id))
+			`echo "$KVD_QUEUE_NAME,$KVD_QUEUE_JOB,$KVD_QUEUE_PRIORITY,$KVD_QUEUE_VALUE,$KVD_QUEUE_PUSH_ID"`)
+		wantEqual(t, "variables", worker.readLine(t), fmt.Sprint("details,job/1,7,a b,", id))
+	})
+
+	t.Run("dead letters", func(t *testing.T) {
+		k.runOK(t, "queue", "push", "final", "v", "--name", "job/1")
+		k.start(t, "queue", "work", "final", "--", "sh", "-c", "echo gone >&2; exit 65")
+		reaction := k.start(t, "queue", "work", "final", "--dead", "--", "sh", "-c", `echo "$KVD_QUEUE_JOB,$KVD_QUEUE_REASON"`)
+		wantEqual(t, "variables", reaction.readLine(t), "job/1,exit status 65: gone")
+	})
+
+	t.Run("cancel", func(t *testing.T) {
+		k.runOK(t, "queue", "push", "canceled", "v", "--name", "job")
+		const script = `trap 'echo terminated; exit 0' TERM; echo started; sleep 600 & wait`
+		worker := k.start(t, "queue", "work", "canceled", "--visibility", "9s", "--", "sh", "-c", script)
+		worker.readLine(t)
+		k.runOK(t, "queue", "cancel", "canceled", "--name", "job", "--running")
+		wantEqual(t, "output", worker.readLine(t), "terminated")
 	})
 
 	// The time limit reaches a descendant in another process group, and kills a command that ignores SIGTERM.

@@ -287,22 +287,64 @@ func TestWorkOwnSettle(t *testing.T) {
 	})
 }
 
-// TestWorkMissingJob: the next renewal aborts the handler of a job that is gone.
-func TestWorkMissingJob(t *testing.T) {
+// TestWorkCanceledJob: the next renewal aborts the handler of a job that was canceled or purged, and its result does not commit.
+func TestWorkCanceledJob(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		q := s.Queue("jobs")
-		pushNumbered(t, s, q, 1)
-		w := startWorker(t, q, func(ctx context.Context, _ concurrency.Message) error {
-			<-ctx.Done()
-			return nil
-		})
-		time.Sleep(time.Second)
-		_, err := q.Purge(t.Context())
-		noError(t, err)
-		time.Sleep(concurrency.DefaultVisibility / 2)
-		if errs := w.stop(); len(errs) != 1 || !errors.Is(errs[0], concurrency.ErrNotTaken) {
-			t.Errorf("got the errors %v, want ErrNotTaken once", errs)
+		for _, remove := range []func() error{
+			func() error { _, err := q.CancelJob(t.Context(), "job", concurrency.CancelRunning()); return err },
+			func() error { _, err := q.Purge(t.Context()); return err },
+		} {
+			pushNamed(t, q, "job", true)
+			causes := make(chan error, 1)
+			w := startWorker(t, q, func(ctx context.Context, _ concurrency.Message) error {
+				<-ctx.Done()
+				causes <- context.Cause(ctx)
+				return nil
+			})
+			time.Sleep(time.Second)
+			noError(t, remove())
+			time.Sleep(concurrency.DefaultVisibility / 2)
+			if len(causes) == 0 || !errors.Is(<-causes, concurrency.ErrNotTaken) {
+				t.Error("the handler was not aborted with ErrNotTaken")
+			}
+			if errs := w.stop(); len(errs) != 1 || !errors.Is(errs[0], concurrency.ErrNotTaken) {
+				t.Errorf("got the errors %v, want ErrNotTaken once", errs)
+			}
+			wantQueueDepth(t, q, concurrency.Depth{})
 		}
+	})
+}
+
+// TestWorkDeadLetters: a worker reacts to a final failure, retries its reaction, and acknowledges the letter in a transaction.
+func TestWorkDeadLetters(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q, letters := s.Queue("jobs"), s.Queue("jobs", concurrency.DeadLetters(), concurrency.Worker("undertaker"))
+		reaction := startWorker(t, letters, func(ctx context.Context, m concurrency.Message) error {
+			if m.Attempts == 1 {
+				return errors.ErrUnsupported
+			}
+			page, err := letters.List(ctx, concurrency.StateTaken, 1, "" /* token */)
+			if err != nil {
+				return err
+			}
+			_, err = s.Client().Transact(ctx, func(tx *client.Tx) error {
+				return errors.Join(tx.Put("failed", fmt.Append(nil, m.Name, ",", m.Reason, ",", page.Messages[0].Worker)), letters.AckTx(tx, m.ID))
+			})
+			return err
+		})
+		w := startWorker(t, q, func(context.Context, concurrency.Message) error { return concurrency.GiveUp(errors.New("gone")) })
+		time.Sleep(time.Second)
+		pushNamed(t, q, "job", true)
+		time.Sleep(10 * time.Second)
+		w.stop()
+		reaction.stop()
+
+		if kv, err := s.Client().Get(t.Context(), "failed"); string(kv.Value) != "job,gone,undertaker" {
+			t.Errorf("got the reaction %q (%v), want the name, the reason and the worker", kv.Value, err)
+		}
+		wantQueueDepth(t, q, concurrency.Depth{})
+		wantQueueDepth(t, letters, concurrency.Depth{})
 	})
 }
 

@@ -45,7 +45,12 @@ var outcomes = []cli.Outcome{
 	{
 		Matches: cli.MatchesAny(concurrency.ErrInFlight),
 		Status:  cli.ExitConditionFailed,
-		Advice:  "nothing was changed: retry if its consumer fails, or ack its ID from 'kvctl queue list NAME --state taken'",
+		Advice:  "cancel a running job with 'kvctl queue cancel --running', or let it run again with 'kvctl queue put'",
+	},
+	{
+		Matches: cli.MatchesAny(concurrency.ErrNameInUse),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "drop the dead letter, or retry it once that job has ended",
 	},
 	{
 		Matches: cli.MatchesAny(concurrency.ErrNoMessage),

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,7 +19,7 @@ import (
 
 func newQueue(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "queue push|work|pop|ack|nack|release|renew|list|depth|cancel|purge|dead",
+		Use:   "queue push|put|work|pop|ack|nack|release|renew|list|show|depth|pause|resume|cancel|purge|dead",
 		Short: "Push, pop and manage queue messages",
 		Long: "Queues deliver messages by priority, highest first, and in FIFO order within a priority. Later messages\n" +
 			"can overtake one that was taken and is then returned. Delivery is at least once:\n" +
@@ -28,8 +30,8 @@ func newQueue(a *cli.App) *cobra.Command {
 			"  kvctl queue ack jobs ID",
 	}
 	cli.AddCommands(cmd,
-		newQueuePush(a), newQueueWork(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRelease(a),
-		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueCancel(a), newQueuePurge(a), newQueueDead(a))
+		newQueuePush(a), newQueuePut(a), newQueueWork(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRelease(a), newQueueRenew(a),
+		newQueueList(a), newQueueShow(a), newQueueDepth(a), newQueuePause(a), newQueueResume(a), newQueueCancel(a), newQueuePurge(a), newQueueDead(a))
 	return cmd
 }
 
@@ -52,13 +54,14 @@ func newQueuePop(a *cli.App) *cobra.Command {
 		Long: "Receive the next message and print its ID and value, separated by a tab. The message stays hidden from other\n" +
 			"consumers for the visibility timeout (--visibility), even after kvctl exits. Before the timeout expires, use the ID\n" +
 			"to acknowledge the message ('kvctl queue ack'), requeue it ('nack'), or extend the timeout ('renew'). Exits with\n" +
-			"status 4 if the queue is empty. The value is never quoted, so it can span several lines.\n\n" +
+			"status 4 if the queue is empty or paused. The value is never quoted, so it can span several lines. With -o table or\n" +
+			"-o json, the output also has the priority, the job's name, and the reason why its last attempt has failed.\n\n" +
 			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
 			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. After a signal, it stays hidden\n" +
 			"until the processes that COMMAND has started have exited too. If COMMAND then fails, the delivery does not count as an\n" +
 			"attempt. To process one message after another, use 'kvctl queue work'.\n\n" +
 			commandInputHelp + "\n\n" +
-			"The reason of a dead letter is COMMAND's exit status and the end of its stderr, which is a pipe in the last attempt.\n\n" +
+			"The reason of a failure is COMMAND's exit status. In the last attempt, its stderr is a pipe, whose end is added.\n\n" +
 			"COMMAND must not acknowledge or requeue the message itself: kvctl treats that as a lost message and terminates\n" +
 			"COMMAND. To acknowledge a message in a transaction, pop it without COMMAND.",
 		Example: "  kvctl queue pop jobs --visibility 5m\n  kvctl queue pop jobs --wait 1h --max-attempts 5 -- ./resize.sh",
@@ -154,9 +157,9 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 
 // printMessage prints a message. The value is the rest of the output and stays raw, because scripts process it.
 func printMessage(a *cli.App, m *concurrency.Message) error {
-	cells := []any{m.ID, m.Attempts, cli.FormatCell(string(m.Value))}
-	text := fmt.Sprintf("%s\t%s", m.ID, m.Value)
-	return a.PrintRow(view.NewMessage(m), []string{"ID", "ATTEMPTS", "VALUE"}, cells, text)
+	headers := []string{"ID", "ATTEMPTS", "PRIORITY", "VALUE", "NAME", "REASON"}
+	cells := []any{m.ID, m.Attempts, m.Priority, cli.FormatCell(string(m.Value)), cli.FormatCell(m.Name), cli.FormatCell(m.Reason)}
+	return a.PrintRow(view.NewMessage(m), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {
@@ -167,21 +170,30 @@ func newQueueNack(a *cli.App) *cobra.Command {
 	var delay time.Duration
 	var reason string
 	var maxAttempts int
-	cmd := newMessageEndCommand(a, "nack NAME ID", "Requeue a message for redelivery", "given back",
-		func(q concurrency.PriorityQueue, ctx context.Context, id string) error {
-			switch {
-			case maxAttempts < 0:
-				return cli.Usagef("invalid --max-attempts %d: must not be negative", maxAttempts)
-			case reason != "" && maxAttempts == 0:
-				return cli.Usagef("--reason requires --max-attempts, because only a dead letter keeps it")
-			}
-			concurrency.MaxAttempts(maxAttempts)(q.Queue)
+	cmd := newMessageEndCommand(a, "nack NAME ID", "Requeue a message for redelivery", "" /* doneText */, nil /* end */)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if maxAttempts < 0 {
+			return cli.Usagef("invalid --max-attempts %d: must not be negative", maxAttempts)
+		}
+		doneText := "requeued"
+		if maxAttempts > 0 && attemptsOf(args[1]) >= maxAttempts {
+			doneText = "dead-lettered"
+		}
+		fail := func(q concurrency.PriorityQueue, ctx context.Context, id string) error {
 			return q.Fail(ctx, id, delay, reason)
-		})
+		}
+		return withMessage(a, cmd, args, doneText, fail, concurrency.MaxAttempts(maxAttempts))
+	}
 	addDelayFlag(cmd, &delay)
 	cmd.Flags().IntVar(&maxAttempts, "max-attempts", 0, "dead-letter the message if it has had `N` deliveries (0 for no limit)")
-	cmd.Flags().StringVar(&reason, "reason", "", "why the delivery failed; a dead letter keeps 1 KiB of this `text`")
+	cmd.Flags().StringVar(&reason, "reason", "", "why the delivery failed; the message keeps 1 KiB of this `text`")
 	return cmd
+}
+
+// attemptsOf returns the number of deliveries with which the ID of a delivery ends, or 0 if it is invalid.
+func attemptsOf(id string) int {
+	attempts, _ := strconv.Atoi(id[strings.LastIndexByte(id, '.')+1:])
+	return attempts
 }
 
 func newQueueRelease(a *cli.App) *cobra.Command {

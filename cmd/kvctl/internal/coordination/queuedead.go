@@ -2,12 +2,12 @@ package coordination
 
 import (
 	"context"
-	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
@@ -15,18 +15,18 @@ func newQueueDead(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dead list|retry|drop",
 		Short: "List, retry or delete dead letters",
-		Long: "A message becomes a dead letter after --max-attempts deliveries without an acknowledgment (see 'kvctl queue pop').\n" +
-			"Dead letters remain in the queue but are no longer delivered.",
+		Long: "A message becomes a dead letter after --max-attempts deliveries without an acknowledgment (see 'kvctl queue work').\n" +
+			"Dead letters remain in the queue but are delivered only to 'kvctl queue work --dead'.",
 		Example: "  kvctl queue dead list jobs\n  kvctl queue dead retry jobs --all",
 	}
 	cli.AddCommands(cmd, newQueueDeadList(a),
-		newDeadLetterCommand(a, "retry", "Requeue dead letters and reset their attempt counts", "put back", concurrency.PriorityQueue.RetryDead),
-		newDeadLetterCommand(a, "drop", "Delete dead letters", "dropped", concurrency.PriorityQueue.DropDead))
+		newDeadLetterCommand(a, "retry", "Requeue dead letters and reset their attempt counts", "requeued", concurrency.PriorityQueue.RetryDeadLetters),
+		newDeadLetterCommand(a, "drop", "Delete dead letters", "dropped", concurrency.PriorityQueue.DropDeadLetters))
 	return cmd
 }
 
 func newQueueDeadList(a *cli.App) *cobra.Command {
-	l := messageListing{state: concurrency.StateDead, withIDs: true}
+	l := messageListing{state: concurrency.StateDead}
 	cmd := &cobra.Command{
 		Use:   "list NAME",
 		Short: "List a queue's dead letters and their IDs",
@@ -39,54 +39,46 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 	return cmd
 }
 
+// deadLetterAction retries or drops dead letters.
+type deadLetterAction func(concurrency.PriorityQueue, context.Context, concurrency.DeadSet) (concurrency.DeadResult, error)
+
 // newDeadLetterCommand returns a command that applies action to dead letters.
-func newDeadLetterCommand(
-	a *cli.App, name, short, doneText string, action func(concurrency.PriorityQueue, context.Context, ...string) (int, error),
-) *cobra.Command {
-	selectAll := false
+func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadLetterAction) *cobra.Command {
+	var letters concurrency.DeadSet
 	cmd := &cobra.Command{
-		Use:     name + " NAME ID...",
-		Short:   short,
-		Long:    short + ". Specify IDs from 'kvctl queue dead list', or use --all.\nExits with status 4 if no dead letters match.",
-		Example: strings.ReplaceAll("  kvctl queue dead VERB jobs --all", "VERB", name),
+		Use:   name + " NAME ID...",
+		Short: short,
+		Long: short + ". Specify IDs from 'kvctl queue dead list', or use --all.\n" + readIDsHelp + "\n\n" +
+			"Exits with status 4 if no dead letters match.",
+		Example: strings.ReplaceAll("  kvctl queue dead VERB jobs --all\n  kvctl queue dead VERB jobs - <ids.txt", "VERB", name),
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			queue, ids := args[0], args[1:]
-			hasIDs := len(ids) > 0
-			if selectAll == hasIDs {
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if hasIDs := len(args) > 1; letters.All == hasIDs {
 				return cli.Usagef("specify either dead letter IDs or --all")
 			}
+			letters.IDs, err = readIDs(a, args[1:])
+			if err != nil {
+				return err
+			}
 
-			return withQueue(a, cmd, queue, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				if selectAll {
-					for m, err := range q.DeadLetters(ctx) {
-						if err != nil {
-							return err
-						}
-						ids = append(ids, m.ID)
-					}
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+				res, err := action(q, ctx, letters)
+				out := bulkResult{
+					json:     view.NewEndedDeadLetters(res),
+					doneText: doneText,
+					count:    res.Count,
+					left:     res.NameInUse,
+					errLeft:  concurrency.ErrNameInUse,
+					errNone:  errNoDeadLetter,
 				}
-
-				n, err := action(q, ctx, ids...)
-				if err != nil {
-					return err
-				}
-
-				result := struct {
-					Count int `json:"count"`
-				}{n}
-				text := fmt.Sprintf("%s %d", doneText, n)
-				if err := a.PrintRow(result, []string{"COUNT"}, []any{n}, text); err != nil {
-					return err
-				}
-				if n > 0 {
-					return nil
-				}
-				return errNoDeadLetter
+				return out.report(a, err)
 			})
 		},
 	}
 
-	cmd.Flags().BoolVar(&selectAll, "all", false, "select all dead letters")
+	if name == "retry" {
+		cmd.Long += " A named job gets its name back. If another job has that name, the letter\nstays, and the status is 3."
+	}
+	cmd.Flags().BoolVar(&letters.All, "all", false, "select all dead letters that exist when the command begins")
 	return cmd
 }

@@ -47,13 +47,11 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 // defaultMessages is the default --limit of the list commands.
 const defaultMessages = 100
 
-// messageListing selects a page of messages, and its optional columns.
+// messageListing selects a page of messages.
 type messageListing struct {
-	state     concurrency.MessageState
-	limit     int
-	token     string
-	withIDs   bool
-	withTimes bool
+	state concurrency.MessageState
+	limit int
+	token string
 }
 
 func (l *messageListing) addPageFlags(cmd *cobra.Command, items string) {
@@ -63,12 +61,13 @@ func (l *messageListing) addPageFlags(cmd *cobra.Command, items string) {
 
 func newQueueList(a *cli.App) *cobra.Command {
 	dead := false
+	var prefix string
 	var l messageListing
 	cmd := &cobra.Command{
 		Use:   "list [NAME]",
 		Short: "List queues, or a queue's messages without consuming them",
 		Long: "List the non-empty queues, and how long the oldest available message of each has waited. With NAME, list the\n" +
-			"queue's messages without consuming them. With --state, the table includes their IDs and times.",
+			"queue's messages in one state without consuming them, with their names, workers and last errors if they have any.",
 		Example: "  kvctl queue list\n  kvctl queue list jobs --state delayed",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -83,19 +82,20 @@ func newQueueList(a *cli.App) *cobra.Command {
 			case len(args) == 0 && (dead || hasState):
 				return cli.Usagef("--dead and --state require a queue name")
 			case len(args) == 0:
-				return listQueueNames(a, cmd, l.limit, l.token)
+				return listQueueNames(a, cmd, prefix, l.limit, l.token)
+			case cmd.Flags().Changed("prefix"):
+				return cli.Usagef("specify either a queue name or --prefix")
 			case dead:
 				l.state = concurrency.StateDead
 			}
 
-			l.withIDs = hasState
-			l.withTimes = hasState
 			return l.run(a, cmd, args[0])
 		},
 	}
 
 	cmd.Flags().BoolVar(&dead, "dead", false, "list dead letters instead (same as 'kvctl queue dead list')")
 	cmd.Flags().StringVar((*string)(&l.state), "state", "waiting", "list the messages in this `state`: waiting, delayed, taken or dead")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only the queues whose names begin with this `prefix`")
 	l.addPageFlags(cmd, "queues or messages")
 	return cmd
 }
@@ -131,24 +131,26 @@ func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
 		return err
 	}
 
-	headers := selectColumns(l, "ID", "SINCE", "DUE", "ATTEMPTS", "PRIORITY", "VALUE")
-	hasNames := slices.ContainsFunc(out.Messages, func(m view.ListedMessage) bool { return m.Name != "" })
-	hasReasons := slices.ContainsFunc(out.Messages, func(m view.ListedMessage) bool { return m.Reason != "" })
-	if hasNames {
-		headers = append(headers, "NAME")
+	columns := slices.DeleteFunc(slices.Clone(optionalColumns), func(c optionalColumn) bool {
+		return !slices.ContainsFunc(out.Messages, func(m view.ListedMessage) bool { return c.text(&m) != "" })
+	})
+	isDelayed := l.state == concurrency.StateDelayed
+	headers := []string{"ID", "SINCE", "ATTEMPTS", "PRIORITY", "VALUE"}
+	if isDelayed {
+		headers = slices.Insert(headers, 2, "DUE")
 	}
-	if hasReasons {
-		headers = append(headers, "REASON")
+	for _, c := range columns {
+		headers = append(headers, c.header)
 	}
 
 	t := a.NewTable(headers...)
 	for i, m := range out.Messages {
-		cells := selectColumns[any](l, m.ID, m.Since, m.Due, m.Attempts, m.Priority, cli.FormatCell(string(page.Messages[i].Value)))
-		if hasNames {
-			cells = append(cells, cli.FormatCell(m.Name))
+		cells := []any{m.ID, m.Since, m.Attempts, m.Priority, cli.FormatCell(string(page.Messages[i].Value))}
+		if isDelayed {
+			cells = slices.Insert(cells, 2, any(m.Due))
 		}
-		if hasReasons {
-			cells = append(cells, cli.FormatCell(m.Reason))
+		for _, c := range columns {
+			cells = append(cells, cli.FormatCell(c.text(&m)))
 		}
 		t.AddRow(cells...)
 	}
@@ -159,16 +161,14 @@ func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
 	return err
 }
 
-// selectColumns returns the cells of a row that the listing shows.
-func selectColumns[T any](l *messageListing, id, since, due T, rest ...T) (cells []T) {
-	if l.withIDs {
-		cells = append(cells, id)
-	}
-	if l.withTimes {
-		cells = append(cells, since)
-	}
-	if l.state == concurrency.StateDelayed {
-		cells = append(cells, due)
-	}
-	return append(cells, rest...)
+// optionalColumn is shown if any message has a text for it.
+type optionalColumn struct {
+	header string
+	text   func(*view.ListedMessage) string
+}
+
+var optionalColumns = []optionalColumn{
+	{"NAME", func(m *view.ListedMessage) string { return m.Name }},
+	{"WORKER", func(m *view.ListedMessage) string { return m.Worker }},
+	{"REASON", func(m *view.ListedMessage) string { return m.Reason }},
 }

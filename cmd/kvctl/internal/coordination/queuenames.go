@@ -15,12 +15,12 @@ import (
 )
 
 // listQueueNames prints the name and depth of each non-empty queue.
-func listQueueNames(a *cli.App, cmd *cobra.Command, limit int, token string) error {
+func listQueueNames(a *cli.App, cmd *cobra.Command, prefix string, limit int, token string) error {
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 		// Unrelated keys can end a page before the limit does.
 		var names []string
 		for {
-			page, next, err := concurrency.QueuePage(ctx, c, limit-len(names), token)
+			page, next, err := concurrency.QueuePage(ctx, c, limit-len(names), token, concurrency.NamePrefix(prefix))
 			if err != nil {
 				return err
 			}

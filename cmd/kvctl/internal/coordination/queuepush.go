@@ -31,15 +31,12 @@ func newQueuePush(a *cli.App) *cobra.Command {
 		Long: "Add a message to a queue. The message is taken from VALUE, from a file (--from-file), or from stdin if VALUE is - or\n" +
 			"is omitted while stdin is redirected. Use -- before a value that starts with '-'.\n\n" +
 			"With --name, the push does nothing while a job of that name is waiting, delayed or taken. It then prints 'pushed 0'\n" +
-			"and succeeds. With --replace, it replaces that job, or exits with status 3 if a consumer has it.",
+			"and succeeds. With --replace, it replaces that job, or exits with status 3 if a consumer has it. To run the\n" +
+			"job again in that case, use 'kvctl queue put'.",
 		Example: "  kvctl queue push jobs photo.jpg\n  kvctl queue push timeouts 17 --name order/17 --delay 15m",
 		Args:    cli.UsageArgs(cli.CheckKeyAndValueArgs),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			opts, err := f.options(cmd)
-			if err != nil {
-				return err
-			}
-			value, err := a.ValueFromArgs(cmd, args, f.fromFile)
+			value, opts, err := f.message(a, cmd, args)
 			if err != nil {
 				return err
 			}
@@ -63,14 +60,69 @@ func newQueuePush(a *cli.App) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
-	cmd.Flags().IntVar(&f.priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
+	f.add(cmd)
 	cmd.Flags().BoolVar(&f.printID, "print-id", false, "print only the push ID, which identifies the message until it is deleted")
-	cmd.Flags().StringVar(&f.at, "at", "", "hide the message until this `time`, such as 2030-01-31T09:00:00Z")
 	cmd.Flags().StringVar(&f.job, "name", "", "name the `job`, to deduplicate, replace or cancel it")
 	cmd.Flags().BoolVar(&f.replace, "replace", false, "replace the job that has the --name, if there is one")
-	addDelayFlag(cmd, &f.delay)
 	return cmd
+}
+
+// putEffects describes a put by the state that it has found.
+var putEffects = map[concurrency.JobState]string{
+	concurrency.JobNone:    "pushed %s",
+	concurrency.JobPending: "replaced %s",
+	concurrency.JobTaken:   "queued %s behind its running job",
+}
+
+func newQueuePut(a *cli.App) *cobra.Command {
+	var f pushFlags
+	cmd := &cobra.Command{
+		Use:   "put NAME [VALUE] --name JOB",
+		Short: "Make sure that a named job runs with the latest value",
+		Long: "Push a named job, or replace it if it is waiting or delayed. If a consumer has it, the job runs once more afterwards,\n" +
+			"with the value of the last put. VALUE is read as by 'kvctl queue push'.",
+		Example: "  kvctl queue put index 'new text' --name page/17",
+		Args:    cli.UsageArgs(cli.CheckKeyAndValueArgs),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if !cmd.Flags().Changed("name") {
+				return cli.Usagef("--name is required: for a job without a name, use 'kvctl queue push'")
+			}
+			value, opts, err := f.message(a, cmd, args)
+			if err != nil {
+				return err
+			}
+
+			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
+				res, err := commitJob(ctx, s, s.Queue(args[0]).PutJobOp(f.job, value, opts...))
+				if err != nil {
+					return err
+				}
+				text := fmt.Sprintf(putEffects[res.Found], cli.KeyField(f.job))
+				return a.PrintRow(view.PutJobResponse{Found: res.Found}, []string{"FOUND"}, []any{res.Found}, text)
+			})
+		},
+	}
+	f.add(cmd)
+	cmd.Flags().StringVar(&f.job, "name", "", "the name of the `job`")
+	return cmd
+}
+
+// add adds the flags that describe a message.
+func (f *pushFlags) add(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
+	cmd.Flags().IntVar(&f.priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
+	cmd.Flags().StringVar(&f.at, "at", "", "hide the message until this `time`, such as 2030-01-31T09:00:00Z")
+	addDelayFlag(cmd, &f.delay)
+}
+
+// message checks the flags, and then reads the value.
+func (f *pushFlags) message(a *cli.App, cmd *cobra.Command, args []string) ([]byte, []concurrency.PushOption, error) {
+	opts, err := f.options(cmd)
+	if err != nil {
+		return nil, nil, err
+	}
+	value, err := a.ValueFromArgs(cmd, args, f.fromFile)
+	return value, opts, err
 }
 
 func (f *pushFlags) options(cmd *cobra.Command) ([]concurrency.PushOption, error) {

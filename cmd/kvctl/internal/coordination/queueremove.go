@@ -13,40 +13,75 @@ import (
 
 func newQueueCancel(a *cli.App) *cobra.Command {
 	var job string
+	var running bool
 	cmd := &cobra.Command{
-		Use:   "cancel NAME [ID]",
-		Short: "Delete a message that no consumer has",
-		Long: "Delete a message, so that it is not delivered. ID comes from its push, or from 'kvctl queue list NAME --state STATE'.\n" +
-			"For a named job, use --name instead, which does not scan the queue.\n" +
-			"Exits with status 3 while a consumer has the message, and with status 4 if it is not in the queue.",
-		Example: "  kvctl queue cancel jobs ID\n  kvctl queue cancel timeouts --name order/17",
-		Args:    cli.UsageArgs(cobra.RangeArgs(1, 2)),
+		Use:   "cancel NAME [ID...]",
+		Short: "Delete messages, so that they are not delivered",
+		Long: "Delete messages, so that they are not delivered. An ID comes from a push, or from 'kvctl queue list NAME'. The IDs from\n" +
+			"pushes share one scan of the queue. For a named job, use --name instead.\n" + readIDsHelp + "\n\n" +
+			"A message that a consumer has stays, and the status is then 3. With --running, it is deleted too, and its worker aborts\n" +
+			"the handler at the next renewal. Exits with status 4 if none of the messages is in the queue.",
+		Example: "  kvctl queue cancel jobs ID\n  kvctl queue cancel jobs - <ids.txt\n  kvctl queue cancel exports --name report/17 --running",
+		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			hasID := len(args) == 2
-			if hasID == cmd.Flags().Changed("name") {
-				return cli.Usagef("specify either a message ID or --name")
+			hasIDs := len(args) > 1
+			if hasIDs == cmd.Flags().Changed("name") {
+				return cli.Usagef("specify either message IDs or --name")
 			}
-			if hasID {
-				cancelMessage := func(q concurrency.PriorityQueue, ctx context.Context, id string) error { return q.Cancel(ctx, id) }
-				return withMessage(a, cmd, args, "canceled", cancelMessage)
+			ids, err := readIDs(a, args[1:])
+			if err != nil {
+				return err
+			}
+			var opts []concurrency.CancelOption
+			if running {
+				opts = append(opts, concurrency.CancelRunning())
 			}
 
 			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-				res, err := commitJob(ctx, s, s.Queue(args[0]).CancelJobOp(job))
-				switch {
-				case err != nil:
-					return err
-				case res.Found == concurrency.JobNone:
-					return fmt.Errorf("cancel job %q: %w", job, concurrency.ErrNoMessage)
-				case res.Found == concurrency.JobTaken:
-					return fmt.Errorf("cancel job %q: %w", job, concurrency.ErrInFlight)
+				q := s.Queue(args[0])
+				if !hasIDs {
+					res, err := commitJob(ctx, s, q.CancelJobOp(job, opts...))
+					return reportCanceledJob(a, job, res, err)
 				}
-				return a.PrintRow(view.NewCancelResponse(res), []string{"CANCELED"}, []any{cli.FormatCell(job)}, "canceled "+cli.KeyField(job))
+
+				res, err := q.CancelMany(ctx, ids, opts...)
+				canceled := CanceledJSON{CanceledMessages: view.NewCanceledMessages(res)}
+				if len(ids) == 1 && res.Canceled == 1 {
+					canceled.ID = ids[0]
+				}
+				out := bulkResult{
+					json:     canceled,
+					doneText: "canceled",
+					count:    res.Canceled,
+					left:     res.InFlight,
+					errLeft:  concurrency.ErrInFlight,
+					errNone:  concurrency.ErrNoMessage,
+				}
+				return out.report(a, err)
 			})
 		},
 	}
 	cmd.Flags().StringVar(&job, "name", "", "cancel the `job` with this name")
+	cmd.Flags().BoolVar(&running, "running", false, "also cancel messages that consumers have")
 	return cmd
+}
+
+// CanceledJSON is the output of 'queue cancel' with IDs.
+type CanceledJSON struct {
+	view.CanceledMessages
+	ID string `json:"id,omitempty"` // the only ID, if it was canceled
+}
+
+func reportCanceledJob(a *cli.App, job string, res concurrency.JobResult, err error) error {
+	switch {
+	case err != nil:
+		return err
+	case res.Found == concurrency.JobNone:
+		return fmt.Errorf("cancel job %q: %w", job, concurrency.ErrNoMessage)
+	case !res.Canceled:
+		return fmt.Errorf("cancel job %q: %w", job, concurrency.ErrInFlight)
+	}
+	return a.PrintRow(view.NewCancelResponse(res), []string{"CANCELED"}, []any{cli.FormatCell(job)}, "canceled "+cli.KeyField(job))
 }
 
 func newQueuePurge(a *cli.App) *cobra.Command {

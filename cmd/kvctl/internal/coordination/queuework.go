@@ -29,6 +29,7 @@ type workFlags struct {
 	timeLimit   time.Duration
 	grace       time.Duration
 	snooze      time.Duration
+	dead        bool
 }
 
 func newQueueWork(a *cli.App) *cobra.Command {
@@ -53,7 +54,11 @@ func newQueueWork(a *cli.App) *cobra.Command {
 				return err
 			}
 			a.RunsUntilInterrupted = true
-			return withQueue(a, cmd, f.name, f.options(), func(ctx context.Context, q concurrency.PriorityQueue) error {
+			opts := f.options()
+			if f.dead {
+				opts = append(opts, concurrency.DeadLetters())
+			}
+			return withQueue(a, cmd, f.name, opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				return f.work(ctx, a, q.Queue)
 			})
 		},
@@ -64,6 +69,7 @@ func newQueueWork(a *cli.App) *cobra.Command {
 	cli.DurationVar(cmd.Flags(), &f.timeLimit, "time-limit", 0, "how long COMMAND may run before its job fails (0 for no limit)")
 	cli.DurationVar(cmd.Flags(), &f.grace, "grace", concurrency.DefaultGrace, "how long running commands have to finish after a signal")
 	cli.DurationVar(cmd.Flags(), &f.snooze, "snooze", defaultSnooze, "how long to postpone a job whose command exits with status 75")
+	cmd.Flags().BoolVar(&f.dead, "dead", false, "process the dead letters of the queue instead of its jobs")
 	return cmd
 }
 
@@ -91,7 +97,7 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) 
 	report := func(m concurrency.Message, err error) {
 		text := err.Error()
 		if m.ID != "" {
-			text = fmt.Sprintf("queue %q: job %q failed in attempt %d: %s", f.name, cmp.Or(m.Name, m.PushID()), m.Attempts, text)
+			text = fmt.Sprintf("queue %q: job %q failed in attempt %d: %s", q.Name(), cmp.Or(m.Name, m.PushID()), m.Attempts, text)
 		}
 		reporting.Lock()
 		defer reporting.Unlock()

@@ -1,0 +1,73 @@
+package coordination
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/textfile"
+)
+
+// This file has what the commands for many messages share.
+
+const readIDsHelp = "With - instead of IDs, they are read from stdin, separated by spaces or newlines."
+
+// readIDs returns the IDs in args, or those on stdin if args is "-".
+func readIDs(a *cli.App, args []string) ([]string, error) {
+	switch {
+	case len(args) == 0:
+		return nil, nil
+	case !slices.Contains(args, "-"):
+		return args, nil
+	case len(args) > 1:
+		return nil, cli.Usagef("specify either IDs or -")
+	}
+
+	data, err := a.ReadValue(args, false /* hasFile */, "" /* file */)
+	if errors.Is(err, client.ErrValueTooLarge) {
+		return nil, fmt.Errorf("read IDs: stdin is larger than %d bytes: split it", cli.MaxInputBytes)
+	}
+	if err == nil {
+		data, err = textfile.ToUTF8(data)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read IDs: %w", err)
+	}
+	return strings.Fields(string(data)), nil
+}
+
+// bulkResult is the result of an operation on many messages.
+type bulkResult struct {
+	json     any
+	doneText string
+	count    int
+	left     []string // the IDs that it has left alone, because of errLeft
+	errLeft  error
+	errNone  error // the error if it has found no message
+}
+
+// report prints the result, and returns the command's error. err is that of the operation, which is not atomic.
+func (r *bulkResult) report(a *cli.App, err error) error {
+	if err != nil {
+		if r.count > 0 {
+			fmt.Fprintf(a.Stderr, "kvctl: at least %d messages were %s: run the command again for the rest\n", r.count, r.doneText)
+		}
+		return err
+	}
+
+	if err := a.PrintRow(r.json, []string{"COUNT"}, []any{r.count}, fmt.Sprint(r.doneText, " ", r.count)); err != nil {
+		return err
+	}
+	switch {
+	case len(r.left) > 1:
+		return fmt.Errorf("%s and %d more, which -o json lists: %w", r.left[0], len(r.left)-1, r.errLeft)
+	case len(r.left) == 1:
+		return fmt.Errorf("%s: %w", r.left[0], r.errLeft)
+	case r.count == 0:
+		return r.errNone
+	}
+	return nil
+}
