@@ -25,10 +25,13 @@ _OUTAGE_PAUSE = 1  # seconds
 class _Batches:
     """Its requests outlast outages. They raise only permanent errors."""
 
-    def __init__(self, transport: _Transport, queue: str, visibility: float, max_attempts: int | None) -> None:
+    def __init__(
+        self, transport: _Transport, queue: str, visibility: float, max_attempts: int | None, dead: bool
+    ) -> None:
         self._queue = queue
+        self.source = queue  # where jobs are settled; a pop of dead letters names their companion queue
         self._pop_path = _path("queues", queue, "pop")
-        self._pop_params = {"visibility": visibility, "max_attempts": max_attempts}
+        self._pop_params = {"visibility": visibility, "max_attempts": max_attempts, "dead": dead or None}
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self.end_pops = _Flag()
@@ -55,11 +58,13 @@ class _Batches:
             )
 
         def give_back(response: Json) -> _Request:
+            self.source = response.get("queue") or self._queue
             return self.new_settle([{"id": message["id"], **_RELEASE} for message in response["messages"]])
 
         while not self._pops.canceled:
             try:
                 response = await self._pops.wait_for(math.inf, take, undo=give_back)
+                self.source = response.get("queue") or self._queue
                 return response["messages"], sent + response.get("waited_ms", 0) / 1000
             except Error as error:
                 await self._outlast(self._pops, error)
@@ -67,7 +72,7 @@ class _Batches:
 
     def new_settle(self, outcomes: Sequence[Json]) -> _Request:
         body = json.dumps({"jobs": outcomes}, separators=(",", ":"), ensure_ascii=False).encode()
-        request = _Request("POST", _path("queues", self._queue, "settle"), body, worker=self._worker)
+        request = _Request("POST", _path("queues", self.source, "settle"), body, worker=self._worker)
         return request.renewal() if all(outcome["outcome"] == "renew" for outcome in outcomes) else request
 
     async def settle(self, request: _Request) -> Sequence[str] | None:

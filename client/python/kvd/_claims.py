@@ -15,7 +15,7 @@ from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _Bell, _run
 from ._transport import _Transport
-from ._wakeups import _Flag, _pause, _wakeups
+from ._wakeups import _Flag, _pause
 
 # Fractions of a lock's TTL, or of a message's visibility timeout.
 _RENEW_AFTER = 1 / 3
@@ -35,21 +35,20 @@ class _Claim(_Flag):
         self.may_be_settled = False  # the handler has begun to acknowledge its job
 
     def time_left(self) -> float:
-        with _wakeups.lock:
-            return self._deadline - time.monotonic()
+        """An expiry that has been seen is final, even if a renewal is just moving the deadline."""
+        left = self._deadline - time.monotonic()
+        if left <= 0:
+            self._is_set = True
+        return 0 if self._is_set else left
 
     def is_set(self) -> bool:
         return self.time_left() <= 0
 
-    def set(self) -> None:
-        self.set_deadline(-math.inf)
-
     def set_deadline(self, deadline: float) -> None:
-        with _wakeups.lock:
-            if not self.is_set():
-                self._deadline = deadline
-            if self.is_set():
-                _wakeups.notify(self)
+        if not self.is_set():
+            self._deadline = deadline
+        if self.is_set():
+            self.set()
 
     async def wait(self, bell: _Bell, timeout: float) -> None:
         end = time.monotonic() + timeout
@@ -92,6 +91,8 @@ class Job(Message):
     """A message that work keeps hidden while its handler runs."""
 
     _claim: _Claim = field(default_factory=_Claim, compare=False, repr=False)
+    # The queue that was passed to work, and the one that has delivered the job. They differ for a dead letter.
+    _queues: tuple[str, str] = field(default=("", ""), compare=False, repr=False)
 
     @property
     def lost(self) -> bool:
@@ -105,6 +106,11 @@ class Job(Message):
 
 def _copied_job(fields: dict[str, Any], lost: bool) -> Job:
     return Job(**fields, _claim=_Claim(-math.inf if lost else math.inf))
+
+
+def _queue_of(queue: str, message: Message) -> str:
+    """Returns the queue in which a delivery is settled."""
+    return message._queues[1] if isinstance(message, Job) and queue == message._queues[0] else queue
 
 
 def _require_not_lost(message: Message) -> None:

@@ -79,14 +79,14 @@ class AsyncClient(_AllCalls):
     async def work(
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
         concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
-        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20,
+        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20, dead: bool = False,
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
         call = _to_completion(handler, is_async=True)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _TaskRunner(transport.runtime)
-        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace)
+        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)
         await runner.supervise(worker)
 
 
@@ -179,7 +179,7 @@ class Client:
     def work(
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
         concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
-        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20,
+        max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20, dead: bool = False,
     ) -> None:
         """Calls the handler for each message, up to concurrency at a time, and keeps the messages hidden meanwhile.
 
@@ -187,13 +187,14 @@ class Client:
         returned, and any future that it returns has succeeded. After an exception, or when the handler exceeds the
         timeout, the message returns after a backoff that doubles with each attempt, or becomes a dead letter after
         max_attempts. Once stop is set, the handlers have the grace to finish, and work returns. A handler that gives
-        up early must raise an exception.
+        up early must raise an exception. With dead, it works on the queue's dead letters instead.
         """
         transport = self._calls._transport.with_options(cancel=stop)
         call = _to_completion(handler, is_async=False)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _ThreadRunner(uses_caller=concurrency == 1)
-        runner.supervise(_Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace))
+        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)
+        runner.supervise(worker)
 
     close = _method(_AllCalls.close)
 
@@ -233,8 +234,10 @@ class Client:
 
     push = _method(_AllCalls.push)
     push_job = _method(_AllCalls.push_job)
+    put_job = _method(_AllCalls.put_job)
     replace_job = _method(_AllCalls.replace_job)
     cancel_job = _method(_AllCalls.cancel_job)
+    get_job = _method(_AllCalls.get_job)
     job_state = _method(_AllCalls.job_state)
     pop = _method(_AllCalls.pop)
     ack = _method(_AllCalls.ack)
@@ -242,9 +245,14 @@ class Client:
     release = _method(_AllCalls.release)
     renew_message = _method(_AllCalls.renew_message)
     cancel_message = _method(_AllCalls.cancel_message)
+    cancel_messages = _method(_AllCalls.cancel_messages)
+    pause = _method(_AllCalls.pause)
+    resume = _method(_AllCalls.resume)
     purge = _method(_AllCalls.purge)
     depth = _method(_AllCalls.depth)
     queues = _method(_AllCalls.queues)
     messages = _method(_AllCalls.messages)
     retry_dead = _method(_AllCalls.retry_dead)
     drop_dead = _method(_AllCalls.drop_dead)
+    retry_dead_letters = _method(_AllCalls.retry_dead_letters)
+    drop_dead_letters = _method(_AllCalls.drop_dead_letters)

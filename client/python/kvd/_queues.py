@@ -1,17 +1,19 @@
 """Queues."""
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Literal, cast
 
-from ._arguments import Duration, Json, Value, _bytes, _delivery, _job_name, _path
-from ._claims import _mark_settled, _require_not_lost
+from ._arguments import Duration, Json, Value, _bytes, _delivery, _job_name, _path, _text
+from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._keys import _Calls
 from ._outcomes import _cut_reason
 from ._request import _Request
-from ._results import Depth, JobState, Message, _depth, _message
+from ._results import CancelResult, Depth, JobInfo, JobState, Message, RetryResult, _depth, _job_info, _message
 
 _MAX_QUEUES_PER_PAGE = 1000
+_MAX_IDS = 10_000  # per request
 
 
 class _QueueCalls(_Calls):
@@ -30,6 +32,15 @@ class _QueueCalls(_Calls):
         """Pushes a named message. Returns False and does nothing if one of that name is waiting, delayed or taken."""
         return await self._push_named(queue, name, value, _delivery(priority, delay, at))
 
+    async def put_job(
+        self, queue: str, name: str, value: Value, *,
+        priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
+    ) -> JobState:
+        """Replaces a pending job of that name, or runs after a taken one. Returns the state that it has found."""
+        params = _delivery(priority, delay, at)
+        request = _Request("PUT", _path("queues", queue, "job"), _bytes(value), job=_job_name(name), **params)
+        return cast(JobState, (await self._transport.send(request))["found"])
+
     async def replace_job(
         self, queue: str, name: str, value: Value, *,
         priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
@@ -41,10 +52,16 @@ class _QueueCalls(_Calls):
         request = _Request("POST", _path("queues", queue), _bytes(value), name=_job_name(name), **params)
         return bool((await self._transport.send(request))["pushed"])
 
-    async def cancel_job(self, queue: str, name: str) -> bool:
-        """Deletes a named job. Returns False if there is none, or if a worker has it."""
-        result = await self._transport.call("POST", _path("queues", queue, "cancel"), name=_job_name(name))
+    async def cancel_job(self, queue: str, name: str, *, running: bool = False) -> bool:
+        """Deletes a named job. Returns False if there is none, or if a worker has it and running is not set."""
+        path = _path("queues", queue, "cancel")
+        result = await self._transport.call("POST", path, name=_job_name(name), running=running or None)
         return bool(result["canceled"])
+
+    async def get_job(self, queue: str, name: str) -> JobInfo | None:
+        """Returns None if the name is free."""
+        result = await self._transport.call("GET", _path("queues", queue, "job"), job=_job_name(name))
+        return None if result["state"] == "none" else _job_info(result)
 
     async def job_state(self, queue: str, name: str) -> JobState:
         """Returns "none" if the name is free, "taken" if a worker has the job, and otherwise "pending"."""
@@ -69,7 +86,7 @@ class _QueueCalls(_Calls):
     async def ack(self, queue: str, message: Message) -> None:
         """Deletes a delivered message. Fails with "not_taken" if another consumer has received it."""
         _require_not_lost(message)
-        await self._transport.call("DELETE", _path("queues", queue, message.id))
+        await self._transport.call("DELETE", _delivery_path(queue, message))
         _mark_settled(message)
 
     async def nack(
@@ -80,13 +97,13 @@ class _QueueCalls(_Calls):
 
         The dead letter keeps the first 1,024 bytes of the reason.
         """
-        path = _path("queues", queue, message.id, "nack")
+        path = _delivery_path(queue, message, "nack")
         body = _cut_reason(reason).encode()
         await self._give_back(message, _Request("POST", path, body, delay=delay, max_attempts=max_attempts))
 
     async def release(self, queue: str, message: Message) -> None:
         """Returns a message to its queue without using up an attempt."""
-        await self._give_back(message, _Request("POST", _path("queues", queue, message.id, "release")))
+        await self._give_back(message, _Request("POST", _delivery_path(queue, message, "release")))
 
     async def _give_back(self, message: Message, request: _Request) -> None:
         _mark_settled(message)  # even if the request fails, a worker must not acknowledge the job
@@ -94,13 +111,30 @@ class _QueueCalls(_Calls):
 
     async def renew_message(self, queue: str, message: Message, visibility: Duration | None = None) -> None:
         """Restarts the visibility timeout, by default with its current length or 30 s, whichever is longer."""
-        request = _Request("POST", _path("queues", queue, message.id, "renew"), visibility=visibility)
+        request = _Request("POST", _delivery_path(queue, message, "renew"), visibility=visibility)
         await self._transport.send(request.renewal())
 
-    async def cancel_message(self, queue: str, push_id: str) -> bool:
-        """Returns whether the message still existed. Fails with "in_flight" while a consumer has it."""
-        request = _Request("POST", _path("queues", queue, push_id, "cancel")).slow()
+    async def cancel_message(self, queue: str, push_id: str, *, running: bool = False) -> bool:
+        """Returns whether the message still existed. Unless running is set, a taken one fails with "in_flight"."""
+        request = _Request("POST", _path("queues", queue, push_id, "cancel"), running=running or None).slow()
         return bool(await self._transport.send_unless("not_found", request))
+
+    async def cancel_messages(self, queue: str, ids: Iterable[str | Message], *, running: bool = False) -> CancelResult:
+        """Deletes messages, given as such, by ID or by push ID. Unless running is set, it leaves the taken ones."""
+        results = await self._bulk(_path("queues", queue, "cancel"), _id_batches(ids), running=running or None)
+        return CancelResult(sum(result["canceled"] for result in results), _joined(results, "in_flight"))
+
+    async def _bulk(self, path: str, bodies: Sequence[Json], **params: object) -> list[Json]:
+        transport = self._transport.within(self._transport.timeout)
+        return [await transport.send(_Request("POST", path, json.dumps(b).encode(), **params).slow()) for b in bodies]
+
+    async def pause(self, queue: str) -> None:
+        """Stops deliveries until resume is called. Running jobs finish, and pushes continue."""
+        await self._transport.call("POST", _path("queues", queue, "pause"))
+
+    async def resume(self, queue: str) -> None:
+        """Ends a pause."""
+        await self._transport.call("POST", _path("queues", queue, "resume"))
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
@@ -111,9 +145,11 @@ class _QueueCalls(_Calls):
         """Returns the number of messages in each state."""
         return _depth(await self._transport.call("GET", _path("queues", queue)))
 
-    async def queues(self, *, limit: int | None = None) -> dict[str, Depth]:
-        """Returns the queues that are not empty."""
-        found, _ = await self._pages("queues", "queues", limit, page_size=_MAX_QUEUES_PER_PAGE)
+    async def queues(self, prefix: str = "", *, limit: int | None = None) -> dict[str, Depth]:
+        """Returns the queues whose names have the prefix, unless they are empty and not paused."""
+        found, _ = await self._pages(
+            "queues", "queues", limit, page_size=_MAX_QUEUES_PER_PAGE, prefix=_text("prefix", prefix) or None
+        )
         return {queue["queue"]: _depth(queue) for queue in found}
 
     async def messages(
@@ -126,9 +162,46 @@ class _QueueCalls(_Calls):
         return [_message(message) for message in found]
 
     async def retry_dead(self, queue: str, message: Message) -> None:
-        """Requeues a dead letter, and resets its attempt count."""
+        """Requeues a dead letter, and resets its attempt count. Fails with "name_in_use" if a job has its name."""
         await self._transport.call("POST", _path("queues", queue, "dead", message.id, "retry"))
 
     async def drop_dead(self, queue: str, message: Message) -> None:
         """Deletes a dead letter."""
         await self._transport.call("DELETE", _path("queues", queue, "dead", message.id))
+
+    async def retry_dead_letters(
+        self, queue: str, ids: Iterable[str | Message] | None = None, *, all: bool = False
+    ) -> RetryResult:
+        """Requeues the given dead letters, or all. It leaves those whose name another job has."""
+        results = await self._bulk(_path("queues", queue, "dead", "retry"), _dead_batches(ids, all))
+        return RetryResult(sum(result["count"] for result in results), _joined(results, "name_in_use"))
+
+    async def drop_dead_letters(
+        self, queue: str, ids: Iterable[str | Message] | None = None, *, all: bool = False
+    ) -> int:
+        """Deletes the given dead letters, or all, and returns their number."""
+        results = await self._bulk(_path("queues", queue, "dead", "drop"), _dead_batches(ids, all))
+        return sum(result["count"] for result in results)
+
+
+def _delivery_path(queue: str, message: Message, *action: str) -> str:
+    return _path("queues", _queue_of(queue, message), message.id, *action)
+
+
+def _id_batches(ids: Iterable[str | Message]) -> list[Json]:
+    if isinstance(ids, (str, bytes)):
+        raise TypeError(f"ids must be a list, not one {type(ids).__name__}")
+    texts = [item.id if isinstance(item, Message) else item for item in ids]
+    if not all(isinstance(text, str) and text for text in texts):
+        raise TypeError("ids must contain only messages and IDs that are not empty")
+    return [{"ids": texts[i:i + _MAX_IDS]} for i in range(0, len(texts), _MAX_IDS)]
+
+
+def _dead_batches(ids: Iterable[str | Message] | None, is_all: bool) -> list[Json]:
+    if is_all is not (ids is None):
+        raise ValueError("pass either ids or all=True")
+    return [{"all": True}] if ids is None else _id_batches(ids)
+
+
+def _joined(results: Sequence[Json], name: str) -> list[str]:
+    return [item for result in results for item in result.get(name) or ()]

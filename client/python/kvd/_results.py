@@ -57,16 +57,62 @@ class Message:
     since: str | None = None
     due: str | None = None
     name: str | None = None
-    reason: str | None = None  # why a dead letter has failed
+    reason: str | None = None  # why its last attempt has failed
+    worker: str | None = None  # in a list, the HOST:PID of the worker that has taken it
 
     @property
     def text(self) -> str:
         return self.value.decode()
 
 
-_MESSAGE_FIELDS = ("id", "attempts", "push_id", "priority", "since", "due", "name", "reason")
+_MESSAGE_FIELDS = ("id", "attempts", "push_id", "priority", "since", "due", "name", "reason", "worker")
 
 JobState = Literal["none", "pending", "taken"]  # a pending job is waiting or delayed
+
+
+@dataclass(frozen=True)
+class NextJob:
+    """What put_job has stored while a worker had the job. It runs when that delivery ends."""
+
+    value: bytes
+    priority: int
+    due: str | None = None
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+
+@dataclass(frozen=True)
+class JobInfo:
+    """A named job. The times are in RFC 3339."""
+
+    state: JobState
+    push_id: str
+    value: bytes
+    attempts: int
+    priority: int
+    since: str | None = None
+    due: str | None = None
+    worker: str | None = None  # HOST:PID
+    reason: str | None = None  # why its last attempt has failed
+    next: NextJob | None = None
+
+    @property
+    def text(self) -> str:
+        return self.value.decode()
+
+
+@dataclass(frozen=True)
+class CancelResult:
+    canceled: int
+    in_flight: list[str]  # the IDs of the messages that remain, because a worker has them
+
+
+@dataclass(frozen=True)
+class RetryResult:
+    count: int
+    name_in_use: list[str]  # the IDs of the dead letters that remain, because another job has their name
 
 
 @dataclass(frozen=True)
@@ -76,6 +122,7 @@ class Depth:
     delayed: int
     dead: int
     oldest_age: float = field(default=0, compare=False)
+    paused: bool = False
 
 
 @dataclass(frozen=True)
@@ -154,8 +201,25 @@ def _payload(data: Json) -> bytes:
     return base64.b64decode(data.get("value_base64") or data.get("value") or "")
 
 
+def _job_info(data: Json) -> JobInfo:
+    following = data.get("next")
+    return JobInfo(
+        state=data["state"],
+        push_id=data.get("push_id", ""),
+        value=_payload(data),
+        attempts=data.get("attempts", 0),
+        priority=data.get("priority", 0),
+        since=data.get("since"),
+        due=data.get("due"),
+        worker=data.get("worker"),
+        reason=data.get("reason"),
+        next=NextJob(_payload(following), following.get("priority", 0), following.get("due")) if following else None,
+    )
+
+
 def _depth(data: Json) -> Depth:
-    return Depth(*(data.get(name, 0) for name in ("waiting", "taken", "delayed", "dead", "oldest_age_s")))
+    waiting, taken, delayed, dead = (data.get(state, 0) for state in ("waiting", "taken", "delayed", "dead"))
+    return Depth(waiting, taken, delayed, dead, data.get("oldest_age_s", 0), data.get("paused", False))
 
 
 def _contenders(lock: Json) -> list[Contender]:

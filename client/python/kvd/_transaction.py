@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ._arguments import Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _integer
 from ._arguments import _key_bytes, _seconds, _text, _txn_item, _without_none
-from ._claims import _mark_settled, _require_not_lost
+from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._counters import _Increment
 from ._deferred import Deferred
 from ._keys import _KeyCalls, _check_size, _limit
@@ -317,7 +317,8 @@ class _Writes:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
         with self._state.active() as state:
             _require_not_lost(message)
-            state.queue_ops.append({"ack": {"queue": _text("queue", queue), "id": message.id}})
+            queue = _queue_of(_text("queue", queue), message)
+            state.queue_ops.append({"ack": {"queue": queue, "id": message.id}})
             state.jobs.note_ack(len(state.queue_ops) - 1, queue, message)
             state.acks.append((queue, message))
 

@@ -13,7 +13,7 @@ from functools import partial
 
 from ._arguments import Duration, Json, _duration_text, _seconds
 from ._batches import _MAX_BATCH, _Batches
-from ._claims import _LOST_AFTER, _RENEW_AFTER, Job, _Claim
+from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
 from ._nodes import _log
 from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _RetryPolicy, _ungrouped
 from ._request import _Request
@@ -57,6 +57,7 @@ class _Worker:
     def __init__(
         self, transport: _Transport, runner: _Runner, queue: str, handler: Callable[[Job], Awaitable[object]],
         concurrency: int, visibility: Duration, retries: _RetryPolicy, timeout: Duration | None, grace: Duration,
+        dead: bool,
     ) -> None:
         self._transport = transport
         self._runner = runner
@@ -77,7 +78,7 @@ class _Worker:
             raise ValueError("timeout must be more than zero")
         self._renewal = {"outcome": "renew", "visibility": _duration_text("visibility", visibility)}
 
-        self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts)
+        self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts, dead)
         self._bell = transport.runtime.bell()
         self._posted: deque[Callable[[], None]] = deque()
         # The handlers that are about to get a thread. The last one rings the bell for those that have finished by then,
@@ -199,8 +200,9 @@ class _Worker:
             self._stop(error)
 
     def _receive(self, messages: Sequence[Json], taken: float) -> None:
+        queues = self._queue, self._batches.source
         for message in messages:
-            delivery = _Delivery(Job(**_message_fields(message), _claim=_Claim()), taken, bool(message.get("alone")))
+            delivery = _Delivery(Job(**_message_fields(message), _queues=queues), taken, bool(message.get("alone")))
             self._held[delivery.job.id] = delivery
             self._occupying.add(delivery)
             self._unstarted.append(delivery)

@@ -23,7 +23,7 @@ STOPPED.set()
 REQUIRED: dict[str, Any] = {
     "key": "k", "value": "v", "queue": "q", "name": "n", "lease": "1", "lock": LOCK, "push_id": "p", "ttl": 600,
     "contains": "c", "revision": 1, "method": "POST", "path": "p", "message": kvd.Message("m", b"", 1), "then": [],
-    "keys": ["k", "l"], "jobs": [("q", "n")],
+    "keys": ["k", "l"], "ids": ["i"], "jobs": [("q", "n")],
     "fn": lambda tx: tx.put("k", "v"), "handler": lambda job: 1 / 0,
 }
 # By name, a value of each option that differs from its default.
@@ -34,12 +34,14 @@ OPTIONS: dict[str, Any] = {
     "max": 0, "compares": [{"key": "k", "version": 0}], "otherwise": [{"get": {"key": "k"}}], "body": "b",
     "wait": 100, "owner": "o", "priority": 7, "delay": 70, "at": datetime(2100, 1, 1, tzinfo=timezone.utc),
     "visibility": 70, "max_attempts": 7, "reason": "r", "state": "dead", "stop": STOPPED, "cancel": STOPPED,
-    "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7,
+    "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7, "ids": ["j"],
+    **dict.fromkeys(["all", "dead"], True),
     **dict.fromkeys(["stale", "reverse", "keys_only", "keep_ttl", "all_keys", "initial", "prev", "shared"], True),
     "running": True,
 }
 # The arguments without which a call, or one of its options, would be rejected in any case.
 BASELINES: dict[str, dict[str, Any]] = {"lock": {"ttl": 600}, "delete_range": {"start": "a"}}
+BASELINES |= dict.fromkeys(["retry_dead_letters", "drop_dead_letters"], {"ids": ["i"]})
 # The wait of a stream ends it, and is not sent.
 OVERRIDES: dict[tuple[str, str], object] = {(name, "wait"): 0 for name in ("watch", "watch_revisions", "observe")}
 OVERRIDES[("work", "timeout")] = 1e-9
@@ -57,7 +59,7 @@ class TestOptions(MockCase):
             until(lambda: "queues/q/settle" in self.node.paths())
         if request.path == "queues/q/settle":
             return Response({})
-        if request.path == "queues/q/job" and request.method == "GET":
+        if request.path == "queues/q/job" and not request.body:
             return Response({"state": "none"})
         if request.path == "keys" and "limit" in request.params:
             return Response({"revision": 1, "kvs": [], "entries": []})
