@@ -14,6 +14,7 @@ from ._results import _key_of
 # After these, a call that can be repeated may succeed later.
 _TRANSIENT = ("unavailable", "outcome_unknown", "request_expired")
 _THROTTLED = (408, 429)  # temporary rejections by a proxy
+_MAX_RETRY_AFTER = 60  # seconds
 
 
 class Error(Exception):
@@ -88,7 +89,8 @@ def _require_loopback(address: str, peer: str) -> None:
 def _response_error(status: int, body: bytes, retry_after: str | None) -> Error:
     error = _parse_error(status, body)
     error.status = status
-    error._retry_at = time.monotonic() + _retry_delay(retry_after or "")
+    if status in _THROTTLED:
+        error._retry_at = time.monotonic() + min(_retry_delay(retry_after or ""), _MAX_RETRY_AFTER)
     return error
 
 

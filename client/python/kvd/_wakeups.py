@@ -19,7 +19,7 @@ class _Wakeups:
         self.reset()
 
     def reset(self) -> None:
-        # Guards the fields below, and all claims. It is reentrant, because a signal handler may call the client.
+        # Guards the fields below. It is reentrant, because a signal handler may call the client.
         self.lock = threading.RLock()
         self.listeners: dict[int, set[_Listener]] = {}  # by the id of their event
         self.foreign_events: dict[int, _Event] = {}  # those of the application that have listeners, by id
