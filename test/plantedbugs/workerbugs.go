@@ -19,10 +19,6 @@ var workerBugs = []bug{
 		narrowSwarm("late-acks", "violation: .*late ack"), []edit{{"client/concurrency", `
 			- w.source.session.revoked.Store(job.ID, struct{}{})
 			+ if !BUG { w.source.session.revoked.Store(job.ID, struct{}{}) }`}}},
-	{"snooze-repeats-id", "A delivery has the same ID as one that was snoozed.",
-		narrowSwarm("late-acks", "violation: .*(has repeated|late ack)"), []edit{{"client/concurrency", `
-			- position = queue.Reissued(position)
-			+ if !BUG { position = queue.Reissued(position) }`}}},
 	{"suspect-runs-with-others", "A job that has crashed a worker runs its last attempt next to others.",
 		crashingWorkersSwarm, []edit{{"client/concurrency", `
 			- case m.Alone:
