@@ -564,10 +564,6 @@ export declare class Snooze extends Error {
 export declare class GiveUp extends Error {
     name: string;
 }
-type Change = {
-    index: number;
-    kind: "push" | "put" | "cancel" | "cancelRunning" | "ack";
-};
 type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 /**
  * A client of one cluster. It connects on demand, and its idle connections do not keep the process alive. Its lists are

@@ -8,7 +8,7 @@ import { SharedReads } from "./sharedreads.js";
 import type { Compare, Delivered, JobState, TxnResult } from "./types.js";
 
 export type JobName = { queue: string; name: string };
-type Change = { index: number; kind: "push" | "put" | "cancel" | "cancelRunning" | "ack" };
+type JobChange = { index: number; kind: "push" | "put" | "cancel" | "cancelRunning" | "ack" };
 
 export function toJob(queue: unknown, name: unknown): JobName {
   return { queue: toName("the queue", queue), name: toJobName(name) };
@@ -27,9 +27,9 @@ export class TransactionJobs {
   /** The fields of the comparisons, by queue and name. */
   readonly #compared = new Map<string, { has_next?: boolean }>();
   /** By queue and name. */
-  readonly #changes = new Map<string, Change[]>();
+  readonly #changes = new Map<string, JobChange[]>();
   /** By queue and push ID. */
-  readonly #acks = new Map<string, Change>();
+  readonly #acks = new Map<string, JobChange>();
 
   constructor(cluster: Cluster, scope: Scope, compares: Compare[], checkReads: (added: number) => void) {
     this.#stored = new SharedReads(async (ids) => {
@@ -45,7 +45,7 @@ export class TransactionJobs {
     });
   }
 
-  note({ queue, name }: JobName, change: Change): void {
+  note({ queue, name }: JobName, change: JobChange): void {
     const changes = this.#changes.get(idOf(queue, name)) ?? [];
     changes.push(change);
     this.#changes.set(idOf(queue, name), changes);
