@@ -38,46 +38,79 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 		Name: "kvd_queue_oldest_age_seconds",
 		Help: "Time that a queue's oldest available message has waited for a consumer, or 0 if there is none.",
 	}, []string{"queue"})
+	oldestTaken := prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "kvd_queue_oldest_taken_seconds",
+		Help: "Time since a queue's oldest running message was delivered, or 0 if there is none. Renewals do not reset it.",
+	}, []string{"queue"})
+	paused := prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "kvd_queue_paused_seconds",
+		Help: "Time since a queue was paused, or 0 if it is not.",
+	}, []string{"queue"})
 	untracked := prometheus.NewGauge(prometheus.GaugeOpts{
 		Name: "kvd_queue_untracked_messages",
-		Help: "Messages whose queue and age are unknown, because their shard has had more than 1,000 non-empty queues.",
+		Help: "Messages that are not counted by queue, because their shard has had more than 1,000 non-empty queues.",
 	})
 
-	ages := make(map[string]time.Duration)
-	add := func(label string, counts queue.Counts, age time.Duration) {
-		for state := range queue.StateCount {
-			messages.WithLabelValues(label, state.String()).Add(float64(counts[state]))
+	ages := make(map[string]queueAges)
+	add := func(label string, counts queue.Counts, own queueAges) {
+		// The messages of an untracked queue count among the others.
+		if counts != (queue.Counts{}) || label == otherQueues {
+			for state := range queue.StateCount {
+				messages.WithLabelValues(label, state.String()).Add(float64(counts[state]))
+			}
 		}
-		ages[label] = max(ages[label], age)
-		oldest.WithLabelValues(label).Set(ages[label].Seconds())
+		highest := ages[label]
+		for i, gauge := range []*prometheus.GaugeVec{oldest, oldestTaken, paused} {
+			highest[i] = max(highest[i], own[i])
+			gauge.WithLabelValues(label).Set(highest[i].Seconds())
+		}
+		ages[label] = highest
 	}
 
 	stats, rest := n.readQueueStats(ctx)
-	add(otherQueues, rest, 0 /* age */)
+	add(otherQueues, rest, queueAges{})
 	for _, count := range rest {
 		untracked.Add(float64(count))
 	}
 
 	// Name the queues that are furthest behind, so that an alert names its queue.
 	now := revision.Time(n.shardNode.Clock().Now())
-	ageOf := func(s queues.Stats) time.Duration { return max(0, now.Sub(cmp.Or(s.WaitingSince, now))) }
 	slices.SortFunc(stats, func(a, b queues.Stats) int {
-		return cmp.Or(cmp.Compare(ageOf(b), ageOf(a)), b.Counts[queue.StateDead]-a.Counts[queue.StateDead], cmp.Compare(a.Prefix, b.Prefix))
+		return cmp.Or(cmp.Compare(agesOf(&b, now).highest(), agesOf(&a, now).highest()),
+			b.Counts[queue.StateDead]-a.Counts[queue.StateDead], cmp.Compare(a.Prefix, b.Prefix))
 	})
 	for _, s := range stats {
+		own := agesOf(&s, now)
+		if s.Counts == (queue.Counts{}) && own.highest() == 0 { // it has caught up
+			continue
+		}
 		label := otherQueues
 		if len(ages) <= maxNamedQueues {
 			label = queueLabel(s.Prefix, caller)
 		}
-		add(label, s.Counts, ageOf(s))
+		add(label, s.Counts, own)
 	}
 
 	reg := prometheus.NewRegistry()
-	reg.MustRegister(messages, oldest, untracked)
+	reg.MustRegister(messages, oldest, oldestTaken, paused, untracked)
 	return reg
 }
 
-// readQueueStats is queues.ReadStats for all shards that this node leads.
+// queueAges has how long a queue's oldest message has waited, how long its oldest job has run, and how long it has been paused.
+type queueAges [3]time.Duration
+
+func agesOf(s *queues.Stats, now time.Time) (ages queueAges) {
+	for i, since := range [...]time.Time{s.WaitingSince, s.TakenSince, s.PausedSince} {
+		if !since.IsZero() {
+			ages[i] = max(0, now.Sub(since))
+		}
+	}
+	return ages
+}
+
+func (a queueAges) highest() time.Duration { return slices.Max(a[:]) }
+
+// readQueueStats is Queues.ReadStats for all shards that this node leads.
 func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracked queue.Counts) {
 	ctx, cancel := context.WithTimeout(ctx, queueStatsTimeout)
 	defer cancel()
@@ -85,7 +118,7 @@ func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracke
 		if !r.IsLeader() {
 			continue
 		}
-		stats, rest := queues.ReadStats(ctx, r.Store(), revision.Time(n.shardNode.Clock().WallNow()))
+		stats, rest := r.Queues().ReadStats(ctx)
 		all = append(all, stats...)
 		for state, count := range rest {
 			untracked[state] += count

@@ -211,6 +211,7 @@ var requestSamples = map[string][]sample{
 			return &kvdpb.QueueTakeRequest{Queue: w.pushMessage(), Count: 1, HideMs: 60_000}
 		}},
 	},
+	kvdpb.Queue_Depth_FullMethodName: {newSample(needReadRange, "", &kvdpb.QueueDepthRequest{Queue: []byte("{shop}/empty")})},
 	kvdpb.Queue_Await_FullMethodName: {{needs: needReadRange, request: func(w *testNode) proto.Message {
 		return &kvdpb.QueueAwaitRequest{Queue: w.pushMessage()}
 	}}},

@@ -95,6 +95,16 @@ func (s *Store) Tally() (tally Tally, ok bool) {
 	return Tally{Groups: maps.Clone(c.tally.Groups), Overflow: c.tally.Overflow}, true
 }
 
+// TallyOf is Tally for one group. ok is also false if the group's keys may be in the overflow.
+func (s *Store) TallyOf(group string) (counts ClassCounts, ok bool) {
+	c := &s.tally
+	c.update(s)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	counts, isKnown := c.tally.Groups[group]
+	return counts, c.complete && s.checkUsable() == nil && (isKnown || c.tally.Overflow == ClassCounts{})
+}
+
 func (c *tallyCounter) update(s *Store) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -49,6 +49,10 @@ func TestTally(t *testing.T) {
 		}
 		if tally, ok := s.Tally(); ok {
 			checkTally(t, tally, grouping, live)
+			want, isTracked := tally.Groups["qa"]
+			if got, ok := s.TallyOf("qa"); got != want || ok != (isTracked || tally.Overflow == ClassCounts{}) {
+				t.Fatalf("got the counts %v and %t for a group in the tally %v", got, ok, tally)
+			}
 		}
 	}
 

@@ -127,7 +127,7 @@ func bulkReplayError(cause error) error {
 
 // fetchNames fetches the records of the names of messages, in two rounds.
 func (q *Queue) fetchNames(b jobBranch, ids []string) error {
-	var nameKeys, locationKeys []string
+	var nameKeys, jobKeys []string
 	for _, id := range ids {
 		if queue.MayHaveName(id) {
 			nameKeys = append(nameKeys, q.prefix.NameKey(id))
@@ -138,10 +138,14 @@ func (q *Queue) fetchNames(b jobBranch, ids []string) error {
 	}
 	for _, key := range nameKeys {
 		if name := b.entries[key].Value; len(name) > 0 {
-			locationKeys = append(locationKeys, q.prefix.LocationKey(string(name)))
+			named, err := q.CancelJobOp(string(name)).namedKeys(b.ctx)
+			if err != nil {
+				return err
+			}
+			jobKeys = append(jobKeys, named...)
 		}
 	}
-	return b.fetch(locationKeys...)
+	return b.fetch(jobKeys...)
 }
 
 // deleteIn deletes a message with its timer and its records, on the condition that it does not change.

@@ -127,14 +127,15 @@ type Depth struct {
 	Waiting uint64 `json:"waiting"`
 	Taken   uint64 `json:"taken"`
 	Dead    uint64 `json:"dead"`
-	Delayed uint64 `json:"delayed,omitempty"`
+	Delayed uint64 `json:"delayed"`
+	Paused  bool   `json:"paused"`
 	// OldestAge is the number of seconds that the oldest available message has waited.
 	OldestAge int64 `json:"oldest_age_s,omitempty"`
 }
 
 // NewDepth converts the measurements of a queue.
 func NewDepth(s concurrency.QueueStats) Depth {
-	d := Depth{Waiting: s.Waiting, Taken: s.Taken, Dead: s.Dead, Delayed: s.Delayed}
+	d := Depth{Waiting: s.Waiting, Taken: s.Taken, Dead: s.Dead, Delayed: s.Delayed, Paused: s.Paused}
 	if !s.WaitingSince.IsZero() {
 		d.OldestAge = max(0, int64(time.Since(s.WaitingSince)/time.Second))
 	}

@@ -338,6 +338,24 @@ groups:
           description: "A message in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}. Run `kvctl queue list`, and check the queue's workers."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuenotserved
 
+      - alert: KvdJobHung
+        expr: max by (cluster, queue) (kvd_queue_oldest_taken_seconds) > 3600
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Job has been running for over an hour
+          description: "A job in the queue {{ $labels.queue }} has been running for {{ $value | humanizeDuration }}. Run `kvctl queue list NAME --state taken` to find its worker."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdjobhung
+
+      - alert: KvdQueuePaused
+        expr: max by (cluster, queue) (kvd_queue_paused_seconds) > 3600
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Queue has been paused for over an hour
+          description: "The queue {{ $labels.queue }} has been paused for {{ $value | humanizeDuration }}. Run `kvctl queue list`, and resume the queue."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuepaused
+
       - alert: KvdDeadLetters
         expr: sum by (cluster, queue) (kvd_queue_messages{state="dead"}) > 0
         for: 2m

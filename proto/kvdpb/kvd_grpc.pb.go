@@ -1892,6 +1892,7 @@ var Lock_ServiceDesc = grpc.ServiceDesc{
 const (
 	Queue_Take_FullMethodName  = "/kvd.v1.Queue/Take"
 	Queue_Await_FullMethodName = "/kvd.v1.Queue/Await"
+	Queue_Depth_FullMethodName = "/kvd.v1.Queue/Depth"
 )
 
 // QueueClient is the client API for Queue service.
@@ -1905,6 +1906,8 @@ type QueueClient interface {
 	Take(ctx context.Context, in *QueueTakeRequest, opts ...grpc.CallOption) (*QueueTakeResponse, error)
 	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
 	Await(ctx context.Context, in *QueueAwaitRequest, opts ...grpc.CallOption) (*QueueAwaitResponse, error)
+	// Depth returns the counts that the leader keeps for a queue. It is linearizable. Release 1.4 lacks it.
+	Depth(ctx context.Context, in *QueueDepthRequest, opts ...grpc.CallOption) (*QueueDepthResponse, error)
 }
 
 type queueClient struct {
@@ -1935,6 +1938,16 @@ func (c *queueClient) Await(ctx context.Context, in *QueueAwaitRequest, opts ...
 	return out, nil
 }
 
+func (c *queueClient) Depth(ctx context.Context, in *QueueDepthRequest, opts ...grpc.CallOption) (*QueueDepthResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(QueueDepthResponse)
+	err := c.cc.Invoke(ctx, Queue_Depth_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // QueueServer is the server API for Queue service.
 // All implementations must embed UnimplementedQueueServer
 // for forward compatibility.
@@ -1946,6 +1959,8 @@ type QueueServer interface {
 	Take(context.Context, *QueueTakeRequest) (*QueueTakeResponse, error)
 	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
 	Await(context.Context, *QueueAwaitRequest) (*QueueAwaitResponse, error)
+	// Depth returns the counts that the leader keeps for a queue. It is linearizable. Release 1.4 lacks it.
+	Depth(context.Context, *QueueDepthRequest) (*QueueDepthResponse, error)
 	mustEmbedUnimplementedQueueServer()
 }
 
@@ -1961,6 +1976,9 @@ func (UnimplementedQueueServer) Take(context.Context, *QueueTakeRequest) (*Queue
 }
 func (UnimplementedQueueServer) Await(context.Context, *QueueAwaitRequest) (*QueueAwaitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Await not implemented")
+}
+func (UnimplementedQueueServer) Depth(context.Context, *QueueDepthRequest) (*QueueDepthResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Depth not implemented")
 }
 func (UnimplementedQueueServer) mustEmbedUnimplementedQueueServer() {}
 func (UnimplementedQueueServer) testEmbeddedByValue()               {}
@@ -2019,6 +2037,24 @@ func _Queue_Await_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Queue_Depth_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QueueDepthRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServer).Depth(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Queue_Depth_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServer).Depth(ctx, req.(*QueueDepthRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Queue_ServiceDesc is the grpc.ServiceDesc for Queue service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -2033,6 +2069,10 @@ var Queue_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Await",
 			Handler:    _Queue_Await_Handler,
+		},
+		{
+			MethodName: "Depth",
+			Handler:    _Queue_Depth_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

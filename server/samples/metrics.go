@@ -114,6 +114,8 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_replicas_corrupt", kind: kindSum},
 	{name: "kvd_txn_in_doubt_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_queue_oldest_age_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_queue_oldest_taken_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_queue_paused_seconds", kind: kindMaxMagnitude},
 	{name: "dead_letters", kind: kindSum, series: []series{{"kvd_queue_messages", "state", []string{"dead"}}}},
 	{name: "kvd_clock_offset_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_certificate_warning", kind: kindMaxMagnitude},

@@ -5,10 +5,11 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/queue"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/store"
 )
 
-// maxCountedQueues limits the non-empty queues whose messages a shard counts separately. Each costs a few reads per scrape.
+// maxCountedQueues limits the non-empty queues whose messages a shard counts separately.
 const maxCountedQueues = 1000
 
 var byQueueAndState = &store.Grouping{
@@ -27,21 +28,136 @@ func CountMessages(ctx context.Context, st *store.Store) (counting bool) {
 	return err == nil && !complete // a store reports its own failure
 }
 
-// Stats describes a non-empty queue.
+// Stats describes a queue. Each time is zero if the queue is not behind in that way.
 type Stats struct {
 	Prefix       queue.Prefix
-	Counts       queue.Counts
-	WaitingSince time.Time // see queue.Prefix.WaitingSince
+	Counts       queue.Counts // zero if they are not tracked
+	WaitingSince time.Time    // see queue.Prefix.WaitingSince
+	TakenSince   time.Time    // when the oldest message that a consumer still has was delivered
+	PausedSince  time.Time
 }
 
-// ReadStats describes the queues in a store, or none while CountMessages has not finished. untracked counts the messages of the
-// queues beyond maxCountedQueues. If a read fails, only the age of its queue is missing.
-func ReadStats(ctx context.Context, st *store.Store, now time.Time) (stats []Stats, untracked queue.Counts) {
+// ReadStats describes the queues whose messages are counted, and those that are furthest behind. Only the latter have times. untracked
+// counts the messages of the queues beyond maxCountedQueues. There are no counts while CountMessages has not finished. If a read fails,
+// only times are missing.
+func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue.Counts) {
+	st, now := qs.replica.Store(), revision.Time(qs.now())
 	tally, _ := st.Tally()
-	for prefix, counts := range tally.Groups {
-		s := Stats{Prefix: queue.Prefix(prefix), Counts: queue.Counts(counts)}
-		s.WaitingSince, _ = s.Prefix.WaitingSince(readerAt(ctx, st, st.Revision()), s.Counts, now)
+	read := readerAt(ctx, st, st.Revision())
+
+	qs.surveyMu.Lock()
+	_ = qs.survey.advance(read, now, surveyKeys) // the next scrape tries again
+	behind := qs.survey.prefixes()
+	qs.surveyMu.Unlock()
+
+	for prefix, oldestTaken := range behind {
+		s := Stats{Prefix: prefix, Counts: queue.Counts(tally.Groups[string(prefix)])}
+		s.readTimes(read, oldestTaken, now)
 		stats = append(stats, s)
 	}
+	for prefix, counts := range tally.Groups {
+		if _, ok := behind[queue.Prefix(prefix)]; !ok {
+			stats = append(stats, Stats{Prefix: queue.Prefix(prefix), Counts: queue.Counts(counts)})
+		}
+	}
 	return stats, queue.Counts(tally.Overflow)
+}
+
+// readTimes sets the times that it can read. oldestTaken is the key of a taken message, or "".
+func (s *Stats) readTimes(read queue.Reader, oldestTaken string, now time.Time) {
+	p, counts := s.Prefix, s.Counts
+	if counts == (queue.Counts{}) {
+		counts = queue.Counts{queue.StateWaiting: 1, queue.StateDelayed: 1, queue.StateTaken: 1}
+	}
+	s.WaitingSince, _ = p.WaitingSince(read, counts, now)
+	if pause := lookUp(read, p.PauseKey()); pause.Key != "" && pause.Lease == 0 {
+		s.PausedSince = revision.Time(pause.ModRevision)
+	}
+	if oldestTaken == "" {
+		return
+	}
+
+	// A renewal writes only the timer. Without one, the message waits for another consumer.
+	m := lookUp(read, oldestTaken)
+	if m.Key == "" {
+		return
+	}
+	_, _, bucket, _ := queue.Split(oldestTaken)
+	if since := revision.Time(m.ModRevision); lookUp(read, p.Key(queue.Timers, bucket)).Lease != 0 {
+		s.TakenSince = since
+	} else if s.WaitingSince.IsZero() || since.Before(s.WaitingSince) {
+		s.WaitingSince = since
+	}
+}
+
+// lookUp returns a key without its value, or the zero entry if it is missing or cannot be read.
+func lookUp(read queue.Reader, key string) queue.Entry {
+	page, _, _ := read(key, key+"\x00", 1 /* limit */, false /* withValues */)
+	if len(page) == 0 {
+		return queue.Entry{}
+	}
+	return page[0]
+}
+
+// Depth describes the messages of a queue.
+type Depth struct {
+	Counts       queue.Counts
+	WaitingSince time.Time // see queue.Prefix.WaitingSince
+	Paused       bool
+}
+
+// Depth returns the depth in the replica's latest state. ok is false if the shard does not count the queue's messages. It reads only
+// the states that have an available message, because a scan would step over every key that was deleted since the last checkpoint.
+func (q *Queue) Depth(ctx context.Context) (d Depth, ok bool, err error) {
+	st := q.queues.replica.Store()
+	counts, ok := st.TallyOf(string(q.prefix))
+	if !ok {
+		return d, false, nil
+	}
+	d.Counts = queue.Counts(counts)
+
+	available, firstDelayed, err := q.availableStates(ctx, d.Counts)
+	if err != nil {
+		return d, false, err
+	}
+	latest := readerAt(ctx, st, st.Revision())
+	delayedFrom, _ := q.prefix.StateRange(queue.StateDelayed)
+	read := func(from, to string, limit int, withValues bool) ([]queue.Entry, bool, error) {
+		if from == delayedFrom {
+			from = max(from, firstDelayed)
+		}
+		return latest(from, to, limit, withValues)
+	}
+
+	d.WaitingSince, err = q.prefix.WaitingSince(read, available, revision.Time(q.queues.now()))
+	if err != nil {
+		return d, false, err
+	}
+	d.Paused, err = q.prefix.IsPaused(latest.Get)
+	return d, err == nil, err
+}
+
+// availableStates returns the counts without the states that have no available message, and a key that no delayed message precedes.
+func (q *Queue) availableStates(ctx context.Context, counts queue.Counts) (_ queue.Counts, firstDelayed string, _ error) {
+	if counts[queue.StateTaken]+counts[queue.StateDelayed] == 0 {
+		return counts, "", nil
+	}
+	if err := q.awaitTurn(ctx); err != nil {
+		return counts, "", err
+	}
+	defer q.endTurn()
+	if err := q.refresh(ctx); err != nil {
+		return counts, "", err
+	}
+
+	if len(q.expired.byName) == 0 {
+		counts[queue.StateTaken] = 0
+	}
+	if !q.delayed.hasDue() {
+		counts[queue.StateDelayed] = 0
+	}
+	if len(q.delayed.pages) > 0 {
+		firstDelayed = q.delayed.pages[0].from
+	}
+	return counts, firstDelayed, nil
 }

@@ -29,6 +29,14 @@ var queueOpsBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestRetryOfAllStopsAtItsStart$", wantMessage: "want the count"}, []edit{{"client/concurrency", `
 			- if m.ModRevision <= d.upTo {
 			+ if m.ModRevision <= d.upTo || BUG {`}}},
+	{"retry-ignores-push", "A retried dead letter takes its name from a job that was pushed meanwhile.",
+		narrowSwarm("letter-races", "violation: .*dead letter"), []edit{{"client/concurrency", `
+			- txn.If = append(txn.If, client.Guard(client.IfModRevision(key, client.Equal, b.entries[key].ModRevision)))
+			+ if !BUG || !isRecord(key) { txn.If = append(txn.If, client.Guard(client.IfModRevision(key, client.Equal, b.entries[key].ModRevision))) }`}}},
+	{"survey-skips-taken", "The metrics miss a hung job among many running ones.",
+		testRun{pkg: "shard/queues", pattern: "^TestSurvey$", wantMessage: "oldest taken key"}, []edit{{"shard/queues", `
+			- if !ok || (part == queue.Taken && !queue.IsDelayed(bucket)) {
+			+ if !ok || (part == queue.Taken && !queue.IsDelayed(bucket) && !BUG) {`}}},
 	{"purge-misses-moved", "A message survives a purge because a consumer has taken it meanwhile.",
 		queueOpsSwarm, []edit{{"client/concurrency", `
 			- if len(p.moved) == 0 {

@@ -948,7 +948,7 @@ components:
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
-    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
+    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Queues:
       type: object
       required: [queues, more]
@@ -957,7 +957,7 @@ components:
         next_token: {type: string}
         queues:
           type: array
-          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
+          items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Message:
       type: object
       required: [id, value, attempts]

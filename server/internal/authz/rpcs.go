@@ -74,6 +74,7 @@ var rpcs = map[string]rpc{
 
 	kvdpb.Queue_Take_FullMethodName:  {audit.LevelWrite, mayChange},
 	kvdpb.Queue_Await_FullMethodName: {audit.LevelAll, onlyReads},
+	kvdpb.Queue_Depth_FullMethodName: {audit.LevelAll, onlyReads},
 
 	kvdpb.Recovery_Inspect_FullMethodName: {audit.LevelAdmin, onlyReads},
 	kvdpb.Recovery_Plan_FullMethodName:    {audit.LevelAdmin, onlyReads},

@@ -3,6 +3,7 @@ package alerts
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -88,6 +89,14 @@ var scenarios = []scenario{
 		{noChange, 5 * time.Minute, []string{"KvdQueueNotServed"}},
 		{withJobs(takeJob), time.Minute, nil},
 	}},
+	{name: "a job hangs, and a pause is forgotten", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+		{withJobs(pushDelayedJob), time.Minute, nil},
+		{withJobs(takeJob), 10 * time.Minute, nil},
+		{withJobs(pauseJobs), 40 * time.Minute, nil},
+		{withJobs(renewJob), 14 * time.Minute, []string{"KvdJobHung"}},
+		{noChange, 10 * time.Minute, []string{"KvdJobHung", "KvdQueuePaused"}},
+		{withJobs(cancelJobAndResume), time.Minute, nil},
+	}},
 	{name: "a job fails for good", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
 		{withJobs(pushDelayedJob), 3 * time.Minute, nil},
 		{withJobs(failJob), 4 * time.Minute, []string{"KvdDeadLetters"}},
@@ -139,6 +148,24 @@ func pushDelayedJob(q *concurrency.Queue) error {
 func takeJob(q *concurrency.Queue) error {
 	_, err := q.TryPop(context.Background())
 	return err
+}
+
+func pauseJobs(q *concurrency.Queue) error { return q.Pause(context.Background()) }
+
+func renewJob(q *concurrency.Queue) error {
+	taken, err := q.List(context.Background(), concurrency.StateTaken, 1, "" /* token */)
+	if err != nil {
+		return err
+	}
+	return q.Renew(context.Background(), taken.Messages[0].ID)
+}
+
+func cancelJobAndResume(q *concurrency.Queue) error {
+	taken, err := q.List(context.Background(), concurrency.StateTaken, 1, "" /* token */)
+	if err != nil {
+		return err
+	}
+	return errors.Join(q.Cancel(context.Background(), taken.Messages[0].ID, concurrency.CancelRunning()), q.Resume(context.Background()))
 }
 
 func failJob(q *concurrency.Queue) error {

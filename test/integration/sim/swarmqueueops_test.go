@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/queue"
-	"github.com/kvd-io/kvd/shard/queues"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
@@ -166,9 +165,9 @@ func (s *swarm) checkQueueCounts(ctx context.Context, cl *client.Client) error {
 
 		got := make(map[queue.Prefix]queue.Counts)
 		for _, leader := range s.nodes.leaders() {
-			stats, _ := queues.ReadStats(ctx, leader.Store(), time.Now())
+			stats, _ := leader.Queues().ReadStats(ctx)
 			for _, q := range stats {
-				if strings.HasPrefix(string(q.Prefix), prefix) {
+				if strings.HasPrefix(string(q.Prefix), prefix) && q.Counts != (queue.Counts{}) {
 					got[q.Prefix] = q.Counts
 				}
 			}

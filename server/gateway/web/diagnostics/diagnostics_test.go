@@ -208,6 +208,8 @@ func TestFindings(t *testing.T) {
 		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: a transaction was applied only in part"},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: a transaction has been in doubt for 11 seconds"},
 		"KvdQueueNotServed":     {withFigure("kvd_queue_oldest_age_seconds", 1200), "n2: a queue message has waited for 20 minutes"},
+		"KvdJobHung":            {withFigure("kvd_queue_oldest_taken_seconds", 3*3600), "n2: a job has been running for 3 hours"},
+		"KvdQueuePaused":        {withFigure("kvd_queue_paused_seconds", 3*3600), "n2: a queue has been paused for 3 hours"},
 		"KvdDeadLetters":        {withFigure("dead_letters", 3), "n2: queues have dead letters (3)"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},
 		"KvdConnectionsRefused": {withFigure("kvd_connections_refused_total", 1), "n2: 60 connections"},

@@ -175,11 +175,9 @@ var alertRules = map[string]func(c *Cluster) []string{
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
 		return findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
-	"KvdQueueNotServed": forEachNode(func(n *nodeSamples) string {
-		const metric = "kvd_queue_oldest_age_seconds"
-		unserved := n.holdsThroughout(metric, time.Minute, magnitudeAbove(15*60))
-		return findingIf(unserved, "a queue message has waited for %s", formatSeconds(n.lastValue(metric)))
-	}),
+	"KvdQueueNotServed": queueAgeRule("kvd_queue_oldest_age_seconds", 15*time.Minute, "a queue message has waited for %s"),
+	"KvdJobHung":        queueAgeRule("kvd_queue_oldest_taken_seconds", time.Hour, "a job has been running for %s"),
+	"KvdQueuePaused":    queueAgeRule("kvd_queue_paused_seconds", time.Hour, "a queue has been paused for %s"),
 	"KvdDeadLetters": forEachNode(func(n *nodeSamples) string {
 		count := n.lastValue("dead_letters")
 		return findingIf(count > 0, "queues have dead letters (%.0f)", count)
@@ -191,6 +189,14 @@ var alertRules = map[string]func(c *Cluster) []string{
 }
 
 const mib = 1 << 20
+
+// queueAgeRule reports an age that has been above a limit for a minute.
+func queueAgeRule(metric string, limit time.Duration, format string) func(*Cluster) []string {
+	return forEachNode(func(n *nodeSamples) string {
+		isOld := n.holdsThroughout(metric, time.Minute, magnitudeAbove(limit.Seconds()))
+		return findingIf(isOld, format, formatSeconds(n.lastValue(metric)))
+	})
+}
 
 // forEachNode applies a rule to each node.
 func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []string {

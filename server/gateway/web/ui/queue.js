@@ -53,7 +53,7 @@ export async function draw(name, signal) {
   return [
     h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Queues"), " › ", h("b", {}, name)),
     totals(fact("Waiting", whole(depth.waiting)), fact("Delayed", whole(depth.delayed ?? 0)), fact("Taken", whole(depth.taken)), fact("Dead letters", whole(depth.dead)),
-      fact("Oldest waiting", span(1000 * (depth.oldest_age_s ?? 0)))),
+      fact("Oldest waiting", span(1000 * (depth.oldest_age_s ?? 0))), depth.paused && fact("Delivery", "Paused", { tone: "warn" })),
     depth.dead > 0 && deadLetterCard(path, dead),
     messageCard("Waiting messages", waiting),
     depth.delayed > 0 && messageCard("Delayed messages", delayed),
