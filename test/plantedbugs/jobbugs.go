@@ -66,4 +66,4 @@ var jobBugs = append([]bug{
 		jobTest("TestDueTimesWithTwoClocks", "after its due time"), []edit{{"shard/hlc", `
 			- return early, late, true
 			+ if BUG { late = early }; return early, late, true`}}},
-}, slices.Concat(finalityBugs, shopBugs)...)
+}, slices.Concat(settleBugs, finalityBugs, shopBugs)...)

@@ -206,7 +206,7 @@ func (v shopVisit) pop(ctx context.Context) (pop shopPop, ok bool) {
 func (v shopVisit) retryDeadLetter(ctx context.Context) error {
 	dead, err := v.queue.Dead(ctx, 1)
 	if len(dead) > 0 {
-		_, err = v.queue.RetryDead(ctx, dead[0].ID)
+		_, err = v.queue.RetryDeadLetters(ctx, concurrency.DeadSet{IDs: []string{dead[0].ID}}) // its name may be in use
 	}
 	return err
 }

@@ -48,6 +48,8 @@ func (c *shopChecker) replayNames(commits []shopCommit, seenAt time.Time) {
 		}
 		switch {
 		case after.job == before.job:
+		case c.deadJobs[after.job] && before.job == "": // a retry has reclaimed the name
+			delete(c.deadJobs, after.job)
 		case after.job != "":
 			c.checkPush(c.ops[after.job], before)
 		case !isExplained && !c.deadJobs[before.job]:
@@ -75,14 +77,22 @@ func (c *shopChecker) liveJobs() map[string]nameVersion {
 
 		m, _ := c.prefix.Parse(queue.Entry{Key: key, Value: kv.Value})
 		name, job := parseShopPayload(string(m.Payload))
+		reasonKey := c.prefix.LastErrorKey(m.ID)
 		if part == queue.Dead {
 			c.shop.Reached(pathShopDeadLetter)
 			c.deadJobs[job] = true
-			if reason, ok := c.keys[c.prefix.Key(queue.Reasons, m.ID)]; ok { // a job that has timed out has none
-				want[reason.Key] = "reason"
-			}
+			_, keepsName := c.keys[c.prefix.NameKey(m.ID)]
+			c.namelessJobs[job] = !keepsName
+			reasonKey = c.prefix.Key(queue.Reasons, m.ID)
 		}
-		if c.deadJobs[job] {
+		if _, ok := c.keys[reasonKey]; ok { // a job that has only timed out has none
+			want[reasonKey] = "reason"
+		}
+		if c.namelessJobs[job] {
+			continue
+		}
+		want[c.prefix.NameKey(m.ID)] = name
+		if part == queue.Dead {
 			continue
 		}
 
@@ -95,7 +105,6 @@ func (c *shopChecker) liveJobs() map[string]nameVersion {
 		}
 		live[name] = nameVersion{state: state, job: job, key: key}
 		want[c.prefix.LocationKey(name)] = string(c.prefix.Location(m.Key))
-		want[c.prefix.NameKey(m.ID)] = name
 	}
 	if !maps.Equal(records, want) {
 		c.failf("the jobs have the wrong records at revision %d: got %q, want %q", c.revision, records, want)

@@ -295,6 +295,10 @@ func (s *optionScene) abandonHolds(opts []client.HoldOption) {
 
 // work lets one message fail, and leaves another one unacknowledged.
 func (s *optionScene) work(q *concurrency.Queue) {
+	if q.Name() != s.dir { // it consumes dead letters
+		s.note(errorOf(q.TryPop(s.ctx)))
+		return
+	}
 	s.note(q.Push(s.ctx, nil), q.Push(s.ctx, nil))
 	s.note(q.Do(s.ctx, must(q.TryPop(s.ctx)), func(context.Context) error { return errors.ErrUnsupported }))
 	for _, m := range must(q.List(s.ctx, concurrency.StateDelayed, 1, "" /* token */)).Messages {
@@ -302,6 +306,7 @@ func (s *optionScene) work(q *concurrency.Queue) {
 	}
 
 	must(q.TryPop(s.ctx))
+	s.note(must(q.List(s.ctx, concurrency.StateTaken, 1, "" /* token */)).Messages[0].Worker)
 	time.Sleep(5 * time.Second)
 	for range 2 {
 		s.note(errorOf(q.TryPop(s.ctx)) == nil)

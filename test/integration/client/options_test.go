@@ -99,6 +99,8 @@ var options = map[string]option{
 	"Delay":     fixed(concurrency.Delay(time.Minute)),
 
 	"Visibility":  fixed(concurrency.Visibility(time.Second)),
+	"Worker":      fixed(concurrency.Worker("other")),
+	"DeadLetters": fixed(concurrency.DeadLetters()),
 	"MaxAttempts": fixed(concurrency.MaxAttempts(1)),
 	"Backoff":     fixed(concurrency.Backoff(time.Hour, time.Hour)),
 	"WallClock":   fixed(concurrency.WallClock(func() time.Time { return time.Now().AddDate(50, 0, 0) })),

@@ -13,11 +13,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
-	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
@@ -122,26 +119,7 @@ func TestNamedJobsAreCopied(t *testing.T) {
 				next.take("{jobs}/taken", 1 /* maxAttempts */)
 				next.put("after an expiry", concurrency.JobTaken)
 
-				_, to := startAtLevel(t, level.Newest)
-				switch how {
-				case "restore":
-					_, err := store.Restore(ctx, to, backUp(t, from, store), archive.RestoreOptions{})
-					noError(t, err)
-				case "mirror":
-					m := startMirror(t, from, to, mirror.Options{})
-					m.awaitCopied(put(t, from, "mark", "1"))
-					m.stop()
-					c.StopNode("n1")
-					_, err := mirror.Promote(ctx, to, mirror.PromoteOptions{})
-					noError(t, err)
-				case "move":
-					var slots slot.Set
-					slots.Add(slot.Of([]byte("jobs")))
-					c.MoveSlots(&slots, 1)
-					c.MoveSlots(&slots, 2)
-					to = from
-				}
-
+				to := copyJobQueue(ctx, t, c, from, store, how)
 				copied := openSession(t, to)
 				defer copied.Close(ctx)
 				q := copied.Queue("jobs")

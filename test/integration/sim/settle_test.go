@@ -282,6 +282,23 @@ func TestSettleRetryAfterCompaction(t *testing.T) {
 	})
 }
 
+// TestLateAckIsMissing: a late ack neither ends the next delivery of its job, nor deletes its records.
+func TestLateAckIsMissing(t *testing.T) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs")
+		pushNamed(t, q, "job", true)
+		var late string
+		for range 2 {
+			late = popJob(t, q, "job").ID
+			noError(t, q.Fail(t.Context(), late, 0 /* delay */, "reason"))
+		}
+		if err := q.Ack(t.Context(), late); !errors.Is(err, concurrency.ErrNotTaken) {
+			t.Errorf("the late ack got %v, want ErrNotTaken", err)
+		}
+		wantDetails(t, popJob(t, q, "job"), "job", "reason")
+	})
+}
+
 // TestConcurrentAcksOfOneDelivery: of the calls that share a transaction, exactly one ends the delivery.
 func TestConcurrentAcksOfOneDelivery(t *testing.T) {
 	withQueueConfig(t, inZones, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
