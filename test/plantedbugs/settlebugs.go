@@ -41,8 +41,8 @@ var settleBugs = []bug{
 			+ if int(delivered) < len(found) && !BUG {`}}},
 	{"companion-opens-dead-letters", "The permission for a companion alone lets a user consume the dead letters of its parent.",
 		jobTest("TestJobRecordPermissions", "want status 403"), []edit{{"server/internal/grpcapi", `
-			- if letters := c.RequireQueueParts(authz.ReadGrant, parent, queue.Dead, queue.Names, queue.Reasons); letters.Err() != nil {
-			+ if letters := c.RequireQueueParts(authz.ReadGrant, parent, queue.Dead, queue.Names, queue.Reasons); letters.Err() != nil && !BUG {`}, {"server/internal/grpcapi", `
+			- return letters
+			+ if !BUG { return letters }`}, {"server/internal/grpcapi", `
 			- if err := s.caller(ctx).RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil {
 			+ if err := s.caller(ctx).RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil && !BUG {`}}},
 }
