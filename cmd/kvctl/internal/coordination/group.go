@@ -63,6 +63,11 @@ var outcomes = []cli.Outcome{
 		Advice:  "see 'kvctl queue dead list'",
 	},
 	{
+		Matches: cli.MatchesAny(errNoIDs),
+		Status:  cli.ExitNotFound,
+		Advice:  "check the file or the command that lists them",
+	},
+	{
 		Matches: cli.MatchesAny(errMessageLost),
 		Advice:  "pop without a command if the job acknowledges its own message; otherwise increase --visibility and run 'kvctl check health'",
 	},
@@ -70,3 +75,5 @@ var outcomes = []cli.Outcome{
 
 // errNoDeadLetter sets the exit status after an empty result has been printed.
 var errNoDeadLetter = errors.New("no such dead letter")
+
+var errNoIDs = errors.New("stdin has no IDs")

@@ -36,7 +36,11 @@ func readIDs(a *cli.App, args []string) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read IDs: %w", err)
 	}
-	return strings.Fields(string(data)), nil
+	ids := strings.Fields(string(data))
+	if len(ids) == 0 {
+		return nil, errNoIDs
+	}
+	return ids, nil
 }
 
 // bulkResult is the result of an operation on many messages.
