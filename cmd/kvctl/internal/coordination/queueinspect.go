@@ -21,7 +21,7 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 			"  waiting  ready for delivery\n" +
 			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
 			"  delayed  hidden by --delay or --backoff, or due but not yet seen by a consumer (omitted if 0)\n" +
-			"  dead     dead-lettered after --max-attempts deliveries",
+			"  dead     dead-lettered after --max-attempts deliveries\n\nThe output also says if the queue is paused.",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
@@ -37,6 +37,11 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 					headers = append(headers, "DELAYED")
 					cells = append(cells, depth.Delayed)
 					text += fmt.Sprintf(", %d delayed", depth.Delayed)
+				}
+				if depth.Paused {
+					headers = append(headers, "PAUSED")
+					cells = append(cells, true)
+					text += " (paused)"
 				}
 				return a.PrintRow(view.NewDepth(depth), headers, cells, text)
 			})

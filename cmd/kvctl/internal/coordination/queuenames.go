@@ -55,9 +55,9 @@ func printQueues(a *cli.App, list view.Queues) error {
 		return a.PrintJSON(list)
 	}
 
-	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST")
+	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST", "PAUSED")
 	for _, q := range list.Queues {
-		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, (time.Duration(q.OldestAge) * time.Second).String())
+		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, (time.Duration(q.OldestAge) * time.Second).String(), q.Paused)
 	}
 	err := errors.Join(t.Flush(), a.Stdout.Flush())
 	if list.More {
