@@ -1,14 +1,16 @@
 """Optimistic transactions. After a conflict, a latch gives the next attempt its turn on the keys."""
 
+import json
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from ._arguments import Json, _path
+from ._batches import _MAX_BATCH
 from ._errors import Error, _Dismissed, _NotSent
 from ._keys import _fences, _txn_body
 from ._request import _Request
-from ._results import Lock
+from ._results import Lock, Message
 from ._runtime import _T
 from ._transaction import _TransactionState
 from ._transport import _Transport
@@ -40,11 +42,10 @@ async def _transact(
             if results is not None:
                 state.record_commit(results)
                 return result
-            # A lost message fails the commit like a conflict, but no retry can help. Its renewal raises "not_taken".
-            # That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
+            # A lost message fails the commit like a conflict, but no retry can help.
+            # Renewing a batch is a large write, so it first retries with a latch, which rules out a conflict.
             if conflicts or len(state.acks) == 1:
-                for queue, message in state.acks:
-                    await state.queues.renew_message(queue, message)
+                await _require_taken(transport, state.acks)
 
         conflicts += 1
         # Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
@@ -90,6 +91,19 @@ async def _commit(
     # A single read is consistent by itself.
     await _release_latch(transport, latch)
     return []
+
+
+async def _require_taken(transport: _Transport, acks: Sequence[tuple[str, Message]]) -> None:
+    """Renews the messages of each queue together."""
+    renewals: dict[str, list[Json]] = {}
+    for queue, message in acks:
+        renewals.setdefault(queue, []).append({"id": message.id, "outcome": "renew"})
+    for queue, jobs in renewals.items():
+        for start in range(0, len(jobs), _MAX_BATCH):
+            body = json.dumps({"jobs": jobs[start:start + _MAX_BATCH]}).encode()
+            response = await transport.send(_Request("POST", _path("queues", queue, "settle"), body).renewal())
+            if missing := response.get("missing"):
+                raise Error("not_taken", f"message {missing[0]} of queue {queue!r} is not in flight")
 
 
 async def _release_latch(transport: _Transport, latch: str | None) -> None:

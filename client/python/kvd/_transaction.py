@@ -15,7 +15,6 @@ from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._counters import _Increment
 from ._deferred import Deferred
 from ._keys import _KeyCalls, _check_size, _limit
-from ._queues import _QueueCalls
 from ._ranges import _KeyRange
 from ._results import JobState, KeyValue, Message
 from ._runtime import _T, _run
@@ -32,7 +31,6 @@ class _TransactionState:
 
     def __init__(self, transport: _Transport, is_async: bool) -> None:
         self.keys = _KeyCalls(transport)
-        self.queues = _QueueCalls(transport)
         self.known: dict[str, KeyValue | None] = {}  # what the attempt has read or written, before self.increments
         self.compares: list[Json] = []
         self.writes: dict[str, Json] = {}

@@ -147,7 +147,8 @@ class TestRequests(BulkCase):
         jobs = self.take_jobs()
         self.client.ack(self.name, jobs[7])
         with self.assert_fails("not_taken"):
-            self.client.transact(run)
+            self.proxied.transact(run)
+        self.assertEqual(self.take_requests(), ["keys", "txn", "latches", "keys", "txn", f"queues/{self.name}/settle"])
         self.assertEqual(self.client.depth(self.name).taken, len(jobs) - 1)
 
     def test_size_is_checked_first(self) -> None:

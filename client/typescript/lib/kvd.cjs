@@ -3060,12 +3060,10 @@ async function runTransaction(cluster, fn, options) {
         }
         // Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
         const tookMs = (latch ? performance.now() : returned) - started;
-        // No retry can acknowledge a message that is gone. Its renewal then fails with not_taken.
-        // That takes a request per message, so a batch first retries with a latch, which rules out a conflict.
-        if (conflicts > 0 || acks.length === 1) {
-            for (const { queue, message } of acks)
-                await cluster.send(messageCall(queue, message, "renew"), scope);
-        }
+        // A lost message fails the commit like a conflict, but no retry can help.
+        // Renewing a batch is a large write, so it first retries with a latch, which rules out a conflict.
+        if (conflicts > 0 || acks.length === 1)
+            await requireTaken(cluster, acks, scope);
         // A latch omits increments. If one did not suffice, the commit may have given it up to queue for a counter.
         const latched = latch ? encodeTxn(ops.map(withoutIncrement), { compares: tx.compares, fences }) : body;
         latch = await acquireLatch(cluster, latched, tookMs, scope);
@@ -3075,6 +3073,20 @@ async function runTransaction(cluster, fn, options) {
         if (scope.isOver)
             throw conflictError(conflicts + 1);
     }
+}
+/** Renews the messages of each queue together. */
+async function requireTaken(cluster, acks, scope) {
+    const renew = async (queue) => {
+        const jobs = acks.filter((ack) => ack.queue === queue).map(({ message }) => ({ id: message.id, outcome: "renew" }));
+        while (jobs.length > 0) {
+            const body = Buffer.from(JSON.stringify({ jobs: jobs.splice(0, MAX_BATCH) }));
+            const call = { ...batchCall(queue, "settle"), body, isRepeatable: true, isRenewal: true };
+            const [id] = (await cluster.send(call, scope)).missing ?? [];
+            if (id)
+                throw new KvdError("not_taken", `message ${id} of queue ${JSON.stringify(queue)} is not in flight`);
+        }
+    };
+    await Promise.all([...new Set(acks.map(({ queue }) => queue))].map(renew));
 }
 /** Replaces an increment with another write of its key. */
 function withoutIncrement(op) {

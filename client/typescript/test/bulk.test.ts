@@ -138,7 +138,9 @@ describe("bulk", { timeout: 240_000 }, () => {
 
     const jobs = await takeJobs(t.name);
     await client.ack(t.name, jobs[7] as Message);
-    await fails(client.transact(ack(jobs)), "not_taken");
+    await fails(c.transact(ack(jobs)), "not_taken");
+    const settle = `queues/${encodeURIComponent(t.name)}/settle`;
+    assert.deepEqual(requests(), ["keys", "txn", "latches", "keys", "txn", settle]);
     assert.equal((await client.depth(t.name)).taken, jobs.length - 1);
   });
 
