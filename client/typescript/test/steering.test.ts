@@ -25,9 +25,12 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     const worker = startWorker(t, client, handler.handle, { concurrency: 2 });
     const first = await handler.started("first");
     found.push(await client.putJob(t.name, "n", "skipped"), await client.putJob(t.name, "n", "last", { priority: 3 }));
-    const { state, text, next } = await getJob(t.name, "n");
+    const { state, text, next, worker: holder } = await getJob(t.name, "n");
     assert.deepEqual(found, ["none", "pending", "taken", "taken"]);
-    assert.deepEqual([state, text, next?.value, next?.priority], ["taken", "first", Buffer.from("last"), 3]);
+    assert.deepEqual(
+      [state, text, holder, next?.value, next?.priority],
+      ["taken", "first", WORKER, Buffer.from("last"), 3],
+    );
     assert.equal(handler.runs.size, 1);
 
     first.resolve();
@@ -65,7 +68,7 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     const worker = startWorker(t, client, handler.handle);
     const { job, resolve } = await handler.started("job");
     const [taken] = (await client.messages(t.name, "taken")).messages;
-    for (const seen of [waiting, popped, job, taken]) {
+    for (const seen of [waiting, { ...stored, name: "n" }, popped, job, taken]) {
       assert.deepEqual([seen?.name, seen?.priority, seen?.reason], ["n", 4, "declined"]);
     }
     assert.deepEqual([stored.attempts, taken?.worker], [1, WORKER]);
@@ -100,7 +103,8 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     const handler = newManualHandler();
     const worker = startWorker(t, client, handler.handle);
     assert.equal(await client.pop(t.name, 1), undefined);
-    assert.equal(handler.runs.size, 0);
+    const [listed] = (await client.queues({ prefix: t.name })).queues;
+    assert.deepEqual([(await client.depth(t.name)).paused, listed?.paused, handler.runs.size], [true, true, 0]);
 
     await client.resume(t.name);
     (await handler.started("job")).resolve();
