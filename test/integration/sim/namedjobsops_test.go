@@ -119,6 +119,9 @@ func TestNamedJobsAreCopied(t *testing.T) {
 				next.take("{jobs}/taken", 1 /* maxAttempts */)
 				next.put("after an expiry", concurrency.JobTaken)
 
+				if how == "move" {
+					time.Sleep(2 * nextJobTimeout) // unlike a real move, MoveSlots does not carry TTLs
+				}
 				to := copyJobQueue(ctx, t, c, from, store, how)
 				copied := openSession(t, to)
 				defer copied.Close(ctx)
