@@ -126,6 +126,7 @@ func TestPutJob(t *testing.T) {
 func TestPutJobInLastAttempt(t *testing.T) {
 	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {
 		l.put("before the crash", concurrency.JobTaken)
+		l.wantNoPop()
 		time.Sleep(2 * nextJobTimeout)
 		l.wantPop("before the crash")
 		time.Sleep(2 * nextJobTimeout)
