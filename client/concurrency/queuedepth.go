@@ -101,6 +101,11 @@ func (q *Queue) countKeys(ctx context.Context) (d Depth, err error) {
 			return d, err
 		}
 	}
+	next, _, err := q.count(ctx, queue.NextJobs, "" /* end */, rev)
+	if err != nil {
+		return d, err
+	}
+	d.Delayed += next
 	d.Paused, err = q.prefix.IsPaused(q.reader(ctx, client.AtRevision(rev)).Get)
 	return d, err
 }
@@ -124,7 +129,7 @@ func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, rev
 
 		rev = page.Revision
 		for _, kv := range page.KVs {
-			if _, ok := q.prefix.IDOf(kv.Key); ok {
+			if owner, _, ok := queue.CountedStateOf(kv.Key); ok && owner == q.prefix {
 				n++
 			}
 			from = q.prefix.After(kv.Key)

@@ -87,3 +87,41 @@ func (p Prefix) NextKeys(name string) (job, message string) {
 func (p Prefix) HashOf(key, part string) (hash string, ok bool) {
 	return key[len(p)+len(part):], part == Locations || part == NextJobs || part == NextMessages
 }
+
+// CountedStateOf is StateOf for the depth of a queue, in which a next job counts as delayed. If the last consumer of a queue stops
+// after an ack, nothing else shows that a job is left.
+func CountedStateOf(key string) (p Prefix, s State, ok bool) {
+	if p, part, _, ok := Split(key); ok && part == NextJobs {
+		return p, StateDelayed, true
+	}
+	return StateOf(key)
+}
+
+// nextWaitingSince samples the next jobs, and returns since when the oldest has waited that is due and whose name is free.
+func (p Prefix) nextWaitingSince(read Reader, now time.Time) (oldest time.Time, _ error) {
+	from, to := p.Range(NextJobs)
+	page, _, err := read(from, to, ageSample, true /* withValues */)
+	if err != nil {
+		return oldest, err
+	}
+
+	for _, e := range page {
+		next, ok := DecodeNext(e.Value)
+		if record, _ := p.NextKeys(next.Name); !ok || record != e.Key {
+			continue
+		}
+		location, err := read.Get(p.LocationKey(next.Name))
+		if err != nil {
+			return oldest, err
+		}
+		since := revision.Time(e.ModRevision)
+		due := next.DueAt(e.ModRevision)
+		if due.After(since) {
+			since = due
+		}
+		if location.Key == "" && !due.After(now) && (oldest.IsZero() || since.Before(oldest)) {
+			oldest = since
+		}
+	}
+	return oldest, nil
+}

@@ -110,6 +110,13 @@ const ageSample = 8
 // Without consumers, nothing moves the messages whose timers have expired, so they count too: a delayed one from its due time,
 // and a taken one from its delivery, because the end of its visibility timeout is not stored.
 func (p Prefix) WaitingSince(read Reader, counts Counts, now time.Time) (oldest time.Time, err error) {
+	if counts[StateDelayed] > 0 {
+		oldest, err = p.nextWaitingSince(read, now)
+		if err != nil {
+			return time.Time{}, err
+		}
+	}
+
 	for _, state := range []State{StateWaiting, StateDelayed, StateTaken} {
 		if counts[state] == 0 {
 			continue

@@ -16,7 +16,7 @@ var byQueueAndState = &store.Grouping{
 	Prefix:    []byte(queue.Root),
 	MaxGroups: maxCountedQueues,
 	Classify: func(key []byte) (string, int, bool) {
-		prefix, state, ok := queue.StateOf(string(key))
+		prefix, state, ok := queue.CountedStateOf(string(key))
 		return string(prefix), int(state), ok
 	},
 }
@@ -153,7 +153,7 @@ func (q *Queue) availableStates(ctx context.Context, counts queue.Counts) (_ que
 	if len(q.expired.byName) == 0 {
 		counts[queue.StateTaken] = 0
 	}
-	if !q.delayed.hasDue() {
+	if !q.delayed.hasDue() && len(q.next.ready) == 0 {
 		counts[queue.StateDelayed] = 0
 	}
 	if len(q.delayed.pages) > 0 {

@@ -104,7 +104,7 @@ func (s *survey) note(e queue.Entry, now time.Time) {
 	since := revision.Time(e.ModRevision)
 	switch {
 	case !ok:
-	case part == queue.Waiting:
+	case part == queue.Waiting, part == queue.NextJobs:
 		s.current[lagWaiting].add(prefix, e.Key, since)
 	case part == queue.Taken && !queue.IsDelayed(bucket):
 		s.current[lagTaken].add(prefix, e.Key, since)

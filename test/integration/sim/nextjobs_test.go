@@ -418,3 +418,21 @@ func TestNextJobAfterCrossShardAck(t *testing.T) {
 		}
 	})
 }
+
+// TestNextJobIsCounted: a next job that no consumer comes back for shows in the depth and the age of its queue.
+func TestNextJobIsCounted(t *testing.T) {
+	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {
+		l.put("next", concurrency.JobTaken)
+		wantQueueDepth(l.t, l.queue, concurrency.Depth{Taken: 1, Delayed: 1})
+		l.ack()
+		time.Sleep(time.Hour)
+
+		stats, err := l.queue.Stats(l.t.Context())
+		noError(l.t, err)
+		if age := time.Now().Add(bubbleClockOffset).Sub(stats.WaitingSince); stats.Delayed != 1 || age.Round(time.Minute) != time.Hour {
+			l.t.Errorf("got %+v, want one job that has waited for an hour", stats)
+		}
+		l.wantLast("next")
+		wantQueueDepth(l.t, l.queue, concurrency.Depth{})
+	})
+}
