@@ -2,16 +2,20 @@ package process
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
@@ -128,5 +132,63 @@ func TestBadDeployRunbook(t *testing.T) {
 	maps.DeleteFunc(want, func(_, value string) bool { return value == deleted })
 	if !maps.Equal(got, want) {
 		t.Errorf("got the keys %q, want %q", got, want)
+	}
+}
+
+// TestPoisonJobsRunbook: the runbook removes the bad jobs in every state, over several pages, and all good ones are delivered afterwards.
+func TestPoisonJobsRunbook(t *testing.T) {
+	t.Parallel()
+	r := startRunbook(t, "docs/operations/troubleshooting.md", "Poison jobs", 4)
+	ctx := t.Context()
+	session, err := concurrency.NewSession(r.client)
+	r.check(err)
+	defer session.Close(ctx)
+	mail := session.Queue("mail")
+
+	var want []string
+	for batch := range 25 {
+		_, err := r.client.Transact(ctx, func(tx *client.Tx) error {
+			err := mail.PushTx(tx, fmt.Appendf(nil, `{"to":"user%02d"}`, batch))
+			for range 100 {
+				err = errors.Join(err, mail.PushTx(tx, []byte(`{"to":null}`)))
+			}
+			return err
+		})
+		r.check(err)
+		want = append(want, fmt.Sprintf(`{"to":"user%02d"}`, batch))
+	}
+
+	// Some jobs of both kinds are dead, and some bad ones await a retry.
+	failing, err := mail.PopMany(ctx, 10)
+	r.check(err)
+	for i, job := range failing {
+		outcome := concurrency.Outcome{ID: job.ID, Action: concurrency.ActionFail, Reason: "no recipient", MaxAttempts: 1}
+		if i >= 5 {
+			outcome.MaxAttempts, outcome.Delay = 5, time.Hour
+		}
+		_, err := mail.Settle(ctx, outcome)
+		r.check(err)
+	}
+
+	if out := r.run(r.blocks[0]); strings.Count(out, "no recipient") != len(failing) {
+		t.Errorf("got the lists\n%s\nwant the errors of %d jobs", out, len(failing))
+	}
+	if job, err := mail.TryPop(ctx); !errors.Is(err, concurrency.ErrQueueEmpty) {
+		t.Errorf("got %q and error %v from the paused queue, want no job", job.Value, err)
+	}
+	r.run(r.blocks[1:]...)
+
+	jobs, err := mail.PopMany(ctx, 1000)
+	r.check(err)
+	var got []string
+	for _, job := range jobs {
+		got = append(got, string(job.Value))
+	}
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
+		t.Errorf("got the jobs %q, want %q", got, want)
+	}
+	if depth, err := mail.Stats(ctx); err != nil || depth.Waiting+depth.Delayed+depth.Dead != 0 {
+		t.Errorf("got the remaining messages %+v and error %v, want none", depth, err)
 	}
 }
