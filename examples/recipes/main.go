@@ -37,6 +37,7 @@ func main() {
 	visibility := concurrency.Visibility(10 * time.Second)
 	a := &app{
 		client:    c,
+		flows:     newWorkflows(session, os.Getenv("NAME")),
 		name:      os.Getenv("NAME"),
 		shop:      shop{c, session.Queue("timeouts", visibility)},
 		ticks:     session.Queue("ticks", visibility),
@@ -51,6 +52,7 @@ type app struct {
 	client           *client.Client
 	name             string
 	shop             shop
+	flows            *workflows
 	ticks, customers *concurrency.Queue
 	orders, tasks    int // each is counted by one goroutine
 }
@@ -60,7 +62,7 @@ func (a *app) run() error {
 	defer stop()
 	group, ctx := errgroup.WithContext(ctx)
 
-	for _, step := range []stepFunc{a.visit, a.request, a.pay, a.buy, a.submitTask} {
+	for _, step := range []stepFunc{a.visit, a.request, a.pay, a.buy, a.submitTask, a.flows.startBatch, a.flows.ask, a.flows.specify} {
 		group.Go(func() error { return repeat(ctx, step) })
 	}
 	for _, recipe := range []func() error{
@@ -68,6 +70,11 @@ func (a *app) run() error {
 		func() error { return a.shop.timeouts.Work(ctx, a.expire) },
 		func() error { return runRecurring(ctx, a.client, a.ticks, 1, tick) },
 		func() error { return runInOrder(ctx, a.client, a.customers, logTask) },
+		func() error { return a.flows.runParts(ctx, processItem) },
+		func() error { return a.flows.runDeadParts(ctx) },
+		func() error { return a.flows.merges.Work(ctx, a.flows.merge) },
+		func() error { return runTasks(ctx, a.client, a.flows.tasks, toUpper) },
+		func() error { return runReconciler(ctx, a.flows.objects, a.flows.apply) },
 		func() error { return campaign(ctx, a.client, a.name, a.lead) },
 		func() error {
 			return follow(ctx, a.client, func(leader client.LockHolder) { fmt.Println("observed", leader.Owner, leader.Token) })

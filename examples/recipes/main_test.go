@@ -21,7 +21,10 @@ func TestPages(t *testing.T) {
 		}
 		return string(data)
 	}
-	for _, name := range []string{"sessions", "ratelimit", "worker", "leader", "config", "transfer", "checkout", "recurring", "ordered"} {
+	for _, name := range []string{
+		"sessions", "ratelimit", "worker", "leader", "config", "transfer", "checkout", "recurring", "ordered",
+		"fanin", "result", "reconciler",
+	} {
 		_, code, _ := strings.Cut(read(name+".go"), "\n)\n\n")
 		if !strings.Contains(read("../../docs/using/recipes.md"), "```go\n"+code+"```") {
 			t.Errorf("%s.go differs from its listing in docs/using/recipes.md", name)

@@ -12,10 +12,13 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 import kvd
 from checkout import expire_order, pay_order, place_order
 from config import watch_config
+from fanin import run_dead_parts, run_parts, start_batch
 from leader import campaign, follow
 from ordered import run_in_order, submit
 from ratelimit import count_request
+from reconciler import run_reconciler, set_spec
 from recurring import run_recurring
+from result import await_result, run_tasks
 from sessions import create_session, load_session, update_session
 from transfer import transfer
 from worker import run_worker
@@ -26,6 +29,7 @@ client = kvd.Client(os.environ["KVD_ENDPOINTS"].split(","), os.environ["KVD_TOKE
 stop = threading.Event()
 orders = itertools.count(1)
 tasks = itertools.count(1)
+numbers = itertools.count(1)
 
 
 def report(line: str) -> None:
@@ -96,9 +100,47 @@ def log_task(tx: kvd.Transaction, customer: str, task: str) -> None:
     report("task")
 
 
+def begin_batch() -> str:
+    time.sleep(0.5)
+    batch = f"{NAME}{next(numbers)}"
+    start_batch(client, batch, ["a", "bad", "c"])
+    return f"batch {batch}"
+
+
+def process_item(item: str) -> str:
+    if item == "bad":
+        raise kvd.GiveUp("this item is bad")
+    return item.upper()
+
+
+def merge(job: kvd.Job) -> None:
+    def count(tx: kvd.Transaction) -> None:
+        tx.increment(f"app/merged/{job.text}")
+        tx.ack("merges", job)
+
+    client.transact(count)
+    report("merged")
+
+
+def ask() -> str:
+    task = f"{NAME}{next(numbers)}"
+    result = await_result(client, task, task, wait=5)
+    return "unanswered" if result is None else f"answered {task} {result}"
+
+
+def specify() -> str:
+    set_spec(client, NAME, str(next(numbers)))
+    return "specified"
+
+
+def apply(name: str, spec: str) -> None:
+    client.put(f"app/applied/{name}", spec)
+    report("reconciled")
+
+
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    with ThreadPoolExecutor(12) as threads:
+    with ThreadPoolExecutor(20) as threads:
         recipes = [
             threads.submit(repeat, visit),
             threads.submit(repeat, lambda: f"rate {count_request(client, 'app/rate/shared', window=5)}"),
@@ -108,6 +150,14 @@ def main() -> None:
             threads.submit(lambda: client.work("timeouts", expire, stop=stop, visibility=10)),
             threads.submit(run_recurring, client, stop, "ticks", 1, tick),
             threads.submit(run_in_order, client, stop, log_task),
+            threads.submit(repeat, begin_batch),
+            threads.submit(run_parts, client, stop, process_item),
+            threads.submit(run_dead_parts, client, stop),
+            threads.submit(lambda: client.work("merges", merge, stop=stop, visibility=10)),
+            threads.submit(repeat, ask),
+            threads.submit(run_tasks, client, stop, str.upper),
+            threads.submit(repeat, specify),
+            threads.submit(run_reconciler, client, stop, apply),
             threads.submit(run_worker, client, stop, process),
             threads.submit(campaign, client, NAME, stop, lead),
             threads.submit(follow, client, stop, lambda leader: report(f"observed {leader.owner} {leader.token}")),

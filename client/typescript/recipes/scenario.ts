@@ -2,14 +2,17 @@
 
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, type HeldLock, hasReason, type Job, type Message, type Transaction } from "kvd";
+import { Client, GiveUp, type HeldLock, hasReason, type Job, type Message, type Transaction } from "kvd";
 import { expireOrder, payOrder, placeOrder } from "./checkout.js";
 import { watchConfig } from "./config.js";
+import { runDeadParts, runParts, startBatch } from "./fanin.js";
 import { runJobs } from "./jobs.js";
 import { campaign } from "./leader.js";
 import { runInOrder, submit } from "./ordered.js";
 import { countRequest } from "./ratelimit.js";
+import { runReconciler, setSpec } from "./reconciler.js";
 import { runRecurring } from "./recurring.js";
+import { awaitResult, runTasks } from "./result.js";
 import { createSession, loadSession, saveSession } from "./sessions.js";
 import { transfer } from "./transfer.js";
 
@@ -40,7 +43,8 @@ async function perform(job: Job): Promise<void> {
 }
 
 function onError(error: unknown, message?: Message): void {
-  if (message && message.text !== "poison" && !hasReason(error, "not_taken")) throw error;
+  const isExpected = message?.text === "poison" || error instanceof GiveUp || hasReason(error, "not_taken");
+  if (message && !isExpected) throw error;
 }
 
 async function lead({ lock }: HeldLock): Promise<void> {
@@ -80,6 +84,36 @@ async function logTask(tx: Transaction, customer: string, task: string): Promise
   console.log("task");
 }
 
+async function beginBatch(number: number): Promise<string> {
+  await sleep(500);
+  await startBatch(client, `${NAME}${number}`, ["a", "bad", "c"]);
+  return `batch ${NAME}${number}`;
+}
+
+function processItem(item: string): string {
+  if (item === "bad") throw new GiveUp("this item is bad");
+  return item.toUpperCase();
+}
+
+async function merge(job: Job): Promise<void> {
+  await client.transact((tx) => {
+    tx.increment(`app/merged/${job.text}`);
+    tx.ack("merges", job);
+  });
+  console.log("merged");
+}
+
+async function ask(number: number): Promise<string> {
+  const id = `${NAME}${number}`;
+  const result = await awaitResult(client, id, id, 5);
+  return result === undefined ? "unanswered" : `answered ${id} ${result}`;
+}
+
+async function apply(name: string, spec: string): Promise<void> {
+  await client.put(`app/applied/${name}`, spec);
+  console.log("reconciled");
+}
+
 const workOptions = { visibility: 10, maxBackoff: 1, signal, onError };
 const done = (job: Job) => console.log(`job ${job.text}`);
 await Promise.all([
@@ -92,6 +126,14 @@ await Promise.all([
   runRecurring(client, { queue: "ticks", period: 1, run: tick }, workOptions),
   repeat((number) => submit(client, NAME, String(number)).then(() => `submitted ${number}`)),
   runInOrder(client, logTask, workOptions),
+  repeat(beginBatch),
+  runParts(client, processItem, workOptions),
+  runDeadParts(client, workOptions),
+  client.work("merges", merge, workOptions),
+  repeat(ask),
+  runTasks(client, (input) => input.toUpperCase(), workOptions),
+  repeat((number) => setSpec(client, NAME, String(number)).then(() => "specified")),
+  runReconciler(client, apply, workOptions),
   campaign(client, "app/leader", { owner: NAME, signal, lead }),
   printLeaders(),
   printConfig(),

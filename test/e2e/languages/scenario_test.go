@@ -38,7 +38,15 @@ import (
 //	tick                  it has run the recurring job, which increments app/ticks/DUE
 //	submitted N           it has submitted its Nth task for the customer NAME
 //	task                  it has run a task, which it appends to app/log/CUSTOMER
+//	batch ID              it has started a batch of the items a, bad and c, whose results are in upper case, except that bad fails
+//	merged                it has counted a complete batch in app/merged/ID
+//	answered ID RESULT    it has awaited a job, whose result is its ID in upper case
+//	specified             it has changed the spec of the object NAME
+//	reconciled            it has copied the spec of an object to app/applied/OBJECT
 var recipeSteps = []string{"session", "rate", "job", "leader", "observed", "config", "transfer", "order", "expired", "tick", "submitted", "task"}
+
+// workflowSteps are the steps that the programs of the latest release lack.
+var workflowSteps = []string{"batch", "merged", "answered", "specified", "reconciled"}
 
 // scenarioPrograms returns the programs of the working tree, and those of the latest release with its own clients.
 func scenarioPrograms(t *testing.T) map[string][]string {
@@ -81,7 +89,7 @@ users:
   root: {roles: [admin], token-file: root}
   app: {roles: [app], token-file: app}
 roles:
-  app: {read: [app/], write: [app/], lock: [app/], queue: [jobs, timeouts, ticks, customers]}
+  app: {read: [app/], write: [app/], lock: [app/], queue: [jobs, timeouts, ticks, customers, parts, merges, tasks, objects]}
 `
 )
 
@@ -146,6 +154,9 @@ func TestScenario(t *testing.T) {
 	s.checkOrders()
 	s.checkTicks()
 	s.checkTasks()
+	s.checkBatches()
+	s.checkAnswers()
+	s.checkObjects()
 	s.checkDeadLetter()
 	s.eventually(s.checkExpired)
 }
@@ -249,7 +260,11 @@ func (s *scenario) awaitProgress(situation string) {
 	began := time.Now()
 	before := map[[2]string]int{}
 	for name := range s.programs {
-		for _, step := range recipeSteps {
+		steps := recipeSteps
+		if !strings.HasPrefix(name, "released-") {
+			steps = slices.Concat(recipeSteps, workflowSteps)
+		}
+		for _, step := range steps {
 			before[[2]string{name, step}] = len(s.steps(name, step))
 		}
 	}

@@ -69,7 +69,10 @@ func TestBundledTypeScript(t *testing.T) {
 // TestTypeScriptPage: the manual shows the recipes that are tested.
 func TestTypeScriptPage(t *testing.T) {
 	page := readCheckoutFile(t, typeScriptPage)
-	for _, name := range []string{"sessions", "ratelimit", "jobs", "leader", "config", "transfer", "checkout", "recurring", "ordered"} {
+	for _, name := range []string{
+		"sessions", "ratelimit", "jobs", "leader", "config", "transfer", "checkout", "recurring", "ordered",
+		"fanin", "result", "reconciler",
+	} {
 		file := "client/typescript/recipes/" + name + ".ts"
 		if !strings.Contains(page, "```ts\n"+readCheckoutFile(t, file)+"```") {
 			t.Errorf("%s does not show the current %s", typeScriptPage, file)
