@@ -78,7 +78,7 @@ func (s *survey) advance(read queue.Reader, now time.Time, maxKeys int) error {
 			return err
 		}
 		for _, e := range page {
-			s.note(e, now)
+			s.note(read, e, now)
 		}
 		if !more {
 			s.endPass()
@@ -99,7 +99,7 @@ func (s *survey) endPass() {
 	s.next = ""
 }
 
-func (s *survey) note(e queue.Entry, now time.Time) {
+func (s *survey) note(read queue.Reader, e queue.Entry, now time.Time) {
 	prefix, part, bucket, ok := queue.Split(e.Key)
 	since := revision.Time(e.ModRevision)
 	switch {
@@ -109,18 +109,19 @@ func (s *survey) note(e queue.Entry, now time.Time) {
 	case part == queue.Taken && !queue.IsDelayed(bucket):
 		s.current[lagTaken].add(prefix, e.Key, since)
 	case part == queue.Taken:
-		id, _ := prefix.IDOf(e.Key)
-		m := queue.Message{Entry: e, ID: id}
-		due := m.Due()
-		if m.Timing() != "" { // unlike the due time, the deadline holds if the producer's clock is behind
-			due = m.Deadline()
-		}
-		if !due.After(now) {
+		if due := queue.DueOf(bucket); !due.After(now) && isDue(read, prefix, e, now) {
 			s.current[lagWaiting].add(prefix, e.Key, slices.MaxFunc([]time.Time{since, due}, time.Time.Compare))
 		}
 	case part == queue.Timers && e.Lease == 0 && e.Key == prefix.PauseKey():
 		s.current[lagPaused].add(prefix, e.Key, since)
 	}
+}
+
+// isDue reports whether a delayed message is available. Its due time is not enough, because its producer's clock may be behind.
+func isDue(read queue.Reader, prefix queue.Prefix, e queue.Entry, now time.Time) bool {
+	id, _ := prefix.IDOf(e.Key)
+	m := queue.Message{Entry: e, ID: id}
+	return !m.Deadline().After(now) || lookUp(read, prefix.Key(queue.Timers, m.Bucket())).Lease == 0
 }
 
 // surveyAfter returns the key at which a pass continues after a page. If the page lies in one section of a queue, whose oldest keys
