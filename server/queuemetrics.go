@@ -51,44 +51,21 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 		Help: "Messages that are not counted by queue, because their shard has had more than 1,000 non-empty queues.",
 	})
 
-	ages := make(map[string]queueAges)
-	add := func(label string, counts queue.Counts, own queueAges) {
-		// The messages of an untracked queue count among the others.
-		if counts != (queue.Counts{}) || label == otherQueues {
-			for state := range queue.StateCount {
-				messages.WithLabelValues(label, state.String()).Add(float64(counts[state]))
-			}
-		}
-		highest := ages[label]
-		for i, gauge := range []*prometheus.GaugeVec{oldest, oldestTaken, paused} {
-			highest[i] = max(highest[i], own[i])
-			gauge.WithLabelValues(label).Set(highest[i].Seconds())
-		}
-		ages[label] = highest
-	}
-
 	stats, rest := n.readQueueStats(ctx)
-	add(otherQueues, rest, queueAges{})
 	for _, count := range rest {
 		untracked.Add(float64(count))
 	}
 
-	// Name the queues that are furthest behind, so that an alert names its queue.
-	now := revision.Time(n.shardNode.Clock().Now())
-	slices.SortFunc(stats, func(a, b queues.Stats) int {
-		return cmp.Or(cmp.Compare(agesOf(&b, now).highest(), agesOf(&a, now).highest()),
-			b.Counts[queue.StateDead]-a.Counts[queue.StateDead], cmp.Compare(a.Prefix, b.Prefix))
-	})
-	for _, s := range stats {
-		own := agesOf(&s, now)
-		if s.Counts == (queue.Counts{}) && own.highest() == 0 { // it has caught up
-			continue
+	for label, s := range labelQueues(stats, rest, caller, revision.Time(n.shardNode.Clock().Now())) {
+		// The messages of an untracked queue count among the others.
+		if s.counts != (queue.Counts{}) || label == otherQueues {
+			for state := range queue.StateCount {
+				messages.WithLabelValues(label, state.String()).Set(float64(s.counts[state]))
+			}
 		}
-		label := otherQueues
-		if len(ages) <= maxNamedQueues {
-			label = queueLabel(s.Prefix, caller)
+		for i, gauge := range []*prometheus.GaugeVec{oldest, oldestTaken, paused} {
+			gauge.WithLabelValues(label).Set(s.ages[i].Seconds())
 		}
-		add(label, s.Counts, own)
 	}
 
 	reg := prometheus.NewRegistry()
@@ -96,19 +73,54 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 	return reg
 }
 
-// queueAges has how long a queue's oldest message has waited, how long its oldest job has run, and how long it has been paused.
-type queueAges [3]time.Duration
-
-func agesOf(s *queues.Stats, now time.Time) (ages queueAges) {
-	for i, since := range [...]time.Time{s.WaitingSince, s.TakenSince, s.PausedSince} {
-		if !since.IsZero() {
-			ages[i] = max(0, now.Sub(since))
-		}
-	}
-	return ages
+// queueSeries has the values of one or more queues.
+type queueSeries struct {
+	prefix queue.Prefix
+	counts queue.Counts
+	ages   [3]time.Duration // of the oldest waiting message, the oldest running one, and the pause
 }
 
-func (a queueAges) highest() time.Duration { return slices.Max(a[:]) }
+func (s *queueSeries) highestAge() time.Duration { return slices.Max(s.ages[:]) }
+
+// labelQueues returns the series by their labels. It names the queues that are furthest behind, so that an alert names its queue.
+func labelQueues(stats []queues.Stats, untracked queue.Counts, caller *authz.Caller, now time.Time) map[string]*queueSeries {
+	all := make([]queueSeries, 0, len(stats))
+	for i := range stats {
+		s := queueSeries{prefix: stats[i].Prefix, counts: stats[i].Counts}
+		for k, since := range [...]time.Time{stats[i].WaitingSince, stats[i].TakenSince, stats[i].PausedSince} {
+			if !since.IsZero() {
+				s.ages[k] = max(0, now.Sub(since))
+			}
+		}
+		if s.counts != (queue.Counts{}) || s.highestAge() > 0 { // otherwise it has caught up
+			all = append(all, s)
+		}
+	}
+	if caller != nil { // otherwise none is named
+		slices.SortFunc(all, func(a, b queueSeries) int {
+			return cmp.Or(cmp.Compare(b.highestAge(), a.highestAge()), b.counts[queue.StateDead]-a.counts[queue.StateDead], cmp.Compare(a.prefix, b.prefix))
+		})
+	}
+
+	others := &queueSeries{counts: untracked}
+	labeled := map[string]*queueSeries{otherQueues: others}
+	for i := range all {
+		s := &all[i]
+		if len(labeled) <= maxNamedQueues {
+			if label := queueLabel(s.prefix, caller); label != otherQueues {
+				labeled[label] = s
+				continue
+			}
+		}
+		for state, count := range s.counts {
+			others.counts[state] += count
+		}
+		for k, age := range s.ages {
+			others.ages[k] = max(others.ages[k], age)
+		}
+	}
+	return labeled
+}
 
 // readQueueStats is Queues.ReadStats for all shards that this node leads.
 func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracked queue.Counts) {
@@ -129,8 +141,11 @@ func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracke
 
 // queueLabel names a queue if the caller may read its timers, which reveal no messages.
 func queueLabel(prefix queue.Prefix, caller *authz.Caller) string {
+	if caller == nil || !caller.MayAccessQueuePart(authz.ReadGrant, prefix, queue.Timers) {
+		return otherQueues
+	}
 	name := prefix.Name()
-	if caller == nil || !caller.MayAccessQueuePart(authz.ReadGrant, prefix, queue.Timers) || len(name) > maxQueueLabelBytes {
+	if len(name) > maxQueueLabelBytes {
 		return otherQueues
 	}
 	if quoted := strconv.Quote(name); quoted != `"`+name+`"` || name == otherQueues {

@@ -420,7 +420,9 @@ func tableCells(line string) []string {
 }
 
 // buildDirs has the directories that builds and runs create. Their files may disappear at any time.
-var buildDirs = []string{"bin", "failures", "kvd-data", "client/typescript/node_modules", "examples/typescript/node_modules"}
+var buildDirs = []string{
+	"bin", "failures", "kvd-data", "client/typescript/node_modules", "examples/typescript/node_modules", "test/bench/drainworker/node_modules",
+}
 
 // readRepository returns the repository. The tests share it, and must not change it.
 func readRepository(t *testing.T) *repository {
