@@ -142,10 +142,11 @@ class TestBlocking(WorkerCase, Case):
             pass
 
         self.call("pause")
+        self.assertTrue(self.call("queues")[self.name].paused)
         with self.working(self.tested, self.name, handle):
             self.push(1)
             self.assertIsNone(self.call("pop", 1))
-            self.assertEqual(self.call("depth").waiting, 1)
+            self.assertEqual(self.call("depth"), kvd.Depth(1, 0, 0, 0, paused=True))
             self.call("resume")
             until(lambda: self.call("depth") == EMPTY)
 
