@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/pointintime"
+	"github.com/kvd-io/kvd/proto/revision/pointintime"
 )
 
 // WatchEnd returns the revision at which a watch with these options ends, so that it can be resumed with the same end. The options

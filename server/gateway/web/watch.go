@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/proto/pointintime"
+	"github.com/kvd-io/kvd/proto/revision/pointintime"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 

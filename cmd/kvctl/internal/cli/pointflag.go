@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/pointintime"
+	"github.com/kvd-io/kvd/proto/revision/pointintime"
 )
 
 // PointFlag is a point in time. An age counts from the moment at which the flag is parsed.

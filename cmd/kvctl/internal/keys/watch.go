@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/proto/pointintime"
+	"github.com/kvd-io/kvd/proto/revision/pointintime"
 )
 
 type watchFlags struct {
