@@ -371,7 +371,9 @@ func (w *worker) abort(job *heldJob, cause error) {
 	if _, isHeld := w.held[job]; !isHeld {
 		return
 	}
-	if job.cancel != nil {
+	if w.isWaiting(job) {
+		cause = Snooze(0) // no handler has seen it, so it keeps its attempt
+	} else {
 		// In this order: a handler that reacts to its context must already be unable to settle the job.
 		w.source.session.revoked.Store(job.ID, struct{}{})
 		job.cancel(cause)

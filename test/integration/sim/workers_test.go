@@ -468,6 +468,41 @@ func TestWorkAlone(t *testing.T) {
 	})
 }
 
+// TestWorkAloneInOutage: a job that cannot be renewed while it waits to run alone keeps its last attempt.
+func TestWorkAloneInOutage(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, admin *concurrency.Session) {
+		opts := []concurrency.QueueOption{concurrency.Visibility(2 * time.Second), concurrency.MaxAttempts(2)}
+		q := admin.Queue("jobs", opts...)
+		noError(t, q.Push(t.Context(), []byte("job")))
+		popFirstAttempt(t, q)
+		noError(t, q.Push(t.Context(), []byte("neighbor")))
+
+		s := openSession(t, c.Connect("worker", client.Config{}))
+		defer s.Close(t.Context())
+		var suspectRuns atomic.Int64
+		w := startWorker(t, s.Queue("jobs", opts...), func(ctx context.Context, m concurrency.Message) error {
+			if string(m.Value) == "job" {
+				suspectRuns.Add(1)
+			} else if m.Attempts == 1 {
+				<-ctx.Done()
+			}
+			return nil
+		}, concurrency.Concurrency(2))
+		time.Sleep(5 * time.Second)
+		wantQueueDepth(t, q, concurrency.Depth{Taken: 2})
+
+		c.Net.Partition([]string{"worker"}, c.Names())
+		time.Sleep(5 * time.Second)
+		c.Net.Heal()
+		time.Sleep(time.Minute)
+		w.stop()
+		wantQueueDepth(t, q, concurrency.Depth{})
+		if suspectRuns.Load() != 1 {
+			t.Errorf("the job has run %d times, want once", suspectRuns.Load())
+		}
+	})
+}
+
 // TestWorkAfterRollback: after a rollback, a worker aborts its handler, and leaves alone the next delivery, whose ID is the same. Only a
 // watch tells its client that the cluster was replaced.
 func TestWorkAfterRollback(t *testing.T) {
