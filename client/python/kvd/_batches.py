@@ -19,6 +19,8 @@ from ._transport import _Transport
 from ._wakeups import _Flag
 
 _MAX_BATCH = 1000
+# Per settle. At up to 6 bytes each in JSON, it stays below the 1 MiB that nginx accepts by default.
+_MAX_REASON_CHARS = 128 << 10
 _OUTAGE_PAUSE = 1  # seconds
 
 

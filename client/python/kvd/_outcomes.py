@@ -8,6 +8,7 @@ from ._arguments import Duration, Json, _duration_text, _integer, _seconds
 
 _MAX_REASON_BYTES = 1024
 _MAX_BACKOFF = 300  # seconds, by default
+_MAX_DELAY = 10 * 365 * 24 * 3600  # seconds; kvd rejects a settle with a longer one, which would end the worker
 
 
 class Snooze(Exception):
@@ -15,7 +16,7 @@ class Snooze(Exception):
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(delay)
-        self._delay = _duration_text("delay", delay)
+        self._delay = _duration_text("delay", min(_seconds("delay", delay), _MAX_DELAY))
 
 
 class GiveUp(Exception):

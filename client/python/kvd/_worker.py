@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from ._arguments import Duration, Json, _duration_text, _seconds
-from ._batches import _MAX_BATCH, _Batches
+from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _Batches
 from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
 from ._nodes import _log
 from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _RetryPolicy, _ungrouped
@@ -38,6 +38,7 @@ class _Delivery:
     job: Job
     renewed: float  # no later than the start of its visibility timeout
     is_alone: bool
+    has_begun: bool = False  # its handler was called
     limit: float = math.inf  # when its time limit ends
     abort_at: float = math.inf  # at its time limit, or earlier unless it is renewed
     execution: _Execution | None = None  # while its handler runs
@@ -182,7 +183,7 @@ class _Worker:
     # Popping.
 
     def _send_pop(self) -> None:
-        if self._alone and self._alone.job.id not in self._held:
+        if not self._held and not self._has_unconfirmed_outcomes():
             self._alone = None
         free = self._concurrency - len(self._occupying)
         if free <= 0 or self._is_popping or self._is_stopping or self._alone or self._has_settle_failed:
@@ -219,14 +220,13 @@ class _Worker:
                 self._decide(delivery, _RELEASE)
             elif delivery.job.id in self._held:
                 is_fresh = now < delivery.renewed + self._visibility * _START_WITHIN
-                has_neighbors = len(self._held) > 1 or self._unsent or (self._settlement and self._settlement.finished)
+                has_neighbors = len(self._held) > 1 or self._has_unconfirmed_outcomes()
                 if not is_fresh or (delivery.is_alone and has_neighbors):
                     return
-                self._start(delivery, now)
+                self._start(delivery)
             self._unstarted.popleft()
 
-    def _start(self, delivery: _Delivery, now: float) -> None:
-        delivery.limit = now + self._timeout
+    def _start(self, delivery: _Delivery) -> None:
         self._extend_claim(delivery)
         self._running.add(delivery)
         self._starting.add(delivery)
@@ -241,9 +241,19 @@ class _Worker:
             self._abort_due = min(self._abort_due, delivery.abort_at)
 
     async def _handle(self, delivery: _Delivery) -> None:
+        """The time limit begins only here, because an earlier handler may have blocked the event loop."""
+        delivery.has_begun = not delivery.job.lost
+        if delivery.has_begun and self._timeout < math.inf:
+            delivery.limit = time.monotonic() + self._timeout
+            delivery.job._claim.set_deadline(min(delivery.abort_at, delivery.limit))
+            self._posted.append(partial(self._watch_limit, delivery))
         self._note_started(delivery)
-        if not delivery.job.lost:
+        if delivery.has_begun:
             await self._handler(delivery.job)
+
+    def _watch_limit(self, delivery: _Delivery) -> None:
+        delivery.abort_at = min(delivery.abort_at, delivery.limit)
+        self._abort_due = min(self._abort_due, delivery.abort_at)
 
     def _note_started(self, delivery: _Delivery) -> None:
         self._starting.discard(delivery)
@@ -327,6 +337,8 @@ class _Worker:
 
     def _fail_overdue(self, delivery: _Delivery, now: float) -> None:
         job = delivery.job
+        if not delivery.has_begun:
+            self._decide(delivery, _RELEASE)
         if job.id not in self._held:
             return
         reason = "the job was not renewed in time"
@@ -346,7 +358,7 @@ class _Worker:
         if self._settlement:
             return
         renewing = self._due_renewals(now) if now >= self._renewal_due else []
-        finished = [delivery for delivery, _ in zip(self._unsent, range(_MAX_BATCH - len(renewing)))]
+        finished = self._next_outcomes(_MAX_BATCH - len(renewing))
         if not renewing and not finished:
             self._has_settle_failed = False
             return
@@ -357,6 +369,19 @@ class _Worker:
             del self._unsent[delivery]
             self._vacate(delivery)
         self._start_settle(_Settlement(self._batches.new_settle(outcomes), finished, renewing))
+
+    def _has_unconfirmed_outcomes(self) -> bool:
+        return bool(self._unsent or (self._settlement and self._settlement.finished))
+
+    def _next_outcomes(self, count: int) -> list[_Delivery]:
+        finished: list[_Delivery] = []
+        chars = 0
+        for delivery in self._unsent:
+            if len(finished) == count or chars > _MAX_REASON_CHARS:
+                break
+            finished.append(delivery)
+            chars += len((delivery.outcome or {}).get("reason", ""))
+        return finished
 
     def _due_renewals(self, now: float) -> list[_Delivery]:
         held = [delivery for delivery in self._held.values() if not delivery.job._claim.settled]

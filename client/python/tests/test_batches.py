@@ -206,6 +206,32 @@ class TestBlocking(WorkerCase, MockCase):
             finished.add("suspect")
             until(lambda: len(self.counts()) == 3)
 
+    def test_next_pop_waits_for_the_outcome_of_a_suspect_job(self) -> None:
+        self.may_settle.clear()
+        self.deliver("suspect", alone=True)
+        with self.working(self.client, "q", self.note, concurrency=5, visibility=600):
+            until(self.settles)
+            time.sleep(0.5)
+            counts = self.counts()
+            self.may_settle.set()
+            until(lambda: len(self.counts()) == 2)
+        self.assertEqual(counts, [5])
+
+    def test_snooze_is_limited_to_the_longest_delay(self) -> None:
+        self.assertEqual(self.outcome_of(kvd.Snooze(time.time()))["delay"], "315360000000ms")
+
+    def test_long_reasons_fit_through_a_default_proxy(self) -> None:
+        async def fail(job: kvd.Job) -> None:
+            raise ValueError("\0" * 2000)
+
+        self.may_settle.clear()
+        self.deliver(*map(str, range(400)))
+        with self.working(self.client, "q", fail, concurrency=400, visibility=600):
+            until(lambda: len(self.logs) >= 400)
+            self.may_settle.set()
+            until(lambda: len(self.outcomes("fail")) == 400)
+        self.assertLess(max(len(request.body) for request in self.node.requests), 1 << 20)
+
     def test_failed_settle_is_repeated_before_the_next_pop(self) -> None:
         self.settle_failures = [failure(500, "internal"), Response(b"oops", 500)]
         self.deliver("a")
@@ -231,3 +257,20 @@ class TestBlocking(WorkerCase, MockCase):
 
 class TestAsync(TestBlocking):
     new_client = kvd.AsyncClient
+
+    async def block_in_first(self, job: kvd.Job) -> None:
+        self.started.append(job.id)
+        if job.id == "blocks":
+            time.sleep(6)
+
+    def test_time_limit_begins_with_the_handler(self) -> None:
+        self.deliver("blocks", "neighbor")
+        with self.working(self.client, "q", self.block_in_first, concurrency=2, timeout=5, visibility=600):
+            until(lambda: sum(map(len, self.settles())) == 2)
+        self.assertEqual((list(self.outcomes("fail")), list(self.outcomes("ack"))), (["blocks"], ["neighbor"]))
+
+    def test_job_that_is_lost_before_its_handler_begins_keeps_its_attempt(self) -> None:
+        self.deliver("blocks", "neighbor")
+        with self.working(self.client, "q", self.block_in_first, concurrency=2, visibility=6):
+            until(lambda: len(self.outcomes("fail") | self.outcomes("release")) == 2)
+        self.assertEqual((self.started, list(self.outcomes("release"))), (["blocks"], ["neighbor"]))

@@ -1567,13 +1567,15 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
     return leftMs > 0;
 }
 // What a handler can throw, and the reason that its job then keeps.
+/** kvd rejects a settle with a longer delay, which would end the worker. */
+const MAX_DELAY_MS = 10 * 365 * 24 * 3600 * 1000;
 /** Throw it from a handler to run the job again after a delay, without using up an attempt. */
 class Snooze extends Error {
     name = "Snooze";
     delay;
     constructor(delay) {
         super(`for ${delay}`);
-        this.delay = toDuration("the delay", delay);
+        this.delay = formatMs(Math.min(toMs("the delay", delay), MAX_DELAY_MS));
     }
 }
 exports.Snooze = Snooze;

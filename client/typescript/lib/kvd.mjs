@@ -1561,13 +1561,15 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
     return leftMs > 0;
 }
 // What a handler can throw, and the reason that its job then keeps.
+/** kvd rejects a settle with a longer delay, which would end the worker. */
+const MAX_DELAY_MS = 10 * 365 * 24 * 3600 * 1000;
 /** Throw it from a handler to run the job again after a delay, without using up an attempt. */
 export class Snooze extends Error {
     name = "Snooze";
     delay;
     constructor(delay) {
         super(`for ${delay}`);
-        this.delay = toDuration("the delay", delay);
+        this.delay = formatMs(Math.min(toMs("the delay", delay), MAX_DELAY_MS));
     }
 }
 /** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */

@@ -1,8 +1,11 @@
 // What a handler can throw, and the reason that its job then keeps.
 
 import { inspect, types } from "node:util";
-import { MAX_REASON_BYTES, toDuration, toReason } from "./arguments.js";
+import { formatMs, MAX_REASON_BYTES, toMs, toReason } from "./arguments.js";
 import type { Duration } from "./types.js";
+
+/** kvd rejects a settle with a longer delay, which would end the worker. */
+const MAX_DELAY_MS = 10 * 365 * 24 * 3600 * 1000;
 
 /** Throw it from a handler to run the job again after a delay, without using up an attempt. */
 export class Snooze extends Error {
@@ -11,7 +14,7 @@ export class Snooze extends Error {
 
   constructor(delay: Duration) {
     super(`for ${delay}`);
-    this.delay = toDuration("the delay", delay);
+    this.delay = formatMs(Math.min(toMs("the delay", delay), MAX_DELAY_MS));
   }
 }
 

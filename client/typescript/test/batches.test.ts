@@ -276,6 +276,14 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     });
   }
 
+  test("a snooze is limited to the longest delay", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, throwing(new Snooze(Date.now() / 1000)));
+    (await node.pop()).deliver(["a"]);
+    assert.equal((await node.confirm()).entries[0]?.delay, "315360000000ms");
+    await worker.stop();
+  });
+
   test("a permanent error lets the running handlers finish", async (t) => {
     const node = await startScriptedNode(t);
     const handler = newManualHandler();
