@@ -46,6 +46,7 @@ type fakeNode struct {
 	recovery       kvdpb.RecoveryServer
 	backup         kvdpb.BackupServer
 	leases         kvdpb.LeaseServer
+	queues         kvdpb.QueueServer
 
 	// These handlers are called without mu, because they may take long.
 	onRange       func(*kvdpb.RangeRequest, kvdpb.KV_RangeServer) error
@@ -112,6 +113,9 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	}
 	if n.leases != nil {
 		kvdpb.RegisterLeaseServer(s, n.leases)
+	}
+	if n.queues != nil {
+		kvdpb.RegisterQueueServer(s, n.queues)
 	}
 
 	var serving sync.WaitGroup
