@@ -163,3 +163,20 @@ func TestBulkWritesSpareReservedKeys(t *testing.T) {
 		wantKeys("an import with --internal", all...)
 	})
 }
+
+// A restore of a queue undoes its purge, which also deletes the dead letters in its companion.
+func TestRestoreOfQueueIncludesCompanion(t *testing.T) {
+	shop, position := queue.PrefixOf("shop"), queue.Position(0, 1, 1)
+	want := []string{shop.Companion().Key(queue.Waiting, position), shop.Key(queue.Waiting, position)}
+	all := append([]string{queue.PrefixOf("{shop}/payroll").Companion().Key(queue.Waiting, position)}, want...)
+	slices.Sort(all)
+
+	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+		captureOutput(t, app, func() error {
+			return restorePrefix(t.Context(), app, c, &prefixFlags{prefix: string(shop)}, 1, "", backupOf(string(shop), all...))
+		})
+		if got := slices.Sorted(maps.Keys(takeValues(t, c, all...))); !slices.Equal(got, want) {
+			t.Errorf("got the keys %q, want %q", got, want)
+		}
+	})
+}

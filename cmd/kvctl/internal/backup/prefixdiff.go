@@ -93,7 +93,7 @@ func selects(prefix, key string, internal bool) bool {
 		return false
 	}
 	owner, inQueue := queue.OwnerOf(key)
-	inNestedQueue := inQueue && queue.IsPrefix(prefix) && len(owner) > len(prefix)
+	inNestedQueue := inQueue && queue.IsPrefix(prefix) && len(owner) > len(prefix) && owner != queue.Prefix(prefix).Companion()
 	return !inNestedQueue
 }
 
