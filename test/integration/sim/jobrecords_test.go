@@ -234,6 +234,20 @@ func TestConsumeDeadLetters(t *testing.T) {
 	}
 }
 
+// TestCompanionHasNoCompanion: the dead letters of a companion stay where the purge and the permission of its queue cover them.
+func TestCompanionHasNoCompanion(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		ctx, q, letters := t.Context(), s.Queue("jobs"), s.Queue("jobs", concurrency.DeadLetters())
+		giveUpOnJob(t, q, "job", "first")
+		settleAll(t, letters, popExactly(t, letters, 1), concurrency.Outcome{Action: concurrency.ActionFail, MaxAttempts: 1})
+		if _, err := s.Queue(letters.Name(), concurrency.DeadLetters()).TryPop(ctx); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("got %v, want ErrInvalid", err)
+		}
+		noError(t, errorOf(q.Purge(ctx)))
+		wantQueueKeys(t, s.Client(), "jobs")
+	})
+}
+
 // TestJobRecordPermissions: the permission for a queue covers its pause and its dead letters. Those for pushing, or for the companion
 // alone, do not.
 func TestJobRecordPermissions(t *testing.T) {
