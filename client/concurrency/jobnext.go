@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/level"
@@ -70,10 +72,17 @@ func (q *Queue) addNext(ctx context.Context, get queue.Getter, name string, job 
 }
 
 // putNext writes the next job of a name whose job is taken.
-func (q *Queue) putNext(s jobStore, name string, taken foundJob, location queue.Entry, req *pushRequest) error {
+func (q *Queue) putNext(ctx context.Context, s jobStore, name string, taken foundJob, location queue.Entry, req *pushRequest) error {
 	next := queue.Next{Name: name, After: q.pushIDOf(taken, location), Priority: req.priority, Delay: req.delay}
 	if req.due != nil {
 		next.Due = *req.due
+	} else if req.delay > 0 {
+		// Of two clocks, the later one cannot make the job early.
+		now, err := q.clusterTime(ctx)
+		if err != nil {
+			return err
+		}
+		next.Due = slices.MaxFunc([]time.Time{now, q.wallClock()}, time.Time.Compare).Add(req.delay)
 	}
 	job, message := q.prefix.NextKeys(name)
 	writes := puts{{key: job, value: next.Encode()}, {key: message, value: req.encoded}}

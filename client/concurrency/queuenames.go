@@ -125,7 +125,7 @@ func (op JobOp) apply(ctx context.Context, s jobStore) (res JobResult, err error
 	case err != nil, op.action == pushJob && job.state != JobNone:
 		return res, err
 	case job.state == JobTaken && op.action == putJob:
-		return JobResult{Found: JobTaken}, q.putNext(s, op.name, job, location, push)
+		return JobResult{Found: JobTaken}, q.putNext(ctx, s, op.name, job, location, push)
 	case job.state == JobTaken && !op.running:
 		return JobResult{Found: JobTaken}, nil
 	}

@@ -30,7 +30,9 @@ type Next struct {
 	After    string
 	Priority int
 	Delay    time.Duration // counts from the write of the record
-	Due      time.Time     // zero, or between 1970 and MaxDue
+	// Due is zero, or between 1970 and MaxDue. With a delay, it is the producer's estimate of its end, which still holds if a mirror or a
+	// restore writes the record again.
+	Due time.Time
 }
 
 // nextFormat is the first byte of an encoded Next. The priority, the delay and the due time follow, and then "AFTER/NAME".
@@ -68,10 +70,14 @@ func DecodeNext(value []byte) (n Next, ok bool) {
 
 // DueAt returns when the job is due if its record was written at a revision, or the zero time if it has no delay.
 func (n *Next) DueAt(modRevision uint64) time.Time {
-	if n.Delay > 0 {
-		return revision.Time(modRevision).Add(n.Delay)
+	if n.Delay == 0 {
+		return n.Due
 	}
-	return n.Due
+	end, latest := revision.Time(modRevision).Add(n.Delay), n.Due.Add(delayMargin)
+	if latest.Before(end) {
+		return latest
+	}
+	return end
 }
 
 // NameHash returns the part of a record's key that stands for a name.
