@@ -158,9 +158,10 @@ func TestPoisonJobsRunbook(t *testing.T) {
 		want = append(want, fmt.Sprintf(`{"to":"user%02d"}`, batch))
 	}
 
-	// Some jobs of both kinds are dead, and some bad ones await a retry.
-	failing, err := mail.PopMany(ctx, 10)
+	// Some jobs of both kinds are dead, some bad ones await a retry, and one has crashed its worker.
+	failing, err := mail.PopMany(ctx, 11)
 	r.check(err)
+	failing = failing[:10]
 	for i, job := range failing {
 		outcome := concurrency.Outcome{ID: job.ID, Action: concurrency.ActionFail, Reason: "no recipient", MaxAttempts: 1}
 		if i >= 5 {
@@ -188,7 +189,7 @@ func TestPoisonJobsRunbook(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("got the jobs %q, want %q", got, want)
 	}
-	if depth, err := mail.Stats(ctx); err != nil || depth.Waiting+depth.Delayed+depth.Dead != 0 {
-		t.Errorf("got the remaining messages %+v and error %v, want none", depth, err)
+	if depth, err := mail.Stats(ctx); err != nil || depth.Depth != (concurrency.Depth{Taken: uint64(len(want))}) {
+		t.Errorf("got the messages %+v and error %v, want only the good ones", depth, err)
 	}
 }
