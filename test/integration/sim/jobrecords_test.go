@@ -201,6 +201,7 @@ func TestConsumeDeadLetters(t *testing.T) {
 				})
 				time.Sleep(time.Second)
 				giveUpOnJob(t, q, "job", "declined")
+				time.Sleep(4 * time.Second) // the consumer waits again
 				pushNamed(t, q, "crashes", true)
 				popJob(t, q, "crashes")
 				wantNoMessage(t, q)

@@ -216,6 +216,8 @@ func (r *batchRound) drain(ctx context.Context) error {
 	if err != nil && !errors.Is(err, concurrency.ErrQueueEmpty) {
 		return err
 	}
+	// Messages that have returned can change places, because a release lowers the revision of its position.
+	slices.SortFunc(messages, func(a, b concurrency.Message) int { return slices.Compare(a.Value, b.Value) })
 	var got []string
 	for _, m := range messages {
 		got = append(got, fmt.Sprintf("%s at %d", m.Value, min(m.Attempts, 2)))
