@@ -1008,7 +1008,7 @@ components:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}}}]}}
         next_token: {type: string, description: Set if there are more messages}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}
