@@ -295,8 +295,11 @@ POST /queues/{name} job=order-17
 POST /queues/{name} job=order-17 replace=true
 GET /queues/{name}/waiting
 GET /queues/{name}/job
-POST /queues/{name}/cancel
-POST /queues/{name}/cancel
+PUT /queues/{name}/job
+POST /queues/{name}/cancel job=order-17
+POST /queues/{name}/cancel job=order-17
+POST /queues/{name}/dead/retry
+POST /queues/{name}/dead/drop
 POST /queues/{name}
 POST /queues/{name}/pop count=2 worker
 POST /queues/{name}/settle worker
