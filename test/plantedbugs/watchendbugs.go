@@ -8,8 +8,8 @@ func watchEndTest(name string) testRun {
 var watchEndBugs = []bug{
 	{"watch-passes-its-end", "A watch returns changes after UntilRevision.",
 		watchEndTest("TestWatchUntilPast"), []edit{{"client", `
-			  upTo := w.opts.endRevision()
-			+ if BUG { upTo = noRevision }`}}},
+			+ if BUG { return o.untilRevision + 1 }
+			  return o.untilRevision`}}},
 	{"watch-ends-at-known-revision", "A watch until the present misses the writes of other clients.",
 		watchEndTest("TestWatchUntilPresent"), []edit{{"client", `
 			  o.startsAtCall = o.fromRevision == 0 && !o.includeInitial
