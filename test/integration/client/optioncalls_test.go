@@ -59,6 +59,16 @@ func pushCall(push func(s *optionScene, q *concurrency.Queue, opts []concurrency
 	})
 }
 
+// cancelCall cancels a running job, which has the name "job".
+func cancelCall(cancel func(s *optionScene, q *concurrency.Queue, pushID string, opts []concurrency.CancelOption) error) optionCall {
+	return callWith(func(s *optionScene, opts []concurrency.CancelOption) {
+		q := s.session.Queue(s.dir)
+		must(q.PushJob(s.ctx, "job", nil))
+		err := cancel(s, q, must(q.TryPop(s.ctx)).PushID(), opts)
+		s.note(err == nil, must(q.JobState(s.ctx, "job")))
+	})
+}
+
 // lockCall acquires a lock, and then loses it.
 func lockCall(acquire func(s *optionScene, opts []concurrency.LockOption) error) optionCall {
 	return callWith(func(s *optionScene, opts []concurrency.LockOption) {
@@ -216,6 +226,37 @@ var optionCalls = map[string]optionCall{
 	}),
 	"Queue.ReplaceJobOp": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
 		return errorOf(concurrency.JobTxn{ThenJobs: []concurrency.JobOp{q.ReplaceJobOp("job", nil, opts...)}}.Commit(s.ctx, s.cl))
+	}),
+	"Queue.PutJob": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
+		return errorOf(q.PutJob(s.ctx, "job", nil, opts...))
+	}),
+	"Queue.PutJobTx": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
+		return s.transact(func(tx *client.Tx) error { return errorOf(q.PutJobTx(tx, "job", nil, opts...)) })
+	}),
+	"Queue.PutJobOp": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
+		return errorOf(concurrency.JobTxn{ThenJobs: []concurrency.JobOp{q.PutJobOp("job", nil, opts...)}}.Commit(s.ctx, s.cl))
+	}),
+
+	"Queue.Cancel": cancelCall(func(s *optionScene, q *concurrency.Queue, pushID string, opts []concurrency.CancelOption) error {
+		return q.Cancel(s.ctx, pushID, opts...)
+	}),
+	"Queue.CancelMany": cancelCall(func(s *optionScene, q *concurrency.Queue, pushID string, opts []concurrency.CancelOption) error {
+		return errorOf(q.CancelMany(s.ctx, []string{pushID}, opts...))
+	}),
+	"Queue.CancelJob": cancelCall(func(s *optionScene, q *concurrency.Queue, _ string, opts []concurrency.CancelOption) error {
+		return errorOf(q.CancelJob(s.ctx, "job", opts...))
+	}),
+	"Queue.CancelJobTx": cancelCall(func(s *optionScene, q *concurrency.Queue, _ string, opts []concurrency.CancelOption) error {
+		return s.transact(func(tx *client.Tx) error { return errorOf(q.CancelJobTx(tx, "job", opts...)) })
+	}),
+	"Queue.CancelJobOp": cancelCall(func(s *optionScene, q *concurrency.Queue, _ string, opts []concurrency.CancelOption) error {
+		return errorOf(concurrency.JobTxn{ThenJobs: []concurrency.JobOp{q.CancelJobOp("job", opts...)}}.Commit(s.ctx, s.cl))
+	}),
+
+	"QueuePage": callWith(func(s *optionScene, opts []concurrency.PageOption) {
+		s.note(s.session.Queue(s.dir).Push(s.ctx, nil))
+		names, _, err := concurrency.QueuePage(s.ctx, s.cl, 1, "" /* token */, opts...)
+		s.note(len(names), err)
 	}),
 }
 

@@ -105,6 +105,9 @@ var options = map[string]option{
 	"Backoff":     fixed(concurrency.Backoff(time.Hour, time.Hour)),
 	"WallClock":   fixed(concurrency.WallClock(func() time.Time { return time.Now().AddDate(50, 0, 0) })),
 
+	"CancelRunning": fixed(concurrency.CancelRunning()),
+	"NamePrefix":    fixed(concurrency.NamePrefix("other")),
+
 	"Concurrency": fixed(concurrency.Concurrency(2)),
 	"Timeout":     fixed(concurrency.Timeout(time.Second)),
 	"Grace":       fixed(concurrency.Grace(time.Second)),
