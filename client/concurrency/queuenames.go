@@ -303,8 +303,3 @@ func (q *Queue) nameKeys(get queue.Getter, id string) ([]string, error) {
 	name, err := q.prefix.NameOf(get, id)
 	return q.prefix.RecordsOf(&queue.Message{ID: id, Name: name}), err
 }
-
-// getter reads outside a transaction.
-func (q *Queue) getter(ctx context.Context) queue.Getter {
-	return func(key string) (queue.Entry, error) { return entryOf(q.session.client.Get(ctx, key)) }
-}

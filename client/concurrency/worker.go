@@ -415,9 +415,9 @@ func (w *worker) settle() {
 	}
 	sentAt := w.queue.session.now()
 	jobs := w.decided
-	outcomes := make([]Outcome, len(jobs))
-	for i, job := range jobs {
-		outcomes[i] = job.outcome
+	outcomes := make([]Outcome, 0, len(jobs))
+	for _, job := range jobs {
+		outcomes = append(outcomes, job.outcome)
 	}
 	if w.renewalsDue {
 		w.renewalsDue = false

@@ -65,7 +65,7 @@ func (w *workflows) ask(ctx context.Context) (string, error) {
 	defer cancel()
 	result, err := awaitResult(ctx, w.client, w.tasks, id, id)
 	if err != nil && ctx.Err() != nil {
-		return "unanswered", nil //nolint:nilerr // during an outage
+		return "unanswered", nil // during an outage
 	}
 	return "answered " + id + " " + result, err
 }

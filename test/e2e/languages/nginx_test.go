@@ -140,7 +140,7 @@ func openPost(t *testing.T, c *http.Client, url, body string, wantStatus int) io
 	if err != nil {
 		t.Fatal(err)
 	}
-	resp, err := c.Do(req) //nolint:bodyclose // the caller closes it
+	resp, err := c.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
