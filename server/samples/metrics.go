@@ -121,7 +121,6 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_certificate_warning", kind: kindMaxMagnitude},
 	{name: "kvd_connections_refused_total", kind: kindIncrease},
 	{name: "kvd_stderr_dropped_lines_total", kind: kindIncrease},
-	{name: "kvd_audit_failing", kind: kindMaxMagnitude},
 	{name: "kvd_audit_dropped_total", kind: kindIncrease},
 }
 
