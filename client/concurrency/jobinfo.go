@@ -3,6 +3,7 @@ package concurrency
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -22,6 +23,9 @@ type JobInfo struct {
 	Worker   string    // that has taken it, if that is known
 	Reason   string    // why its last attempt has failed
 	Next     *NextJob  // only for a taken job; see PutJob
+
+	// ModRevision changes whenever the job or its next job does, and perhaps with a renewal. See JobCompare.WithModRevision.
+	ModRevision uint64
 }
 
 // NextJob is the job that follows a taken one.
@@ -46,15 +50,42 @@ func (q *Queue) GetJob(ctx context.Context, name string) (info JobInfo, err erro
 	return info, nil
 }
 
+// GetJobTx is GetJob in a transaction, which runs again if the job changes before the commit. It fails with client.ErrInvalid if the
+// transaction has pushed, replaced or put that job, whose times only the commit decides.
+func (q *Queue) GetJobTx(tx *client.Tx, name string) (JobInfo, error) {
+	if err := q.JobStateOp(name).check(); err != nil {
+		return JobInfo{}, tx.Reject(err)
+	}
+	info, err := q.readJob(txStore{tx}, name)
+	if err != nil {
+		return JobInfo{}, tx.Reject(err)
+	}
+	return info, nil
+}
+
+// modRevision returns JobInfo.ModRevision for a result of findJob. Unlike a push ID, it also identifies a next job.
+func (job foundJob) modRevision(location queue.Entry) uint64 {
+	if job.state == JobNone {
+		return 0
+	}
+	return max(location.ModRevision, job.next.ModRevision)
+}
+
+// isOwnWrite reports whether a transaction has got an entry from its buffered writes.
+func isOwnWrite(e queue.Entry) bool { return e.Key != "" && e.ModRevision == 0 }
+
 func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
 	location, err := s.get(q.prefix.LocationKey(name))
 	if err != nil {
 		return JobInfo{}, err
 	}
 	job, err := q.findJob(s.Context(), s, name, location)
-	info := JobInfo{State: job.state, PushID: q.pushIDOf(job, location)}
+	info := JobInfo{State: job.state, PushID: q.pushIDOf(job, location), ModRevision: job.modRevision(location)}
 	if job.state == JobNone || err != nil {
 		return info, err
+	}
+	if isOwnWrite(location) || isOwnWrite(job.next) {
+		return info, fmt.Errorf("queue %q: %w: the transaction has changed the job %.64q: get it before that", q.name, client.ErrInvalid, name)
 	}
 
 	next, err := q.readNext(s, name, job, location)
@@ -62,7 +93,8 @@ func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
 		return info, err
 	}
 	if next != nil && job.state == JobPending {
-		return JobInfo{State: JobPending, Value: next.Value, Priority: next.Priority, Due: next.Due, Since: revision.Time(job.next.ModRevision)}, nil
+		since := revision.Time(job.next.ModRevision)
+		return JobInfo{State: JobPending, Value: next.Value, Priority: next.Priority, Due: next.Due, Since: since, ModRevision: info.ModRevision}, nil
 	}
 	if job.message.Key == "" { // the record of the next job is invalid
 		return info, nil

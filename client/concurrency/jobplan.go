@@ -40,11 +40,11 @@ func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
 		if !compare.want.Valid() {
 			return plan, fmt.Errorf("%w: job state %q, must be none, pending or taken", client.ErrInvalid, compare.want)
 		}
-		res, err := compare.inspect.apply(reads.ctx, then)
+		ok, err := compare.holds(reads.ctx, then)
 		if err != nil {
 			return plan, err
 		}
-		holds = holds && res.Found == compare.want && (compare.hasNext == nil || *compare.hasNext == res.HasNext)
+		holds = holds && ok
 	}
 
 	for _, op := range t.ThenJobs {

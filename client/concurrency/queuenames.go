@@ -180,7 +180,7 @@ func (op JobOp) supersede(ctx context.Context, s jobStore, current foundJob, pus
 // lacksMessage reports whether the key in a location record is known to be missing. Unlike findJob, it reads no value, and needs no
 // more permissions than a push.
 func (q *Queue) lacksMessage(s jobStore, location queue.Entry) (bool, error) {
-	if isOwnWrite := location.ModRevision == 0; isOwnWrite {
+	if isOwnWrite(location) {
 		return false, nil
 	}
 	if granted, err := s.mayRead(q); !granted {

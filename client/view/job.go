@@ -22,6 +22,8 @@ type Job struct {
 	Worker   string      `json:"worker,omitempty"`
 	Reason   string      `json:"reason,omitempty"` // why its last attempt has failed
 	Next     *JobContent `json:"next,omitempty"`
+	// ModRevision changes with the job; see JobCompare.
+	ModRevision uint64 `json:"mod_revision,omitempty"`
 }
 
 // JobContent is what the producer of a job has set.
@@ -38,13 +40,14 @@ func NewJob(info concurrency.JobInfo) Job {
 		return Job{State: info.State}
 	}
 	job := Job{
-		State:      info.State,
-		PushID:     info.PushID,
-		JobContent: newJobContent(info.Value, info.Priority, info.Due),
-		Attempts:   &info.Attempts,
-		Since:      info.Since.UTC().Format(time.RFC3339),
-		Worker:     info.Worker,
-		Reason:     info.Reason,
+		State:       info.State,
+		PushID:      info.PushID,
+		JobContent:  newJobContent(info.Value, info.Priority, info.Due),
+		Attempts:    &info.Attempts,
+		Since:       info.Since.UTC().Format(time.RFC3339),
+		Worker:      info.Worker,
+		Reason:      info.Reason,
+		ModRevision: info.ModRevision,
 	}
 	if next := info.Next; next != nil {
 		job.Next = new(newJobContent(next.Value, next.Priority, next.Due))

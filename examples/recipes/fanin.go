@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -61,7 +62,7 @@ func (f fanIn) runDeadParts(ctx context.Context) error {
 		if err := json.Unmarshal(job.Value, &p); err != nil {
 			return err
 		}
-		return f.finish(ctx, f.deadParts, job.ID, p, "failed: "+job.Reason)
+		return f.finish(ctx, f.deadParts, job.ID, p, "failed: "+cmp.Or(job.Reason, "its worker was lost"))
 	})
 }
 

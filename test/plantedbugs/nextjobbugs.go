@@ -36,6 +36,10 @@ var nextJobBugs = []bug{
 	{"name-free-despite-next-job", "Between an ack and a promotion, a name counts as free.", nextJobsSwarm, []edit{{"client/concurrency", `
 			- if job.next.Key == "" {
 			+ if job.next.Key == "" || BUG {`}}},
+	{"job-revision-ignores-next-job", "A transaction that has read a job commits although its next job was replaced.",
+		jobTest("TestCompareJobRevision", "want true and false"), []edit{{"client/concurrency", `
+			+ if BUG { return location.ModRevision }
+			  return max(location.ModRevision, job.next.ModRevision)`}}},
 	{"purge-spares-next-job", "A purge leaves next jobs.", nextJobsSwarm, []edit{{"client/concurrency", `
 			  func (p *purge) deleteNextJobs(ctx context.Context, read queue.Reader) error {
 			+ if BUG { return nil }`}}},

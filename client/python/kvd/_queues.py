@@ -7,6 +7,7 @@ from typing import Literal, cast
 
 from ._arguments import Duration, Json, Value, _bytes, _delivery, _job_name, _path, _text
 from ._claims import _mark_settled, _queue_of, _require_not_lost
+from ._errors import Error
 from ._keys import _Calls
 from ._outcomes import _cut_reason
 from ._request import _Request
@@ -61,7 +62,7 @@ class _QueueCalls(_Calls):
     async def get_job(self, queue: str, name: str) -> JobInfo | None:
         """Returns None if the name is free."""
         result = await self._transport.call("GET", _path("queues", queue, "job"), job=_job_name(name))
-        return None if result["state"] == "none" else _job_info(result)
+        return _found_job(result)
 
     async def job_state(self, queue: str, name: str) -> JobState:
         """Returns "none" if the name is free, "taken" if a worker has the job, and otherwise "pending"."""
@@ -205,3 +206,11 @@ def _dead_batches(ids: Iterable[str | Message] | None, is_all: bool) -> list[Jso
 
 def _joined(results: Sequence[Json], name: str) -> list[str]:
     return [item for result in results for item in result.get(name) or ()]
+
+
+def _found_job(result: Json) -> JobInfo | None:
+    if result["state"] == "none":
+        return None
+    if "since" not in result:
+        raise Error("unsupported", "a node of kvd 1.4 reports only the state of a job")
+    return _job_info(result)

@@ -16,7 +16,7 @@ from ._counters import _Increment
 from ._deferred import Deferred
 from ._keys import _KeyCalls, _check_size, _limit
 from ._ranges import _KeyRange
-from ._results import JobState, KeyValue, Message
+from ._results import JobInfo, JobState, KeyValue, Message
 from ._runtime import _T, _run
 from ._sharedreads import _SharedReads
 from ._transport import _Transport
@@ -336,6 +336,12 @@ class AsyncTransaction(_Writes):
         return self._state.read(lambda: self._state.get_many(distinct))
 
     @_operation
+    def get_job(self, queue: str, name: str) -> Coroutine[Any, Any, JobInfo | None]:
+        """See Transaction.get_job."""
+        job, index = _checked_job(queue, name), len(self._state.queue_ops)
+        return self._state.read(lambda: self._state.jobs.job_before(index, job))
+
+    @_operation
     def job_states(self, jobs: Iterable[tuple[str, str]]) -> Coroutine[Any, Any, Sequence[JobState]]:
         """See Transaction.job_states."""
         checked, index = _checked_jobs(jobs), len(self._state.queue_ops)
@@ -371,6 +377,11 @@ class Transaction(_Writes):
     def get_many(self, keys: Iterable[str]) -> dict[str, KeyValue]:
         """Like get for each key, but in one request. The result omits the missing keys."""
         return _run(AsyncTransaction(self._state).get_many(keys))
+
+    @_operation
+    def get_job(self, queue: str, name: str) -> JobInfo | None:
+        """Like Client.get_job, but a change of the job causes a conflict. It must precede any operation on the job."""
+        return _run(AsyncTransaction(self._state).get_job(queue, name))
 
     @_operation
     def job_states(self, jobs: Iterable[tuple[str, str]]) -> Sequence[JobState]:

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Sequence
 
 from ._arguments import Json, _job_name, _path, _text
 from ._keys import _check_size, _txn_body
+from ._queues import _found_job
 from ._request import _Request
-from ._results import JobState, Message
+from ._results import JobInfo, JobState, Message
 from ._sharedreads import _SharedReads
 from ._transport import _Transport
 
@@ -46,15 +47,27 @@ class _TransactionJobs:
         stored = await self._stored.read(jobs)
         return [self._state_before(index, job, found) for job, found in zip(jobs, stored)]
 
-    def _state_before(self, index: int, job: _JobName, stored: Json) -> JobState:
+    async def job_before(self, index: int, job: _JobName) -> JobInfo | None:
+        queue, name = job
+        stored = await self._transport.call("GET", _path("queues", queue, "job"), name=name)
+        info = _found_job(stored)
+        compared = {"queue": queue, "name": name, "state": stored["state"]}
+        self._compares.append({"job": {**compared, "mod_revision": stored["mod_revision"]} if info else compared})
+        if self._changes_before(index, job, stored):
+            raise ValueError(f"the transaction has an operation on the job {name!r}: call get_job before that")
+        return info
+
+    def _changes_before(self, index: int, job: _JobName, stored: Json) -> list[str]:
         changes = list(self._changes[job])
         ack = self._acks.get((job[0], stored.get("push_id")))
         if ack is not None:
             changes.append((ack, "ack"))
+        return [change for at, change in sorted(changes) if at < index]
 
+    def _state_before(self, index: int, job: _JobName, stored: Json) -> JobState:
         state: JobState = stored["state"]
         has_next = had_next = bool(stored.get("has_next") or stored.get("next"))
-        for change in (change for at, change in sorted(changes) if at < index):
+        for change in self._changes_before(index, job, stored):
             if change == "ack":
                 if state == "taken":  # only now does the result depend on the next job
                     self._compared[job]["has_next"] = had_next

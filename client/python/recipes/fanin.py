@@ -35,7 +35,7 @@ def run_dead_parts(client: kvd.Client, stop: threading.Event) -> None:
     """Stores the error of each part that has failed for good."""
 
     def handle(job: kvd.Job) -> None:
-        client.transact(lambda tx: finish(tx, job, f"failed: {job.reason}"))
+        client.transact(lambda tx: finish(tx, job, "failed: " + (job.reason or "its worker was lost")))
 
     client.work("parts", handle, stop=stop, visibility=10, dead=True)
 

@@ -46,6 +46,7 @@ class TestRejections(Case):
             "get": ("",), "list": (None,), "put": ("k", 7), "delete": (None,), "increment": ("k", 0.5),
             "push": ("q", None), "push_job": ("q", "", ""), "replace_job": ("q", "", ""), "cancel_job": ("q", ""),
             "ack": ("q", None), "get_many": ("k",), "job_states": ("k",), "put_job": ("q", "", ""),
+            "get_job": ("q", ""),
         }
 
         def run(tx: kvd.Transaction) -> None:

@@ -1,9 +1,11 @@
-"""Puts and cancels of running jobs in transactions."""
+"""Reads of jobs, and puts and cancels of running jobs in transactions."""
 
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import kvd
-from support import Case
+from support import ENDPOINTS, Case
 
 
 class TestTransactionJobs(Case):
@@ -59,3 +61,59 @@ class TestTransactionJobs(Case):
         canceled: list[bool] = []
         self.client.transact(run)
         self.assertEqual((canceled, self.client.job_state(self.name, "a")), ([False, True], "none"))
+
+    def reschedule(self, meanwhile: Callable[[], object]) -> list[str | None]:
+        """Returns the value that each run has read."""
+
+        def run(tx: kvd.Transaction) -> None:
+            job = tx.get_job(self.name, "a")
+            if job:
+                tx.replace_job(self.name, "a", job.value, priority=job.priority, delay=3600)
+            seen.append(job.text if job else None)
+            if len(seen) == 1:
+                meanwhile()
+
+        seen: list[str | None] = []
+        self.client.transact(run)
+        return seen
+
+    def test_reschedule_keeps_a_concurrent_replacement(self) -> None:
+        self.put("a", "old")
+        seen = self.reschedule(lambda: self.client.replace_job(self.name, "a", "new", priority=3))
+        job = self.client.get_job(self.name, "a")
+        assert job and job.due
+        self.assertEqual((seen, job.text, job.priority), (["old", "new"], "new", 3))
+
+    def test_reschedule_revives_no_job(self) -> None:
+        self.put("a", "old")
+        seen = self.reschedule(lambda: self.client.ack(self.name, self.pop(self.name)))
+        self.assertEqual((seen, self.client.job_state(self.name, "a")), (["old", None], "none"))
+
+    def test_commit_validates_the_value_of_a_next_job(self) -> None:
+        async def run(tx: kvd.AsyncTransaction) -> None:
+            job = await tx.get_job(self.name, "a")
+            assert job and job.next
+            tx.put_job(self.name, "a", job.next.text + "!")
+            if job.next.text == "first":
+                self.put("a", "second")
+
+        taken = self.take("a")
+        self.put("a", "first")
+        asyncio.run(kvd.AsyncClient(ENDPOINTS).transact(run))
+        self.client.ack(self.name, taken)
+        self.assertEqual(self.pop(self.name).text, "second!")
+
+    def test_get_job_fails_after_an_operation_on_it(self) -> None:
+        def ack_and_get(tx: kvd.Transaction) -> None:
+            tx.ack(self.name, job)
+            tx.get_job(self.name, "a")
+
+        job = self.take("a")
+        runs: list[Callable[[kvd.Transaction], object]] = [
+            lambda tx: (tx.put_job(self.name, "b", ""), tx.get_job(self.name, "b")),
+            lambda tx: (tx.cancel_job(self.name, "a", running=True), tx.get_job(self.name, "a")),
+            ack_and_get,
+        ]
+        for run in runs:
+            self.assertRaisesRegex(ValueError, "call get_job before", self.client.transact, run)
+        self.assertEqual([self.client.job_state(self.name, name) for name in "ab"], ["taken", "none"])

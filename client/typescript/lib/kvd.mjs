@@ -2380,6 +2380,17 @@ async function readJob(cluster, queue, name, scope) {
     const call = { method: "GET", route: toRoute("queues", queue, "job"), params: { name: toJobName(name) } };
     return cluster.send(call, scope);
 }
+function toJobInfo(stored) {
+    if (stored.state === "none")
+        return undefined;
+    if (!("since" in stored))
+        throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+    const job = stored;
+    completePayload(job);
+    if (job.next)
+        completePayload(job.next);
+    return job;
+}
 // Reads a range within a transaction.
 const MAX_PAGE_KEYS = 10_000;
 function ownKeyValue(key, value) {
@@ -2631,6 +2642,8 @@ function toJobs(jobs) {
 }
 /** Predicts the states that the buffered operations will find. An index is a position among these operations. */
 class TransactionJobs {
+    #read;
+    #compares;
     #stored;
     /** The fields of the comparisons, by queue and name. */
     #compared = new Map();
@@ -2639,6 +2652,8 @@ class TransactionJobs {
     /** By queue and push ID. */
     #acks = new Map();
     constructor(cluster, scope, compares, checkReads) {
+        this.#read = ({ queue, name }) => readJob(cluster, queue, name, scope);
+        this.#compares = compares;
         this.#stored = new SharedReads(async (ids) => {
             checkReads(ids.length);
             const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]) => ({ queue, name }));
@@ -2660,14 +2675,26 @@ class TransactionJobs {
         if (push_id)
             this.#acks.set(idOf(queue, push_id), { index, kind: "ack" });
     }
+    async jobBefore(index, job) {
+        const stored = await this.#read(job);
+        const info = toJobInfo(stored);
+        this.#compares.push({ job: { ...job, state: stored.state, ...(info && { mod_revision: info.mod_revision }) } });
+        if (this.#changesBefore(index, job, stored).length > 0) {
+            throw new TypeError(`the transaction has an operation on the job ${JSON.stringify(job.name)}: call getJob before that`);
+        }
+        return info;
+    }
+    #changesBefore(index, { queue, name }, stored) {
+        const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
+        const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack);
+        return changes.filter((change) => change.index < index).sort((a, b) => a.index - b.index);
+    }
     async stateBefore(index, { queue, name }) {
         const stored = await this.#stored.read(idOf(queue, name));
-        const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
-        const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
         const hadNext = Boolean(stored.has_next || stored.next);
         let { state } = stored;
         let hasNext = hadNext;
-        for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
+        for (const { kind } of this.#changesBefore(index, { queue, name }, stored)) {
             if (kind === "ack") {
                 // Only now does the result depend on the next job.
                 if (state === "taken")
@@ -2705,6 +2732,7 @@ const OPERATIONS = [
     "get",
     "getMany",
     "list",
+    "getJob",
     "jobStates",
     "put",
     "delete",
@@ -2846,6 +2874,11 @@ class TransactionRun {
         const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
         this.compares.push(compare);
         return kvs;
+    }
+    async getJob(queue, name, ...extra) {
+        this.#requireActive();
+        rejectExtraOptions("tx.getJob", extra);
+        return this.#track(this.#jobs.jobBefore(this.#queueOps.length, toJob(queue, name)));
     }
     async jobStates(jobs, ...extra) {
         this.#requireActive();
@@ -3308,16 +3341,7 @@ export class Client {
     /** Returns undefined if the name is free, as is that of a dead letter. */
     async getJob(queue, name, options = {}) {
         toParams(options);
-        const stored = await readJob(this.#cluster, queue, name, this.#cluster.scope(options));
-        if (stored.state === "none")
-            return undefined;
-        if (!("since" in stored))
-            throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
-        const job = stored;
-        completePayload(job);
-        if (job.next)
-            completePayload(job.next);
-        return job;
+        return toJobInfo(await readJob(this.#cluster, queue, name, this.#cluster.scope(options)));
     }
     async jobState(queue, name, options = {}) {
         toParams(options);

@@ -23,7 +23,8 @@ export function runParts(client: Client, processItem: ProcessItem, options: Work
 
 /** Stores the error of each part that has failed for good. */
 export function runDeadParts(client: Client, options: WorkOptions): Promise<void> {
-  return client.work("parts", (job) => finish(client, job, `failed: ${job.reason}`), { ...options, dead: true });
+  const fail = (job: Job) => finish(client, job, `failed: ${job.reason ?? "its worker was lost"}`);
+  return client.work("parts", fail, { ...options, dead: true });
 }
 
 function finish(client: Client, job: Job, result: string): Promise<void> {

@@ -21,10 +21,9 @@ import {
   toRoute,
 } from "./arguments.js";
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
-import { ignoring, KvdError } from "./errors.js";
+import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
-import { type Page, readJob, readKey, readKeys, readPages, readRange } from "./reads.js";
-import { completePayload } from "./responses.js";
+import { type Page, readJob, readKey, readKeys, readPages, readRange, toJobInfo } from "./reads.js";
 import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
 import { beginAck, settledMessages } from "./taken.js";
 import { runTransaction } from "./transact.js";
@@ -352,14 +351,7 @@ export class Client {
   /** Returns undefined if the name is free, as is that of a dead letter. */
   async getJob(queue: string, name: string, options: CallOptions = {}): Promise<JobInfo | undefined> {
     toParams(options);
-    const stored = await readJob(this.#cluster, queue, name, this.#cluster.scope(options));
-    if (stored.state === "none") return undefined;
-    if (!("since" in stored)) throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
-
-    const job = stored as JobInfo;
-    completePayload(job);
-    if (job.next) completePayload(job.next);
-    return job;
+    return toJobInfo(await readJob(this.#cluster, queue, name, this.#cluster.scope(options)));
   }
 
   async jobState(queue: string, name: string, options: CallOptions = {}): Promise<JobState> {

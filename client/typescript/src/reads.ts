@@ -3,8 +3,9 @@
 import { encodeTxn, toJobName, toRoute } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { ignoring, KvdError } from "./errors.js";
+import { completePayload } from "./responses.js";
 import type { Scope } from "./scope.js";
-import type { JobState, KeyValue, Listing, Params, TxnResult } from "./types.js";
+import type { JobInfo, JobState, KeyValue, Listing, Params, TxnResult } from "./types.js";
 
 /** The limit on the operations of a transaction, and also on its comparisons. */
 const MAX_TXN_ITEMS = 10_000;
@@ -91,4 +92,14 @@ export type StoredJob = { state: JobState; push_id?: string; has_next?: boolean;
 export async function readJob(cluster: Cluster, queue: string, name: string, scope: Scope): Promise<StoredJob> {
   const call = { method: "GET", route: toRoute("queues", queue, "job"), params: { name: toJobName(name) } };
   return cluster.send<StoredJob>(call, scope);
+}
+
+export function toJobInfo(stored: StoredJob): JobInfo | undefined {
+  if (stored.state === "none") return undefined;
+  if (!("since" in stored)) throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+
+  const job = stored as JobInfo;
+  completePayload(job);
+  if (job.next) completePayload(job.next);
+  return job;
 }

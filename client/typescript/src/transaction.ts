@@ -18,6 +18,7 @@ import type {
   Delivery,
   Expiry,
   Integer,
+  JobInfo,
   JobPush,
   JobState,
   KeyRange,
@@ -38,6 +39,7 @@ const OPERATIONS = [
   "get",
   "getMany",
   "list",
+  "getJob",
   "jobStates",
   "put",
   "delete",
@@ -191,6 +193,12 @@ export class TransactionRun implements Transaction {
     const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
     this.compares.push(compare);
     return kvs;
+  }
+
+  async getJob(queue: string, name: string, ...extra: never[]): Promise<JobInfo | undefined> {
+    this.#requireActive();
+    rejectExtraOptions("tx.getJob", extra);
+    return this.#track(this.#jobs.jobBefore(this.#queueOps.length, toJob(queue, name)));
   }
 
   async jobStates(jobs: readonly (readonly [string, string])[], ...extra: never[]): Promise<JobState[]> {

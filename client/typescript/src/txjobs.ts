@@ -2,10 +2,10 @@
 
 import { encodeTxn, invalid, toJobName, toName } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
-import { checkSize, readJob, type StoredJob } from "./reads.js";
+import { checkSize, readJob, type StoredJob, toJobInfo } from "./reads.js";
 import type { Scope } from "./scope.js";
 import { SharedReads } from "./sharedreads.js";
-import type { Compare, Delivered, JobState, TxnResult } from "./types.js";
+import type { Compare, Delivered, JobInfo, JobState, TxnResult } from "./types.js";
 
 export type JobName = { queue: string; name: string };
 type JobChange = { index: number; kind: "push" | "put" | "cancel" | "cancelRunning" | "ack" };
@@ -23,6 +23,8 @@ export function toJobs(jobs: unknown): JobName[] {
 
 /** Predicts the states that the buffered operations will find. An index is a position among these operations. */
 export class TransactionJobs {
+  readonly #read: (job: JobName) => Promise<StoredJob>;
+  readonly #compares: Compare[];
   readonly #stored: SharedReads<StoredJob>;
   /** The fields of the comparisons, by queue and name. */
   readonly #compared = new Map<string, { has_next?: boolean }>();
@@ -32,6 +34,8 @@ export class TransactionJobs {
   readonly #acks = new Map<string, JobChange>();
 
   constructor(cluster: Cluster, scope: Scope, compares: Compare[], checkReads: (added: number) => void) {
+    this.#read = ({ queue, name }) => readJob(cluster, queue, name, scope);
+    this.#compares = compares;
     this.#stored = new SharedReads(async (ids) => {
       checkReads(ids.length);
       const jobs = ids.map((id) => JSON.parse(id)).map(([queue, name]): JobName => ({ queue, name }));
@@ -55,15 +59,30 @@ export class TransactionJobs {
     if (push_id) this.#acks.set(idOf(queue, push_id), { index, kind: "ack" });
   }
 
+  async jobBefore(index: number, job: JobName): Promise<JobInfo | undefined> {
+    const stored = await this.#read(job);
+    const info = toJobInfo(stored);
+    this.#compares.push({ job: { ...job, state: stored.state, ...(info && { mod_revision: info.mod_revision }) } });
+    if (this.#changesBefore(index, job, stored).length > 0) {
+      throw new TypeError(
+        `the transaction has an operation on the job ${JSON.stringify(job.name)}: call getJob before that`,
+      );
+    }
+    return info;
+  }
+
+  #changesBefore(index: number, { queue, name }: JobName, stored: StoredJob): JobChange[] {
+    const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
+    const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack);
+    return changes.filter((change) => change.index < index).sort((a, b) => a.index - b.index);
+  }
+
   async stateBefore(index: number, { queue, name }: JobName): Promise<JobState> {
     const stored = await this.#stored.read(idOf(queue, name));
-    const ack = this.#acks.get(idOf(queue, stored.push_id)) ?? [];
-    const changes = (this.#changes.get(idOf(queue, name)) ?? []).concat(ack).filter((change) => change.index < index);
-
     const hadNext = Boolean(stored.has_next || stored.next);
     let { state } = stored;
     let hasNext = hadNext;
-    for (const { kind } of changes.sort((a, b) => a.index - b.index)) {
+    for (const { kind } of this.#changesBefore(index, { queue, name }, stored)) {
       if (kind === "ack") {
         // Only now does the result depend on the next job.
         if (state === "taken") Object.assign(this.#compared.get(idOf(queue, name)) ?? {}, { has_next: hadNext });

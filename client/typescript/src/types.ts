@@ -165,6 +165,8 @@ export type JobInfo = JobContents & {
   reason?: string;
   /** The job that `putJob` has left to run after this one. */
   next?: JobContents;
+  /** Changes with the job. The comparison `job` of a `txn` takes it. */
+  mod_revision: number;
 };
 /** With `running`, a cancel also deletes a job that a worker has, which aborts its handler. */
 export type CancelOptions = CallOptions & { running?: boolean };
@@ -223,7 +225,7 @@ type TxnMetadata = { version: number } | { mod_revision: number } | { create_rev
 export type Compare =
   | (TxnKey & { op?: "=" | "!=" | "<" | ">" } & (TxnValue | TxnMetadata))
   | (TxnRange & { none_newer: number; count?: number })
-  | { job: { queue: string; name: string; state: JobState; has_next?: boolean } };
+  | { job: { queue: string; name: string; state: JobState; has_next?: boolean; mod_revision?: number } };
 export type Op =
   | { put: TxnKey & TxnValue & { ttl?: Duration; keep_ttl?: boolean; lease?: string; prev?: boolean } }
   | { increment: TxnKey & { add: Integer; min?: Integer; max?: Integer; ttl?: Duration; ensure_ttl?: Duration } }
@@ -266,6 +268,8 @@ export type Transaction = {
   /** Like `get` for each key, but in one request. The result omits the missing keys. */
   getMany(keys: readonly string[]): Promise<Map<string, KeyValue>>;
   list(range: KeyRange, options?: TxListOptions): Promise<KeyValue[]>;
+  /** A change of the job causes a conflict. The call must precede any operation on that job. */
+  getJob(queue: string, name: string): Promise<JobInfo | undefined>;
   /** Returns the state for each pair of a queue and a name. One request reads all, also for later calls on them. */
   jobStates(jobs: readonly (readonly [queue: string, name: string])[]): Promise<JobState[]>;
   put(key: string, value: Value, options?: Expiry): void;

@@ -33,7 +33,7 @@ const TX_CALLS = [
   ...methods("get list delete", "k"),
   ...methods("getMany", ["k", "l"]),
   ...methods("jobStates", [["q", "n"]]),
-  ...methods("put push cancelJob", "k", "v"),
+  ...methods("put push cancelJob getJob", "k", "v"),
   ...methods("increment", "k", 1),
   ...methods("pushJob putJob replaceJob", "q", "n", "v"),
   ...methods("ack", "q", MESSAGE),

@@ -120,6 +120,7 @@ describe("results before the commit", { concurrency: 4, timeout: 240_000 }, () =
       putJob: ["q", "", ""],
       jobStates: [["q", "n"]],
       cancelJob: ["q", ""],
+      getJob: ["q", ""],
       ack: ["q", {}],
     };
     for (const [method, args] of Object.entries(mistakes)) {

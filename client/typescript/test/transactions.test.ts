@@ -225,7 +225,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
     const txCalls = [
       ...methods("get list delete", "k"),
       ...methods("getMany jobStates", []),
-      ...methods("put push cancelJob", "k", "v"),
+      ...methods("put push cancelJob getJob", "k", "v"),
       ...methods("increment", "k", 1),
       ...methods("pushJob putJob replaceJob", "q", "n", "v"),
       ...methods("ack", "q", message),

@@ -1,7 +1,8 @@
-// Tests puts and cancels of running jobs in transactions.
+// Tests reads of jobs, and puts and cancels of running jobs in transactions.
 
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
+import type { Transaction } from "kvd";
 import { client, fails } from "./helpers.js";
 
 const pop = async (queue: string) => (await client.pop(queue, 30)) ?? assert.fail(`${queue} is empty`);
@@ -13,6 +14,17 @@ async function put(queue: string, name: string, value: string): Promise<string> 
 async function take(queue: string, name: string) {
   await client.pushJob(queue, name, "old");
   return pop(queue);
+}
+
+/** Returns the value that each run has read. */
+async function reschedule(queue: string, meanwhile: () => Promise<unknown>) {
+  const seen: (string | undefined)[] = [];
+  await client.transact(async (tx) => {
+    const job = await tx.getJob(queue, "a");
+    if (job) tx.replaceJob(queue, "a", job.value, { priority: job.priority, delay: "1h" });
+    if (seen.push(job?.text) === 1) await meanwhile();
+  });
+  return seen;
 }
 
 describe("jobs in transactions", { timeout: 240_000 }, () => {
@@ -58,5 +70,31 @@ describe("jobs in transactions", { timeout: 240_000 }, () => {
       await put(name, "a", "next");
     });
     assert.deepEqual([pushed, (await pop(name)).text], [[true, false], "next"]);
+  });
+
+  test("rescheduling keeps a concurrent replacement", async ({ name }) => {
+    await put(name, "a", "old");
+    const seen = await reschedule(name, () => client.replaceJob(name, "a", "new", { priority: 3 }));
+    const job = await client.getJob(name, "a");
+    assert.deepEqual([seen, job?.text, job?.priority, Boolean(job?.due)], [["old", "new"], "new", 3, true]);
+  });
+
+  test("rescheduling revives no job", async ({ name }) => {
+    await put(name, "a", "old");
+    const seen = await reschedule(name, async () => client.ack(name, await pop(name)));
+    assert.deepEqual([seen, await client.jobState(name, "a")], [["old", undefined], "none"]);
+  });
+
+  test("getJob fails after an operation on the job", async ({ name }) => {
+    const job = await take(name, "a");
+    for (const change of [(tx: Transaction) => tx.putJob(name, "a", ""), (tx: Transaction) => tx.ack(name, job)]) {
+      const commit = client.transact((tx) => {
+        change(tx);
+        return tx.getJob(name, "a");
+      });
+      await assert.rejects(commit, { name: "TypeError", message: /call getJob before/ });
+    }
+    await client.ack(name, job);
+    assert.equal(await client.jobState(name, "a"), "none");
   });
 });

@@ -762,7 +762,7 @@ components:
           type: object
           description: Holds if a named job is in this state. It excludes all other fields
           required: [queue, name, state]
-          properties: {queue: {type: string}, name: {type: string}, state: {$ref: "#/components/schemas/JobState"}, has_next: {type: boolean, description: Whether the job must be taken and have a next one}}
+          properties: {queue: {type: string}, name: {type: string}, state: {$ref: "#/components/schemas/JobState"}, has_next: {type: boolean, description: Whether the job must be taken and have a next one}, mod_revision: {type: integer, format: int64, description: "That of a Job, which must be unchanged"}}
     Op:
       type: object
       description: Has exactly one field
@@ -1036,6 +1036,7 @@ components:
         worker: {type: string, description: The worker that has taken it}
         reason: {type: string, description: Why its last attempt has failed}
         next: {$ref: "#/components/schemas/NextJob"}
+        mod_revision: {type: integer, format: int64, description: "Changes whenever the job or its next job does, and perhaps with a renewal"}
     NextJob:
       type: object
       description: The job that follows a taken one

@@ -261,6 +261,7 @@ func TestGetJob(t *testing.T) {
 			got := l.getJob()
 			want := concurrency.JobInfo{
 				State: concurrency.JobTaken, PushID: m.PushID(), Value: []byte("old"), Attempts: 2, Since: got.Since, Worker: "host:1", Reason: "first",
+				ModRevision: got.ModRevision,
 			}
 			if !reflect.DeepEqual(got, want) || time.Now().Add(bubbleClockOffset).Sub(got.Since).Abs() > 2*time.Second {
 				l.t.Errorf("got %+v, want %+v since now", got, want)

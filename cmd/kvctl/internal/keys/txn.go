@@ -36,7 +36,8 @@ func newTxn(a *cli.App) *cobra.Command {
 			"The operations push (queue, value, priority, name, replace; delay or at), put_job (queue, name, value, priority;\n" +
 			"delay or at), cancel (queue, name, running), job_state (queue, name) and ack (queue, id) act on queues. An ack is\n" +
 			"only valid in \"then\", and adds the comparison that its message is in flight. Do not renew the message concurrently.\n" +
-			"The comparison job (queue, name, state, has_next) checks whether a named job is none, pending or taken.\n\n" +
+			"The comparison job (queue, name, state, has_next, mod_revision) checks whether a named job is none, pending or taken,\n" +
+			"and with the mod_revision from 'kvctl queue show -o json', whether it is unchanged.\n\n" +
 			"For binary keys and values, use key_base64 and value_base64. The field text is an alias for value.\n\n" +
 			"Without -f, three sections are read from stdin, each terminated by a blank line: comparisons, success operations and\n" +
 			"failure operations. A comparison has the form value(\"K\") = \"V\", or compares version, create, mod or lease to a\n" +
