@@ -199,7 +199,7 @@ func TestBackupFollow(t *testing.T) {
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})
 	restored := newKvctl(t, fresh.Endpoints()...)
-	restored.run(t, "backup", "restore", dir, "--as-of", "tomorrow").wantStatus(t, statusUsage, "invalid time")
+	restored.run(t, "backup", "restore", dir, "--as-of", "tomorrow").wantStatus(t, statusUsage, "expected a revision, a timestamp")
 	restored.run(t, "backup", "restore", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "the closest restore point")
 	restored.runOK(t, "backup", "restore", dir, "--as-of", between)
 	wantEqual(t, "keys at that time", restored.runOK(t, "range", "--keys-only"), "a\nbetween0\nbetween1\nseen0\nseen1\nusers/1\n")
