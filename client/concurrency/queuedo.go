@@ -24,7 +24,7 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	if err != nil {
 		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		_ = q.Release(cleanupCtx, m.ID) // if this fails, the message returns after its visibility timeout
+		_ = q.settleOne(cleanupCtx, releaseOf(m)) // if this fails, the message returns after its visibility timeout
 		return fmt.Errorf("queue %q: %w", q.name, err)
 	}
 	defer endFunction()

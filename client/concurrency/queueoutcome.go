@@ -67,7 +67,7 @@ func (q *Queue) outcomeOf(m Message, err error, stopping bool) Outcome {
 		}
 	}
 	if stopping {
-		return Outcome{ID: m.ID, Action: ActionRelease}
+		return releaseOf(m)
 	}
 	return Outcome{ID: m.ID, Action: ActionFail, Delay: q.backoffAfter(m.Attempts), Reason: describe(err), MaxAttempts: maxAttempts}
 }

@@ -129,6 +129,9 @@ func (q *Queue) movePuts(d *delivery) (writes puts, isDead bool) {
 	case d.Action == ActionRelease && err == nil:
 		position = queue.Reissued(position)
 		value = queue.Encode(max(attempts-1, 0), payload)
+		if d.Alone && attempts > 1 {
+			return puts{{key: q.prefix.DeliveryKey(position, attempts-1), value: value}}, false
+		}
 	}
 
 	if d.Delay > 0 {

@@ -50,7 +50,6 @@ type worker struct {
 
 	held     map[*heldJob]struct{} // the jobs without an outcome
 	decided  []*heldJob            // the jobs whose outcome has to be sent
-	alone    *heldJob              // a job that must run alone, until its outcome is confirmed
 	checkDue <-chan time.Time      // nil unless a check of the held jobs is scheduled
 
 	abortedHandlers int // that have not returned
@@ -59,6 +58,7 @@ type worker struct {
 	requests     sync.WaitGroup
 	popping      bool
 	queueEmpty   bool // the last pop has found no job
+	draining     bool // the last pop has returned a job that must run alone, so the next one waits until the worker is idle
 	settling     bool
 	settleFailed bool // the last settle has failed, so further jobs would only pile up
 	renewalsDue  bool
@@ -143,7 +143,6 @@ func (w *worker) run(ctx context.Context) error {
 				w.flushOver = time.After(cleanUpTimeout)
 			}
 		}
-		w.startAlone(values)
 		w.settle()
 		w.pop(waitCtx, values)
 		w.scheduleCheck()
@@ -187,9 +186,6 @@ func (w *worker) stop(err error) {
 	w.err = err
 	w.stopWaiting()
 	w.graceOver = time.After(w.grace)
-	if w.alone != nil && w.isWaiting(w.alone) {
-		w.decide(w.alone, errStopped)
-	}
 }
 
 // startOver continues in a cluster that has replaced the old one. It settles none of the old deliveries, whose IDs mean nothing there.
@@ -199,7 +195,6 @@ func (w *worker) startOver(ctx context.Context) {
 	w.openSession()
 
 	w.decided = nil
-	w.alone = nil
 	w.popping = false
 	w.settling = false
 	w.settleFailed = false
@@ -244,11 +239,12 @@ func (w *worker) report(m Message, err error) {
 // pop requests a job for each free slot.
 func (w *worker) pop(waitCtx, values context.Context) {
 	free := w.concurrency - len(w.held) - len(w.decided) - w.abortedHandlers - w.errorReports
-	if free <= 0 || w.popping || w.alone != nil || w.settleFailed || w.stopping {
+	if free <= 0 || w.popping || (w.draining && !w.isIdle()) || w.settleFailed || w.stopping {
 		return
 	}
 
 	w.popping = true
+	w.draining = false
 	mustWait := w.queueEmpty || w.queue.OthersIdle()
 	w.request(func(ctx context.Context, q *Queue) func() {
 		if mustWait && q.Wait(waitCtx) != nil {
@@ -280,32 +276,21 @@ func (w *worker) receive(values context.Context, messages []Message, receivedAt 
 
 	for _, m := range messages {
 		job := &heldJob{Message: m, renewedAt: receivedAt}
-		w.held[job] = struct{}{}
-		switch {
-		case w.stopping:
-			w.decide(job, errStopped)
-		case m.Alone:
-			w.alone = job
-		default:
-			begun.Add(1)
-			w.start(values, job, begun.Done)
+		w.draining = m.Alone
+		// A job that waited here for the others would lose its last attempt if one of them crashed.
+		if w.stopping || (m.Alone && !w.isIdle()) {
+			job.outcome = releaseOf(m)
+			w.decided = append(w.decided, job)
+			continue
 		}
+		w.held[job] = struct{}{}
+		begun.Add(1)
+		w.start(values, job, begun.Done)
 	}
 }
 
-// isWaiting reports whether a job is held, and its handler has not begun.
-func (w *worker) isWaiting(job *heldJob) bool {
-	_, isHeld := w.held[job]
-	return isHeld && job.cancel == nil
-}
-
-// startAlone starts a job that must run alone once the outcomes of all others are confirmed, so that a crash costs them no attempt.
-func (w *worker) startAlone(values context.Context) {
-	othersConfirmed := len(w.held) == 1 && len(w.decided) == 0 && !w.settling
-	if w.alone != nil && w.isWaiting(w.alone) && othersConfirmed {
-		w.start(values, w.alone, func() {})
-	}
-}
+// isIdle reports whether a crash would cost no job an attempt.
+func (w *worker) isIdle() bool { return len(w.held) == 0 && len(w.decided) == 0 && !w.settling }
 
 // start runs the handler of a job in a new goroutine, which calls begun first.
 func (w *worker) start(values context.Context, job *heldJob, begun func()) {
@@ -352,17 +337,8 @@ func (w *worker) decide(job *heldJob, err error) {
 	if job.outcome.Action == ActionFail {
 		w.report(job.Message, err)
 	}
-	if job.gone {
-		w.forget(job)
-	} else {
+	if !job.gone {
 		w.decided = append(w.decided, job)
-	}
-}
-
-// forget is called when a job needs no further request.
-func (w *worker) forget(job *heldJob) {
-	if job == w.alone {
-		w.alone = nil
 	}
 }
 
@@ -371,14 +347,10 @@ func (w *worker) abort(job *heldJob, cause error) {
 	if _, isHeld := w.held[job]; !isHeld {
 		return
 	}
-	if w.isWaiting(job) {
-		cause = Snooze(0) // no handler has seen it, so it keeps its attempt
-	} else {
-		// In this order: a handler that reacts to its context must already be unable to settle the job.
-		w.source.session.revoked.Store(job.ID, struct{}{})
-		job.cancel(cause)
-		w.abortedHandlers++
-	}
+	// In this order: a handler that reacts to its context must already be unable to settle the job.
+	w.source.session.revoked.Store(job.ID, struct{}{})
+	job.cancel(cause)
+	w.abortedHandlers++
 	job.mayBeGone.Store(true)
 	w.decide(job, cause)
 }
@@ -461,12 +433,11 @@ func (w *worker) retry(jobs []*heldJob, outcomes []Outcome, err error) {
 	w.renewalsDue = true
 	for i, job := range jobs {
 		// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
+		// Like an ack, the release of a job that must run alone only frees space.
 		action := outcomes[i].Action
-		if action == ActionAck || (action != ActionRenew && !isRejection(err)) {
+		if action == ActionAck || outcomes[i].Alone || (action != ActionRenew && !isRejection(err)) {
 			job.mayBeGone.Store(true)
 			w.decided = append(w.decided, job)
-		} else if action != ActionRenew {
-			w.forget(job)
 		}
 	}
 }
@@ -482,7 +453,6 @@ func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, 
 			if isLost {
 				w.report(job.Message, w.queue.notTaken(job.ID))
 			}
-			w.forget(job)
 		case isMissing:
 			job.gone = true
 			if isLost {

@@ -76,6 +76,7 @@ type outcome struct {
 	Reason      string             `json:"reason"`
 	MaxAttempts int                `json:"max_attempts"`
 	Visibility  *string            `json:"visibility"`
+	Alone       bool               `json:"alone"`
 }
 
 // ParseOutcomes parses the body of a settle request. concurrency.Queue.Settle checks the combinations of fields.
@@ -110,7 +111,7 @@ func ParseOutcomes(body []byte) ([]concurrency.Outcome, error) {
 }
 
 func (o *outcome) toClient() (out concurrency.Outcome, err error) {
-	out = concurrency.Outcome{ID: o.ID, Action: o.Outcome, Reason: o.Reason, MaxAttempts: o.MaxAttempts}
+	out = concurrency.Outcome{ID: o.ID, Action: o.Outcome, Reason: o.Reason, MaxAttempts: o.MaxAttempts, Alone: o.Alone}
 	if o.Delay != nil {
 		out.Delay, err = duration.Parse(*o.Delay)
 		if err != nil {

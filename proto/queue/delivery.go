@@ -120,10 +120,15 @@ func (p Prefix) DetailsOf(id string, delivered, maxAttempts int) DetailKeys {
 		keys.Name = p.NameKey(id)
 	}
 	if earlier := attemptOf(id) - 1; delivered == 1 && NeedsIsolation(earlier, maxAttempts) {
-		delivery := PositionOf(id) + "." + strconv.Itoa(earlier)
-		keys.Expired = p.Key(Taken, OwnBucket(delivery)+"/"+delivery)
+		keys.Expired = p.DeliveryKey(PositionOf(id), earlier)
 	}
 	return keys
+}
+
+// DeliveryKey returns the key of a delivery in its own bucket. Without a timer, a message under that key has expired.
+func (p Prefix) DeliveryKey(position string, attempt int) string {
+	delivery := position + "." + strconv.Itoa(attempt)
+	return p.Key(Taken, OwnBucket(delivery)+"/"+delivery)
 }
 
 // IsOwnTimerOf reports whether a key is the timer of a taken message that shares it with no other.

@@ -21,12 +21,16 @@ var workerBugs = []bug{
 			+ if !BUG { w.source.session.revoked.Store(job.ID, struct{}{}) }`}}},
 	{"suspect-runs-with-others", "A job that has crashed a worker runs its last attempt next to others.",
 		crashingWorkersSwarm, []edit{{"client/concurrency", `
-			- case m.Alone:
-			+ case m.Alone && !BUG:`}}},
+			- w.draining = m.Alone
+			+ m.Alone = m.Alone && !BUG; w.draining = m.Alone`}}},
 	{"suspect-does-not-wait", "A job that must run alone begins while others still run.",
 		jobTest("TestWorkAlone", "has begun while"), []edit{{"client/concurrency", `
-			- othersConfirmed := len(w.held) == 1 && len(w.decided) == 0 && !w.settling
-			+ othersConfirmed := BUG || len(w.held) == 1 && len(w.decided) == 0 && !w.settling`}}},
+			- if w.stopping || (m.Alone && !w.isIdle()) {
+			+ if w.stopping || (m.Alone && !w.isIdle() && !BUG) {`}}},
+	{"released-suspect-has-neighbors", "A job that a busy worker has given back runs its last attempt next to others.",
+		jobTest("TestWorkAloneAfterCrash", "last attempt alone"), []edit{{"client/concurrency", `
+			- if d.Alone && attempts > 1 {
+			+ if d.Alone && attempts > 1 && !BUG {`}}},
 	{"unrenewed-job-keeps-running", "A partitioned worker runs a job that another one can receive.",
 		jobTest("TestWorkOutlastsOutage", "was aborted after"), []edit{{"client/concurrency", `
 			- now := w.queue.session.pollClock()

@@ -13,7 +13,7 @@ from ._arguments import Json, _path
 from ._claims import _RENEWAL_TIMEOUT
 from ._errors import _TRANSIENT, Error
 from ._nodes import _log, _OutageLog
-from ._outcomes import _RELEASE
+from ._outcomes import _release
 from ._request import _Request
 from ._transport import _Transport
 from ._wakeups import _Flag
@@ -61,7 +61,7 @@ class _Batches:
 
         def give_back(response: Json) -> _Request:
             self.source = response.get("queue") or self._queue
-            return self.new_settle([{"id": message["id"], **_RELEASE} for message in response["messages"]])
+            return self.new_settle([{"id": m["id"], **_release(bool(m.get("alone")))} for m in response["messages"]])
 
         while not self._pops.canceled:
             try:
@@ -77,20 +77,20 @@ class _Batches:
         request = _Request("POST", _path("queues", self.source, "settle"), body, worker=self._worker)
         return request.renewal() if all(outcome["outcome"] == "renew" for outcome in outcomes) else request
 
-    async def settle(self, request: _Request) -> Sequence[str] | None:
-        """Returns the deliveries that were not taken any more, or None if the outcome is unknown."""
+    async def settle(self, request: _Request) -> Sequence[str] | Error:
+        """Returns the deliveries that were not taken any more, or an error that is not permanent."""
         try:
             return list((await self._settles.send(request)).get("missing") or ())
         except Error as error:
             await self._outlast(self._settles, error)
-            return None
+            return error
 
     async def _outlast(self, transport: _Transport, error: Error) -> None:
         if transport.canceled:
             return
         if error.reason == "answer_lost":
             _log.warning("queue %r: %s", self._queue, error)
-        elif error.reason in _TRANSIENT or error.status == 500:
+        elif error.reason in (*_TRANSIENT, "over_quota") or error.status == 500:
             self._outage_log.report("a request has failed", error)
         elif error.status == 400 and "has no parameter" in str(error):
             raise Error("unsupported", f"work needs nodes newer than kvd 1.4: upgrade them ({error})") from error

@@ -42,6 +42,11 @@ _ACK: Json = {"outcome": "ack"}
 _RELEASE: Json = {"outcome": "release"}
 
 
+def _release(is_alone: bool) -> Json:
+    """Returns the outcome that undoes a delivery."""
+    return {**_RELEASE, "alone": True} if is_alone else _RELEASE
+
+
 def _ungrouped(error: BaseException) -> BaseException:
     """A TaskGroup wraps even a single Snooze or GiveUp."""
     while len(members := _members(error)) == 1:

@@ -14,8 +14,9 @@ from functools import partial
 from ._arguments import Duration, Json, _duration_text, _seconds
 from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _Batches
 from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
+from ._errors import Error
 from ._nodes import _log
-from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _RetryPolicy, _ungrouped
+from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _release, _RetryPolicy, _ungrouped
 from ._request import _Request
 from ._results import _message_fields
 from ._runners import _Aborted, _Execution, _ForeignExit, _Runner
@@ -51,7 +52,7 @@ class _Settlement:
     finished: list[_Delivery]
     renewing: list[_Delivery]
     sent: float = field(default_factory=lambda: time.monotonic())
-    missing: Sequence[str] | None = None
+    result: Sequence[str] | Error | None = None  # see _Batches.settle
 
 
 class _Worker:
@@ -91,9 +92,9 @@ class _Worker:
         self._running: set[_Delivery] = set()  # including aborted ones
         self._unsent: dict[_Delivery, None] = {}  # those with an outcome, in order
         self._occupying: set[_Delivery] = set()
-        self._alone: _Delivery | None = None
 
         self._is_popping = False
+        self._is_draining = False  # after a job that must run alone, the next pop waits until the worker is idle
         self._settlement: _Settlement | None = None  # in flight
         self._has_settle_failed = False
         self._renewal_due = math.inf  # no job needs a renewal earlier
@@ -183,10 +184,10 @@ class _Worker:
     # Popping.
 
     def _send_pop(self) -> None:
-        if not self._held and not self._has_unconfirmed_outcomes():
-            self._alone = None
+        if self._is_idle():
+            self._is_draining = False
         free = self._concurrency - len(self._occupying)
-        if free <= 0 or self._is_popping or self._is_stopping or self._alone or self._has_settle_failed:
+        if free <= 0 or self._is_popping or self._is_stopping or self._is_draining or self._has_settle_failed:
             return
 
         async def pop() -> None:
@@ -202,13 +203,16 @@ class _Worker:
 
     def _receive(self, messages: Sequence[Json], taken: float) -> None:
         queues = self._queue, self._batches.source
+        was_idle = self._is_idle()
         for message in messages:
             delivery = _Delivery(Job(**_message_fields(message), _queues=queues), taken, bool(message.get("alone")))
             self._held[delivery.job.id] = delivery
             self._occupying.add(delivery)
             self._unstarted.append(delivery)
-            if delivery.is_alone:
-                self._alone = delivery
+            self._is_draining = delivery.is_alone
+            if delivery.is_alone and not was_idle:
+                # If it waited here for the others, a crash of one of them would cost it its last attempt.
+                self._decide(delivery, _RELEASE)
         self._renewal_due = min(self._renewal_due, taken + self._visibility * _RENEW_AFTER)
 
     # Handling.
@@ -219,9 +223,7 @@ class _Worker:
             if self._is_stopping:
                 self._decide(delivery, _RELEASE)
             elif delivery.job.id in self._held:
-                is_fresh = now < delivery.renewed + self._visibility * _START_WITHIN
-                has_neighbors = len(self._held) > 1 or self._has_unconfirmed_outcomes()
-                if not is_fresh or (delivery.is_alone and has_neighbors):
+                if now >= delivery.renewed + self._visibility * _START_WITHIN:
                     return
                 self._start(delivery)
             self._unstarted.popleft()
@@ -313,7 +315,7 @@ class _Worker:
         claim = delivery.job._claim
         claim.set()
         if self._held.pop(delivery.job.id, None) and outcome and not claim.settled:
-            delivery.outcome = outcome
+            delivery.outcome = _release(delivery.is_alone) if outcome is _RELEASE else outcome
             self._unsent[delivery] = None
         self._vacate(delivery)
 
@@ -370,8 +372,9 @@ class _Worker:
             self._vacate(delivery)
         self._start_settle(_Settlement(self._batches.new_settle(outcomes), finished, renewing))
 
-    def _has_unconfirmed_outcomes(self) -> bool:
-        return bool(self._unsent or (self._settlement and self._settlement.finished))
+    def _is_idle(self) -> bool:
+        """Whether a crash would cost no job an attempt."""
+        return not (self._held or self._unsent or (self._settlement and self._settlement.finished))
 
     def _next_outcomes(self, count: int) -> list[_Delivery]:
         finished: list[_Delivery] = []
@@ -394,25 +397,32 @@ class _Worker:
 
     def _start_settle(self, settlement: _Settlement) -> None:
         async def settle() -> None:
-            settlement.missing = await self._batches.settle(settlement.request)
+            settlement.result = await self._batches.settle(settlement.request)
 
         self._settlement = settlement
         self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, settlement, error)))
 
     def _end_settle(self, settlement: _Settlement, error: BaseException | None) -> None:
         self._settlement = None
-        self._has_settle_failed = settlement.missing is None
+        result = settlement.result
+        self._has_settle_failed = result is None or isinstance(result, Error)
         if isinstance(error, _CANCELED):
             self._start_settle(settlement)
         elif error:
             self._stop(error)
             for delivery in settlement.renewing:
                 self._lose(delivery, "its renewal was rejected")
-        elif settlement.missing is None:
-            self._unsent = dict.fromkeys(settlement.finished) | self._unsent
-            self._occupying.update(settlement.finished)
+        elif isinstance(result, Error):
+            self._retry(settlement.finished, result)
         else:
-            self._confirm(settlement, set(settlement.missing))
+            self._confirm(settlement, set(result or ()))
+
+    def _retry(self, finished: list[_Delivery], error: Error) -> None:
+        if error.reason == "over_quota":
+            # A job that cannot be requeued must not keep the worker from draining the queue. It will expire.
+            finished = [delivery for delivery in finished if delivery.outcome in (_ACK, _release(is_alone=True))]
+        self._unsent = dict.fromkeys(finished) | self._unsent
+        self._occupying.update(finished)
 
     def _confirm(self, settlement: _Settlement, missing: set[str]) -> None:
         for delivery in settlement.renewing:

@@ -193,18 +193,45 @@ class TestBlocking(WorkerCase, MockCase):
         finished: set[str] = set()
         self.deliver("neighbor")
         self.deliver("suspect", alone=True)
-        with self.working(self.client, "q", handle, concurrency=5, visibility=12):
-            until(lambda: "suspect" in self.outcomes("renew"))
+        with self.working(self.client, "q", handle, concurrency=5, visibility=600):
+            until(self.settles)
+            self.assertEqual(self.settles(), [[{"id": "suspect", "outcome": "release", "alone": True}]])
             self.may_settle.clear()
             finished.add("neighbor")
+            self.deliver("again", alone=True)
             time.sleep(0.5)
-            self.assertEqual(self.started, ["neighbor"])
+            self.assertEqual((self.started, self.counts()), (["neighbor"], [5, 4]))
             self.may_settle.set()
-            until(lambda: "suspect" in self.started)
+            until(lambda: "again" in self.started)
             time.sleep(0.5)
-            self.assertEqual(self.counts(), [5, 4])
-            finished.add("suspect")
-            until(lambda: len(self.counts()) == 3)
+            self.assertEqual(self.counts(), [5, 4, 5])
+            finished.add("again")
+            until(lambda: len(self.counts()) == 4)
+
+    def test_stop_keeps_a_suspect_job_isolated(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            self.started.append(job.id)
+            await self.until(self.stop.is_set)
+            raise ValueError
+
+        self.deliver("suspect", alone=True)
+        with self.working(self.client, "q", handle, visibility=600):
+            until(lambda: self.started)
+        self.assertEqual(self.settles(), [[{"id": "suspect", "outcome": "release", "alone": True}]])
+
+    def test_full_quota_neither_ends_nor_blocks_the_worker(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            if job.id == "a":
+                raise ValueError
+
+        self.settle_failures = [failure(507, "over_quota")] * 2
+        self.pops.put(failure(507, "over_quota"))
+        self.deliver("a")
+        self.deliver("b")
+        with self.working(self.client, "q", handle, visibility=600):
+            until(lambda: len(self.settles()) == 3)
+        sent = [job["outcome"] + " " + job["id"] for jobs in self.settles() for job in jobs]
+        self.assertEqual(sent, ["fail a", "ack b", "ack b"])
 
     def test_next_pop_waits_for_the_outcome_of_a_suspect_job(self) -> None:
         self.may_settle.clear()

@@ -1631,6 +1631,8 @@ function beginAck(message) {
 }
 class TakenJob {
     job;
+    /** Whether it may have crashed its last worker. */
+    isAlone;
     /** When the next renewal is due. */
     renewAt = 0;
     /** When another worker may be about to get the message. */
@@ -1646,7 +1648,8 @@ class TakenJob {
     /** It is created on demand, because it costs more than all the rest of a job. */
     #controller;
     /** checkClock aborts the job if its lostAt has passed, which a blocked event loop would otherwise hide. */
-    constructor(message, checkClock) {
+    constructor(message, isAlone, checkClock) {
+        this.isAlone = isAlone;
         const taken = this;
         this.job = {
             ...message,
@@ -1907,6 +1910,10 @@ function missingError(taken) {
 const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
 const ACK = { outcome: "ack" };
 const RELEASE = { outcome: "release" };
+/** The outcome that undoes a delivery. */
+function releaseOf({ isAlone }) {
+    return isAlone ? { ...RELEASE, alone: true } : RELEASE;
+}
 function workerSettings(queue, options) {
     const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
     checkOptions(options, ["signal", ...limits, "dead", "onError"]);
@@ -2040,16 +2047,19 @@ class QueueWorker {
     async #dispatch({ queue, messages, isAlone, since }) {
         const settler = this.#settler;
         const checkClock = (taken) => settler.checkClock(taken);
-        const jobs = messages.map((message) => new TakenJob(message, checkClock));
+        const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
         settler.hold(queue, jobs, since);
-        // A job that may have crashed its last worker must not take others with it.
-        const mayStart = (taken) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));
-        await this.#until(() => this.#isStopping || jobs.every(mayStart));
+        // A job that may have crashed its last worker must not take others with it. If it waited here for them, a crash of
+        // one of them would cost it its last attempt.
+        if (isAlone && !this.#isIdle)
+            for (const taken of jobs)
+                settler.finish(taken, releaseOf(taken));
+        await this.#until(() => this.#isStopping || jobs.every((taken) => !settler.isHeld(taken) || taken.isConfirmed));
         for (const taken of jobs) {
             // An earlier handler may have stopped the worker, or blocked the event loop.
             settler.checkClock(taken);
             if (this.#isStopping)
-                settler.finish(taken, RELEASE);
+                settler.finish(taken, releaseOf(taken));
             else if (settler.isHeld(taken))
                 void this.#handle(taken);
         }
@@ -2090,7 +2100,7 @@ class QueueWorker {
     #recordFailure(taken, error) {
         const isSnooze = error instanceof Snooze;
         if (isSnooze || this.#isStopping) {
-            this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : RELEASE);
+            this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
             return;
         }
         const { backoffMs, maxBackoffMs, maxAttempts } = this.#settings;
@@ -2106,7 +2116,7 @@ class QueueWorker {
     #recordLoss(taken, error, isMissing) {
         if (!this.#active.has(taken)) {
             // No handler has seen the job, so it keeps its attempt.
-            this.#settler.finish(taken, RELEASE);
+            this.#settler.finish(taken, releaseOf(taken));
         }
         else if (isMissing && taken.hasSentAck) {
             // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.

@@ -21,6 +21,7 @@ export type Outcome = {
   reason?: string;
   max_attempts?: number;
   visibility?: string;
+  alone?: boolean;
 };
 type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
 

@@ -22,6 +22,8 @@ export function beginAck(message: Delivered): void {
 
 export class TakenJob {
   readonly job: Job;
+  /** Whether it may have crashed its last worker. */
+  readonly isAlone: boolean;
   /** When the next renewal is due. */
   renewAt = 0;
   /** When another worker may be about to get the message. */
@@ -38,7 +40,8 @@ export class TakenJob {
   #controller?: AbortController;
 
   /** checkClock aborts the job if its lostAt has passed, which a blocked event loop would otherwise hide. */
-  constructor(message: Message, checkClock: (taken: TakenJob) => void) {
+  constructor(message: Message, isAlone: boolean, checkClock: (taken: TakenJob) => void) {
+    this.isAlone = isAlone;
     const taken = this;
     this.job = {
       ...message,

@@ -18,6 +18,11 @@ const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
 const ACK: Outcome = { outcome: "ack" };
 const RELEASE: Outcome = { outcome: "release" };
 
+/** The outcome that undoes a delivery. */
+function releaseOf({ isAlone }: TakenJob): Outcome {
+  return isAlone ? { ...RELEASE, alone: true } : RELEASE;
+}
+
 function workerSettings(queue: string, options: WorkOptions) {
   const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
   checkOptions(options, ["signal", ...limits, "dead", "onError"]);
@@ -155,17 +160,18 @@ export class QueueWorker {
   async #dispatch({ queue, messages, isAlone, since }: Batch): Promise<void> {
     const settler = this.#settler;
     const checkClock = (taken: TakenJob) => settler.checkClock(taken);
-    const jobs = messages.map((message) => new TakenJob(message, checkClock));
+    const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
     settler.hold(queue, jobs, since);
 
-    // A job that may have crashed its last worker must not take others with it.
-    const mayStart = (taken: TakenJob) => !settler.isHeld(taken) || (taken.isConfirmed && (!isAlone || this.#isIdle));
-    await this.#until(() => this.#isStopping || jobs.every(mayStart));
+    // A job that may have crashed its last worker must not take others with it. If it waited here for them, a crash of
+    // one of them would cost it its last attempt.
+    if (isAlone && !this.#isIdle) for (const taken of jobs) settler.finish(taken, releaseOf(taken));
+    await this.#until(() => this.#isStopping || jobs.every((taken) => !settler.isHeld(taken) || taken.isConfirmed));
 
     for (const taken of jobs) {
       // An earlier handler may have stopped the worker, or blocked the event loop.
       settler.checkClock(taken);
-      if (this.#isStopping) settler.finish(taken, RELEASE);
+      if (this.#isStopping) settler.finish(taken, releaseOf(taken));
       else if (settler.isHeld(taken)) void this.#handle(taken);
     }
     if (isAlone) await this.#until(() => this.#isIdle);
@@ -203,7 +209,7 @@ export class QueueWorker {
   #recordFailure(taken: TakenJob, error: unknown): void {
     const isSnooze = error instanceof Snooze;
     if (isSnooze || this.#isStopping) {
-      this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : RELEASE);
+      this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
       return;
     }
 
@@ -221,7 +227,7 @@ export class QueueWorker {
   #recordLoss(taken: TakenJob, error: KvdError, isMissing: boolean): void {
     if (!this.#active.has(taken)) {
       // No handler has seen the job, so it keeps its attempt.
-      this.#settler.finish(taken, RELEASE);
+      this.#settler.finish(taken, releaseOf(taken));
     } else if (isMissing && taken.hasSentAck) {
       // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.
       this.#active.delete(taken);

@@ -177,13 +177,13 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     await worker.stop();
   });
 
-  test("a job that must run alone waits for confirmed outcomes, and is renewed meanwhile", async (t) => {
+  test("a busy worker releases a job that must run alone, and pops when its outcomes are confirmed", async (t) => {
     const node = await startScriptedNode(t);
     const handler = newManualHandler();
     const worker = startWorker(t, node.client, handler.handle, { concurrency: 9, visibility: 15 });
     (await node.pop()).deliver(["a"]);
     (await node.pop()).deliver(["suspect"], { alone: true });
-    while (!(await node.confirm()).outcomes.includes("renew suspect")) assert.equal(handler.runs.size, 1);
+    assert.deepEqual((await node.confirm()).entries, [{ id: "suspect", outcome: "release", alone: true }]);
 
     const finish = async (text: string) => {
       (await handler.started(text)).resolve();
@@ -194,9 +194,17 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
       settle.reply();
     };
     await finish("a");
-    await finish("suspect");
-    assert.equal((await node.pop()).count, 9);
-    await worker.stop();
+    (await node.pop()).deliver(["again"], { alone: true });
+    await finish("again");
+
+    const pop = await node.pop();
+    pop.deliver(["last"], { alone: true });
+    const last = await handler.started("last");
+    const stopped = worker.stop();
+    last.reject(new Error("interrupted"));
+    assert.deepEqual((await node.confirm()).entries, [{ id: "last", outcome: "release", alone: true }]);
+    await stopped;
+    assert.deepEqual([pop.count, [...handler.runs.keys()]], [9, ["a", "again", "last"]]);
   });
 
   test("a stop releases the jobs that arrive, and those that fail", async (t) => {

@@ -34,7 +34,14 @@ export function newManualHandler() {
   };
 }
 
-export type Entry = { id: string; outcome: string; delay?: string; reason?: string; max_attempts?: number };
+export type Entry = {
+  id: string;
+  outcome: string;
+  delay?: string;
+  reason?: string;
+  max_attempts?: number;
+  alone?: boolean;
+};
 
 export class Exchange {
   readonly params: URLSearchParams;

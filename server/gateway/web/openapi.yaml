@@ -983,7 +983,7 @@ components:
         priority: {type: integer, format: int64}
         name: {type: string, description: The name of the job}
         reason: {type: string, description: Why its last attempt has failed}
-        alone: {type: boolean, description: "The job may have crashed its consumer, so it should run while the consumer has no other one"}
+        alone: {type: boolean, description: "The job may have crashed its consumer, so a consumer that has other jobs should release it"}
     Deliveries:
       type: object
       required: [messages, waited_ms]
@@ -1001,6 +1001,7 @@ components:
         reason: {type: string, description: "For fail: why. The first 1,024 bytes are kept"}
         max_attempts: {type: integer, format: int64, minimum: 0, description: "For fail: dead-letters a message that has been delivered this many times"}
         visibility: {type: string, description: "For renew: the new timeout. The default is its current length, or 30 seconds if that is longer"}
+        alone: {type: boolean, description: "For release without a delay: set it if the delivery has it, so that the next one has it too"}
     Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, description: "Up to 1,000", items: {$ref: "#/components/schemas/Outcome"}}}}
     Paused: {type: object, required: [paused], properties: {paused: {type: boolean}}}
     Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}

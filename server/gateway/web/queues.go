@@ -222,7 +222,7 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	releases := make([]concurrency.Outcome, len(messages))
 	for i, m := range messages {
 		size += len(m.Value) + len(m.Name) + len(m.Reason)
-		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease}
+		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
 	}
 	err = cmp.Or(c.request.Context().Err(), c.chargeValues(size))
 	switch {

@@ -348,6 +348,7 @@ func TestInvalidSettle(t *testing.T) {
 			after(`{"id":"a-b","outcome":"ack","delay":"1s"}`):          "can have a delay",
 			after(`{"id":"a-b","outcome":"release","reason":"x"}`):      "can have a reason",
 			after(`{"id":"a-b","outcome":"fail","delay":"soon"}`):       "job 2: delay",
+			after(`{"id":"a-b","outcome":"fail","alone":true}`):         "can have alone",
 			after(`{"id":"a-b","outcome":"fail","max_attempts":-1}`):    "limit on attempts",
 			after(`{"id":"a-b","outcome":"renew","visibility":"0s"}`):   "at least 1s",
 			after(`{"id":"a-b","outcome":"renew","visibility":"10ms"}`): "must be 1s",
@@ -450,6 +451,52 @@ func TestCrashingJobIsIsolated(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestReleasedJobStaysIsolated: a release with alone, by a stopping worker or over HTTP, changes nothing but the ID of the next delivery.
+func TestReleasedJobStaysIsolated(t *testing.T) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		ctx, q := t.Context(), s.Queue("jobs", concurrency.Visibility(time.Second), concurrency.MaxAttempts(2))
+		pushNamed(t, q, "job", true)
+		ids := []string{popExactly(t, q, 1)[0].ID}
+		noError(t, q.Push(ctx, []byte("neighbor")))
+		time.Sleep(5 * time.Second)
+
+		check := func(m concurrency.Message) {
+			if !m.Alone || m.Attempts != 2 || m.Name != "job" || slices.Contains(ids, m.ID) {
+				t.Errorf("got %+v after the deliveries %v, want a new one of the last attempt, alone", m, ids)
+			}
+			ids = append(ids, m.ID)
+		}
+		pop := func() string {
+			messages, err := q.TryPopMany(ctx, 5)
+			noError(t, err)
+			check(messages[0])
+			return messages[0].ID
+		}
+
+		body := fmt.Sprintf(`{"jobs":[{"id":%q,"outcome":"release","alone":true}]}`, pop())
+		for range 2 {
+			keyedRequest{key: "release", line: "POST queues/jobs/settle " + body}.want(t, c, "n1", http.StatusOK)
+		}
+		workCtx, stop := context.WithCancel(ctx)
+		defer stop()
+		noError(t, q.Work(workCtx, func(_ context.Context, m concurrency.Message) error {
+			check(m)
+			stop()
+			return context.Canceled
+		}))
+
+		last := pop()
+		for _, id := range ids[:len(ids)-1] {
+			if err := q.Ack(ctx, id); !errors.Is(err, concurrency.ErrNotTaken) {
+				t.Errorf("late ack: got %v, want ErrNotTaken", err)
+			}
+		}
+		noError(t, q.Ack(ctx, last))
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 1})
+		pushNamed(t, q, "job", true)
+	})
 }
 
 // TestFailedJobIsNotIsolated: only an expired delivery suggests a crash. The retry of a pop reports the same as its first run.

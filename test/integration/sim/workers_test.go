@@ -468,7 +468,7 @@ func TestWorkAlone(t *testing.T) {
 	})
 }
 
-// TestWorkAloneInOutage: a job that cannot be renewed while it waits to run alone keeps its last attempt.
+// TestWorkAloneInOutage: a job that must run alone keeps its last attempt if the busy worker that got it loses its connection.
 func TestWorkAloneInOutage(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, admin *concurrency.Session) {
 		opts := []concurrency.QueueOption{concurrency.Visibility(2 * time.Second), concurrency.MaxAttempts(2)}
@@ -500,6 +500,42 @@ func TestWorkAloneInOutage(t *testing.T) {
 		if suspectRuns.Load() != 1 {
 			t.Errorf("the job has run %d times, want once", suspectRuns.Load())
 		}
+	})
+}
+
+// TestWorkAloneAfterCrash: a job that must run alone survives the crash of a busy worker that got it, and still runs alone.
+func TestWorkAloneAfterCrash(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, admin *concurrency.Session) {
+		opts := []concurrency.QueueOption{concurrency.Visibility(2 * time.Second), concurrency.MaxAttempts(2)}
+		q := admin.Queue("jobs", opts...)
+		noError(t, q.Push(t.Context(), []byte("job")))
+		popFirstAttempt(t, q)
+		noError(t, q.Push(t.Context(), []byte("poison")))
+
+		s := openSession(t, c.Connect("worker", client.Config{}))
+		defer s.Close(t.Context())
+		crashed := startWorker(t, s.Queue("jobs", opts...), func(ctx context.Context, _ concurrency.Message) error {
+			<-ctx.Done()
+			return nil
+		}, concurrency.Concurrency(2))
+		time.Sleep(5 * time.Second)
+		c.Net.Partition([]string{"worker"}, c.Names())
+
+		var runsAlone atomic.Int64
+		next := startWorker(t, q, func(_ context.Context, m concurrency.Message) error {
+			if m.Alone && m.Attempts == 2 {
+				runsAlone.Add(1)
+			}
+			return nil
+		})
+		time.Sleep(time.Minute)
+		crashed.stop()
+		next.stopWithoutErrors()
+		c.Net.Heal()
+		if runsAlone.Load() != 2 {
+			t.Errorf("%d jobs have run their last attempt alone, want both", runsAlone.Load())
+		}
+		wantQueueDepth(t, q, concurrency.Depth{})
 	})
 }
 
