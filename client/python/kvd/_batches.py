@@ -32,7 +32,7 @@ class _Batches:
     ) -> None:
         self._queue = queue
         self.source = queue  # where jobs are settled; a pop of dead letters names their companion queue
-        self._pop_path = _path("queues", queue, "pop")
+        self._pop_path = _path("queues", queue, "batch", "pop")
         self._pop_params = {"visibility": visibility, "max_attempts": max_attempts, "dead": dead or None}
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)

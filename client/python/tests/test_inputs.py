@@ -52,10 +52,10 @@ TESTED_ELSEWHERE = [("work", "grace")]
 class TestOptions(MockCase):
     def serve(self, request: Request) -> Response:
         """Lets calls get as far as their last request."""
-        if request.path == "queues/q/pop" and self.node.paths().count(request.path) == 1:
+        if request.path in ("queues/q/pop", "queues/q/batch/pop") and self.node.paths().count(request.path) == 1:
             message = {"id": "m", "attempts": 1}
             return Response({"messages": [message]} if "count" in request.params else message)
-        if request.path == "queues/q/pop":
+        if request.path in ("queues/q/pop", "queues/q/batch/pop"):
             until(lambda: "queues/q/settle" in self.node.paths())
         if request.path == "queues/q/settle":
             return Response({})

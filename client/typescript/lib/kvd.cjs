@@ -1317,7 +1317,8 @@ function messageCall(queue, message, action, params) {
     return { method: "POST", route: toRoute(...path, action), params, isRepeatable: isRenewal, isRenewal };
 }
 function batchCall(queue, action, params) {
-    return { method: "POST", route: toRoute("queues", queue, action), params: { ...params, worker: processName() } };
+    const route = `${toRoute("queues", queue)}/${action}`;
+    return { method: "POST", route, params: { ...params, worker: processName() } };
 }
 /** A node of 1.4 rejects a worker's requests for their parameters. */
 function explainOldNode(error) {
@@ -1368,7 +1369,7 @@ async function popMessage(cluster, queue, options) {
 }
 /** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
 async function popBatch(cluster, queue, params, scope) {
-    const call = { ...batchCall(queue, "pop", params), isPoll: true };
+    const call = { ...batchCall(queue, "batch/pop", params), isPoll: true };
     const started = performance.now();
     let response;
     try {

@@ -35,8 +35,9 @@ export function messageCall(queue: string, message: Delivered, action: string, p
   return { method: "POST", route: toRoute(...path, action), params, isRepeatable: isRenewal, isRenewal };
 }
 
-export function batchCall(queue: string, action: "pop" | "settle", params?: Params): Call {
-  return { method: "POST", route: toRoute("queues", queue, action), params: { ...params, worker: processName() } };
+export function batchCall(queue: string, action: "batch/pop" | "settle", params?: Params): Call {
+  const route = `${toRoute("queues", queue)}/${action}`;
+  return { method: "POST", route, params: { ...params, worker: processName() } };
 }
 
 /** A node of 1.4 rejects a worker's requests for their parameters. */
@@ -97,7 +98,7 @@ export async function popBatch(
   params: Params,
   scope: Scope,
 ): Promise<Batch | undefined> {
-  const call = { ...batchCall(queue, "pop", params), isPoll: true };
+  const call = { ...batchCall(queue, "batch/pop", params), isPoll: true };
   const started = performance.now();
   let response: BatchResponse | undefined;
   try {

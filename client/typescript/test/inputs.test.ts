@@ -72,7 +72,7 @@ async function newObserver(t: TestContext): Promise<(invoke: Invoke, options: ob
     seen.push([pathname, String(searchParams), conditions, await readBody(req)]);
 
     // These let calls get as far as their last request.
-    if (pathname === "/v1/queues/work/pop" && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
+    if (pathname.endsWith("/work/batch/pop") && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
     else if (pathname.endsWith("/nack") || pathname.endsWith("/settle")) res.end("{}");
     else if (pathname.endsWith("/job") && req.method === "GET") res.end('{"state": "none"}');
     else if (searchParams.get("limit") === "1") res.end('{"revision": 1, "kvs": []}');

@@ -459,18 +459,34 @@ paths:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: popMessage
-      summary: Receive the next message, or several
+      summary: Receive the next message
       parameters:
-        - {name: count, in: query, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "Returns a list of up to this many messages. It may be shorter although the queue has more"}
         - {$ref: "#/components/parameters/worker"}
-        - {name: dead, in: query, schema: {type: boolean}, description: "With `count`: receives dead letters, which move to the queue that the response names"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
         - {$ref: "#/components/parameters/visibility"}
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
       responses:
-        "200": {description: "The message and the ID used to acknowledge it, or a list if `count` is set", content: {application/json: {schema: {anyOf: [{$ref: "#/components/schemas/Message"}, {$ref: "#/components/schemas/Deliveries"}]}}}}
+        "200": {description: "The message and the ID used to acknowledge it", content: {application/json: {schema: {$ref: "#/components/schemas/Message"}}}}
+        "204": {description: No message is available}
+        default: {$ref: "#/components/responses/error"}
+  /queues/{name}/batch/pop:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: popMessages
+      summary: Receive several messages
+      parameters:
+        - {name: count, in: query, required: true, example: 100, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "The most messages to return. The list may be shorter although the queue has more"}
+        - {$ref: "#/components/parameters/worker"}
+        - {name: dead, in: query, schema: {type: boolean}, description: "Receives dead letters, which move to the queue that the response names"}
+        - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
+        - {$ref: "#/components/parameters/maxAttempts"}
+        - {$ref: "#/components/parameters/visibility"}
+        - {$ref: "#/components/parameters/idempotency-key"}
+        - {$ref: "#/components/parameters/idempotency-retry"}
+      responses:
+        "200": {description: "The messages and their IDs", content: {application/json: {schema: {$ref: "#/components/schemas/Deliveries"}}}}
         "204": {description: No message is available}
         default: {$ref: "#/components/responses/error"}
   /queues/{name}/pause:

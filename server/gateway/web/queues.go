@@ -72,9 +72,6 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 		if err != nil {
 			return err
 		}
-		if dead && !c.hasParam("count") {
-			return badRequest("dead requires count, whose response names the queue in which to settle the messages")
-		}
 
 		session, err := concurrency.NewSession(c.client)
 		if err != nil {
@@ -101,7 +98,8 @@ var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
 	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, NAME/dead/retry, NAME/dead/drop, " +
-		"NAME/job, NAME/cancel, NAME/pop, NAME/settle, NAME/pause, NAME/resume, NAME/purge or NAME/ID (see /v1/openapi.yaml). " +
+		"NAME/job, NAME/cancel, NAME/pop, NAME/batch/pop, NAME/settle, NAME/pause, NAME/resume, NAME/purge " +
+		"or NAME/ID (see /v1/openapi.yaml). " +
 		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }
 
@@ -193,6 +191,14 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 		return err
 	}
 	return c.respond(view.PushResponse{Pushed: 1, PushID: pushID})
+}
+
+// popBatch has a route of its own, so that each response has one type in a generated client.
+func popBatch(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+	if !c.hasParam("count") {
+		return badRequest("a batch requires count")
+	}
+	return popMessages(ctx, c, q, id)
 }
 
 // popMessages responds with the next messages, or with status 204 if none arrives before the wait expires.

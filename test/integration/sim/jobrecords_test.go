@@ -156,7 +156,7 @@ func TestPauseQueue(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 		before := c.Metric("n1", "kvd_fsm_commands_total", "1")
-		keyedRequest{line: "POST queues/jobs/pop?count=5&wait=5s"}.want(t, c, "n1", http.StatusNoContent)
+		keyedRequest{line: "POST queues/jobs/batch/pop?count=5&wait=5s"}.want(t, c, "n1", http.StatusNoContent)
 		if _, err := newReleasedConsumer(s.Client(), "jobs", time.Minute, 0).TryPop(ctx); !errors.Is(err, concurrency.ErrQueueEmpty) {
 			t.Errorf("a released consumer got %v, want an empty queue", err)
 		}
@@ -213,7 +213,7 @@ func TestConsumeDeadLetters(t *testing.T) {
 					giveUpOnJob(t, q, "job", fmt.Sprint(i))
 				}
 				var got view.Deliveries
-				pop := keyedRequest{key: "k", line: "POST queues/" + url.PathEscape(name) + "/pop?count=2&dead=true"}
+				pop := keyedRequest{key: "k", line: "POST queues/" + url.PathEscape(name) + "/batch/pop?count=2&dead=true"}
 				first := pop.want(t, c, "n1", http.StatusOK)
 				noError(t, json.Unmarshal([]byte(first.body), &got))
 				if len(got.Messages) != 2 || got.Messages[1].Name != "job" || got.Messages[1].Reason != "1" || pop.want(t, c, "n1", http.StatusOK) != first {
@@ -269,7 +269,7 @@ func TestJobRecordPermissions(t *testing.T) {
 		failTwice(t, s, "reason")
 
 		for _, token := range []string{tokenOf("producer", "queue-push", "jobs"), tokenOf("other", "queue", letters.Name())} {
-			for _, rest := range []string{"pause", "resume", "pop?count=1&dead=true", "pop?count=1&dead=true&wait=1s", "dead"} {
+			for _, rest := range []string{"pause", "resume", "batch/pop?count=1&dead=true", "batch/pop?count=1&dead=true&wait=1s", "dead"} {
 				method := map[bool]string{true: "GET", false: "POST"}[rest == "dead"]
 				keyedRequest{token: token, line: method + " queues/jobs/" + rest}.want(t, c, "n1", http.StatusForbidden)
 			}

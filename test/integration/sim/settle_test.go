@@ -334,17 +334,17 @@ func TestInvalidSettle(t *testing.T) {
 		ack := fmt.Sprintf(`{"id":%q,"outcome":"ack"}`, popExactly(t, q, 1)[0].ID)
 		after := func(job string) string { return `settle {"jobs":[` + ack + "," + job + "]}" }
 		for line, want := range map[string]string{
-			"settle":                                  "missing jobs",
-			"settle {}":                               "missing jobs",
-			"pop?count=0":                             "from 1 to 1000",
-			"pop?count=1001":                          "from 1 to 1000",
-			"pop?dead=true":                           "requires count",
-			"pop?worker=%ff":                          "must be UTF-8",
-			after(`{"outcome":"ack"}`):                "not the ID",
-			after(`{"id":"a-b"}`):                     "must be ack, fail",
-			after(`{"id":"a-b","outcome":null}`):      "is null",
-			after(`{"id":"a-b","why":"x"}`):           "unknown field",
-			after(strings.Repeat(ack+",", 999) + ack): "the limit is 1000",
+			"settle":                                                    "missing jobs",
+			"settle {}":                                                 "missing jobs",
+			"batch/pop?count=0":                                         "from 1 to 1000",
+			"batch/pop?count=1001":                                      "from 1 to 1000",
+			"batch/pop?dead=true":                                       "requires count",
+			"pop?worker=%ff":                                            "must be UTF-8",
+			after(`{"outcome":"ack"}`):                                  "not the ID",
+			after(`{"id":"a-b"}`):                                       "must be ack, fail",
+			after(`{"id":"a-b","outcome":null}`):                        "is null",
+			after(`{"id":"a-b","why":"x"}`):                             "unknown field",
+			after(strings.Repeat(ack+",", 999) + ack):                   "the limit is 1000",
 			after(`{"id":"a-b","outcome":"ack","delay":"1s"}`):          "can have a delay",
 			after(`{"id":"a-b","outcome":"release","reason":"x"}`):      "can have a reason",
 			after(`{"id":"a-b","outcome":"fail","delay":"soon"}`):       "job 2: delay",
@@ -376,7 +376,7 @@ func TestPopManyOverHTTP(t *testing.T) {
 			})))
 		})
 
-		req := keyedRequest{key: "k", line: "POST queues/jobs/pop?count=3&wait=40s"}
+		req := keyedRequest{key: "k", line: "POST queues/jobs/batch/pop?count=3&wait=40s"}
 		var runs [2]view.Deliveries
 		for i := range runs {
 			noError(t, json.Unmarshal([]byte(req.want(t, c, "n1", http.StatusOK).body), &runs[i]))
@@ -508,7 +508,7 @@ func TestFailedJobIsNotIsolated(t *testing.T) {
 		time.Sleep(5 * time.Second)
 
 		for key, want := range []string{`"alone":true`, `"reason":"timeout"}`} {
-			req := keyedRequest{key: fmt.Sprint(key), line: "POST queues/jobs/pop?count=5&max_attempts=2"}
+			req := keyedRequest{key: fmt.Sprint(key), line: "POST queues/jobs/batch/pop?count=5&max_attempts=2"}
 			for range 2 {
 				if got := req.want(t, c, "n1", http.StatusOK).body; !strings.Contains(got, want) || strings.Count(got, `"id"`) != 1 {
 					t.Errorf("got %s, want one message with %s", got, want)

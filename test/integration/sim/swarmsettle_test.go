@@ -141,7 +141,7 @@ func (r *batchRound) pop(ctx context.Context, req keyedRequest, count int) error
 
 // popBatches takes the messages 0 to 6. The last one expires soon.
 func (r *batchRound) popBatches(ctx context.Context) error {
-	if err := r.pop(ctx, r.request("pop?count=6&visibility=1h"), 6); err != nil {
+	if err := r.pop(ctx, r.request("batch/pop?count=6&visibility=1h"), 6); err != nil {
 		return err
 	}
 	callCtx := timeoutContext(r.swarm.t, r.swarm.longCallTimeout())
@@ -272,7 +272,7 @@ func startPausedQueues(s *swarm) {
 		if !r.hasJobRecords {
 			return nil
 		}
-		first := r.request("pop?count=2&visibility=1h")
+		first := r.request("batch/pop?count=2&visibility=1h")
 		popFirst := func(ctx context.Context) error {
 			r.ids = nil
 			return r.pop(ctx, first, 2)

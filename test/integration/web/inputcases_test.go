@@ -15,7 +15,7 @@ var hints = map[string][]string{
 // testedSeparately is input that a pair of requests cannot show. TestInputWithLaterEffects checks it.
 var testedSeparately = []string{
 	"getSamples node", "acquireLatch body", "executeTxn latch", "grantLease lock", "getLock holder", "popMessage max_attempts",
-	"listTakenMessages limit", "listTakenMessages token", "popMessage worker", "settleMessages worker",
+	"listTakenMessages limit", "listTakenMessages token", "popMessage worker", "popMessages worker", "popMessages max_attempts", "settleMessages worker",
 }
 
 // inputCases has a valid request for each operation, in the form that fixture.observe takes, and a change for each input. A change
@@ -93,8 +93,13 @@ var inputCases = map[string]struct {
 	"retryDeadLetters": {`queues/q/dead/retry?||{"all":true}`, deadSetChanges("retry")},
 	"dropDeadLetters":  {`queues/q/dead/drop?||{"all":true}`, deadSetChanges("drop")},
 	"popMessage": {"queues/q/pop?", map[string]string{
-		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h", "count": "count=2",
-		"dead": "queues/q/pop?count=1 -> queues/q/pop?count=1&dead=true",
+		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h",
+	}},
+	"popMessages": {"queues/q/batch/pop?count=1", map[string]string{
+		"wait":       "queues/none/batch/pop?count=1 -> queues/none/batch/pop?count=1&wait=1s",
+		"visibility": "visibility=8h",
+		"count":      "queues/q/batch/pop?count=1 -> queues/q/batch/pop?count=2",
+		"dead":       "dead=true",
 	}},
 	"pauseQueue":  {base: "queues/q/pause?"},
 	"resumeQueue": {base: "queues/q/resume?"},

@@ -301,7 +301,7 @@ POST /queues/{name}/cancel job=order-17
 POST /queues/{name}/dead/retry
 POST /queues/{name}/dead/drop
 POST /queues/{name}
-POST /queues/{name}/pop count=2 worker
+POST /queues/{name}/batch/pop count=2 worker
 POST /queues/{name}/settle worker
 POST /queues/{name}/pause
 POST /queues/{name}/resume
