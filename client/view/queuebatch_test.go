@@ -14,7 +14,7 @@ import (
 func encodeOutcomes(outcomes []concurrency.Outcome) []byte {
 	jobs := []map[string]any{}
 	for _, o := range outcomes {
-		job := map[string]any{"id": o.ID, "outcome": o.Action, "delay": o.Delay.String(), "reason": o.Reason, "max_attempts": o.MaxAttempts}
+		job := map[string]any{"id": o.ID, "outcome": o.Action, "delay": o.Delay.String(), "reason": o.Reason, "max_attempts": o.MaxAttempts, "alone": o.Alone}
 		if o.Visibility != 0 {
 			job["visibility"] = o.Visibility.String()
 		}
@@ -31,6 +31,7 @@ func TestParseOutcomes(t *testing.T) {
 		want := make([]concurrency.Outcome, rng.IntN(5))
 		for i := range want {
 			want[i] = concurrency.Outcome{
+				Alone:       rng.IntN(2) == 0,
 				ID:          fmt.Sprintf("%x-%x.1", rng.Uint64(), rng.Uint64()),
 				Action:      []concurrency.Action{"ack", "fail", "release", "renew"}[rng.IntN(4)],
 				Delay:       time.Duration(rng.IntN(1e6)) * time.Millisecond,
