@@ -336,6 +336,15 @@ func TestInputWithLaterEffects(t *testing.T) {
 
 	want(http.MethodPost, "queues/r/"+f.do(http.MethodPost, "queues/r/pop", "", "id")+"/nack", "", http.StatusOK)
 	want(http.MethodPost, "queues/r/pop?max_attempts=1", "", http.StatusNoContent)
+
+	want(http.MethodPost, "queues/batch", "job", http.StatusOK)
+	want(http.MethodPost, "queues/batch/batch/pop?count=1&worker=third:3", "", http.StatusOK)
+	if taken := f.do(http.MethodGet, "queues/batch/taken", "", "messages"); !strings.Contains(taken, "third:3") {
+		t.Errorf("got %s, want the worker of the batch", taken)
+	}
+	want(http.MethodPost, "queues/failed", "job", http.StatusOK)
+	want(http.MethodPost, "queues/failed/"+f.do(http.MethodPost, "queues/failed/pop", "", "id")+"/nack", "", http.StatusOK)
+	want(http.MethodPost, "queues/failed/batch/pop?count=1&max_attempts=1", "", http.StatusNoContent)
 }
 
 // TestEachTxnFieldHasAnEffect: each field of a transaction changes the response or the data, and is rejected if it is null.
