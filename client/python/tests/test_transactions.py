@@ -149,7 +149,7 @@ class TestLatch(Case):
         self.proxied.with_options(timeout=200).transact(self.conflict_once)
         latches = [request for request in self.proxy.requests if "POST /v1/latches" in request]
         self.assertEqual(len(latches), 1)
-        self.assertRegex(latches[0], r"timeout=(1\d\d|200)000ms")
+        self.assertIn("timeout=50000ms", latches[0])  # the longest silence that a proxy is sure to allow
         self.assertTrue(self.proxy.count("/v1/txn?latch="), self.proxy.requests)
 
     def test_leaves_a_hung_node(self) -> None:
