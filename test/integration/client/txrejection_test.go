@@ -46,6 +46,8 @@ func rejectedCalls(q *concurrency.Queue, ackedID string) map[string]func(*client
 		"PushJobTx: name":    func(tx *client.Tx) error { return errorOf(q.PushJobTx(tx, "", nil)) },
 		"ReplaceJobTx: time": func(tx *client.Tx) error { return errorOf(q.ReplaceJobTx(tx, "job", nil, concurrency.PushDelay(-1))) },
 		"CancelJobTx: name":  func(tx *client.Tx) error { return errorOf(q.CancelJobTx(tx, "\xff")) },
+		"PutJobTx: name":     func(tx *client.Tx) error { return errorOf(q.PutJobTx(tx, "", nil)) },
+		"GetJobTx: name":     func(tx *client.Tx) error { return errorOf(q.GetJobTx(tx, "")) },
 	}
 }
 
