@@ -66,7 +66,10 @@ func TestInitialUsersInOpenCluster(t *testing.T) {
 		c.WaitReady(time.Minute, "n1", "n2", "n3")
 		withInitialUsers(t, &c.cfg, true)
 		c.cfg.ClusterKeyFile = ""
+		// Otherwise it sometimes learns of the cluster early enough to fail at its start.
+		c.Net.Partition([]string{"n4"}, []string{"n1", "n2", "n3"})
 		c.StartNode("n4")
+		c.Net.Heal()
 
 		for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 			if c.nodes["n4"].IsMember() {
