@@ -28,6 +28,7 @@ var _ = registerFeatures(feature{name: namedJobs, percent: 25, paths: []string{p
 // startNamedJobs lets two requests race for one name, first to push it and then to end it. Each round has a queue of its own, and
 // ends at its first error. Whatever has failed, a name and its job exist only together.
 func startNamedJobs(s *swarm) {
+	var consumers sync.Map // by queue.Prefix
 	s.runClients(namedJobs, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		session := openSession(s.t, cl)
 		defer session.Close(s.t.Context())
@@ -35,10 +36,17 @@ func startNamedJobs(s *swarm) {
 			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i))
 			round := &jobRound{swarm: s, workload: namedJobs, client: cl, number: number, rng: rng, queue: q}
 			round.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, 2 /* maxAttempts */)
+			consumers.Store(queue.PrefixOf(q.Name()), round.consumer)
 			round.run(ctx)
 		}
 	})
-	s.atEnd(cleanupPhase, checkJobRecords)
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
+		return checkJobRecords(ctx, cl, func(prefix queue.Prefix, exists bool) bool {
+			c, _ := consumers.Load(prefix)
+			_, isReleased := c.(releasedConsumer)
+			return !isReleased && (exists || !s.has("upgrade-finish"))
+		})
+	})
 }
 
 type jobRound struct {
@@ -171,21 +179,32 @@ func (r *jobRound) recur(ctx context.Context) (pushed bool, err error) {
 }
 
 // checkJobRecords checks that the records are exactly those of the messages that the rounds have left, and deletes all keys.
-func checkJobRecords(ctx context.Context, cl *client.Client) error {
+// wantsDetail decides on a last error or a dead letter's name, which only a current consumer stores, from feature level 9 on.
+func checkJobRecords(ctx context.Context, cl *client.Client, wantsDetail func(prefix queue.Prefix, exists bool) bool) error {
 	const queues = queue.Root + "{" + namedJobs
 	var got, want []string
+	details := make(map[string]queue.Prefix)
 	for kv, err := range cl.Range(ctx, client.Prefix(queues), client.IncludeReserved()) {
 		if err != nil {
 			return err
 		}
 		prefix, part, _, _ := queue.Split(kv.Key)
-		switch id, _ := prefix.IDOf(kv.Key); {
+		switch m, _ := prefix.Parse(queue.Entry{Key: kv.Key, Value: kv.Value}); {
 		case queue.IsRecord(part):
 			got = append(got, kv.Key+"="+string(kv.Value))
 		case part == queue.Dead:
-			want = append(want, prefix.Key(queue.Reasons, id)+"=reason")
+			want = append(want, prefix.Key(queue.Reasons, m.ID)+"=reason")
+			details[prefix.NameKey(m.ID)+"=job"] = prefix
 		case part != queue.Timers:
-			want = append(want, prefix.NameKey(id)+"=job", prefix.LocationKey("job")+"="+string(prefix.Location(kv.Key)))
+			want = append(want, prefix.NameKey(m.ID)+"=job", prefix.LocationKey("job")+"="+string(prefix.Location(kv.Key)))
+			if m.Attempts > 1 || m.Attempts == 1 && part == queue.Waiting {
+				details[prefix.LastErrorKey(m.ID)+"=reason"] = prefix
+			}
+		}
+	}
+	for record, prefix := range details {
+		if wantsDetail(prefix, slices.Contains(got, record)) {
+			want = append(want, record)
 		}
 	}
 	slices.Sort(want)
