@@ -103,6 +103,7 @@ spin)
 	;;
 browser)
 	command -v chromium >/dev/null || install_packages "Chromium, for the dashboard" chromium
+	[ -x /usr/sbin/nginx ] || install_packages nginx nginx-light
 	;;
 languages)
 	{ command -v mypy && command -v flake8; } >/dev/null || install_packages "mypy and flake8" mypy flake8

@@ -31,6 +31,7 @@ type chromium struct {
 	mu      sync.Mutex // guards the fields below
 	lastID  int
 	pending map[int]chan response // by the id of the request
+	proxies map[string]string     // the origin of each server's nginx, by the server's origin
 }
 
 type response struct {
@@ -54,6 +55,7 @@ func startBrowser(t *testing.T, arguments ...string) *chromium {
 	args := append(arguments,
 		"--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
 		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir="+t.TempDir(),
+		"--ignore-certificate-errors", // each test has its own CA
 	)
 	if os.Geteuid() == 0 { // Chromium cannot run as root with a sandbox
 		args = append(args, "--no-sandbox")
@@ -66,7 +68,7 @@ func startBrowser(t *testing.T, arguments ...string) *chromium {
 	browserIn.Close()
 	browserOut.Close()
 
-	c := &chromium{t: t, commandPipe: in, pending: map[int]chan response{}}
+	c := &chromium{t: t, commandPipe: in, pending: map[int]chan response{}, proxies: map[string]string{}}
 	var reading sync.WaitGroup
 	reading.Go(func() { c.read(out) })
 	t.Cleanup(func() {
@@ -181,7 +183,7 @@ new MutationObserver((_, o) => document.querySelector("main .card") && (window.d
 // goTo opens another address in the tab.
 func (p *tab) goTo(address string) {
 	p.t.Helper()
-	p.call(p.session, "Page.navigate", map[string]any{"url": address}, nil)
+	p.call(p.session, "Page.navigate", map[string]any{"url": p.reachableAt(address)}, nil)
 }
 
 // eval evaluates a JavaScript expression in the page. If the result is a promise, eval waits for its value.
@@ -268,6 +270,23 @@ func (p *tab) emulateScreen(width int, dark bool) {
 	p.call(p.session, "Emulation.setDeviceMetricsOverride", map[string]any{"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": width < 700}, nil)
 }
 
+// checkFit takes screenshots on a phone and a desktop screen, in light and dark mode, and fails if the page overflows sideways.
+func (p *tab) checkFit(name string) {
+	p.t.Helper()
+	for _, width := range []int{390, 1280} {
+		for _, theme := range []string{"dark", "light"} {
+			p.emulateScreen(width, theme == "dark")
+			if got := p.eval("document.documentElement.scrollWidth"); got != float64(width) {
+				p.t.Errorf("%s is %v pixels wide on a screen of %d", name, got, width)
+			}
+			p.screenshot(fmt.Sprintf("%s %d %s", name, width, theme))
+		}
+	}
+	if stopped := p.eval("stopped.join()"); stopped != "" {
+		p.t.Errorf("%s violates its Content-Security-Policy: %v", name, stopped)
+	}
+}
+
 // screenshot saves a picture of the whole page in the directory $PICTURES, if that is set.
 func (p *tab) screenshot(name string) {
 	p.t.Helper()
@@ -282,7 +301,6 @@ func (p *tab) screenshot(name string) {
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	if err := os.WriteFile(folder+"/"+strings.ReplaceAll(name, " ", "-")+".png", png, 0o644); err != nil {
-		p.t.Fatal(err)
-	}
+	noError(p.t, os.MkdirAll(folder, 0o755))
+	noError(p.t, os.WriteFile(folder+"/"+strings.ReplaceAll(name, " ", "-")+".png", png, 0o644))
 }

@@ -151,6 +151,8 @@ func TestOtherOrigin(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1})
 	node := "http://" + c.Node(0).HTTPAddr
+	browser := startBrowser(t)
+	target := browser.reachableAt(node)
 	txn := `{"then":[{"put":{"key":"evil","value":"1"}}]}`
 	other := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprintf(w, `<iframe name=f></iframe><img src="%[1]s/v1/keys/secret">
@@ -164,14 +166,14 @@ const tries = [
   fetch("%[1]s/v1/keys/secret").then(r => r.text()).then(text => document.title = text),
 ]
 Promise.allSettled(tries).then(() => document.body.append("tried " + tries.length))
-</script>`, node, txn)
+</script>`, target, txn)
 	}))
 	defer other.Close()
 	if _, err := c.Client().Put(t.Context(), "secret", []byte("42")); err != nil {
 		t.Fatal(err)
 	}
 
-	page := startBrowser(t).openTab(other.URL)
+	page := browser.openTab(other.URL)
 	page.awaitText("tried 4")
 	if page.eval("document.title") == "42" {
 		t.Error("a page of another site has read a key")

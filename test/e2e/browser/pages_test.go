@@ -34,23 +34,6 @@ func TestPagesFit(t *testing.T) {
 	}
 }
 
-// checkFit checks the page on a phone and a desktop screen, in light and dark mode.
-func (p *tab) checkFit(name string) {
-	p.t.Helper()
-	for _, width := range []int{390, 1280} {
-		for _, theme := range []string{"dark", "light"} {
-			p.emulateScreen(width, theme == "dark")
-			if got := p.eval("document.documentElement.scrollWidth"); got != float64(width) {
-				p.t.Errorf("%s is %v pixels wide on a screen of %d", name, got, width)
-			}
-			p.screenshot(fmt.Sprintf("%s %d %s", name, width, theme))
-		}
-	}
-	if stopped := p.eval("stopped.join()"); stopped != "" {
-		p.t.Errorf("%s violates its Content-Security-Policy: %v", name, stopped)
-	}
-}
-
 // TestKeyBrowser: directories show key counts and sizes, internal keys are hidden by default, and long lists are paged.
 func TestKeyBrowser(t *testing.T) {
 	t.Parallel()

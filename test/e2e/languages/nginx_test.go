@@ -5,19 +5,12 @@ package languages
 import (
 	"bufio"
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/base64"
-	"encoding/pem"
-	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
-	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -30,19 +23,11 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/test/harness/cluster"
-	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/nginx"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 const pollInterval = 50 * time.Millisecond
-
-// nginxMain runs a server block in one unprivileged process, with nginx's default settings.
-const nginxMain = `daemon off; master_process off; pid nginx.pid; events {}
-http {
-	access_log off;
-	client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;
-	%s
-}`
 
 // codeUnder returns the first code block after a heading of a page.
 func codeUnder(t *testing.T, page, heading string) string {
@@ -72,63 +57,6 @@ func startInBackground(t *testing.T, dir string, command ...string) {
 			t.Logf("%s: %v\n%s", command[0], err, &output)
 		}
 	})
-}
-
-// startNginx runs a server block that listens on addr. Its relative paths refer to dir.
-func startNginx(t *testing.T, dir, addr, server string) {
-	t.Helper()
-	writeFile(t, filepath.Join(dir, "nginx.conf"), fmt.Appendf(nil, nginxMain, server))
-	startInBackground(t, dir, "/usr/sbin/nginx", "-e", "stderr", "-p", dir, "-c", "nginx.conf")
-	poll.Eventually(t, cluster.WaitTimeout, pollInterval, func() error {
-		conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", addr)
-		if err != nil {
-			return err
-		}
-		return conn.Close()
-	})
-}
-
-// startDefaultNginx starts an nginx that has only a proxy_pass, and returns its URL.
-func startDefaultNginx(t *testing.T, upstream string) string {
-	t.Helper()
-	addr := loopback.Free(t, 1)[0]
-	startNginx(t, t.TempDir(), addr, fmt.Sprintf("server { listen %s; location / { proxy_pass http://%s; } }", addr, upstream))
-	return "http://" + addr
-}
-
-// selfSign returns a certificate and its key, in PEM.
-func selfSign(t *testing.T, host netip.Addr) (certificate, key []byte) {
-	t.Helper()
-	public, private, generateErr := ed25519.GenerateKey(rand.Reader)
-	template := &x509.Certificate{
-		Subject:     pkix.Name{CommonName: "proxy"},
-		IPAddresses: []net.IP{host.AsSlice()},
-		NotBefore:   time.Now().Add(-time.Hour),
-		NotAfter:    time.Now().Add(time.Hour),
-	}
-	certificate, signErr := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	key, err := x509.MarshalPKCS8PrivateKey(private)
-	if err := errors.Join(generateErr, signErr, err); err != nil {
-		t.Fatal(err)
-	}
-	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
-}
-
-// startNginxOfManual runs the block on the security page, with other ports and another directory. It returns the URL, a client that
-// trusts the certificate, and the certificate's file.
-func startNginxOfManual(t *testing.T, upstream string) (url string, c *http.Client, caFile string) {
-	t.Helper()
-	dir, addr := t.TempDir(), loopback.Free(t, 1)[0]
-	certificate, key := selfSign(t, netip.MustParseAddrPort(addr).Addr())
-	caFile = filepath.Join(dir, "kvd.crt")
-	writeFile(t, caFile, certificate)
-	writeFile(t, filepath.Join(dir, "kvd.key"), key)
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(certificate)
-
-	local := strings.NewReplacer("listen 443", "listen "+addr, "/etc/nginx", dir, "127.0.0.1:7402", upstream)
-	startNginx(t, dir, addr, local.Replace(codeUnder(t, "docs/operations/security.md", "Reverse proxies")))
-	return "https://" + addr, &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}, caFile
 }
 
 // openPost sends a request, and returns the body of its response.
@@ -165,7 +93,14 @@ func post(t *testing.T, c *http.Client, url, body string, wantStatus int) string
 // TestNginxOfManual: the manual's configuration carries a large transaction, a queue with a slash, and the manual's shell worker.
 func TestNginxOfManual(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Args: []string{"--allowed-hosts", "kvd.example.com"}})
-	url, https, caFile := startNginxOfManual(t, c.Node(0).HTTPAddr)
+	url, caFile := nginx.StartFromManual(t, "http://"+c.Node(0).HTTPAddr)
+	authority, err := os.ReadFile(caFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(authority)
+	https := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}
 
 	var puts []string
 	value := base64.StdEncoding.EncodeToString(make([]byte, client.MaxTxnBytes/16-100))
@@ -211,7 +146,7 @@ func TestWaitsOfManual(t *testing.T) {
 func TestDefaultNginx(t *testing.T) {
 	node := cluster.Start(t, cluster.Options{Nodes: 1, Etcd: true}).Node(0)
 
-	etcd := startDefaultNginx(t, node.EtcdAddr)
+	etcd := nginx.StartDefault(t, "http://"+node.EtcdAddr)
 	watch := openPost(t, http.DefaultClient, etcd+"/v3/watch", `{"create_request": {"key": "aw=="}}`, http.StatusOK)
 	defer watch.Close()
 	lines := bufio.NewScanner(watch)
@@ -225,7 +160,7 @@ func TestDefaultNginx(t *testing.T) {
 		}
 	}
 
-	decoding := startDefaultNginx(t, node.HTTPAddr+"/")
+	decoding := nginx.StartDefault(t, "http://"+node.HTTPAddr+"/")
 	if got := post(t, http.DefaultClient, decoding+"/v1/queues/jobs%2Fresize", "photo.jpg", http.StatusNotFound); !strings.Contains(got, "proxy") {
 		t.Errorf("got %s, want an error that mentions the proxy", got)
 	}
