@@ -1,13 +1,19 @@
 // Calls to the HTTP API.
 
 import { askForLogin, hasExpired, token } from "./login.js"
+import { encodeName } from "./names.js"
+import { showsDataFrom } from "./refresh.js"
+
+// After an error with one of these reasons, a write may have been executed.
+const inconclusive = ["unreachable", "outcome_unknown", "answer_lost", "deadline", "canceled", "internal"]
 
 export class Failure extends Error {
-  constructor(status, error) {
+  constructor(status, error, method = "GET") {
     super(error.message)
     this.status = status
     this.reason = error.reason
     this.revision = error.revision
+    this.isOutcomeUnknown = method !== "GET" && inconclusive.includes(error.reason)
   }
 }
 
@@ -27,28 +33,31 @@ export async function call(method, path, options = {}) {
 }
 
 async function attempt(method, path, { params = {}, headers = {}, body, signal }) {
-  const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value != null && value !== ""))
+  const query = Object.entries(params).filter(([, value]) => value != null && value !== "").map(([name, value]) => `${name}=${encodeName(value)}`).join("&")
+  const unreachable = status =>
+    new Failure(status, { reason: "unreachable", message: method === "GET" ? "This node is unreachable." : "No response arrived from this node." }, method)
   if (token) headers = { ...headers, Authorization: "Bearer " + token }
   let response, text
   try {
     // Relative to /ui/, because a reverse proxy may serve /ui/ and /v1/ below a path of its own.
-    response = await fetch("../v1/" + path + (query.size ? "?" + query : ""), {
+    response = await fetch("../v1/" + path + (query && "?" + query), {
       method, headers: { Accept: "application/json", ...headers }, body,
       signal: AbortSignal.any([AbortSignal.timeout(timeout), ...(signal ? [signal] : [])]),
     })
     text = await response.text()
   } catch (err) {
     if (signal?.aborted) throw err
-    throw new Failure(0, { reason: "unreachable", message: "This node is unreachable." })
+    throw unreachable(0)
   }
   if (response.status === 204) return null
   let data
   try {
     data = JSON.parse(text)
   } catch {
+    if (response.status >= 500) throw unreachable(response.status) // a reverse proxy's error page
     throw new Failure(response.status, { reason: "refused", message: text.trim() || response.statusText })
   }
-  if (!response.ok) throw new Failure(response.status, data.error)
+  if (!response.ok) throw new Failure(response.status, data.error, method)
   return data
 }
 
@@ -56,21 +65,31 @@ export const get = (path, params, signal) => call("GET", path, { params, signal 
 
 // cache has the latest response, or error, of each path that cachedGet was called with.
 const cache = new Map()
-const maxWait = 500 // how long a page waits for the first response
+const maxWait = 500 // how long a page waits for a response that it lacks
 const maxAge = 3000 // data is dropped if a new request takes longer than this
+const retryAfter = 1000
+const maxUnused = 15_000 // an entry is dropped if no page has asked for it for this long
+let expiredAt = 0
 
 // cachedGet returns the latest data or error of a path, and requests it again once it is older than `every` ms. It
 // waits only for the first response, and at most maxWait: a later one appears when the page is refreshed.
 export async function cachedGet(path, every = 1000) {
-  if (!cache.has(path)) cache.set(path, { at: -Infinity })
-  const entry = cache.get(path)
-  if (!entry.pending && performance.now() - entry.at >= every) {
-    const expiry = setTimeout(() => { entry.data = null }, maxAge)
+  for (const [other, { usedAt }] of cache) if (Date.now() - usedAt > maxUnused) cache.delete(other)
+  if (!cache.has(path)) cache.set(path, { at: -Infinity, requestedAt: 0 })
+  const entry = cache.get(path), isExpired = entry.requestedAt <= expiredAt
+  entry.usedAt = Date.now()
+  if (!entry.pending && (isExpired || performance.now() - entry.at >= (entry.error ? retryAfter : every))) {
+    const requestedAt = Date.now(), expiry = setTimeout(() => { entry.data = null }, maxAge)
     entry.pending = get(path).then(data => Object.assign(entry, { data, error: null }), error => Object.assign(entry, { error, data: null }))
-      .finally(() => { clearTimeout(expiry); Object.assign(entry, { pending: null, at: performance.now() }) })
+      .finally(() => { clearTimeout(expiry); Object.assign(entry, { pending: null, at: performance.now(), requestedAt }) })
   }
-  await Promise.race([entry.pending, new Promise(done => setTimeout(done, entry.data || entry.error ? 0 : maxWait))])
+  if (isExpired || !(entry.data || entry.error)) await Promise.race([entry.pending, new Promise(done => setTimeout(done, maxWait))])
+  if (entry.data && path !== "whoami") showsDataFrom(entry.requestedAt) // pages do not display the identity
   return entry
 }
 
-export const clearCache = () => cache.clear()
+/**
+ * expireCache makes cachedGet request everything again, because a write may have changed it.
+ * @type {() => void}
+ */
+export const expireCache = () => { expiredAt = Date.now() }

@@ -1,8 +1,11 @@
 import { account } from "./account.js"
+import { results } from "./actions.js"
 import { Failure, get } from "./api.js"
 import { addressOf, button, card, h, loading, patch, spelledOut } from "./dom.js"
 import { logOut, token } from "./login.js"
+import { decodeName } from "./names.js"
 import { mayOpen, viewer } from "./permissions.js"
+import { onRefresh, startDrawing } from "./refresh.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
 import * as backups from "./backups.js"
@@ -16,7 +19,7 @@ import * as shards from "./shards.js"
 import * as waits from "./waits.js"
 
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
-// page's name. A page that exports refreshes is drawn again every two seconds while its tab is visible. One that is not
+// page's name. It is drawn again every two seconds while its tab is visible, also after an error. A page that is not
 // in the navigation bar exports the section that it belongs to.
 const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, lease }
 const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access", services: "Services" }
@@ -35,7 +38,7 @@ document.body.append(
   h("header", { class: "bar" }, h("a", { class: "brand", href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 22, height: 22 }), "kvd"), clusterLabel, nav,
     h("form", { role: "search", onsubmit: e => { e.preventDefault(); search(searchBox.value) } }, searchBox, h("kbd", { "aria-hidden": true }, "/")),
     userInfo, button("◐", switchTheme, "theme")),
-  alarm, main, footer)
+  alarm, main, footer, results)
 Object.assign(document.querySelector(".theme"), { title: "Toggle dark mode", ariaLabel: "Toggle dark mode" })
 
 const theme = "kvd-theme"
@@ -69,15 +72,6 @@ function unmarkStale() {
   alarm.hidden = true
 }
 
-// decode tolerates hand-typed addresses that are not percent-encoded, such as #/keys/50%off.
-function decode(text) {
-  try {
-    return decodeURIComponent(text)
-  } catch {
-    return text
-  }
-}
-
 // drawPermitted returns the elements of a page, or else explains what the viewer may see.
 async function drawPermitted(name, rest, signal) {
   const caller = await viewer()
@@ -100,7 +94,7 @@ async function show(refresh) {
   drawing = new AbortController()
   const signal = drawing.signal
   const [, name, encoded] = location.hash.match(/^#\/(\w+)\/?(.*)$/s) ?? [null, "overview", ""]
-  const page = pages[name] ?? overview, rest = decode(encoded)
+  const page = pages[name] ?? overview, rest = decodeName(encoded)
   currentPage = page
   for (const a of nav.children) {
     if (a.dataset.page !== (page.section ?? name)) a.removeAttribute("aria-current")
@@ -111,7 +105,7 @@ async function show(refresh) {
   }
   document.title = `${spelledOut(page.titleOf?.(rest) || titles[name] || "Overview")} · kvd`
   main.setAttribute("aria-busy", !refresh)
-  const started = performance.now()
+  const started = performance.now(), timeOfData = startDrawing()
   if (!refresh) drawnAt = 0
   if (!main.hasChildNodes()) {
     main.append(loading())
@@ -123,10 +117,10 @@ async function show(refresh) {
     const elements = await drawPermitted(name in pages ? name : "overview", rest, signal)
     if (signal.aborted) return
     // A page that does not refresh holds on to its elements, so they must not be patched into older ones.
-    if (!page.refreshes) main.replaceChildren()
+    if (page.holdsElements) main.replaceChildren()
     patch(main, [elements].flat(Infinity).filter(Boolean))
     drawnAt = Date.now()
-    footer.textContent = page.refreshes ? "Last updated " + clock(drawnAt, { timeStyle: "medium" }) : ""
+    footer.textContent = "Last updated " + clock(timeOfData(), { timeStyle: "medium" })
   } catch (err) {
     if (signal.aborted) return
     clearTimeout(staleTimer)
@@ -138,13 +132,13 @@ async function show(refresh) {
     }
     if (drawnAt) markStale(sentence(err.message))
     else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, sentence(err.message), linksToOtherNodes())))])
-    if (page.refreshes && !document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
+    if (!document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
     return
   }
   clearTimeout(staleTimer)
   unmarkStale()
   main.removeAttribute("aria-busy")
-  if (page.refreshes && !document.hidden) redraw = setTimeout(() => show(true), Math.min(maxRefresh, Math.max(refreshEvery, 4 * (performance.now() - started))))
+  if (!page.holdsElements && !document.hidden) redraw = setTimeout(() => show(true), Math.min(maxRefresh, Math.max(refreshEvery, 4 * (performance.now() - started))))
 }
 
 // linksToOtherNodes links to this page on other nodes.
@@ -181,9 +175,10 @@ const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target ===
   h("p", {}, button("Close", () => help.close())))
 document.body.append(help)
 
+onRefresh(() => show(true))
 addEventListener("hashchange", () => { main.replaceChildren(); show(); scrollTo(0, 0) })
 // Redrawing a page that does not refresh would discard its search results.
-document.addEventListener("visibilitychange", () => document.hidden || (drawnAt && !currentPage.refreshes) || show(true))
+document.addEventListener("visibilitychange", () => document.hidden || (drawnAt && currentPage.holdsElements) || show(true))
 addEventListener("keydown", e => {
   if (e.key === "Escape" && e.target === searchBox) searchBox.blur()
   if (e.target.matches("input, textarea") || e.ctrlKey || e.metaKey || e.altKey || document.querySelector("dialog[open]")) return

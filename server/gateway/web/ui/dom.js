@@ -1,11 +1,14 @@
 // These functions create elements. All text of users goes through h and s, which create text nodes. Nothing here parses
 // HTML.
 
+import { encodeName, escapedByte } from "./names.js"
+
 // Invisible characters can make two names look alike, and bidi controls reorder the text around them. So h and s replace
 // each with a label. Text that bypasses them must go through spelledOut or lines.
-const invisible = /([\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/gu
+const invisible = /([\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/gu
 const escapes = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }
-const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? "U+" + c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}›`).join("")
+const codeOf = c => c.isWellFormed() ? "U+" + c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0") : "0x" + escapedByte(c)
+const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? codeOf(c)}›`).join("")
 
 // spelledOut is for places that take only plain text.
 export const spelledOut = text => text.replace(invisible, labelsOf)
@@ -33,31 +36,53 @@ const factory = space => (tag, props, ...children) => {
 export const h = factory(null)
 export const s = factory("http://www.w3.org/2000/svg")
 
-const handlers = ["onclick", "onsubmit", "oninput"]
-const sameKind = (a, b) => a.nodeName === b.nodeName && a.dataset?.key === b.dataset?.key
+const handlers = ["onclick", "onsubmit", "oninput", "onchange", "ontoggle"]
 
-// patch replaces the children of an element, but updates a child in place if the new one is of the same kind. So the
-// focus, selected text, opened details and scroll positions survive a refresh.
+/** @type {(node: Node) => string} */
+const kindOf = node => node.nodeName + " " + (node.dataset?.key ?? "")
+
+/** @type {WeakMap<Node, unknown>} */
+const sources = new WeakMap()
+
+/**
+ * drawnFrom marks an element as depending only on a string or number. While that stays the same, patch leaves the displayed
+ * element alone, with whatever its handlers have changed.
+ * @type {(source: string | number, element: HTMLElement) => HTMLElement}
+ */
+export function drawnFrom(source, element) {
+  sources.set(element, source)
+  return element
+}
+
+// patch replaces the children of an element, but updates a child in place if a new one has the same tag and data-key. So
+// the focus, typed and selected text, opened details and scroll positions survive a refresh. Handlers must therefore reach
+// elements through their event.
 export function patch(parent, wanted) {
-  wanted.forEach((want, i) => {
-    let old = parent.childNodes[i]
-    const key = want.dataset?.key
-    if (old && key && old.dataset?.key !== key) {
-      const moved = [...parent.children].find(c => c.dataset.key === key)
-      if (moved) old = parent.insertBefore(moved, old)
-    }
-    if (old === want) return
-    if (!old) parent.append(want)
-    else if (!sameKind(old, want)) parent.insertBefore(want, old)
-    else if (old.nodeType === Node.TEXT_NODE) old.data !== want.data && (old.data = want.data)
-    else {
-      for (const { name } of [...old.attributes]) if (!want.hasAttribute(name) && name !== "open") old.removeAttribute(name)
-      for (const { name, value } of want.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value)
-      for (const name of handlers) old[name] = want[name]
-      patch(old, [...want.childNodes])
-    }
-  })
-  while (parent.childNodes.length > wanted.length) parent.lastChild.remove()
+  const kept = new Set(wanted)
+  const unused = Map.groupBy([...parent.childNodes].filter(old => !kept.has(old)), kindOf)
+  const nodes = wanted.map(want => want.parentNode === parent ? want : update(unused.get(kindOf(want))?.shift(), want))
+  // Moving an element takes its focus away, so the others make room first.
+  for (const old of [...unused.values()].flat()) old.remove()
+  nodes.forEach((node, i) => parent.childNodes[i] === node || parent.insertBefore(node, parent.childNodes[i] ?? null))
+}
+
+/**
+ * update makes a displayed node equal to a new one, and returns the node to display.
+ * @type {(old: Node | undefined, want: Node) => Node}
+ */
+function update(old, want) {
+  if (!old) return want
+  if (sources.has(old) || sources.has(want)) return sources.get(old) === sources.get(want) ? old : want
+  if (old.nodeType === Node.TEXT_NODE) {
+    if (old.data !== want.data) old.data = want.data
+    return old
+  }
+
+  for (const { name } of [...old.attributes]) if (!want.hasAttribute(name) && name !== "open") old.removeAttribute(name)
+  for (const { name, value } of want.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value)
+  for (const name of handlers) old[name] = want[name]
+  patch(old, [...want.childNodes])
+  return old
 }
 
 // Each state has a shape of its own, so that it can be recognized without its colour.
@@ -76,7 +101,7 @@ export const card = (kind, title, note, ...body) => h("section", { class: "card 
 export const name = text => h("b", { class: "name", title: text }, text)
 
 // link points to an item on a page of the dashboard.
-export const addressOf = (page, item) => `#/${page}/${encodeURIComponent(item)}`
+export const addressOf = (page, item) => `#/${page}/${encodeName(item)}`
 export const link = (page, item, text = item) => h("a", { href: addressOf(page, item) }, text)
 
 // fact is one metric in a row of totals. An unknown value (null or undefined) is shown as a dash, never as zero.

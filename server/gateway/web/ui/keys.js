@@ -4,9 +4,10 @@ import { directory } from "./directory.js"
 import { addressOf, button, card, fact, h, hint, lines, link, patch, spelledOut, totals } from "./dom.js"
 import { isMetadata, isZnode, keyspaceOf, keyspacesCard, namesakesCard, plainName, znodeData } from "./keyspaces.js"
 import { mayOpen, viewer } from "./permissions.js"
-import { ago, count, dateTime, span, timeOf, whole } from "./units.js"
-import { difference, formatted, maxShown } from "./values.js"
+import { ago, dateTime, span, timeOf, whole } from "./units.js"
+import { difference, formatted, maxShown, valueView } from "./values.js"
 
+export const holdsElements = true
 export const titleOf = name => plainName(name).slice(-60) || "Keys"
 
 export async function draw(name, signal) {
@@ -46,7 +47,7 @@ async function key(name, signal) {
   const { versions, more } = await get("history", { key: name, limit: 50 }, signal)
   return [
     card("major", "Value", `modified ${ago(kv.mod_revision)}, version ${whole(kv.version)}, revision ${kv.mod_revision}`,
-      expiry(kv), value(kv), editor(name, kv)),
+      expiry(kv), valueView(kv.data, plainName(name)), editor(name, kv)),
     card("minor", "History", more ? `newest ${versions.length}; kvctl history lists all` : "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(decoded(name, v), kv, i === 0)))),
   ]
 }
@@ -78,18 +79,6 @@ function decoded(name, kv) {
   } catch {
     return { ...kv, data, text: null }
   }
-}
-
-function value(kv) {
-  const { data } = kv
-  const save = button("Download", () => {
-    const anchor = h("a", { href: URL.createObjectURL(new Blob([data])), download: plainName(kv.key ?? "").split("/").pop() || "value" })
-    anchor.click()
-    setTimeout(() => URL.revokeObjectURL(anchor.href), 1000)
-  }, "quiet")
-  const text = kv.text == null ? [...data.slice(0, 256)].map(b => b.toString(16).padStart(2, "0")).join(" ") : formatted(kv.text)
-  const cut = kv.text == null ? data.length > 256 : kv.text.length > maxShown
-  return [text ? h("pre", { tabindex: 0 }, lines(text)) : hint("The value is empty."), h("p", { class: "soft" }, `${count(data.length, "byte")}${kv.text == null ? ", binary" : ""}${cut ? ", preview truncated" : ""} `, save)]
 }
 
 // submitting returns the handler of a form that changes a key. It shows why a change was rejected.

@@ -1,12 +1,32 @@
-// What the viewer may see. The nodes enforce the permissions, and the dashboard only avoids offering what they would deny.
+// What the viewer may see and do. The nodes enforce the permissions, and the dashboard only avoids offering what they would
+// deny.
 
 import { cachedGet, get } from "./api.js"
+import { decodeName } from "./names.js"
+
+/**
+ * @typedef {{ user: string, roles: string[], rights: string[], mode: string, tls: boolean, read_only?: boolean }} Caller
+ * @typedef {{ kind: string, prefix: string, exact: boolean }} Grant
+ * @typedef {"read" | "write" | "lock" | "queue" | "view" | "operate" | "backup" | "admin"} Permission
+ */
 
 const viewers = ["view", "operate", "admin"]
 const requiredByPage = { overview: viewers, nodes: viewers, shards: viewers, backups: [...viewers, "backup"], access: ["admin"] }
 
-// viewer returns the viewer's identity, or nothing while it is unknown, so that a slow response does not hold up a page.
-export const viewer = async () => (await cachedGet("whoami", 30_000)).data
+// includedIn lists the cluster-wide permissions that include another one.
+const includedIn = { view: ["operate", "admin"], read: ["backup", "admin"] }
+
+/** @type {Caller | undefined} */
+let known
+
+/**
+ * viewer returns the viewer's latest identity, or nothing while it is unknown, so that a slow response does not hold up a page.
+ * @type {() => Promise<Caller | undefined>}
+ */
+export async function viewer() {
+  known = (await cachedGet("whoami")).data ?? known
+  return known
+}
 
 // mayOpen reports whether to load a page. Without credentials, the attempt prompts for a login.
 export function mayOpen(caller, page) {
@@ -14,12 +34,65 @@ export function mayOpen(caller, page) {
   return requiredByPage[page]?.some(permission => caller.rights.includes(permission)) ?? true
 }
 
+const goEscapes = { a: "\x07", b: "\b", f: "\f", n: "\n", r: "\r", t: "\t", v: "\v" }
+
+/** @type {(text: string) => string} text may be a string literal of Go */
+const unquoted = text => !text.startsWith('"') ? text : text.slice(1, -1).replace(/((?:\\x..)+)|\\u(.{4})|\\U(.{8})|\\(.)/g, (_, bytes, short, long, c) =>
+  bytes ? decodeName(bytes.replaceAll("\\x", "%")) : c ? goEscapes[c] ?? c : String.fromCodePoint(Number.parseInt(short ?? long, 16)))
+
+/** @type {(caller: Caller, kind: string) => Grant[]} */
+function grantsOf(caller, kind) {
+  const isUnlimited = caller.mode !== "on" || [kind, ...includedIn[kind] ?? ["admin"]].some(name => caller.rights.includes(name))
+  if (isUnlimited) return [{ kind, prefix: "", exact: false }]
+  return caller.rights.filter(text => text.startsWith(kind + " ")).map(text => {
+    const [, exact, prefix] = text.match(/^\S+ (=?)(.*)$/s)
+    return { kind, prefix: unquoted(prefix), exact: exact !== "" }
+  })
+}
+
+/** @type {(permission: Permission) => Grant[]} */
+const usableGrants = permission => !known || (known.read_only && ["write", "lock"].includes(permission)) ? [] : grantsOf(known, permission)
+
+/**
+ * queuePrefix returns the prefix of a queue's keys.
+ * @type {(name: string) => string}
+ */
+export const queuePrefix = name => /^[^{]*\{[^}]+\}/.test(name) ? `queue/${name}/` : `queue/{${name}}/`
+
+/**
+ * may reports whether the viewer has a permission on a key, a lock, a queue or the cluster.
+ * @type {(permission: Permission, name?: string) => boolean}
+ */
+export function may(permission, name = "") {
+  if (permission !== "queue") return usableGrants(permission).some(g => g.exact ? name === g.prefix : name.startsWith(g.prefix))
+
+  // A grant on a queue does not cover the queues whose names start with its name.
+  const own = queuePrefix(name), isOnOtherQueue = g => g.prefix !== own && /^queue\/[^{]*\{[^}]+\}.*\/$/s.test(g.prefix)
+  return ["read", "write"].every(kind => usableGrants(kind).some(g => !g.exact && own.startsWith(g.prefix) && !isOnOtherQueue(g)))
+}
+
+/**
+ * mayAll reports whether the viewer has a permission on all names with a prefix.
+ * @type {(permission: Permission, prefix?: string) => boolean}
+ */
+export const mayAll = (permission, prefix = "") => usableGrants(permission).some(g => !g.exact && prefix.startsWith(g.prefix))
+
+/**
+ * maySome reports whether the viewer has a permission on any name with a prefix.
+ * @type {(permission: Permission, prefix?: string) => boolean}
+ */
+export const maySome = (permission, prefix = "") => mayAll(permission, prefix) || usableGrants(permission).some(g => g.prefix.startsWith(prefix))
+
+/**
+ * none returns the text for an empty list of things, such as "locks". It claims that there are none only if the viewer sees all.
+ * @type {(things: string, seesAll: boolean) => string}
+ */
+export const none = (things, seesAll) => seesAll ? `No ${things}.` : `No ${things} that you may see.`
+
 // readablePrefixes returns the key prefixes that the viewer may read, sorted. None contains another. It spares the viewer
 // requests that the nodes would deny and record.
 export async function readablePrefixes(signal) {
-  const caller = await get("whoami", {}, signal), permissions = caller.rights
-  if (caller.mode !== "on" || permissions.includes("admin") || permissions.includes("backup")) return [""]
-  const unquoted = text => text.startsWith('"') ? text.slice(1, -1) : text
-  const prefixes = [...new Set(permissions.filter(r => r.startsWith("read ")).map(r => unquoted(r.slice("read ".length))))]
+  const grants = grantsOf(known ?? await get("whoami", {}, signal), "read")
+  const prefixes = [...new Set(grants.filter(g => !g.exact).map(g => g.prefix))]
   return prefixes.filter(p => !prefixes.some(other => other !== p && p.startsWith(other))).sort()
 }

@@ -1,6 +1,6 @@
 // The page of one queue.
 
-import { call, clearCache, Failure, get } from "./api.js"
+import { call, expireCache, Failure, get } from "./api.js"
 import { button, card, commandCard, fact, h, hint, lines, link, spelledOut, totals } from "./dom.js"
 import { number, table, text } from "./table.js"
 import { dateTime, span, whole } from "./units.js"
@@ -29,7 +29,7 @@ function deadLetterCard(path, letters) {
   async function send(method, route) {
     try {
       await call(method, `${path}/dead/${route}`)
-      clearCache()
+      expireCache()
       dispatchEvent(new Event("hashchange"))
     } catch (err) {
       if (!(err instanceof Failure) && !err.canceled) throw err

@@ -1,9 +1,11 @@
 // Formats and compares values.
 
-import { h, lines } from "./dom.js"
+import { button, drawnFrom, h, hint, lines } from "./dom.js"
+import { count } from "./units.js"
 
-// maxShown limits how much of a value is displayed. A download contains all of it.
+// A value is displayed up to maxShown characters, or maxShownBytes if it is binary, until the user asks for all of it.
 export const maxShown = 64 << 10
+const maxShownBytes = 256
 const maxIndent = 20
 // Beyond maxDiffCells pairs of lines, everything between the first and the last change counts as changed.
 const maxDiffCells = 1 << 22
@@ -64,4 +66,45 @@ export function difference(before, after) {
   while (from < a.length && from < b.length && a[from] === b[from]) from++
   while (end < a.length - from && end < b.length - from && a.at(-1 - end) === b.at(-1 - end)) end++
   return [...a.slice(0, from).map(kept), ...changedLines(a.slice(from, a.length - end), b.slice(from, b.length - end)), ...a.slice(a.length - end).map(kept)]
+}
+
+/** @type {(base64?: string) => Uint8Array} */
+export const bytesOf = base64 => Uint8Array.from(atob(base64 ?? ""), c => c.charCodeAt(0))
+
+/**
+ * textOf returns a value as text, or null if it is not UTF-8.
+ * @type {(data: Uint8Array) => string | null}
+ */
+export function textOf(data) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data)
+  } catch {
+    return null
+  }
+}
+
+/** @type {(data: Uint8Array) => string} */
+const hex = data => Array.from(data, byte => byte.toString(16).padStart(2, "0")).join(" ")
+
+/** @type {(data: Uint8Array, fileName: string) => HTMLElement} */
+export const downloadButton = (data, fileName) => button("Download", () => {
+  const anchor = h("a", { href: URL.createObjectURL(new Blob([data])), download: fileName.split("/").pop() || "value" })
+  anchor.click()
+  setTimeout(() => URL.revokeObjectURL(anchor.href), 1000)
+}, "quiet")
+
+/**
+ * valueView shows a whole value, with its size and a download.
+ * @type {(data: Uint8Array, fileName: string) => HTMLElement}
+ */
+export function valueView(data, fileName) {
+  const text = textOf(data)
+  const isTruncated = text == null ? data.length > maxShownBytes : text.length > maxShown
+  const body = h("pre", { tabindex: 0 }, lines(text == null ? hex(data.subarray(0, maxShownBytes)) : formatted(text)))
+  const truncation = isTruncated && h("span", {}, ", preview truncated ", button("Show all", () => {
+    body.replaceChildren(h("span", {}, lines(text ?? hex(data))))
+    truncation.remove()
+  }, "quiet"))
+  return drawnFrom(`${fileName} ${text == null} ${text ?? data}`, h("div", { class: "value" }, data.length > 0 ? body : hint("The value is empty."),
+    h("p", { class: "soft" }, count(data.length, "byte"), text == null && ", binary", truncation, " ", downloadButton(data, fileName))))
 }
