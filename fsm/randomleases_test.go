@@ -166,7 +166,7 @@ func (l *leases) end(w *world) {
 	for _, name := range w.keys {
 		for i, m := range w.shards {
 			var have []uint64
-			for n, t := range m.fsm.Locks().Get(name, 1000).Tickets {
+			for n, t := range m.fsm.Locks().Get(name, 0 /* after */, 1000).Tickets {
 				have = append(have, t.Token)
 				if t.Granted != (n == 0) {
 					w.t.Errorf("round %d: ticket %d of lock %s: granted is %v", w.round, n, name, t.Granted)

@@ -39,7 +39,7 @@ func snapshotOf(l *Locks) snapshot {
 	x := snapshot{Delays: l.Delays(), Count: l.ticketCount, Bytes: l.ticketBytes, Leases: make(map[uint64][]string)}
 	states, _ := l.List("", noLimit)
 	for _, s := range states {
-		x.States = append(x.States, l.Get(s.Name, noLimit))
+		x.States = append(x.States, l.Get(s.Name, 0 /* after */, noLimit))
 	}
 	for lease := range l.ticketsByLease {
 		x.Leases[lease] = slices.Sorted(slices.Values(l.NamesOfLease(lease)))

@@ -65,6 +65,7 @@ func (m *locksModel) requireEqual(t *testing.T, l *Locks, names []string) {
 				Lease:        x.op.Lease,
 				Owner:        x.op.Owner,
 				Shared:       x.op.Shared,
+				Limit:        x.op.Limit,
 				Value:        x.op.Value,
 				AcquireCount: uint32(x.count),
 			})
@@ -75,7 +76,7 @@ func (m *locksModel) requireEqual(t *testing.T, l *Locks, names []string) {
 			}
 		}
 
-		if got := l.Get(name, noLimit); !reflect.DeepEqual(got, want) {
+		if got := l.Get(name, 0 /* after */, noLimit); !reflect.DeepEqual(got, want) {
 			t.Fatalf("lock is\n%+v, want\n%+v", got, want)
 		}
 	}

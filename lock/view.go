@@ -7,6 +7,7 @@ type Ticket struct {
 	Lease        uint64
 	Owner        []byte
 	Shared       bool
+	Limit        uint32 // maximum number of holders that it shares the lock with, itself included; 0 for any
 	Value        []byte
 	AcquireCount uint32 // number of times the owner has acquired it
 }
@@ -15,6 +16,7 @@ type Ticket struct {
 type State struct {
 	Name         string
 	Tickets      []Ticket // holders first, then waiters in queue order
+	SkippedCount int      // number of tickets before those in Tickets
 	HolderCount  int      // number of all holders, including those that are not in Tickets
 	WaitingCount int      // number of all waiting tickets, including those that are not in Tickets
 	Delayed      bool     // a Delay keeps the lock from being granted
@@ -111,33 +113,40 @@ func (l *Locks) Subscribe(name string) (cancel func()) {
 func (l *Locks) Observe(name string, limit int) (State, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state(name, limit), waitChannel(&l.observers[name].changed)
+	return l.state(name, 0 /* after */, limit), waitChannel(&l.observers[name].changed)
 }
 
-// Get returns the state of a lock, with up to limit tickets. Safe for concurrent use.
-func (l *Locks) Get(name string, limit int) State {
+// Get returns the state of a lock, with up to limit tickets whose tokens are greater than after. Safe for concurrent use.
+func (l *Locks) Get(name string, after uint64, limit int) State {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.state(name, limit)
+	return l.state(name, after, limit)
 }
 
 // state implements Get. The caller holds mu.
-func (l *Locks) state(name string, limit int) State {
+func (l *Locks) state(name string, after uint64, limit int) State {
 	q, ok := l.queuesByName.Get(name)
 	if !ok {
 		return State{Name: name}
 	}
-	return q.state(limit)
+	return q.state(after, limit)
 }
 
-func (q *lockQueue) state(limit int) State {
+func (q *lockQueue) state(after uint64, limit int) State {
+	skipped, found := q.find(after)
+	if found {
+		skipped++
+	}
+	tickets := q.tickets[skipped:]
+
 	s := State{
 		Name:         q.name,
+		SkippedCount: skipped,
 		HolderCount:  q.holderCount,
 		WaitingCount: len(q.tickets) - q.holderCount,
 		Delayed:      q.delay.SinceRevision != 0,
 	}
-	for _, t := range q.tickets[:min(limit, len(q.tickets))] {
+	for _, t := range tickets[:min(limit, len(tickets))] {
 		acquire := t.pb.Acquire
 		s.Tickets = append(s.Tickets, Ticket{
 			Token:        t.token,
@@ -145,6 +154,7 @@ func (q *lockQueue) state(limit int) State {
 			Lease:        acquire.Lease,
 			Owner:        acquire.Owner,
 			Shared:       acquire.Shared,
+			Limit:        acquire.Limit,
 			Value:        acquire.Value,
 			AcquireCount: t.pb.Count + 1,
 		})
@@ -166,7 +176,7 @@ func (l *Locks) List(after string, limit int) (states []State, more bool) {
 		if more {
 			return false
 		}
-		states = append(states, q.state(q.holderCount))
+		states = append(states, q.state(0 /* after */, q.holderCount))
 		return true
 	})
 	return states, more

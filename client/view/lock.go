@@ -8,11 +8,12 @@ import (
 
 // Lock is a lock with its queue.
 type Lock struct {
-	Lock    string   `json:"lock"`  // quoted if it is not UTF-8
-	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' includes only the holders
-	Waiting int      `json:"waiting"`
-	Delayed bool     `json:"delayed"`        // the last holder's lease expired, and the lock delay is in effect
-	More    bool     `json:"more,omitempty"` // Queue is incomplete
+	Lock       string   `json:"lock"`                  // quoted if it is not UTF-8
+	LockBase64 []byte   `json:"lock_base64,omitempty"` // set if it is not UTF-8
+	Queue      []Ticket `json:"queue"`                 // the first 1,000 tickets; 'kvctl lock list' includes only the holders
+	Waiting    int      `json:"waiting"`
+	Delayed    bool     `json:"delayed"`        // the last holder's lease expired, and the lock delay is in effect
+	More       bool     `json:"more,omitempty"` // tickets follow those in Queue
 }
 
 // Ticket is an entry in a lock's queue.
@@ -20,6 +21,7 @@ type Ticket struct {
 	Token       uint64  `json:"token"`
 	Held        bool    `json:"held"` // false while waiting
 	Shared      bool    `json:"shared"`
+	Limit       int     `json:"limit,omitempty"` // the maximum number of holders of a semaphore
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
 	Value       string  `json:"value"` // base64-encoded
@@ -34,7 +36,10 @@ func NewLock(l *client.LockState) Lock {
 		Queue:   make([]Ticket, len(l.Queue)),
 		Waiting: l.Waiting,
 		Delayed: l.Delayed,
-		More:    len(l.Queue) < l.Holding+l.Waiting,
+		More:    l.Skipped+len(l.Queue) < l.Holding+l.Waiting,
+	}
+	if out.Lock != l.Name {
+		out.LockBase64 = []byte(l.Name)
 	}
 
 	for i, h := range l.Queue {
@@ -42,6 +47,7 @@ func NewLock(l *client.LockState) Lock {
 			Token:  h.Token,
 			Held:   h.Granted,
 			Shared: h.Shared,
+			Limit:  h.Limit,
 			Owner:  PrintableName(h.Owner),
 			Lease:  LeaseID(h.Lease),
 			Value:  base64.StdEncoding.EncodeToString(h.Value),

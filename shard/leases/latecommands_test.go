@@ -66,7 +66,7 @@ func TestDelayEndsAfterAbortedHandover(t *testing.T) {
 		handover.Abort()
 
 		time.Sleep(time.Minute)
-		if s.Shard(1).Locks().Get(string(name), 1).Delayed {
+		if s.Shard(1).Locks().Get(string(name), 0 /* after */, 1).Delayed {
 			t.Error("got a delayed lock after a minute, want a free one")
 		}
 	})
@@ -109,7 +109,7 @@ func TestDelayEndsWhileLeasesExpire(t *testing.T) {
 			s.grant(time.Second)
 			time.Sleep(time.Second)
 		}
-		if s.Shard(1).Locks().Get(string(name), 1).Delayed {
+		if s.Shard(1).Locks().Get(string(name), 0 /* after */, 1).Delayed {
 			t.Error("got a delayed lock after a minute, want a free one")
 		}
 	})

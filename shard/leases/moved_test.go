@@ -301,7 +301,7 @@ func TestLockMoves(t *testing.T) {
 		}
 		expect(2, false)
 		time.Sleep(1200 * time.Millisecond) // the first lease has ended, and the lock is delayed
-		if !s.Shard(2).Locks().Get(string(name), 1).Delayed {
+		if !s.Shard(2).Locks().Get(string(name), 0 /* after */, 1).Delayed {
 			t.Fatal("the lock is not delayed")
 		}
 

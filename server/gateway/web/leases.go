@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"slices"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
@@ -14,7 +15,7 @@ import (
 // listedLeaseBytes is the memory for each lease of a page: its message, its LeaseInfo, and a share of the next batches.
 const listedLeaseBytes = 512
 
-// listLeases responds with a page of leases. Without a limit or a token, it streams all pages as one response.
+// listLeases responds with a page of leases. Without parameters, it streams all pages as one response.
 func listLeases(ctx context.Context, c *call) error {
 	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
@@ -24,12 +25,16 @@ func listLeases(ctx context.Context, c *call) error {
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	isPaged := c.hasParam("limit") || c.hasParam("token")
+	isPaged := c.hasParam("limit") || c.hasParam("token") || c.hasParam("contains")
 	count := cmp.Or(int(limit), defaultPageSize)
 
 	if err := c.Response.Set(count * listedLeaseBytes); err != nil {
 		return err
 	}
+	if c.textParam("contains") != "" {
+		return c.searchLeases(ctx, after, count)
+	}
+
 	page, err := c.client.LeasePage(ctx, after, count)
 	if err != nil {
 		return err
@@ -119,12 +124,34 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 	if err := c.chargeValues(bytes); err != nil {
 		return err
 	}
-	return c.respond(view.LeaseDetails{
-		LeaseState: view.NewLeaseState(&info),
-		Keys:       view.PrintableNames(info.Keys),
-		Locks:      view.PrintableNames(info.Locks),
-		More:       info.MoreKeys,
+	return c.respond(leaseDetails{
+		LeaseDetails: view.LeaseDetails{
+			LeaseState: view.NewLeaseState(&info),
+			Keys:       view.PrintableNames(info.Keys),
+			Locks:      view.PrintableNames(info.Locks),
+			More:       info.MoreKeys,
+		},
+		KeysBase64:  exactNames(info.Keys),
+		LocksBase64: exactNames(info.Locks),
 	})
+}
+
+// leaseDetails adds the exact names, because a quoted name could also be one that is UTF-8 and starts with a quote.
+type leaseDetails struct {
+	view.LeaseDetails
+	KeysBase64  [][]byte `json:"keys_base64,omitempty"`
+	LocksBase64 [][]byte `json:"locks_base64,omitempty"`
+}
+
+// exactNames returns the bytes of all names, or nil if all are UTF-8.
+func exactNames(names []string) (exact [][]byte) {
+	if !slices.ContainsFunc(names, func(name string) bool { return !utf8.ValidString(name) }) {
+		return nil
+	}
+	for _, name := range names {
+		exact = append(exact, []byte(name))
+	}
+	return exact
 }
 
 func renewLease(ctx context.Context, c *call, id uint64) error {

@@ -18,9 +18,15 @@ import (
 
 // lockReads has what concurrent reads of locks share. The zero value is ready for use.
 type lockReads struct {
-	stateSizes sharedValues[string, *knownSize]
+	stateSizes sharedValues[lockPageKey, *knownSize]
 	listSizes  sharedValues[gateway.Login, *knownSize] // a list depends on the caller's permissions
 	waits      sharedValues[holderWaitKey, *holderWait]
+}
+
+// lockPageKey identifies the tickets of a lock whose tokens are greater than after.
+type lockPageKey struct {
+	lock  string
+	after uint64
 }
 
 // knownSize is the memory that the latest of several equal reads has needed.
@@ -90,7 +96,8 @@ func sizeOfLock(l *client.LockState) int {
 func showLock(ctx context.Context, c *call) error {
 	holder, holderErr := c.uintParam("holder", 1<<63)
 	wait, waitErr := c.waitParam()
-	if err := cmp.Or(holderErr, waitErr); err != nil {
+	after, afterErr := c.uintParam("after", 1<<63)
+	if err := cmp.Or(holderErr, waitErr, afterErr); err != nil {
 		return err
 	}
 	if c.hasParam("holder") != c.hasParam("wait") {
@@ -107,21 +114,21 @@ func showLock(ctx context.Context, c *call) error {
 	}
 
 	// Read even after a wait, which also ends without news if this node is partitioned.
-	return c.withLockState(ctx, func(state client.LockState) error {
+	return c.withLockState(ctx, after, func(state client.LockState) error {
 		state.Name = c.resourceName
 		return c.respond(view.NewLock(&state))
 	})
 }
 
 // withLockState reads the state of the request's lock, and passes it to use once there is memory to encode it.
-func (c *call) withLockState(ctx context.Context, use func(client.LockState) error) error {
-	known, leave := c.lockReads.stateSizes.join(c.resourceName, newKnownSize)
+func (c *call) withLockState(ctx context.Context, after uint64, use func(client.LockState) error) error {
+	known, leave := c.lockReads.stateSizes.join(lockPageKey{c.resourceName, after}, newKnownSize)
 	defer leave()
 
 	return c.Collect(ctx, func() error {
 		var state client.LockState
 		err := known.reserveAndRead(ctx, &c.Response, func() (_ int, err error) {
-			state, err = c.client.LockState(ctx, c.resourceName)
+			state, err = c.client.Internal().LockStateAfter(ctx, c.resourceName, after)
 			return c.encodingBytes(sizeOfLock(&state)), err
 		})
 		if err != nil {
@@ -136,7 +143,7 @@ func (c *call) withLockState(ctx context.Context, use func(client.LockState) err
 
 // lockState returns the state of the request's lock. Its memory stays charged until the request responds.
 func (c *call) lockState(ctx context.Context) (state client.LockState, err error) {
-	err = c.withLockState(ctx, func(current client.LockState) error {
+	err = c.withLockState(ctx, 0 /* after */, func(current client.LockState) error {
 		state = current
 		return nil
 	})

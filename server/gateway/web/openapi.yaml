@@ -6,8 +6,8 @@ info:
     The kvd HTTP API is served on the HTTP port of every node (--listen-http). Any node can handle any request.
 
     Authenticate with a client certificate, a bearer token ("Authorization: Bearer TOKEN"), or a token as the basic auth
-    password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys that
-    cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
+    password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys and
+    lock names that cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
     A parameter, condition or body that an operation does not support is rejected with 400. The query parameter "job" can
     also be spelled "name".
 
@@ -251,9 +251,10 @@ paths:
       operationId: listLeases
       summary: List leases
       description: |
-        Returns a page of leases in ID order. Without limit and token, it streams all leases, and the timeout applies to each
+        Returns a page of leases in ID order. Without contains, limit and token, it streams all leases, and the timeout applies to each
         1,000 of them. If that fails midway, the JSON is incomplete.
       parameters:
+        - {name: contains, in: query, schema: {type: string}, description: "Selects the leases with this text in their ID, or in a key or lock that getLease lists, ignoring case. A page examines at most 1,000 leases, so it may be empty although more follow"}
         - {name: limit, in: query, schema: {type: integer, format: int64, maximum: 10000}, description: The maximum number of leases in the page. With a token it defaults to 1000}
         - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
       responses: {"200": {description: The leases, content: {application/json: {schema: {$ref: "#/components/schemas/Leases"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -295,6 +296,7 @@ paths:
       summary: Get the holders and waiters of a lock
       description: To observe a leader, pass holder and wait. The response then comes when the first holder changes, or the wait ends.
       parameters:
+        - {name: after, in: query, schema: {type: integer, format: int64}, description: "Skips the tickets up to this fencing token, to continue a queue that was cut. If the shard's leader runs 1.4, the rest is empty"}
         - {name: holder, in: query, schema: {type: integer, format: int64}, description: "The fencing token of the last known holder, or 0 for none"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for another holder. Must be less than 5m}
       responses: {"200": {description: The lock, content: {application/json: {schema: {$ref: "#/components/schemas/Lock"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -931,6 +933,8 @@ components:
         ending: {type: boolean}
         keys: {type: array, items: {type: string}}
         locks: {type: array, items: {type: string}}
+        keys_base64: {type: array, items: {type: string}, description: "All keys in the same order, if one is quoted because it is not UTF-8"}
+        locks_base64: {type: array, items: {type: string}, description: The same for the locks}
         more: {type: boolean, description: "The keys are incomplete, because a shard has over 10,000"}
     Leases:
       type: object
@@ -938,12 +942,14 @@ components:
       properties:
         leases: {type: array, items: {$ref: "#/components/schemas/LeaseDetails"}}
         next_token: {type: string, description: Set if there are more leases}
+        looked: {type: integer, format: int64, description: "With contains, the number of leases examined"}
     Revoked: {type: object, required: [revoked], properties: {revoked: {type: string}}}
     Lock:
       type: object
       required: [lock, queue, waiting]
       properties:
         lock: {type: string}
+        lock_base64: {type: string, description: Set if the name is quoted because it is not UTF-8}
         waiting: {type: integer, format: int64}
         delayed: {type: boolean, description: "The lock cannot be acquired yet, because its holder's lease has just expired"}
         more: {type: boolean, description: "The queue is cut after 1,000 tickets or 4 MiB"}
@@ -956,6 +962,7 @@ components:
               token: {type: integer, format: int64}
               held: {type: boolean, description: False for a waiter}
               shared: {type: boolean}
+              limit: {type: integer, format: int64, description: The maximum number of holders of a semaphore}
               owner: {type: string}
               lease: {type: string}
               value: {type: string, description: Base64-encoded}

@@ -127,7 +127,7 @@ var routes = []route{
 		method:       http.MethodGet,
 		path:         "leases",
 		accessesData: true,
-		params:       []string{"limit", "token"},
+		params:       []string{"contains", "limit", "token"},
 		serve:        listLeases,
 	},
 	{
@@ -170,7 +170,7 @@ var routes = []route{
 		path:         "locks",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"holder", "wait"},
+		params:       []string{"key", "after", "holder", "wait"},
 		serve:        showLock,
 	},
 	{
@@ -178,7 +178,7 @@ var routes = []route{
 		path:         "locks",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"lease", "ttl", "wait", "owner", "shared"},
+		params:       []string{"key", "lease", "ttl", "wait", "owner", "shared"},
 		serve:        takeLock,
 	},
 	{
@@ -186,7 +186,7 @@ var routes = []route{
 		path:         "locks",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"token"},
+		params:       []string{"key", "token"},
 		serve:        releaseLock,
 	},
 

@@ -81,7 +81,7 @@ func TestOtherInputIsRejected(t *testing.T) {
 
 		for name := range params {
 			isAlias := name == "name" && slices.Contains(op.params, "job")
-			replacesPath := name == "key" && (strings.Contains(op.path, "{key}") || op.path == "/keys" || op.path == "/latches")
+			replacesPath := name == "key" && (strings.Contains(op.path, "{key}") || op.path == "/keys" || op.path == "/latches" || strings.HasPrefix(op.path, "/locks"))
 			if !isAlias && !replacesPath && !slices.Contains(op.params, name) {
 				wantRejected(name, call(t, op.method, addr, path+"?"+name+"=1", ""), "has no parameter")
 			}

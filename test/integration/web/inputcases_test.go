@@ -62,11 +62,12 @@ var inputCases = map[string]struct {
 
 	"listLeases": {"leases?limit=1", map[string]string{
 		"limit": "leases?limit=1 -> leases?limit=2", "token": "leases?token= -> leases?token=ffffffffffffffff",
+		"contains": "contains=none",
 	}},
 	"grantLease":  {"leases?ttl=1h", map[string]string{"ttl": "leases?ttl=1h -> leases?ttl=5h"}},
 	"renewLease":  {base: "leases/$LEASE?"},
 	"revokeLease": {base: "leases/$LEASE?"},
-	"getLock":     {"locks/held?", map[string]string{"wait": "holder=$TOKEN&wait=1s"}},
+	"getLock":     {"locks/held?", map[string]string{"wait": "holder=$TOKEN&wait=1s", "after": "after=$TOKEN"}},
 	"acquireLock": {"locks/free?ttl=1h", map[string]string{
 		"lease": "locks/free?ttl=2h -> locks/free?lease=$LEASE", "ttl": "locks/free?ttl=1h -> locks/free?ttl=5h",
 		"wait": "locks/held?ttl=10s -> locks/held?ttl=10s&wait=1s", "owner": "owner=me", "shared": "shared",
