@@ -163,13 +163,7 @@ func (s *swarm) startStandby(name string) *runningMirror {
 	users, err := s.admin.Admin().BackupAccess(ctx)
 	s.report(err)
 
-	// The mirror would need consent to delete most keys after a compaction.
-	var ballast client.Txn
-	for i := range 200 {
-		ballast.Then = append(ballast.Then, client.OpPut(fmt.Sprint("ballast{b}", i), nil))
-	}
-	_, err = s.admin.Txn(ctx, ballast)
-	s.report(err)
+	s.report(putBallast(ctx, s.admin, 200))
 
 	standby, target := s.startSuccessor(ctx, name, users)
 	m := startMirror(s.t, s.cluster.Connect(name, client.Config{}), target, mirror.Options{HistoryHold: s.scaled(followerHold)})
@@ -178,6 +172,20 @@ func (s *swarm) startStandby(name string) *runningMirror {
 		standby.Close()
 	})
 	return m
+}
+
+// putBallast writes keys that nothing deletes, because a mirror would need consent to delete most keys after a compaction.
+func putBallast(ctx context.Context, cl *client.Client, count int) error {
+	puts := make([]client.Op, count)
+	for i := range puts {
+		puts[i] = client.OpPut(fmt.Sprint("ballast{b}", i), nil)
+	}
+	for batch := range slices.Chunk(puts, client.MaxTxnOps) {
+		if _, err := cl.Txn(ctx, client.Txn{Then: batch}); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // startSwitchover mirrors the cluster throughout the faults, and finally switches over while a client writes.
@@ -199,6 +207,13 @@ func startSwitchover(s *swarm) {
 	})
 
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
+		// The other workloads may delete all their keys once the mirror has stopped.
+		keys, err := cl.Count(ctx, client.IncludeReserved())
+		if err != nil {
+			return err
+		}
+		s.report(putBallast(ctx, cl, int(keys.Count)))
+
 		compare := func() error {
 			want := s.observe(ctx, cl, prefix, client.Prefix(prefix))
 			for m.awaitCopied(want.revision).RenewalsUpTo < want.revision && sleepFor(ctx, time.Second) {
@@ -211,7 +226,7 @@ func startSwitchover(s *swarm) {
 			s.report(compare())
 		}
 		m.stop()
-		_, err := cl.DeletePrefix(ctx, prefix)
+		_, err = cl.DeletePrefix(ctx, prefix)
 		return err
 	})
 
