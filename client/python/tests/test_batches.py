@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 import kvd
+from clock import VirtualClock
 from mock_node import MockCase, MockNode, Request, Response, failure
 from support import until
 from workers import WorkerCase
@@ -20,6 +21,7 @@ from workers import WorkerCase
 class TestBlocking(WorkerCase, MockCase):
     def setUp(self) -> None:
         super().setUp()
+        self.clock = VirtualClock(self)
         self.pops: queue.SimpleQueue[Response] = queue.SimpleQueue()
         self.missing: set[str] = set()
         self.settle_failures: list[Response] = []
@@ -134,13 +136,12 @@ class TestBlocking(WorkerCase, MockCase):
             renewed_first[job.id] = job.id in self.outcomes("renew")
 
         renewed_first: dict[str, bool] = {}
-        with self.working(self.client, "q", handle, visibility=6, concurrency=2):
+        with self.working(self.client, "q", handle, visibility=600, concurrency=2):
             until(self.counts)
-            began = time.monotonic()
-            time.sleep(4.1)
-            self.deliver("fresh", waited=time.monotonic() - began)
+            self.clock.advance(410)
+            self.deliver("fresh", waited=410)
             until(lambda: renewed_first and len(self.counts()) == 2)
-            time.sleep(4.1)
+            self.clock.advance(410)
             self.missing.add("expired")
             self.deliver("expired", "replayed")
             until(lambda: self.outcomes("ack").get("replayed"))
@@ -148,40 +149,48 @@ class TestBlocking(WorkerCase, MockCase):
 
     def test_missing_job_aborts_its_handler(self) -> None:
         async def handle(job: kvd.Job) -> None:
+            self.clock.advance(200)
             await self.until(lambda: job.lost and self.new_client is kvd.Client)
 
         self.missing.add("a")
         self.deliver("a")
-        with self.working(self.client, "q", handle, visibility=9):
+        with self.working(self.client, "q", handle, visibility=600):
             until(lambda: len(self.counts()) == 2)
         self.assertEqual(self.kinds(), {"renew"})
-        self.assertEqual(self.outcomes("renew")["a"]["visibility"], "9000ms")
+        self.assertEqual(self.outcomes("renew")["a"]["visibility"], "600000ms")
         self.assertRegex(self.logs[0], "attempt 1 at message a is aborted")
 
     def test_unconfirmed_renewal_fails_the_job(self) -> None:
         async def handle(job: kvd.Job) -> None:
             try:
+                self.clock.advance(200)
+                await self.until(self.settles)
+                self.clock.advance(340)
                 await self.until(lambda: job.lost)
             finally:
                 self.may_settle.set()
 
         self.may_settle.clear()
         self.deliver("a")
-        with self.working(self.client, "q", handle, visibility=6):
+        with self.working(self.client, "q", handle, visibility=600):
             until(lambda: self.outcomes("fail"))
         self.assertEqual(self.outcomes("fail")["a"]["reason"], "the job was not renewed in time")
         self.assertEqual(self.outcomes("ack"), {})
 
     def test_own_ack_that_overtakes_a_renewal_does_not_abort_the_handler(self) -> None:
         async def handle(job: kvd.Job) -> None:
-            slow = MockNode(self, lambda _: until(lambda: job.lost) or Response({}))  # type: ignore
-            acking = self.connect(slow).ack("q", job)
+            def respond_after_renewal(_: Request) -> Response:
+                self.clock.advance(200)
+                until(lambda: job.lost)
+                return Response({})
+
+            acking = self.connect(MockNode(self, respond_after_renewal)).ack("q", job)
             await (acking or self.note(job))
             self.started.append("continued")
 
         self.missing.add("a")
         self.deliver("a")
-        with self.working(self.client, "q", handle, visibility=9):
+        with self.working(self.client, "q", handle, visibility=600):
             until(lambda: "continued" in self.started)
         self.assertEqual((self.kinds(), self.logs), ({"renew"}, []))
 
@@ -284,11 +293,12 @@ class TestBlocking(WorkerCase, MockCase):
 
 class TestAsync(TestBlocking):
     new_client = kvd.AsyncClient
+    blocked_seconds = 6
 
     async def block_in_first(self, job: kvd.Job) -> None:
         self.started.append(job.id)
         if job.id == "blocks":
-            time.sleep(6)
+            self.clock.advance(self.blocked_seconds)
 
     def test_time_limit_begins_with_the_handler(self) -> None:
         self.deliver("blocks", "neighbor")
@@ -297,7 +307,8 @@ class TestAsync(TestBlocking):
         self.assertEqual((list(self.outcomes("fail")), list(self.outcomes("ack"))), (["blocks"], ["neighbor"]))
 
     def test_job_that_is_lost_before_its_handler_begins_keeps_its_attempt(self) -> None:
+        self.blocked_seconds = 600
         self.deliver("blocks", "neighbor")
-        with self.working(self.client, "q", self.block_in_first, concurrency=2, visibility=6):
+        with self.working(self.client, "q", self.block_in_first, concurrency=2, visibility=600):
             until(lambda: len(self.outcomes("fail") | self.outcomes("release")) == 2)
         self.assertEqual((self.started, list(self.outcomes("release"))), (["blocks"], ["neighbor"]))

@@ -1,19 +1,16 @@
-// Tests the requests of a worker against a scripted node. The tests mostly wait, so they all overlap.
+// Tests the requests of a worker against a scripted node. They run on a virtual clock.
 
 import assert from "node:assert/strict";
 import { hostname } from "node:os";
 import { describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { GiveUp, Snooze, type WorkOptions } from "kvd";
-import { fails, until } from "./helpers.js";
+import { fails } from "./helpers.js";
 import { type Entry, newManualHandler, startScriptedNode, startWorker } from "./workerhelpers.js";
 
-/** The time that a request which must not be sent gets to arrive. */
-const quiet = () => sleep(300);
 const ids = (count: number) => Array.from({ length: count }, (_, i) => String(i));
 const throwing = (error: unknown) => () => Promise.reject(error);
 
-describe("batches", { concurrency: true, timeout: 240_000 }, () => {
+describe("batches", { timeout: 240_000 }, () => {
   test("the defaults are one handler, 30 s and no limit on attempts", async (t) => {
     const node = await startScriptedNode(t);
     const worker = startWorker(t, node.client, () => {});
@@ -35,19 +32,20 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     second.deliver(["d"]);
     (await handler.started("d")).resolve();
     (await handler.started("b")).reject(new Error("declined"));
-    await quiet();
+    await node.clock.advance(300);
     assert.deepEqual([node.pops.length, node.settles.length], [0, 0]);
 
     settle.reply();
     assert.deepEqual([(await node.confirm()).outcomes, (await node.pop()).count], [["ack d", "fail b"], 2]);
     (await handler.started("c")).resolve();
     await node.confirm();
+    await node.clock.idle();
     assert.equal(node.pops.length, 0, "a second pop is in flight");
     await worker.stop();
   });
 
-  test("a request has at most 1,000 jobs, and less than 1 MiB", async (t) => {
-    for (const handler of [() => {}, throwing("\u0001".repeat(2000))]) {
+  for (const [name, handler] of Object.entries({ acks: () => {}, failures: throwing("\u0001".repeat(2000)) })) {
+    test(`a request has at most 1,000 ${name}, and less than 1 MiB`, async (t) => {
       const node = await startScriptedNode(t);
       let open = () => {};
       const gate = new Promise<void>((resolve) => (open = resolve));
@@ -67,8 +65,8 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
         for (const { id } of entries) settled.add(id);
       }
       await worker.stop();
-    }
-  });
+    });
+  }
 
   const backoffs: [WorkOptions, attempts: number, highMs: number][] = [
     [{}, 1, 1500],
@@ -110,10 +108,14 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const worker = startWorker(t, node.client, handler.handle, { concurrency: 2, visibility: 15 });
     (await node.pop()).deliver(["a", "b"]);
     const [a, b] = [await handler.started("a"), await handler.started("b")];
+    await node.clock.advance(4999);
+    assert.equal(node.settles.length, 0);
+    await node.clock.advance(1);
     assert.deepEqual((await node.confirm("a")).outcomes, ["renew a", "renew b"]);
-    await until(() => a.job.signal.aborted);
-    assert.deepEqual(worker.errors, [a.job.signal.reason]);
+    await node.clock.idle();
+    assert.deepEqual([a.job.signal.aborted, worker.errors], [true, [a.job.signal.reason]]);
     await fails(node.client.ack("q", a.job), "not_taken");
+    await node.clock.advance(5000);
     assert.deepEqual([(await node.confirm()).outcomes, b.job.lost, node.pops.length], [["renew b"], false, 0]);
 
     a.resolve();
@@ -131,8 +133,9 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const worker = startWorker(t, node.client, (job) => node.client.ack("q", job), { visibility: 9 });
     (await node.pop()).deliver(["a"]);
     const ack = await node.other();
-    await node.confirm("a");
-    await quiet();
+    await node.clock.advance(3000);
+    assert.deepEqual((await node.confirm("a")).outcomes, ["renew a"]);
+    await node.clock.advance(300);
     ack.reply({});
     await node.pop();
     await worker.stop();
@@ -145,7 +148,11 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const worker = startWorker(t, node.client, handler.handle, { visibility: 6 });
     (await node.pop()).deliver(["a"]);
     const { job } = await handler.started("a");
-    await until(() => job.signal.aborted);
+    await node.clock.advance(5399);
+    assert.equal(job.signal.aborted, false);
+    await node.clock.advance(1);
+    assert.equal(job.signal.aborted, true);
+    await node.clock.advance(1000);
 
     let entry: Entry | undefined;
     while (entry?.outcome !== "fail") [entry] = (await node.confirm()).entries;
@@ -157,7 +164,7 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const node = await startScriptedNode(t);
     const worker = startWorker(t, node.client, () => {}, { visibility: 9 });
     const pop = await node.pop();
-    await sleep(3500);
+    await node.clock.advance(3500);
     pop.deliver(["a"], {}, 3500);
     assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
     await worker.stop();
@@ -168,12 +175,28 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const handled: string[] = [];
     const worker = startWorker(t, node.client, ({ id }) => handled.push(id), { concurrency: 2, visibility: 9 });
     const pop = await node.pop();
-    await sleep(3500);
+    await node.clock.advance(3500);
     pop.deliver(["a", "b"]);
+    await node.clock.advance(1);
     const renewal = await node.settle();
     assert.deepEqual([renewal.outcomes, handled], [["renew a", "renew b"], []]);
     renewal.reply({ missing: ["a"] });
     assert.deepEqual([(await node.confirm()).outcomes, handled, worker.errors], [["ack b"], ["b"], []]);
+    await worker.stop();
+  });
+
+  test("a job that arrives late and is not renewed in time is released without running", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { visibility: 9 });
+    const pop = await node.pop();
+    await node.clock.advance(3500);
+    pop.deliver(["a"]);
+    await node.clock.advance(8100);
+
+    let entry: Entry | undefined;
+    while (entry?.outcome !== "release") [entry] = (await node.confirm()).entries;
+    assert.equal(handler.runs.size, 0);
     await worker.stop();
   });
 
@@ -187,9 +210,9 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
 
     const finish = async (text: string) => {
       (await handler.started(text)).resolve();
-      let settle = await node.settle();
-      for (; !settle.outcomes.includes(`ack ${text}`); settle = await node.settle()) settle.reply();
-      await quiet();
+      const settle = await node.settle();
+      assert.deepEqual(settle.outcomes, [`ack ${text}`]);
+      await node.clock.advance(300);
       assert.deepEqual([[...handler.runs.keys()].at(-1), node.pops.length], [text, 0]);
       settle.reply();
     };
@@ -232,7 +255,9 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const worker = startWorker(t, node.client, () => {}, { grace: 0 });
     (await node.pop()).deliver(["a"]);
     await node.settle();
-    await worker.stop();
+    const stopped = worker.stop();
+    await node.clock.advance(5001);
+    await stopped;
     assert.match(String(worker.errors.at(-1)), /stopped before a node confirmed/);
   });
 
@@ -243,9 +268,10 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     (await node.pop()).deliver(["a", "b"]);
     (await handler.started("a")).resolve();
     (await node.settle()).reply({ error: { reason: "internal" } }, 500);
+    await node.clock.advance(1000);
     const retry = await node.settle();
     (await node.pop()).reply({}, 204);
-    await quiet();
+    await node.clock.advance(300);
     assert.deepEqual([retry.outcomes, node.pops.length], [["ack a"], 0]);
 
     // The first request may have been applied.
@@ -268,11 +294,11 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
       const node = await startScriptedNode(t);
       const worker = startWorker(t, node.client, () => {}, { visibility: 9 });
       (await node.pop()).deliver(["a"]);
-      const end = performance.now() + 11_000;
-      await until(() => {
+      for (let seconds = 0; seconds < 11; seconds++) {
+        await node.clock.idle();
         node.settles.shift()?.reply({ error: { reason } }, 409);
-        return performance.now() > end;
-      });
+        await node.clock.advance(1000);
+      }
 
       // Each is reported once as an outage, and a dropped ack also with its job.
       if (isKept) assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
@@ -298,7 +324,7 @@ describe("batches", { concurrency: true, timeout: 240_000 }, () => {
     const denied = fails(startWorker(t, node.client, handler.handle, { concurrency: 2 }).done, "denied");
     (await node.pop()).deliver(["a"]);
     (await node.pop()).reply({ error: { reason: "denied" } }, 403);
-    await quiet();
+    await node.clock.advance(300);
     (await handler.started("a")).resolve();
     assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
     await denied;

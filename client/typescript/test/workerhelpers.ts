@@ -1,10 +1,10 @@
 // A worker that runs until its test stops it, and a node whose responses to a worker the test decides.
 
 import assert from "node:assert/strict";
-import type { ServerResponse } from "node:http";
 import { text as readBody } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { Client, type Job, type KvdError, type WorkOptions } from "kvd";
+import { REQUEST_ID, VirtualClock } from "./clock.js";
 import { startMock, until } from "./helpers.js";
 
 /** Works on the queue that has the test's name. */
@@ -46,12 +46,12 @@ export type Entry = {
 export class Exchange {
   readonly params: URLSearchParams;
   readonly body: string;
-  readonly #res: ServerResponse;
+  readonly #respond: (status: number, body: string) => void;
 
-  constructor(params: URLSearchParams, body: string, res: ServerResponse) {
+  constructor(params: URLSearchParams, body: string, respond: (status: number, body: string) => void) {
     this.params = params;
     this.body = body;
-    this.#res = res;
+    this.#respond = respond;
   }
 
   get count(): number {
@@ -72,25 +72,36 @@ export class Exchange {
   }
 
   reply(body: object = { missing: [] }, status = 200): void {
-    this.#res.writeHead(status).end(JSON.stringify(body));
+    this.#respond(status, JSON.stringify(body));
   }
 }
 
-/** `pops` and `settles` have the requests that the test has not taken yet. A canceled pop gets the messages in `late`. */
+/**
+ * `pops` and `settles` have the requests that the test has not taken yet. A canceled pop gets
+ * the messages in `late`. Time stands still until the test advances `clock`.
+ */
 export async function startScriptedNode(t: TestContext) {
+  const clock = new VirtualClock(t);
   const [pops, settles, others] = [[] as Exchange[], [] as Exchange[], [] as Exchange[]];
   const late: string[] = [];
   const node = await startMock(t, async (req, res, { pathname, searchParams }) => {
-    const exchange = new Exchange(searchParams, await readBody(req), res);
+    const id = req.headers[REQUEST_ID];
+    const exchange = new Exchange(searchParams, await readBody(req), (status, body) => {
+      clock.held.delete(id);
+      res.writeHead(status).end(body);
+    });
+    clock.held.add(id);
     if (pathname.endsWith("/settle")) settles.push(exchange);
     else if (!pathname.endsWith("/pop")) others.push(exchange);
     else if (searchParams.get("wait") !== "0ms") pops.push(exchange);
     else if (late.length > 0) exchange.deliver(late);
-    else res.writeHead(204).end();
+    else exchange.reply({}, 204);
   });
+  // The server would close idle connections by the real clock.
+  node.server.keepAliveTimeout = 0;
   const next = async (exchanges: Exchange[]) => {
-    await until(() => exchanges.length > 0);
-    return exchanges.shift() ?? assert.fail();
+    await clock.idle();
+    return exchanges.shift() ?? assert.fail("the worker has not sent the request");
   };
 
   /** Confirms the next settle, and returns it. */
@@ -102,6 +113,7 @@ export async function startScriptedNode(t: TestContext) {
   const client = new Client([node.url]);
   return {
     client,
+    clock,
     pops,
     settles,
     late,
