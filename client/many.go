@@ -12,14 +12,11 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
-const (
-	// MaxGetMany is the maximum number of keys in one GetMany.
-	MaxGetMany = 10_000
-	// maxParallelGets limits the concurrent gets of one GetMany.
-	maxParallelGets = 256
-)
+// maxParallelGets limits the concurrent gets of one GetMany.
+const maxParallelGets = 256
 
 // GetManyResult is the result of GetMany.
 type GetManyResult struct {
@@ -30,7 +27,7 @@ type GetManyResult struct {
 	Staleness time.Duration
 }
 
-// GetMany reads up to MaxGetMany keys, on any shards, from one linearizable snapshot. With Snapshot, the snapshot may
+// GetMany reads up to 10,000 keys, on any shards, from one linearizable snapshot. With Snapshot, the snapshot may
 // slightly predate the call. With Stale, each key is read independently. Missing keys are not an error. It returns the
 // same errors as Get, except ErrNotFound.
 func (c *Client) GetMany(ctx context.Context, keys []string, opts ...GetOption) (GetManyResult, error) {
@@ -54,8 +51,8 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 	if err := cmp.Or(o.check(), c.checkRevision(o.AtRevision)); err != nil {
 		return res, err
 	}
-	if len(keys) > MaxGetMany {
-		return res, &explainedError{Kind: ErrMessageTooLarge, Message: fmt.Sprintf("%d keys, the limit is %d", len(keys), MaxGetMany)}
+	if len(keys) > limits.MaxGetManyKeys {
+		return res, &explainedError{Kind: ErrMessageTooLarge, Message: fmt.Sprintf("%d keys, the limit is %d", len(keys), limits.MaxGetManyKeys)}
 	}
 	for _, key := range keys {
 		if err := checkKeyValue(key, nil /* value */); err != nil {

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/test/harness/badnet"
 )
 
@@ -16,7 +17,7 @@ func TestGetManyLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	_, err = c.GetMany(t.Context(), make([]string, MaxGetMany+1))
+	_, err = c.GetMany(t.Context(), make([]string, limits.MaxGetManyKeys+1))
 	if !errors.Is(err, ErrMessageTooLarge) {
 		t.Fatalf("got %v, want ErrMessageTooLarge", err)
 	}

@@ -11,32 +11,19 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TxnState is the state of a cross-shard transaction on one participant.
-type TxnState uint8
-
-const (
-	// TxnRunning means that this shard coordinates the transaction, and has not decided yet.
-	TxnRunning TxnState = iota + 1
-	// TxnPrepared means that this shard waits for the decision of the coordinator.
-	TxnPrepared
-	// TxnDecided means that this shard has decided, and others have not executed their parts yet.
-	TxnDecided
-)
-
-// String returns the state's name.
-func (s TxnState) String() string {
-	names := [...]string{TxnRunning: "running", TxnPrepared: "prepared", TxnDecided: "decided"}
-	if int(s) < len(names) && names[s] != "" {
-		return names[s]
-	}
-	return "unknown"
+var txnStateNames = map[kvdpb.TxnInfo_State]string{
+	kvdpb.TxnInfo_STATE_RUNNING:  "running",
+	kvdpb.TxnInfo_STATE_PREPARED: "prepared",
+	kvdpb.TxnInfo_STATE_DECIDED:  "decided",
 }
 
 // TxnInfo describes a cross-shard transaction on one participant.
 type TxnInfo struct {
-	ID     string
-	Shard  uint32 // the reporting shard
-	State  TxnState
+	ID    string
+	Shard uint32 // the reporting shard
+	// State is "running" while this shard coordinates the transaction and has not decided, "prepared" while it waits for the
+	// decision of the coordinator, and "decided" while other shards have not executed their parts.
+	State  string
 	Anchor uint32   // the coordinator
 	Others []uint32 // participants, as far as this shard knows
 	// Revision is the revision at which the transaction was prepared or decided, or 0 while it is running.
@@ -64,7 +51,7 @@ func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 				info := TxnInfo{
 					ID:       t.Id,
 					Shard:    sh.ID,
-					State:    TxnState(t.State),
+					State:    cmp.Or(txnStateNames[t.State], "unknown"),
 					Anchor:   t.Anchor,
 					Others:   t.Others,
 					Revision: t.Revision,

@@ -42,6 +42,8 @@ const (
 	// MinLeaseTTL and MaxLeaseTTL bound the TTL of a lease.
 	MinLeaseTTL = time.Second
 	MaxLeaseTTL = 10 * 365 * 24 * time.Hour
+	// MaxGetManyKeys is the maximum number of keys in one GetMany.
+	MaxGetManyKeys = 10_000
 	// MaxLockValueBytes is the maximum size of a lock's value, and MaxLockOwnerBytes of its holder's name.
 	MaxLockValueBytes = 64 << 10
 	MaxLockOwnerBytes = 1 << 10

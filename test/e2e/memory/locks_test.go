@@ -9,10 +9,11 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // largeTickets is the number of tickets whose values add up to 2 MiB.
-const largeTickets = 2 * mib / client.MaxLockValueSize
+const largeTickets = 2 * mib / limits.MaxLockValueBytes
 
 var lockCases = []loadCase{
 	{name: "http-lock-state", load: httpLockState, probe: probeHTTP},
@@ -24,7 +25,7 @@ var lockCases = []loadCase{
 func (n *node) addLargeTickets(ctx context.Context, name func(i int) string) (first uint64, err error) {
 	c := n.newClient(loadHost)
 	for i := range largeTickets {
-		grant, err := c.AcquireLock(ctx, name(i), client.LockRequest{TTL: time.Hour, Value: largeValue[:client.MaxLockValueSize]})
+		grant, err := c.AcquireLock(ctx, name(i), client.LockRequest{TTL: time.Hour, Value: largeValue[:limits.MaxLockValueBytes]})
 		if err != nil {
 			return 0, err
 		}

@@ -229,7 +229,7 @@ func testLockErrors(t *testing.T, cl *client.Client) {
 	for name, req := range map[string]client.LockRequest{
 		"no lease": {}, "a long owner": {Lease: lease, Owner: string(make([]byte, limits.MaxLockOwnerBytes+1))},
 		"a long delay": {Lease: lease, Delay: 2 * time.Hour}, "a limit alone": {Lease: lease, Limit: 2},
-		"a long value": {Lease: lease, Value: make([]byte, client.MaxLockValueSize+1)},
+		"a long value": {Lease: lease, Value: make([]byte, limits.MaxLockValueBytes+1)},
 	} {
 		if _, err := cl.AcquireLock(t.Context(), "elsewhere", req); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("acquired with %s: %v", name, err)

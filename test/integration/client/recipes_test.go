@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -138,7 +139,7 @@ func TestManyCandidates(t *testing.T) {
 		lease := grantLease(t, cl, time.Hour, client.ForLock("e"))
 		const candidates = 300
 		for i := range candidates {
-			requestLock(t, cl, "e", client.LockRequest{Lease: lease, Owner: fmt.Sprint(i), Value: make([]byte, client.MaxLockValueSize)})
+			requestLock(t, cl, "e", client.LockRequest{Lease: lease, Owner: fmt.Sprint(i), Value: make([]byte, limits.MaxLockValueBytes)})
 		}
 		state, err := cl.LockState(t.Context(), "e")
 		if err != nil || len(state.Queue) < 10 || state.Queue[0].Owner != "0" || state.Waiting != candidates-1 {

@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // archiveFollower runs Archive.Follow, and records its reports and its progress.
@@ -274,7 +275,7 @@ func TestFollowBulkLoad(t *testing.T) {
 		f.stop()
 
 		var loads sync.WaitGroup
-		for i := range client.MaxGetMany + 1 {
+		for i := range limits.MaxGetManyKeys + 1 {
 			loads.Go(func() {
 				if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("load", i), nil); err != nil {
 					t.Error(err)

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
 // withEachKindOfRetry runs a test for each way in which a request can be repeated. newRequest returns one that can be sent many times.
@@ -117,7 +118,7 @@ func TestRejectedLockStaysRejected(t *testing.T) {
 	cfg := Config{Nodes: 1, Shards: 1, MaxMemory: leaseLimitMemory}
 	withEachKindOfRetry(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, newRequest func(string) keyedRequest) {
 		filled := 0
-		for size := client.MaxLockValueSize; size > 0; filled++ {
+		for size := limits.MaxLockValueBytes; size > 0; filled++ {
 			if _, err := cl.AcquireLock(t.Context(), fillingLock(filled), client.LockRequest{TTL: fillingTTL, Value: make([]byte, size)}); err != nil {
 				size /= 4
 			}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/timing"
+	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
@@ -90,7 +91,7 @@ func (h *hotKeyTest) checkGetMany(count int) {
 func TestLongReadsOfReadOnlyUser(t *testing.T) {
 	withHotKeyTest(t, 20*time.Millisecond, 200*time.Millisecond, func(h *hotKeyTest) {
 		h.checkTransact()
-		h.checkGetMany(client.MaxGetMany)
+		h.checkGetMany(limits.MaxGetManyKeys)
 	})
 }
 

@@ -109,7 +109,7 @@ func TestWaitingCommitIsListed(t *testing.T) {
 		// The errors name the shard that is down.
 		admin := a.clients[0].Admin()
 		txns, err := admin.PendingTxns(a.ctx)
-		txns = slices.DeleteFunc(txns, func(txn client.TxnInfo) bool { return txn.State.String() != "decided" })
+		txns = slices.DeleteFunc(txns, func(txn client.TxnInfo) bool { return txn.State != "decided" })
 		if len(txns) != 1 {
 			t.Fatalf("got %+v and %v, want one decided transaction", txns, err)
 		}

@@ -56,7 +56,7 @@ func TestTxnsOfLostShard(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		pending, err := reader.Admin().PendingTxns(ctx)
-		if len(pending) != 1 || pending[0].State != client.TxnPrepared || pending[0].Shard != 2 || !slices.Equal(pending[0].Keys, keys[1:]) {
+		if len(pending) != 1 || pending[0].State != "prepared" || pending[0].Shard != 2 || !slices.Equal(pending[0].Keys, keys[1:]) {
 			t.Errorf("the transactions in progress are %+v", pending)
 		}
 		if err == nil || !strings.Contains(err.Error(), "shard 1: ") || strings.Contains(err.Error(), "shard 2: ") {

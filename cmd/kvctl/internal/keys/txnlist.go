@@ -42,7 +42,7 @@ func printTxns(a *cli.App, txns []client.TxnInfo) error {
 		out[i] = view.TxnInfo{
 			ID:       txn.ID,
 			Shard:    txn.Shard,
-			State:    txn.State.String(),
+			State:    txn.State,
 			Anchor:   txn.Anchor,
 			Others:   append([]uint32{}, txn.Others...),
 			Revision: txn.Revision,
