@@ -42,6 +42,7 @@ func main() {
 		shop:      shop{c, session.Queue("timeouts", visibility)},
 		ticks:     session.Queue("ticks", visibility),
 		customers: session.Queue("customers", visibility),
+		emails:    session.Queue("emails", visibility),
 	}
 	if err := errors.Join(a.run(), session.Close(context.Background()), c.Close()); err != nil {
 		log.Fatal(err)
@@ -49,12 +50,12 @@ func main() {
 }
 
 type app struct {
-	client           *client.Client
-	name             string
-	shop             shop
-	flows            *workflows
-	ticks, customers *concurrency.Queue
-	orders, tasks    int // each is counted by one goroutine
+	client                   *client.Client
+	name                     string
+	shop                     shop
+	flows                    *workflows
+	ticks, customers, emails *concurrency.Queue
+	orders, tasks            int // each is counted by one goroutine
 }
 
 func (a *app) run() error {
@@ -75,6 +76,7 @@ func (a *app) run() error {
 		func() error { return a.flows.merges.Work(ctx, a.flows.merge) },
 		func() error { return runTasks(ctx, a.client, a.flows.tasks, toUpper) },
 		func() error { return runReconciler(ctx, a.flows.objects, a.flows.apply) },
+		func() error { return sendEmails(ctx, a.client, a.emails, logEmail) },
 		func() error { return campaign(ctx, a.client, a.name, a.lead) },
 		func() error {
 			return follow(ctx, a.client, func(leader client.LockHolder) { fmt.Println("observed", leader.Owner, leader.Token) })
@@ -197,4 +199,9 @@ func logTask(tx *client.Tx, customer, task string) error {
 	}
 	fmt.Println("task")
 	return tx.Put("app/log/"+customer, fmt.Appendf(nil, "%s %s", earlier.Value, task))
+}
+
+func logEmail(string) error {
+	_, err := fmt.Println("sent")
+	return err
 }

@@ -2,7 +2,10 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -10,9 +13,10 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/server/kvdtest"
+	"github.com/kvd-io/kvd/test/harness/manual"
 )
 
-// TestPages: the manual shows the Go and Python recipes as they are tested.
+// TestPages: each recipe has a page, which shows it in every language as it is tested.
 func TestPages(t *testing.T) {
 	read := func(path string) string {
 		data, err := os.ReadFile(path)
@@ -21,16 +25,31 @@ func TestPages(t *testing.T) {
 		}
 		return string(data)
 	}
-	for _, name := range []string{
-		"sessions", "ratelimit", "worker", "leader", "config", "transfer", "checkout", "recurring", "ordered",
-		"fanin", "result", "reconciler",
-	} {
-		_, code, _ := strings.Cut(read(name+".go"), "\n)\n\n")
-		if !strings.Contains(read("../../docs/using/recipes.md"), "```go\n"+code+"```") {
-			t.Errorf("%s.go differs from its listing in docs/using/recipes.md", name)
+	files, err := filepath.Glob("../../client/python/recipes/*.py")
+	if err != nil || len(files) == 0 {
+		t.Fatalf("got the recipes %v (%v), want some", files, err)
+	}
+
+	for _, file := range files {
+		name := strings.TrimSuffix(filepath.Base(file), ".py")
+		if name == "scenario" {
+			continue
 		}
-		if !strings.Contains(read("../../docs/using/python.md"), read("../../client/python/recipes/"+name+".py")) {
-			t.Errorf("%s.py differs from its listing in docs/using/python.md", name)
+		_, goCode, _ := strings.Cut(read(name+".go"), "\n)\n\n")
+		want := []string{goCode, read(file), read("../../client/typescript/recipes/" + name + ".ts")}
+		page := "docs/using/recipes/" + name + ".md"
+		if got := manual.CodeBlocks(read("../../"+page), "go", "python", "ts"); !slices.Equal(got, want) {
+			t.Errorf("%s has the listings\n%s\nwant\n%s", page, strings.Join(got, "\n"), strings.Join(want, "\n"))
+		}
+	}
+}
+
+// TestThrottle: the jobs beyond the limit are spread over the following windows.
+func TestThrottle(t *testing.T) {
+	c := kvdtest.Start(t).Client()
+	for i, want := range []error{nil, nil, concurrency.Snooze(time.Hour), concurrency.Snooze(time.Hour), concurrency.Snooze(2 * time.Hour)} {
+		if got := throttle(t.Context(), c, "rate", 2, time.Hour); fmt.Sprint(got) != fmt.Sprint(want) {
+			t.Errorf("job %d: got %v, want %v", i+1, got, want)
 		}
 	}
 }

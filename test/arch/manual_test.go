@@ -27,14 +27,27 @@ func isUnderAny(file string, dirs ...string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool { return isUnder(file, dir) })
 }
 
-// TestManualIndex: the index links to every page.
+// TestManualIndex: the index links to every page, and that of the recipes to every recipe.
 func TestManualIndex(t *testing.T) {
 	h := readRepository(t)
-	index := h.manualText(manualIndex)
 	for _, p := range h.pages {
-		name, inManual := strings.CutPrefix(p.path, "docs/")
-		if inManual && p.path != manualIndex && !strings.Contains(index, "]("+name+")") {
-			t.Errorf("%s does not link to %s", manualIndex, name)
+		index := manualIndex
+		if isUnder(p.path, "docs/using/recipes") {
+			index = "docs/using/recipes.md"
+		}
+		name, inManual := strings.CutPrefix(p.path, path.Dir(index)+"/")
+		if inManual && p.path != index && !strings.Contains(h.manualText(index), "]("+name+")") {
+			t.Errorf("%s does not link to %s", index, name)
+		}
+	}
+}
+
+// TestClientPagesAreShort: a client's page has only its installation, types and calls. Words are counted as by wc -w.
+func TestClientPagesAreShort(t *testing.T) {
+	const maxWords = 2000
+	for _, name := range []string{"docs/using/go-client.md", "docs/using/python.md", "docs/using/typescript.md"} {
+		if words := len(strings.Fields(readFile(t, name))); words > maxWords {
+			t.Errorf("%s has %d words, want at most %d: state a rule on the page of its task", name, words, maxWords)
 		}
 	}
 }

@@ -20,6 +20,7 @@ from reconciler import run_reconciler, set_spec
 from recurring import run_recurring
 from result import await_result, run_tasks
 from sessions import create_session, load_session, update_session
+from throttle import send_emails
 from transfer import transfer
 from worker import run_worker
 
@@ -140,7 +141,7 @@ def apply(name: str, spec: str) -> None:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
-    with ThreadPoolExecutor(20) as threads:
+    with ThreadPoolExecutor(21) as threads:
         recipes = [
             threads.submit(repeat, visit),
             threads.submit(repeat, lambda: f"rate {count_request(client, 'app/rate/shared', window=5)}"),
@@ -158,6 +159,7 @@ def main() -> None:
             threads.submit(run_tasks, client, stop, str.upper),
             threads.submit(repeat, specify),
             threads.submit(run_reconciler, client, stop, apply),
+            threads.submit(send_emails, client, stop, lambda _: report("sent")),
             threads.submit(run_worker, client, stop, process),
             threads.submit(campaign, client, NAME, stop, lead),
             threads.submit(follow, client, stop, lambda leader: report(f"observed {leader.owner} {leader.token}")),

@@ -1,5 +1,5 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Client, type HeldLock, hasReason } from "kvd";
+import { type Client, type HeldLock, hasReason, type Ticket } from "kvd";
 
 type Candidate = { owner: string; signal: AbortSignal; lead(held: HeldLock): Promise<void> };
 
@@ -17,5 +17,12 @@ export async function campaign(client: Client, name: string, { owner, signal, le
       reported = String(error);
       await sleep(1000);
     }
+  }
+}
+
+/** Calls elected with the current leader, and with each new one. */
+export async function follow(client: Client, name: string, signal: AbortSignal, elected: (leader: Ticket) => void) {
+  for await (const leader of client.observe(name, { signal })) {
+    if (leader) elected(leader);
   }
 }

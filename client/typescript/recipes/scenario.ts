@@ -6,15 +6,16 @@ import { Client, GiveUp, type HeldLock, hasReason, type Job, type Message, type 
 import { expireOrder, payOrder, placeOrder } from "./checkout.js";
 import { watchConfig } from "./config.js";
 import { runDeadParts, runParts, startBatch } from "./fanin.js";
-import { runJobs } from "./jobs.js";
-import { campaign } from "./leader.js";
+import { campaign, follow } from "./leader.js";
 import { runInOrder, submit } from "./ordered.js";
 import { countRequest } from "./ratelimit.js";
 import { runReconciler, setSpec } from "./reconciler.js";
 import { runRecurring } from "./recurring.js";
 import { awaitResult, runTasks } from "./result.js";
 import { createSession, loadSession, saveSession } from "./sessions.js";
+import { sendEmails } from "./throttle.js";
 import { transfer } from "./transfer.js";
+import { runJobs } from "./worker.js";
 
 const { KVD_ENDPOINTS = "", KVD_TOKEN, KVD_CA = "", NAME = "typescript" } = process.env;
 const client = new Client(KVD_ENDPOINTS.split(","), { token: KVD_TOKEN, tls: { ca: readFileSync(KVD_CA) } });
@@ -51,12 +52,6 @@ async function lead({ lock }: HeldLock): Promise<void> {
   await client.put("app/reign", String(lock.token), { fences: [lock] });
   console.log(`leader ${lock.token}`);
   await sleep(300);
-}
-
-async function printLeaders(): Promise<void> {
-  for await (const leader of client.observe("app/leader", { signal })) {
-    if (leader) console.log(`observed ${leader.owner} ${leader.token}`);
-  }
 }
 
 async function printConfig(): Promise<void> {
@@ -134,7 +129,8 @@ await Promise.all([
   runTasks(client, (input) => input.toUpperCase(), workOptions),
   repeat((number) => setSpec(client, NAME, String(number)).then(() => "specified")),
   runReconciler(client, apply, workOptions),
+  sendEmails(client, () => console.log("sent"), workOptions),
   campaign(client, "app/leader", { owner: NAME, signal, lead }),
-  printLeaders(),
+  follow(client, "app/leader", signal, ({ owner, token }) => console.log(`observed ${owner} ${token}`)),
   printConfig(),
 ]);

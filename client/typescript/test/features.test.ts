@@ -6,11 +6,11 @@ import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { bytes, Client, type Job, type Message } from "kvd";
 import { watchConfig } from "../recipes/config.js";
-import { runJobs } from "../recipes/jobs.js";
 import { campaign } from "../recipes/leader.js";
 import { countRequest } from "../recipes/ratelimit.js";
 import { createSession, loadSession, saveSession } from "../recipes/sessions.js";
 import { transfer } from "../recipes/transfer.js";
+import { runJobs } from "../recipes/worker.js";
 import { aborts, client, fails, startProxy, text, until } from "./helpers.js";
 
 const BINARY = Buffer.from([0, 0xff, 0x80]);

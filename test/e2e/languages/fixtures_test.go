@@ -12,16 +12,13 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// prepareFixture writes the code in the section "Testing" of a page to a file, and puts kvd into the PATH. The code's test
-// is repeated under another name, which fails unless each test has its own data.
-func prepareFixture(t *testing.T, page, file string) {
+// prepareFixture writes a listing of the page on testing to a file, and puts kvd into the PATH. The listing's test is repeated
+// under another name, which fails unless each test has its own data.
+func prepareFixture(t *testing.T, language, file string) {
 	t.Helper()
-	code := regexp.MustCompile("(?s)\n## Testing\n.*?```\\w+\n(.*?)```").FindStringSubmatch(readCheckoutFile(t, page))
-	if code == nil {
-		t.Fatalf("%s has no code under the heading Testing", page)
-	}
-	test := regexp.MustCompile(`(?ms)^(def )?test.*`).FindString(code[1])
-	writeFile(t, file, []byte(code[1]+strings.Replace(test, "visits", "visits_again", 1)))
+	code := listings(t, "testing", language)[0]
+	test := regexp.MustCompile(`(?ms)^(def )?test.*`).FindString(code)
+	writeFile(t, file, []byte(code+strings.Replace(test, "visits", "visits_again", 1)))
 
 	t.Setenv("PATH", filepath.Dir(cluster.Build(t))+string(os.PathListSeparator)+os.Getenv("PATH"))
 }
@@ -38,10 +35,10 @@ func tempDirLeftEmpty(t *testing.T) string {
 	return dir
 }
 
-// TestPythonFixture: the fixture on the Python page works with the installed client, and removes its data.
+// TestPythonFixture: the manual's fixture works with the installed client, and removes its data.
 func TestPythonFixture(t *testing.T) {
 	dir := t.TempDir()
-	prepareFixture(t, "docs/using/python.md", filepath.Join(dir, "test_app.py"))
+	prepareFixture(t, "python", filepath.Join(dir, "test_app.py"))
 
 	python := installPython(t, example(t, "../client/python"))
 	if got := run(t, dir, "env", "TMPDIR="+tempDirLeftEmpty(t), python, "-m", "pytest"); !strings.Contains(got, " 2 passed") {
@@ -49,10 +46,10 @@ func TestPythonFixture(t *testing.T) {
 	}
 }
 
-// TestTypeScriptFixture: the fixture on the TypeScript page works with the installed client, and removes its data.
+// TestTypeScriptFixture: the manual's fixture works with the installed client, and removes its data.
 func TestTypeScriptFixture(t *testing.T) {
 	dir := newNodeProject(t)
-	prepareFixture(t, typeScriptPage, filepath.Join(dir, "app.test.ts"))
+	prepareFixture(t, "ts", filepath.Join(dir, "app.test.ts"))
 	run(t, dir, "npm", "install", "--install-links", example(t, "../client/typescript"))
 	compileTypeScript(t, dir, "app.test.ts")
 

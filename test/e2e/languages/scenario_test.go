@@ -43,10 +43,11 @@ import (
 //	answered ID RESULT    it has awaited a job, whose result is its ID in upper case
 //	specified             it has changed the spec of the object NAME
 //	reconciled            it has copied the spec of an object to app/applied/OBJECT
+//	sent                  it has run a job of the rate-limited queue "emails"
 var recipeSteps = []string{"session", "rate", "job", "leader", "observed", "config", "transfer", "order", "expired", "tick", "submitted", "task"}
 
 // workflowSteps are the steps that the programs of the latest release lack.
-var workflowSteps = []string{"batch", "merged", "answered", "specified", "reconciled"}
+var workflowSteps = []string{"batch", "merged", "answered", "specified", "reconciled", "sent"}
 
 // scenarioPrograms returns the programs of the working tree, and those of the latest release with its own clients.
 func scenarioPrograms(t *testing.T) map[string][]string {
@@ -89,7 +90,7 @@ users:
   root: {roles: [admin], token-file: root}
   app: {roles: [app], token-file: app}
 roles:
-  app: {read: [app/], write: [app/], lock: [app/], queue: [jobs, timeouts, ticks, customers, parts, merges, tasks, objects]}
+  app: {read: [app/], write: [app/], lock: [app/], queue: [jobs, timeouts, ticks, customers, parts, merges, tasks, objects, emails]}
 `
 )
 
@@ -276,6 +277,7 @@ func (s *scenario) awaitProgress(situation string) {
 		s.version++
 		s.put("app/config/version", s.version)
 		s.push("job")
+		s.check(s.session.Queue("emails").Push(s.t.Context(), []byte("hello")))
 		for recipe, count := range before {
 			if len(s.steps(recipe[0], recipe[1])) < count+2 {
 				err = errors.Join(err, fmt.Errorf("%s: no progress of %v", situation, recipe))

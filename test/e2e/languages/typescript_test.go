@@ -12,14 +12,12 @@ import (
 	"github.com/kvd-io/kvd/internal/release"
 )
 
-const typeScriptPage = "docs/using/typescript.md"
-
 // TestInstalledTypeScript: the manual's command installs the client with its types and without dependencies, in a way that
 // survives npm ci. The client then passes its tests, from ESM and CommonJS.
 func TestInstalledTypeScript(t *testing.T) {
 	source := example(t, "../client/typescript")
 	dir := newNodeProject(t)
-	install := regexp.MustCompile(`(?m)^npm .*`).FindString(readCheckoutFile(t, typeScriptPage))
+	install := regexp.MustCompile(`(?m)^npm .*`).FindString(listings(t, "typescript", "sh")[0])
 	t.Setenv("CHECKOUT", example(t, ".."))
 	run(t, dir, "sh", "-c", strings.ReplaceAll(install, "/path/to/kvd", `"$CHECKOUT"`))
 	run(t, dir, "npm", "ci")
@@ -62,20 +60,6 @@ func TestBundledTypeScript(t *testing.T) {
 		run(t, dir, filepath.Join(source, "node_modules/.bin/esbuild"), "app.js", "--bundle", "--platform=node", "--format="+format, "--outfile="+bundle)
 		if got := run(t, filepath.Dir(bundle), "node", name); got != "true\n" {
 			t.Errorf("%s: got %q, want true", format, got)
-		}
-	}
-}
-
-// TestTypeScriptPage: the manual shows the recipes that are tested.
-func TestTypeScriptPage(t *testing.T) {
-	page := readCheckoutFile(t, typeScriptPage)
-	for _, name := range []string{
-		"sessions", "ratelimit", "jobs", "leader", "config", "transfer", "checkout", "recurring", "ordered",
-		"fanin", "result", "reconciler",
-	} {
-		file := "client/typescript/recipes/" + name + ".ts"
-		if !strings.Contains(page, "```ts\n"+readCheckoutFile(t, file)+"```") {
-			t.Errorf("%s does not show the current %s", typeScriptPage, file)
 		}
 	}
 }

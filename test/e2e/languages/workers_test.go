@@ -20,15 +20,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
-func workerListing(t *testing.T, language string) string {
-	t.Helper()
-	code := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(readCheckoutFile(t, "docs/using/workers.md"))
-	if code == nil {
-		t.Fatalf("workers.md has no listing in %s", language)
-	}
-	return code[1]
-}
-
 // TestWorkersPage: each worker of the manual sends, postpones, abandons or retries a webhook, according to its response.
 func TestWorkersPage(t *testing.T) {
 	hooks := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -39,10 +30,10 @@ func TestWorkersPage(t *testing.T) {
 
 	dir := newNodeProject(t)
 	run(t, dir, "npm", "install", "--install-links", example(t, "../client/typescript"))
-	writeFile(t, filepath.Join(dir, "worker.ts"), []byte(workerListing(t, "ts")+
+	writeFile(t, filepath.Join(dir, "worker.ts"), []byte(listings(t, "workers", "ts")[0]+
 		`await sendWebhooks(new (await import("kvd")).Client([process.env.URL!]));`))
 	compileTypeScript(t, dir, "worker.ts")
-	python := "import http.client, os, urllib.parse\nfrom collections.abc import Callable\nimport kvd\n" + workerListing(t, "python") + `
+	python := "import http.client, os, urllib.parse\nfrom collections.abc import Callable\nimport kvd\n" + listings(t, "workers", "python")[0] + `
 def post(url):
     parts = urllib.parse.urlsplit(url)
     connection = http.client.HTTPConnection(parts.netloc)
@@ -64,7 +55,7 @@ send_webhooks(kvd.Client([os.environ["URL"]]), post)`
 	for language, command := range map[string][]string{
 		"python":     {installPython(t, example(t, "../client/python")), "-c", python},
 		"typescript": {"node", filepath.Join(dir, "worker.js")},
-		"kvctl":      {"sh", "-c", "exec " + workerListing(t, "sh")},
+		"kvctl":      {"sh", "-c", "exec " + listings(t, "workers", "sh")[0]},
 	} {
 		t.Run(language, func(t *testing.T) {
 			if _, err := q.Purge(t.Context()); err != nil {
