@@ -197,7 +197,7 @@ func checkJobRecords(ctx context.Context, cl *client.Client, wantsDetail func(pr
 			details[prefix.NameKey(m.ID)+"=job"] = prefix
 		case part != queue.Timers:
 			want = append(want, prefix.NameKey(m.ID)+"=job", prefix.LocationKey("job")+"="+string(prefix.Location(kv.Key)))
-			if m.Attempts > 1 || m.Attempts == 1 && part == queue.Waiting {
+			if m.Attempts > 1 || (m.Attempts == 1 && part == queue.Waiting) {
 				details[prefix.LastErrorKey(m.ID)+"=reason"] = prefix
 			}
 		}
