@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/shard/planner"
+	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/transport"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
@@ -64,6 +66,7 @@ const (
 type disk struct {
 	node           string
 	dir            string
+	logDir         string // may be on a disk of its own
 	files          vfs.FS
 	declineLead    *declineReasons
 	replicas       *replicas
@@ -114,6 +117,7 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 	d := &disk{
 		node:           n.cfg.Node,
 		dir:            n.cfg.Dir,
+		logDir:         filepath.Join(n.cfg.Dir, raftlog.NodeLogDir),
 		files:          n.cfg.FS,
 		declineLead:    &n.declineLead,
 		replicas:       &n.replicas,
@@ -133,11 +137,11 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		notifySoon:     make(chan struct{}, 1),
 		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_disk_free_bytes",
-			Help: "Free bytes on the data directory's disk.",
+			Help: "Free bytes on the data directory's disk, or on the log's own disk while only that is nearly full.",
 		}),
 		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "kvd_disk_nearly_full",
-			Help: "1 while the data directory's disk is too full to accept new data.",
+			Help: "1 while the disk of the data directory or of its log is too full to accept new data.",
 		}),
 	}
 
@@ -161,19 +165,21 @@ func (d *disk) catchUpLimit() int64 {
 }
 
 // reserveTouched reports whether the disk's reserve is in use, or will be after the next checkpoints.
-func (d *disk) reserveTouched() bool { return d.fullReason() != "" || d.hasLessThan(touchedThreshold) }
+func (d *disk) reserveTouched() bool {
+	return d.fullReason() != "" || d.hasLessThan(d.dir, touchedThreshold)
+}
 
 // MustTrimLog implements replica.DiskSpace.
 func (d *disk) MustTrimLog(alone bool) bool {
-	if d.hasLessThan(trimLogsThreshold) {
+	if d.hasLessThan(d.dir, trimLogsThreshold) || d.hasLessThan(d.logDir, trimLogsThreshold) {
 		return true
 	}
 	return alone && d.reserveTouched()
 }
 
-// hasLessThan reports whether the disk has less free space than the threshold.
-func (d *disk) hasLessThan(threshold reserveMultiple) bool {
-	free, total, known := vfs.Space(d.files, d.dir)
+// hasLessThan reports whether the disk of dir has less free space than the threshold.
+func (d *disk) hasLessThan(dir string, threshold reserveMultiple) bool {
+	free, total, known := vfs.Space(d.files, dir)
 	return known && free < threshold.bytes(reserveOf(total))
 }
 
@@ -228,16 +234,21 @@ func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 		d.updateLimits()
 		return diskCheckIntervalMax
 	}
-	d.freeGauge.Set(float64(free))
 
 	reserve := reserveOf(total)
 	space, growth := d.projectSpace(free, reserve, entryBytes)
 	d.budget.LimitToSpace(free - checkpointThreshold.bytes(reserve))
+	logDisk, logHeadroom := d.logSpace()
 
 	d.mu.Lock()
 	notice := diskNotice{level: space.level(reserve, d.ownNotice.level)}
+	limiting := diskUsage{dir: d.dir, free: free, total: total}
+	if logHeadroom < 0 && notice.level < diskFull {
+		notice.level = diskFull
+		limiting = logDisk
+	}
 	if notice.level > spaceEnough {
-		notice.reason = fmt.Sprintf("node %s has %d of %d MiB left for %s", d.node, free>>20, total>>20, d.dir)
+		notice.reason = fmt.Sprintf("node %s has %d of %d MiB left for %s", d.node, limiting.free>>20, limiting.total>>20, limiting.dir)
 	}
 	d.ownNotice = notice
 	freeForData := free - growth - lowThresholdLater.bytes(reserve)
@@ -247,9 +258,9 @@ func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 	full := notice.level >= diskFull
 	reserveTouched := free < touchedThreshold.bytes(reserve)
 	d.budget.SetLowSpace(reserveTouched)
-	d.bytesUntilCheck.Store(min(space.bytesUntilFull(reserve), maxBytesUntilCheck.bytes(reserve)))
+	d.bytesUntilCheck.Store(min(space.bytesUntilFull(reserve), logHeadroom, maxBytesUntilCheck.bytes(reserve)))
 	d.updateLimits()
-	d.reportFull(full, free, total)
+	d.reportSpace(full, limiting)
 	if full {
 		for _, r := range d.replicas.all() {
 			if maxGrowth, _ := r.Store().EstimateGrowth(); maxGrowth > maxDelayedCheckpoint.bytes(reserve) {
@@ -264,6 +275,21 @@ func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 	headroom := min(space.worst, free) - reserve
 	timeToFill := time.Duration(float64(headroom) / maxDiskSpeed * float64(time.Second))
 	return min(max(timeToFill, diskCheckIntervalMin), diskCheckIntervalMax)
+}
+
+// diskUsage is the space on the disk of a directory, in bytes.
+type diskUsage struct {
+	dir         string
+	free, total int64
+}
+
+// logSpace returns the space on the log's disk, and how many bytes it has above fullThresholdLog.
+func (d *disk) logSpace() (usage diskUsage, headroom int64) {
+	free, total, known := vfs.Space(d.files, d.logDir)
+	if !known {
+		return diskUsage{}, math.MaxInt64
+	}
+	return diskUsage{dir: d.logDir, free: free, total: total}, free - fullThresholdLog.bytes(reserveOf(total))
 }
 
 // projectSpace estimates the free space during and after the next checkpoints, if entryBytes more are written. growth is
@@ -294,9 +320,10 @@ func (d *disk) projectSpace(free, reserve int64, entryBytes int) (space freeSpac
 	return space, growth
 }
 
-// reportFull reports to operators whether the disk is nearly full. During writes that may change with each checkpoint.
+// reportSpace reports to operators whether the disk is nearly full. During writes that may change with each checkpoint.
 // So the log reports free space only after it has lasted for freeSpaceLogDelay.
-func (d *disk) reportFull(full bool, free, total int64) {
+func (d *disk) reportSpace(full bool, usage diskUsage) {
+	d.freeGauge.Set(float64(usage.free))
 	if full {
 		d.fullGauge.Set(1)
 		d.lastFull = time.Now()
@@ -308,10 +335,10 @@ func (d *disk) reportFull(full bool, free, total int64) {
 	case full && !d.loggedFull:
 		d.loggedFull = true
 		d.logger.Warn("disk is nearly full; rejecting new data until keys are deleted or space is added",
-			"dir", d.dir, "free", free, "size", total)
+			"dir", usage.dir, "free", usage.free, "size", usage.total)
 	case d.loggedFull && time.Since(d.lastFull) > freeSpaceLogDelay:
 		d.loggedFull = false
-		d.logger.Info("disk has enough free space again; accepting new data", "dir", d.dir, "free", free, "size", total)
+		d.logger.Info("disk has enough free space again; accepting new data", "dir", usage.dir, "free", usage.free, "size", usage.total)
 	}
 }
 

@@ -94,7 +94,7 @@ func (n *Node) logUnlessStopped(ctx context.Context, r *Replica, message string,
 // pruneQuarantine deletes the corrupt files that are no longer needed. A file may be the last copy of its data until the
 // local replica has been repaired, or the shard's replicas are all on other nodes.
 func (n *Node) pruneQuarantine() {
-	n.quarantine.prune(n.disk.hasLessThan(lowThresholdLater), func(shard uint32) bool {
+	n.quarantine.prune(n.disk.hasLessThan(n.disk.dir, lowThresholdLater), func(shard uint32) bool {
 		if r, isOpen := n.replicas.get(shard); isOpen {
 			return !r.Store().Verified() || r.Corruption() != nil
 		}

@@ -71,6 +71,9 @@ const (
 	// Below freePagesThreshold, free pages in the data files do not count as space any more, because the log cannot use
 	// them.
 	freePagesThreshold reserveMultiple = 3.0 / 8
+	// Below fullThresholdLog on the log's disk, the level is at least diskFull. That matters only if the log has a disk of its own,
+	// because a shared disk has reached this level by then.
+	fullThresholdLog = freePagesThreshold
 
 	// Below exhaustedThresholdWorst, the level is reserveExhausted.
 	exhaustedThresholdWorst reserveMultiple = 1.0 / 4

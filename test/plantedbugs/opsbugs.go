@@ -79,6 +79,10 @@ var opsBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestFinishUpgradeWaitsForNodes$"}, []edit{{"client", `
 			- req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: true, OnlyLeaders: true}
 			+ req := &kvdpb.GetMapRequest{Header: c.Header(0), Newest: !BUG, OnlyLeaders: true}`}}},
+	{"log-disk-unwatched", "A node accepts new data until the disk of its log is full, and then exits.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLogDiskNearlyFull$"}, []edit{{"shard", `
+			- if logHeadroom < 0 && notice.level < diskFull {
+			+ if logHeadroom < 0 && notice.level < diskFull && !BUG {`}}},
 	{"ephemeral-data-kept", "Each test of an application leaves the data of its kvd dev behind.",
 		testRun{pkg: "cmd/kvd", pattern: "^TestDevEphemeral$", wantMessage: "none left"}, []edit{{"cmd/kvd", `
 			- defer os.RemoveAll(dir) //nolint:errcheck
