@@ -96,7 +96,7 @@ type Access struct {
 	ReadOnly   bool // only administrators may write
 	Roles      []Role
 	Users      []User
-	Tokens     []UserToken
+	Tokens     []UserToken // oldest first
 }
 
 // Role is a set of permissions. Every cluster also has the built-in roles admin, operate, view and backup.
@@ -212,6 +212,7 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 			Ends:    timeFromMillis(t.EndsMs),
 		})
 	}
+	slices.SortStableFunc(access.Tokens, func(a, b UserToken) int { return a.Created.Compare(b.Created) })
 
 	return access, nil
 }
