@@ -1,5 +1,5 @@
-// Quickstart is the README's checkout. One fenced transaction takes an item from the stock, stores an order and pushes a job.
-// It does not detect an order that is submitted twice; examples/recipes has a checkout that does.
+// Quickstart is the README's checkout and its worker. One fenced transaction takes an item from the stock, stores an order and pushes
+// a job. It does not detect an order that is submitted twice; examples/recipes has a checkout that does.
 package main
 
 import (
@@ -10,6 +10,8 @@ import (
 	"io"
 	"log"
 	"os"
+	"os/signal"
+	"syscall"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -18,13 +20,16 @@ import (
 func main() {
 	endpoint := flag.String("endpoint", "127.0.0.1:7400", "client address of a node")
 	order := flag.String("order", "17", "ID of the order")
+	worker := flag.Bool("worker", false, "ship orders until Ctrl-C, instead of placing one")
 	flag.Parse()
-	if err := run(context.Background(), *endpoint, *order, os.Stdout); err != nil {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	if err := run(ctx, *endpoint, *order, *worker, os.Stdout); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(ctx context.Context, endpoint, order string, out io.Writer) (err error) {
+func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer) (err error) {
 	c, err := client.New(client.Config{Endpoints: []string{endpoint}})
 	if err != nil {
 		return err
@@ -36,6 +41,11 @@ func run(ctx context.Context, endpoint, order string, out io.Writer) (err error)
 		return err
 	}
 	defer func() { err = errors.Join(err, session.Close(ctx)) }()
+
+	if worker {
+		fmt.Fprintln(out, "shipping orders until Ctrl-C; try: kvctl get '{shop}/orders/"+order+"'")
+		return ship(ctx, c, session.Queue("{shop}/shipping"))
+	}
 
 	switch err := checkout(ctx, c, session, order); {
 	case errors.Is(err, client.ErrOutOfBounds):
@@ -60,4 +70,13 @@ func checkout(ctx context.Context, c *client.Client, session *concurrency.Sessio
 		})
 		return err
 	})
+}
+
+func ship(ctx context.Context, c *client.Client, jobs *concurrency.Queue) error {
+	return jobs.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
+		_, err := c.Transact(ctx, func(tx *client.Tx) error {
+			return errors.Join(tx.Put("{shop}/orders/"+string(job.Value), []byte("shipped")), jobs.AckTx(tx, job.ID))
+		})
+		return err
+	}, concurrency.Concurrency(20))
 }

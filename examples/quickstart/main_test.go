@@ -1,7 +1,9 @@
 package main
 
 import (
+	"context"
 	"errors"
+	"io"
 	"os"
 	"regexp"
 	"slices"
@@ -13,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/server/kvdtest"
 )
 
-// TestCheckout: the first order takes the only item and pushes a job. The second writes nothing.
+// TestCheckout: the first order takes the only item and pushes a job. The second writes nothing. The worker ships the first.
 func TestCheckout(t *testing.T) {
 	check := func(err error) {
 		t.Helper()
@@ -27,8 +29,8 @@ func TestCheckout(t *testing.T) {
 	check(err)
 
 	var out strings.Builder
-	check(run(ctx, cluster.Endpoints()[0], "17", &out))
-	check(run(ctx, cluster.Endpoints()[0], "18", &out))
+	check(run(ctx, cluster.Endpoints()[0], "17", false, &out))
+	check(run(ctx, cluster.Endpoints()[0], "18", false, &out))
 	if want := "placed order 17\nsold out\n"; out.String() != want {
 		t.Errorf("got the output %q, want %q", out.String(), want)
 	}
@@ -49,6 +51,29 @@ func TestCheckout(t *testing.T) {
 	}
 	if want := []string{"{shop}/orders/17=1 tea", "{shop}/stock/tea=0", "job 17"}; !slices.Equal(state, want) {
 		t.Errorf("got %q, want %q", state, want)
+	}
+
+	changes := c.Watch(ctx, client.Prefix("{shop}/orders/"))
+	workerCtx, stop := context.WithCancel(ctx)
+	defer stop()
+	stopped := make(chan error, 1)
+	go func() { stopped <- run(workerCtx, cluster.Endpoints()[0], "17", true, io.Discard) }()
+	for update, err := range changes {
+		check(err)
+		if len(update.Events) > 0 {
+			break
+		}
+	}
+	stop()
+	check(<-stopped)
+
+	order, err := c.Get(ctx, "{shop}/orders/17")
+	check(err)
+	if string(order.Value) != "shipped" {
+		t.Errorf("the order is %q, want shipped", order.Value)
+	}
+	for job, err := range session.Queue("{shop}/shipping").WaitingMessages(ctx) {
+		t.Errorf("got the job %q and error %v, want an empty queue", job.Value, err)
 	}
 }
 

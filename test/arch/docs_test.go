@@ -45,7 +45,7 @@ var docRules = []docRule{
 	{"readers search the page for the messages that kvd prints", false, checkMessages},
 }
 
-// TestDocs checks all pages against docRules, and the figures in the README.
+// TestDocs checks all pages against docRules, and the figures in the README and the FAQ.
 func TestDocs(t *testing.T) {
 	h := readRepository(t)
 	for _, p := range h.pages {
@@ -97,7 +97,7 @@ func TestDocRules(t *testing.T) {
 	}
 
 	stale := &repository{pages: []page{
-		{"README.md", figuresHeading + "\n| put | 6 times |\n| put, explained | 5 for etcd |\n| get | 7 times |\n"},
+		{"README.md", figureSections["README.md"] + "\n| put | 6 times |\n| put, explained | 5 for etcd |\n| get | 7 times |\n"},
 		{"docs/internals/benchmarks.md", "| put | 5 / 7 | 6 times |\n| get | 7.5 times |\n"},
 	}}
 	if got := stale.checkFigures(); len(got) != 1 || !strings.Contains(got[0], "7 times") {
@@ -364,29 +364,32 @@ func (h *repository) hasFile(name string) bool {
 	return false
 }
 
-// figuresHeading is the heading of the README's section with benchmark results.
-const figuresHeading = "## Performance"
+// figureSections has, for each page that quotes benchmark results, the heading of that section.
+var figureSections = map[string]string{"README.md": "## Performance", "docs/using/faq.md": "## How fast is kvd?"}
 
 var numberPattern = regexp.MustCompile(`\d+([,.]\d+)*`)
 
-// checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell. The README
-// may append an explanation to that cell, because it combines rows of several tables.
+// checkFigures checks that the figures in figureSections are in docs/internals/benchmarks.md, in a row with the same first cell.
 func (h *repository) checkFigures() (mistakes []string) {
 	rows := make(map[string][]string)
-	var section string
-	for _, p := range h.pages {
-		switch p.path {
-		case "docs/internals/benchmarks.md":
-			for _, line := range strings.Split(p.text, "\n") {
-				if c := tableCells(line); len(c) > 0 {
-					rows[c[0]] = append(rows[c[0]], numberPattern.FindAllString(strings.Join(c[1:], " "), -1)...)
-				}
-			}
-		case "README.md":
-			_, section, _ = strings.Cut(p.text, figuresHeading)
-			section, _, _ = strings.Cut(section, "\n## ")
+	for line := range strings.Lines(h.manualText("docs/internals/benchmarks.md")) {
+		if c := tableCells(strings.TrimSpace(line)); len(c) > 0 {
+			rows[c[0]] = append(rows[c[0]], numberPattern.FindAllString(strings.Join(c[1:], " "), -1)...)
 		}
 	}
+	for _, p := range h.pages {
+		if heading, quotes := figureSections[p.path]; quotes {
+			mistakes = append(mistakes, checkQuotedFigures(p, heading, rows)...)
+		}
+	}
+	return mistakes
+}
+
+// checkQuotedFigures compares the tables under a heading with the numbers of the benchmarks' rows. A page may append an explanation
+// to a first cell, because it combines rows of several tables.
+func checkQuotedFigures(p page, heading string, rows map[string][]string) (mistakes []string) {
+	_, section, _ := strings.Cut(p.text, heading)
+	section, _, _ = strings.Cut(section, "\n## ")
 
 	n := 0
 	for _, line := range strings.Split(section, "\n") {
@@ -403,12 +406,12 @@ func (h *repository) checkFigures() (mistakes []string) {
 		isMissing := func(number string) bool { return !slices.Contains(rows[label], number) }
 		for _, figure := range c[1:] {
 			if slices.ContainsFunc(numberPattern.FindAllString(figure, -1), isMissing) {
-				mistakes = append(mistakes, fmt.Sprintf("README.md: %q of %q is not in that row of docs/internals/benchmarks.md", figure, c[0]))
+				mistakes = append(mistakes, fmt.Sprintf("%s: %q of %q is not in that row of docs/internals/benchmarks.md", p.path, figure, c[0]))
 			}
 		}
 	}
 	if n == 0 {
-		mistakes = append(mistakes, "README.md has no figures under "+figuresHeading)
+		mistakes = append(mistakes, p.path+" has no figures under "+heading)
 	}
 	return mistakes
 }
