@@ -5,7 +5,7 @@ import { cachedGet, get } from "./api.js"
 import { decodeName } from "./names.js"
 
 /**
- * @typedef {{ user: string, roles: string[], rights: string[], mode: string, tls: boolean, read_only?: boolean }} Caller
+ * @typedef {{ user: string, roles: string[], "rights": string[], mode: string, tls: boolean, read_only?: boolean }} Caller
  * @typedef {{ kind: string, prefix: string, exact: boolean }} Grant
  * @typedef {"read" | "write" | "lock" | "queue" | "view" | "operate" | "backup" | "admin"} Permission
  */
