@@ -25,6 +25,7 @@ const (
 	otherQueues = "(others)"
 	// queueStatsTimeout limits how long a scrape waits for the stores.
 	queueStatsTimeout = 2 * time.Second
+	surveyLogInterval = time.Minute
 )
 
 // queueMetrics returns the metrics of the queues on the shards that this node leads. They are not in the node's registry, because
@@ -51,7 +52,13 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 		Help: "Messages that are not counted by queue, because their shard has had more than 1,000 non-empty queues.",
 	})
 
-	stats, rest := n.readQueueStats(ctx)
+	unsurveyed := prometheus.NewGauge(prometheus.GaugeOpts{
+		Name: "kvd_queue_unsurveyed_shards",
+		Help: "Shards whose queues this scrape has failed to read, so that their ages may be too low. The node logs the cause.",
+	})
+
+	stats, rest, failed := n.readQueueStats(ctx)
+	unsurveyed.Set(float64(failed))
 	for _, count := range rest {
 		untracked.Add(float64(count))
 	}
@@ -69,7 +76,7 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 	}
 
 	reg := prometheus.NewRegistry()
-	reg.MustRegister(messages, oldest, oldestTaken, paused, untracked)
+	reg.MustRegister(messages, oldest, oldestTaken, paused, untracked, unsurveyed)
 	return reg
 }
 
@@ -122,21 +129,27 @@ func labelQueues(stats []queues.Stats, untracked queue.Counts, caller *authz.Cal
 	return labeled
 }
 
-// readQueueStats is Queues.ReadStats for all shards that this node leads.
-func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracked queue.Counts) {
+// readQueueStats is Queues.ReadStats for all shards that this node leads. failed counts those with an error.
+func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracked queue.Counts, failed int) {
 	ctx, cancel := context.WithTimeout(ctx, queueStatsTimeout)
 	defer cancel()
 	for _, r := range n.shardNode.Replicas() {
 		if !r.IsLeader() {
 			continue
 		}
-		stats, rest := r.Queues().ReadStats(ctx)
+		stats, rest, err := r.Queues().ReadStats(ctx)
+		if err != nil {
+			failed++
+			if skipped, ok := n.surveyLog.Allow(time.Now(), surveyLogInterval); ok {
+				n.log.Warn("failed to read the ages of queues", "shard", r.ID(), "error", err, "others", skipped)
+			}
+		}
 		all = append(all, stats...)
 		for state, count := range rest {
 			untracked[state] += count
 		}
 	}
-	return all, untracked
+	return all, untracked, failed
 }
 
 // queueLabel names a queue if the caller may read its timers, which reveal no messages.

@@ -1,6 +1,7 @@
 package queues
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -38,15 +39,21 @@ type Stats struct {
 }
 
 // ReadStats describes the queues whose messages are counted, and those that are furthest behind. Only the latter have times. untracked
-// counts the messages of the queues beyond maxCountedQueues. There are no counts while CountMessages has not finished. If a read fails,
-// only times are missing.
-func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue.Counts) {
+// counts the messages of the queues beyond maxCountedQueues. There are no counts while CountMessages has not finished. After an error,
+// the counts are still valid, but times may be missing or outdated.
+func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue.Counts, firstErr error) {
 	st, now := qs.replica.Store(), revision.Time(qs.now())
 	tally, _ := st.Tally()
-	read := readerAt(ctx, st, st.Revision())
+	// A failed read costs only the times that depend on it, so the others continue.
+	readStore := readerAt(ctx, st, st.Revision())
+	read := func(from, to string, limit int, withValues bool) ([]queue.Entry, bool, error) {
+		page, more, err := readStore(from, to, limit, withValues)
+		firstErr = cmp.Or(firstErr, err)
+		return page, more, err
+	}
 
 	qs.surveyMu.Lock()
-	_ = qs.survey.advance(read, now, surveyKeys) // the next scrape tries again
+	_ = qs.survey.advance(read, now, surveyKeys) // read has recorded the error, and the next scrape tries again
 	behind := qs.survey.prefixes()
 	qs.surveyMu.Unlock()
 
@@ -60,7 +67,7 @@ func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue
 			stats = append(stats, Stats{Prefix: queue.Prefix(prefix), Counts: queue.Counts(counts)})
 		}
 	}
-	return stats, queue.Counts(tally.Overflow)
+	return stats, queue.Counts(tally.Overflow), firstErr
 }
 
 // readTimes sets the times that it can read. oldestTaken is the key of a taken message, or "".

@@ -1,6 +1,8 @@
 package queues
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -100,4 +102,21 @@ func TestSurvey(t *testing.T) {
 			t.Errorf("%s: got the oldest taken key %q and found=%t, want %q", prefix, got, ok, want)
 		}
 	}
+}
+
+// TestFailedSurveyIsReported: missing ages come with an error, and the next scrape has them again.
+func TestFailedSurveyIsReported(t *testing.T) {
+	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {
+		r.push(t, 1)
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		if _, _, err := q.queues.ReadStats(canceled); !errors.Is(err, context.Canceled) {
+			t.Errorf("got %v, want the error of the read", err)
+		}
+
+		stats, _, err := q.queues.ReadStats(t.Context())
+		if err != nil || len(stats) != 1 || stats[0].WaitingSince.IsZero() {
+			t.Errorf("got %+v and %v, want the age of one queue", stats, err)
+		}
+	})
 }

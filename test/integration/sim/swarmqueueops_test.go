@@ -165,7 +165,7 @@ func (s *swarm) checkQueueCounts(ctx context.Context, cl *client.Client) error {
 
 		got := make(map[queue.Prefix]queue.Counts)
 		for _, leader := range s.nodes.leaders() {
-			stats, _ := leader.Queues().ReadStats(ctx)
+			stats, _, _ := leader.Queues().ReadStats(ctx)
 			for _, q := range stats {
 				if strings.HasPrefix(string(q.Prefix), prefix) && q.Counts != (queue.Counts{}) {
 					got[q.Prefix] = q.Counts
