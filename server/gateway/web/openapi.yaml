@@ -327,11 +327,13 @@ paths:
     get:
       operationId: listQueues
       summary: List non-empty queues
-      description: A page can be short or empty, and still have a next_token.
+      description: A page can be short or empty, and still have a next_token. With contains or sort, each request examines all queues.
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: Selects the queues whose names begin with this}
         - {name: limit, in: query, schema: {type: integer, format: int64, default: 50, maximum: 1000}, description: The maximum number of queues}
         - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
+        - {name: contains, in: query, schema: {type: string}, description: "Selects the queues whose names contain this, in any case"}
+        - {name: sort, in: query, schema: {type: string}, description: "The field of a queue to sort by, with a - before it to descend", example: -dead}
       responses: {"200": {description: Queues and their message counts, content: {application/json: {schema: {$ref: "#/components/schemas/Queues"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -357,29 +359,37 @@ paths:
     get:
       operationId: listWaitingMessages
       summary: List pending messages in delivery order
-      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}, {$ref: "#/components/parameters/messageFilter"}, {$ref: "#/components/parameters/preview"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/delayed:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listDelayedMessages
       summary: List delayed messages by due time
-      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}, {$ref: "#/components/parameters/messageFilter"}, {$ref: "#/components/parameters/preview"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/taken:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listTakenMessages
       summary: List messages that were delivered but not acknowledged
-      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}, {$ref: "#/components/parameters/messageFilter"}, {$ref: "#/components/parameters/preview"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: listDeadLetters
       summary: List dead-lettered messages
-      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}]
+      parameters: [{$ref: "#/components/parameters/limit"}, {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}, {$ref: "#/components/parameters/messageFilter"}, {$ref: "#/components/parameters/preview"}]
       responses: {"200": {description: The messages, content: {application/json: {schema: {$ref: "#/components/schemas/Messages"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queues/{name}/messages/{id}:
+    parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
+    get:
+      operationId: getMessage
+      summary: Get a message in any state
+      description: Takes the push_id of a message, or any ID that it has had. Fails with 404 if the message is gone.
+      parameters: [{$ref: "#/components/parameters/preview"}]
+      responses: {"200": {description: The message and its state, content: {application/json: {schema: {$ref: "#/components/schemas/FoundMessage"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/retry:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
@@ -603,6 +613,8 @@ components:
     queue: {name: name, in: path, required: true, schema: {type: string}, description: "The queue name, with slashes encoded as %2F", example: jobs%2Fresize}
     id: {name: id, in: path, required: true, schema: {type: string}, description: The ID from an earlier response}
     job: {name: job, in: query, required: true, schema: {type: string}, description: The name of the job, example: order-17}
+    messageFilter: {name: contains, in: query, schema: {type: string}, description: "Selects the messages whose ID, name, value, reason or worker contains this, in any case. A page can then be empty, and still have a next_token"}
+    preview: {name: preview, in: query, schema: {type: integer, format: int64, minimum: 0}, description: "Truncates each value to this many bytes, and adds its size"}
     running: {name: running, in: query, schema: {type: boolean}, description: "Also cancels a job that a consumer has, which aborts its handler"}
     delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
     maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
@@ -978,6 +990,10 @@ components:
       properties:
         more: {type: boolean}
         next_token: {type: string}
+        total: {type: integer, format: int64, description: "The queues on all pages. Like the next three, only with contains or sort"}
+        total_waiting: {type: integer, format: int64, description: Their waiting messages}
+        total_dead: {type: integer, format: int64, description: Their dead letters}
+        looked: {type: integer, format: int64, description: The keys that the request has examined}
         queues:
           type: array
           items: {type: object, required: [queue], properties: {queue: {type: string}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
@@ -1028,11 +1044,33 @@ components:
     Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, description: "Up to 1,000", items: {$ref: "#/components/schemas/Outcome"}}}}
     Paused: {type: object, required: [paused], properties: {paused: {type: boolean}}}
     Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}
+    FoundMessage:
+      type: object
+      required: [id, push_id, state, value_base64, attempts, since]
+      properties:
+        id: {type: string, description: Its current ID in a list}
+        push_id: {type: string, description: The ID that the push returned}
+        state: {type: string, description: "One of waiting, delayed, taken and dead"}
+        expired: {type: boolean, description: The visibility timeout of a taken message has expired}
+        value: {type: string, description: Base64-encoded}
+        value_base64: {type: string}
+        text: {type: string}
+        size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}
+        attempts: {type: integer, format: int64}
+        priority: {type: integer, format: int64}
+        name: {type: string, description: The name of the job}
+        reason: {type: string, description: Why its last attempt has failed}
+        since: {type: string, description: When the message entered its state (RFC 3339)}
+        due: {type: string, description: When its delay ends (RFC 3339)}
+        worker: {type: string, description: The consumer that has a taken message}
+        next_revision: {type: integer, format: int64, description: "When its next job was put, if it has one"}
     Messages:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}, size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}}}]}}
+        looked: {type: integer, format: int64, description: "The messages that the request has examined, with contains"}
+        looked_bytes: {type: integer, format: int64, description: Their size}
         next_token: {type: string, description: Set if there are more messages}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}

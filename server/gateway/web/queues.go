@@ -98,7 +98,7 @@ var errUnknownQueuePath = &apiError{
 	HTTPStatus: http.StatusNotFound,
 	Reason:     "not_found",
 	Message: "unknown queue endpoint: use NAME, NAME/waiting, NAME/delayed, NAME/taken, NAME/dead, NAME/dead/ID, NAME/dead/retry, NAME/dead/drop, " +
-		"NAME/job, NAME/cancel, NAME/pop, NAME/batch/pop, NAME/settle, NAME/pause, NAME/resume, NAME/purge " +
+		"NAME/job, NAME/messages/ID, NAME/cancel, NAME/pop, NAME/batch/pop, NAME/settle, NAME/pause, NAME/resume, NAME/purge " +
 		"or NAME/ID (see /v1/openapi.yaml). " +
 		"Send a slash in NAME as %2F, and make sure that no proxy decodes it",
 }

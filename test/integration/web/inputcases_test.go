@@ -74,7 +74,15 @@ var inputCases = map[string]struct {
 	}},
 	"releaseLock": {"locks/held?token=$TOKEN", map[string]string{"token": "locks/held?token=$TOKEN -> locks/held?token=1"}},
 
-	"listQueues":          {"queues?limit=1", map[string]string{"prefix": "prefix=r", "limit": "queues?limit=1 -> queues?limit=2", "token": "token=$NEXT"}},
+	"listQueues": {"queues?limit=1", map[string]string{
+		"prefix": "prefix=r", "limit": "queues?limit=1 -> queues?limit=2", "token": "token=$NEXT", "contains": "contains=R",
+		"sort": "queues?limit=1&sort=dead -> queues?limit=1&sort=-dead",
+	}},
+	"getMessage": {"queues/q/messages/$DEAD?", map[string]string{"preview": "preview=1"}},
+	"listTakenMessages": {"", map[string]string{
+		"contains": "queues/q/taken?contains=m2 -> queues/q/taken?contains=m3",
+		"preview":  "queues/q/taken?contains=m2 -> queues/q/taken?contains=m2&preview=1",
+	}},
 	"listWaitingMessages": {"queues/q/waiting?", pageChanges("waiting")},
 	"listDelayedMessages": {"queues/q/delayed?", pageChanges("delayed")},
 	"listDeadLetters":     {"queues/q/dead?", pageChanges("dead")},
@@ -127,7 +135,7 @@ func deadSetChanges(action string) map[string]string {
 
 func pageChanges(state string) map[string]string {
 	first := "queues/q/" + state + "?limit=1"
-	return map[string]string{"limit": "limit=1", "token": first + " -> " + first + "&token=$NEXT"}
+	return map[string]string{"limit": "limit=1", "token": first + " -> " + first + "&token=$NEXT", "contains": "contains=none", "preview": "preview=1"}
 }
 
 // requestsFor returns two requests that differ in one input.

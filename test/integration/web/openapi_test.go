@@ -264,6 +264,7 @@ GET /locks/{name} holder=0 wait=1m
 DELETE /locks/{name}
 POST /queues/{name}
 GET /queues
+GET /queues sort
 GET /queues/{name}
 GET /queues/{name}/waiting
 GET /queues/{name}/dead
@@ -287,7 +288,8 @@ GET /queues/{name}/dead
 DELETE /queues/{name}/dead/{id}
 POST /queues/{name}
 POST /queues/{name}/pop
-GET /queues/{name}/taken
+GET /queues/{name}/taken contains=0 preview=1
+GET /queues/{name}/messages/{id} preview=1
 GET /queues/{name}/delayed
 POST /queues/{name}/{id}/cancel
 POST /queues/{name} job=order-17

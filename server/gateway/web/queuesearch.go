@@ -1,0 +1,146 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
+)
+
+// queueRanks has the fields by which queues can be sorted. Their names break ties.
+var queueRanks = map[string]func(*concurrency.QueueStats) int64{
+	"queue":   func(*concurrency.QueueStats) int64 { return 0 },
+	"waiting": func(s *concurrency.QueueStats) int64 { return int64(s.Waiting) },
+	"delayed": func(s *concurrency.QueueStats) int64 { return int64(s.Delayed) },
+	"taken":   func(s *concurrency.QueueStats) int64 { return int64(s.Taken) },
+	"dead":    func(s *concurrency.QueueStats) int64 { return int64(s.Dead) },
+	// An age would grow between two pages.
+	"oldest_age_s": func(s *concurrency.QueueStats) int64 {
+		if s.WaitingSince.IsZero() {
+			return math.MinInt64
+		}
+		return -s.WaitingSince.UnixMilli()
+	},
+	"paused": func(s *concurrency.QueueStats) int64 {
+		if s.Paused {
+			return 1
+		}
+		return 0
+	},
+}
+
+// rankedQueue is a queue and what it is sorted by.
+type rankedQueue struct {
+	rank  int64
+	name  string
+	depth view.Depth
+}
+
+// queueMatches is a page of the queues that a search has found. The sums cover all its pages.
+type queueMatches struct {
+	view.Queues
+	Total        int    `json:"total"`
+	TotalWaiting uint64 `json:"total_waiting"`
+	TotalDead    uint64 `json:"total_dead"`
+	Looked       int    `json:"looked"`
+}
+
+// queueOrder is the value of ?sort=.
+type queueOrder struct {
+	field      string
+	descending bool
+}
+
+func (o queueOrder) compare(a, b rankedQueue) int {
+	byRank, byName := cmp.Compare(a.rank, b.rank), strings.Compare(a.name, b.name)
+	switch {
+	case o.descending && o.field == "queue":
+		return -byName
+	case o.descending:
+		return cmp.Or(-byRank, byName)
+	}
+	return cmp.Or(byRank, byName)
+}
+
+// token returns the token of the page that begins after a queue.
+func (q *rankedQueue) token() string {
+	return strconv.FormatInt(q.rank, 10) + "." + cursorToken(q.name)
+}
+
+func parseQueueRank(token string) (rankedQueue, error) {
+	digits, encoded, ok := strings.Cut(token, ".")
+	rank, rankErr := strconv.ParseInt(digits, 10, 64)
+	name, nameErr := base64.RawURLEncoding.DecodeString(encoded)
+	if !ok || rankErr != nil || nameErr != nil {
+		return rankedQueue{}, errInvalidPageToken
+	}
+	return rankedQueue{rank: rank, name: string(name)}, nil
+}
+
+// searchQueues responds with a page of the queues that ?contains= selects, in the order of ?sort=. It examines all queues, but keeps
+// only about a page of them.
+func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, limit int) (err error) {
+	var order queueOrder
+	order.field, order.descending = strings.CutPrefix(cmp.Or(c.textParam("sort"), "queue"), "-")
+	if queueRanks[order.field] == nil {
+		return badRequest("sort is %.64q: use queue, waiting, delayed, taken, dead, oldest_age_s or paused, with a - to descend", c.textParam("sort"))
+	}
+	var after rankedQueue
+	isFirstPage := c.textParam("token") == ""
+	if !isFirstPage {
+		after, err = parseQueueRank(c.textParam("token"))
+		if err != nil {
+			return err
+		}
+	}
+	if err := c.Response.Set(queueScanBytes); err != nil {
+		return err
+	}
+
+	var out queueMatches
+	var page []rankedQueue
+	trim := func() {
+		slices.SortFunc(page, order.compare)
+		out.More = out.More || len(page) > limit
+		page = page[:min(len(page), limit)]
+	}
+	prefix, text := c.textParam("prefix"), strings.ToLower(c.textParam("contains"))
+	scan := queueScan{
+		session: session,
+		selects: func(name string) bool {
+			return strings.HasPrefix(name, prefix) && strings.Contains(strings.ToLower(name), text)
+		},
+		visit: func(name string, stats concurrency.QueueStats) {
+			out.Total++
+			out.TotalWaiting += stats.Waiting
+			out.TotalDead += stats.Dead
+			q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: view.NewDepth(stats)}
+			if isFirstPage || order.compare(after, q) < 0 {
+				page = append(page, q)
+			}
+			if len(page) > 2*limit {
+				trim()
+			}
+		},
+	}
+	out.Looked, err = scan.run(ctx, c.client)
+	if err != nil {
+		return err
+	}
+
+	trim()
+	out.Queues.Queues = make([]view.Queue, len(page))
+	for i, q := range page {
+		out.Queues.Queues[i] = view.Queue{Queue: view.PrintableName(q.name), Depth: q.depth}
+	}
+	if out.More {
+		out.NextToken = page[limit-1].token()
+	}
+	return c.respond(out)
+}
