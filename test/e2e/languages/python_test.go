@@ -22,9 +22,7 @@ func installPython(t *testing.T, source string) string {
 	dir := t.TempDir()
 	python := filepath.Join(dir, "bin/python")
 	run(t, dir, debianPython, "-m", "venv", "--system-site-packages", "--without-pip", ".")
-	if out := run(t, dir, python, "-m", "pip", "install", "--no-index", source); !strings.Contains(out, "installed kvd-"+release.Version+"\n") {
-		t.Errorf("pip has not installed just version %s: see client/python/build_backend.py\n%s", release.Version, out)
-	}
+	run(t, dir, python, "-m", "pip", "install", "--no-index", source)
 	return python
 }
 
@@ -44,13 +42,14 @@ func copyPython(t *testing.T, name string) string {
 	return dir
 }
 
-// TestPythonWithoutPackages: the client requires and imports no package, and AsyncClient names the one that it needs.
+// TestPythonWithoutPackages: the client has the current version, requires and imports no package, and AsyncClient names the one that it needs.
 func TestPythonWithoutPackages(t *testing.T) {
 	const program = `
 import importlib.metadata, sys
 sys.modules["aiohttp"] = None
 import kvd
 assert all("extra ==" in requirement for requirement in importlib.metadata.requires("kvd"))
+assert importlib.metadata.version("kvd") == "` + release.Version + `", "see client/python/build_backend.py"
 kvd.Client(["http://127.0.0.1:1"]).close()
 try:
     kvd.AsyncClient(["http://127.0.0.1:1"])
