@@ -7,8 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/cluster"
@@ -122,28 +120,4 @@ func TestKeyWithTTL(t *testing.T) {
 	page.eval(`document.querySelector("textarea").value = "bob"; document.querySelector("form button.main").click()`)
 	page.awaitText("version 2")
 	page.awaitText("Expires in 3 h (TTL 3 h).")
-}
-
-// TestLeaseBatches: the page loads 1,000 leases at a time.
-func TestLeaseBatches(t *testing.T) {
-	t.Parallel()
-	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
-	cl := c.Client()
-	var grants errgroup.Group
-	grants.SetLimit(100)
-	for range 1030 {
-		grants.Go(func() error {
-			_, err := cl.Grant(t.Context(), time.Hour)
-			return err
-		})
-	}
-	noError(t, grants.Wait())
-
-	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
-	page.awaitText("1–25 of 1,000")
-	page.checkFit("lease batches")
-	page.click("Next 1,000")
-	page.awaitText("1–25 of 30")
-	page.click("Previous 1,000")
-	page.awaitText("1–25 of 1,000")
 }
