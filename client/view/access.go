@@ -146,10 +146,13 @@ type Login struct {
 	Mode       string   `json:"mode"` // "off", "observe" or "on"; only "on" denies requests
 	Node       string   `json:"node"`
 	TLS        bool     `json:"tls"`
+	// ReadOnly is set if the cluster denies the caller's writes regardless of its permissions, as a standby does.
+	ReadOnly bool `json:"read_only,omitempty"`
 }
 
 // NewLogin converts the caller's identity.
 func NewLogin(me client.Identity) Login {
+	isAdmin := me.Mode == client.AccessOn && slices.Contains(me.Rights, client.Permission{Kind: "admin"})
 	return Login{
 		User:       me.User,
 		Credential: me.Credential,
@@ -158,6 +161,7 @@ func NewLogin(me client.Identity) Login {
 		Mode:       string(me.Mode),
 		Node:       me.Node,
 		TLS:        me.TLS,
+		ReadOnly:   me.Standby || me.Demoted || (me.ReadOnly && !isAdmin),
 	}
 }
 

@@ -15,12 +15,13 @@ import (
 // searchTimeout bounds the time that one request spends searching. The client can continue with the page token.
 const searchTimeout = time.Second
 
-// nameListCursor returns the name after which a listing continues, from ?token=. param is the parameter that selects this
-// kind of listing.
-func (c *call) nameListCursor(param string) (after string, err error) {
+// nameListCursor returns the name after which a listing continues, from ?token=. own are the parameters of this kind
+// of listing, of which the first selects it.
+func (c *call) nameListCursor(own ...string) (after string, err error) {
+	allowed := slices.Concat(own[1:], []string{"prefix", "limit"})
 	for other := range c.params {
-		if !slices.Contains([]string{param, "prefix", "limit", "token", "timeout"}, other) {
-			return "", badRequest("%s can only be combined with prefix, limit and token", param)
+		if !slices.Contains(allowed, other) && !slices.Contains([]string{own[0], "token", "timeout"}, other) {
+			return "", badRequest("%s can only be combined with %s and token", own[0], strings.Join(allowed, ", "))
 		}
 	}
 
@@ -93,7 +94,11 @@ func (c *call) readDirectory(ctx context.Context, keys *client.Readable, limit i
 
 // searchKeys responds with the keys that begin with a prefix and contain a substring after it.
 func (c *call) searchKeys(ctx context.Context, limit int) error {
-	after, err := c.nameListCursor("contains")
+	after, err := c.nameListCursor("contains", "internal")
+	if err != nil {
+		return err
+	}
+	internal, err := c.boolParam("internal")
 	if err != nil {
 		return err
 	}
@@ -111,9 +116,14 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		from = after + "\x00"
 	}
 
+	opts := []client.RangeOption{client.Prefix(prefix), client.From(from), client.KeysOnly()}
+	if internal {
+		opts = append(opts, client.IncludeReserved())
+	}
+
 	var found []client.Entry
 	out := view.Matches{}
-	for kv, err := range keys.Range(ctx, client.Prefix(prefix), client.From(from), client.KeysOnly()) {
+	for kv, err := range keys.Range(ctx, opts...) {
 		if err != nil {
 			return err
 		}

@@ -121,6 +121,7 @@ paths:
         - {name: count_only, in: query, schema: {type: boolean}, description: Returns only the number of keys}
         - {name: folders, in: query, schema: {type: boolean}, description: Groups keys into directories at the first slash after the prefix}
         - {name: contains, in: query, schema: {type: string}, description: Returns the keys whose names contain this substring. Each request scans for about one second}
+        - {name: internal, in: query, schema: {type: boolean}, description: "With contains, also searches the reserved keys"}
       responses:
         "200":
           description: A page of keys, or a list of names if folders or contains is set
@@ -1384,3 +1385,4 @@ components:
         mode: {type: string, enum: ["off", observe, "on"]}
         node: {type: string}
         tls: {type: boolean}
+        read_only: {type: boolean, description: "The cluster denies the caller's writes regardless of its permissions, as a standby does"}

@@ -52,7 +52,7 @@ func (c *call) selectOptions() (opts []client.SelectOption, err error) {
 }
 
 var listParams = slices.Concat(selectParams, readParams,
-	[]string{"limit", "token", "reverse", "keys_only", "count_only", "folders", "contains"})
+	[]string{"limit", "token", "reverse", "keys_only", "count_only", "folders", "contains", "internal"})
 
 // listKeys responds with a page of keys, their count, or the folders below a prefix.
 func listKeys(ctx context.Context, c *call) error {
@@ -86,6 +86,8 @@ func listKeys(ctx context.Context, c *call) error {
 		return c.listFolder(ctx, int(limit))
 	case c.hasParam("contains"):
 		return c.searchKeys(ctx, int(limit))
+	case c.hasParam("internal"):
+		return badRequest("internal requires contains")
 	}
 
 	opts, err := c.rangeOptions()

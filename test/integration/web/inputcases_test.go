@@ -42,6 +42,7 @@ var inputCases = map[string]struct {
 		"as-of": "as-of=1h", "stale": "stale", "limit": "limit=1", "token": "keys?limit=1 -> keys?limit=1&token=$NEXT", "reverse": "reverse",
 		"keys_only": "keys_only", "count_only": "count_only", "folders": "keys?prefix=b -> keys?prefix=b&folders",
 		"contains": "keys?prefix=b&contains=1 -> keys?prefix=b&contains=2",
+		"internal": "keys?contains=queue -> keys?contains=queue&internal",
 	}},
 	"deleteKeys": {"keys?end=d", map[string]string{
 		"prefix": "keys?prefix=a -> keys?prefix=b", "start": "start=b", "end": "keys?end=d -> keys?end=b", "all": "keys?end=d&all=false -> keys?all",
