@@ -54,7 +54,7 @@ func TestLogin(t *testing.T) {
 	first.awaitText("The cluster is healthy.")
 
 	second := browser.openTab(ui + "#/keys/")
-	second.awaitText("No keys found.")
+	second.awaitText("No keys.")
 	second.eval(`{ const f = document.querySelector(".new-key"); ` +
 		`f.querySelector("input").value = "a"; f.querySelector("textarea").value = "written before" }`)
 	second.eval(`sessionStorage.setItem("kvd-login", JSON.stringify({...JSON.parse(sessionStorage.getItem("kvd-login")), since: Date.now() - 13 * 3600_000}))`)

@@ -50,8 +50,9 @@ func TestKeyBrowser(t *testing.T) {
 	page.awaitText("shop/hours/monday")
 	page.search("")
 	page.click("users/")
-	page.click("Load more")
-	page.awaitTrue(`[...document.querySelectorAll("[data-head=Size]")].filter(e => e.innerText === "18 B").length === 300`)
+	page.click("Next")
+	page.awaitText("0049")
+	page.awaitTrue(`[...document.querySelectorAll("[data-head=Size]")].filter(e => e.innerText === "18 B").length === 25`)
 }
 
 // TestKeyboard: all parts of the page can be reached with the keyboard, and the focus is always visible.

@@ -61,21 +61,22 @@ const identify = action => JSON.stringify([action.label, action.object, action.i
 /** @type {(action: Action, source: HTMLButtonElement) => Promise<void>} */
 async function perform(action, source) {
   const { object, done, verb = action.label.toLowerCase() } = action, key = identify(action)
+  const subject = JSON.stringify([object, action.id]) // a result replaces the previous one for the same object
   if (running.has(key)) return
   const question = spelledOut(sentence(`${verb} ${object}?`))
   if (action.confirm && !confirm(action.confirm === true ? question : `${question}\n\n${spelledOut(action.confirm)}`)) return
 
   running.add(key)
   source.ariaDisabled = "true"
-  dismiss(key)
+  dismiss(subject)
   try {
     const result = await action.run(source.form)
-    report(key, "ok", typeof result === "string" ? result : sentence(`${done} ${object}.`))
+    report(subject, "ok", typeof result === "string" ? result : sentence(`${done} ${object}.`))
   } catch (err) {
     if (!(err instanceof Failure) && !err.canceled) console.error(err)
     const cause = sentence(action.explain?.[err.reason] ?? err.message)
-    if (err.isOutcomeUnknown) report(key, "warn", `${sentence(`${object} may have been ${done}`)} ${cause} Check the result before you try again.`)
-    else report(key, "bad", `Failed to ${verb} ${object}. ${cause}`)
+    if (err.isOutcomeUnknown) report(subject, "warn", `${sentence(`${object} may have been ${done}`)} ${cause} Check the result before you try again.`)
+    else report(subject, "bad", `Failed to ${verb} ${object}. ${cause}`)
   }
 
   running.delete(key)
@@ -115,10 +116,11 @@ export const actionButton = action => action.allowed ? buttonFor(action, "button
 
 /**
  * actionForm returns a form that performs an action, or null if the viewer may not do it. The action's object may depend on
- * the fields, so actionOf is called again with the form on submission. others follow the submit button.
- * @type {(actionOf: (form?: HTMLFormElement) => Action, fields: unknown[], others?: unknown) => HTMLFormElement | null}
+ * the fields, so actionOf is called again with the form on submission. others stand next to the submit button,
+ * and below under it.
+ * @type {(actionOf: (form?: HTMLFormElement) => Action, fields: unknown[], others?: unknown, below?: unknown) => HTMLFormElement | null}
  */
-export const actionForm = (actionOf, fields, others) => actionOf().allowed ? h("form", { onsubmit: e => {
+export const actionForm = (actionOf, fields, others, below) => actionOf().allowed ? h("form", { onsubmit: e => {
   e.preventDefault()
   perform(actionOf(e.currentTarget), e.currentTarget.querySelector("[type=submit]"))
-} }, fields, h("p", { class: "actions" }, buttonFor(actionOf(), "submit"), others)) : null
+} }, fields, h("p", { class: "actions" }, buttonFor(actionOf(), "submit"), others), below) : null

@@ -49,7 +49,7 @@ async function attempt(method, path, { params = {}, headers = {}, body, signal }
     if (signal?.aborted) throw err
     throw unreachable(0)
   }
-  if (response.status === 204) return null
+  if (response.status === 204 || response.status === 304) return null
   let data
   try {
     data = JSON.parse(text)
@@ -63,7 +63,7 @@ async function attempt(method, path, { params = {}, headers = {}, body, signal }
 
 export const get = (path, params, signal) => call("GET", path, { params, signal })
 
-// cache has the latest response, or error, of each path that cachedGet was called with.
+// cache has the latest response, or error, for each ID that cached was called with.
 const cache = new Map()
 const maxWait = 500 // how long a page waits for a response that it lacks
 const maxAge = 3000 // data is dropped if a new request takes longer than this
@@ -71,25 +71,31 @@ const retryAfter = 1000
 const maxUnused = 15_000 // an entry is dropped if no page has asked for it for this long
 let expiredAt = 0
 
-// cachedGet returns the latest data or error of a path, and requests it again once it is older than `every` ms. It
-// waits only for the first response, and at most maxWait: a later one appears when the page is refreshed.
-export async function cachedGet(path, every = 1000) {
+/**
+ * cached returns the latest data or error of a request, and repeats it once that is older than `every` ms. It waits only for
+ * the first response, and at most maxWait: a later one appears when the page is refreshed.
+ * @type {(id: string, request: () => Promise<any>, every: number) => Promise<{ data?: any, error?: Error }>}
+ */
+export async function cached(id, request, every) {
   for (const [other, { usedAt }] of cache) if (Date.now() - usedAt > maxUnused) cache.delete(other)
-  if (!cache.has(path)) cache.set(path, { at: -Infinity, requestedAt: 0 })
-  const entry = cache.get(path), isExpired = entry.requestedAt <= expiredAt
+  if (!cache.has(id)) cache.set(id, { at: -Infinity, requestedAt: 0 })
+  const entry = cache.get(id), isExpired = entry.requestedAt <= expiredAt
   entry.usedAt = Date.now()
   if (!entry.pending && (isExpired || performance.now() - entry.at >= (entry.error ? retryAfter : every))) {
     const requestedAt = Date.now(), expiry = setTimeout(() => { entry.data = null }, maxAge)
-    entry.pending = get(path).then(data => Object.assign(entry, { data, error: null }), error => Object.assign(entry, { error, data: null }))
+    entry.pending = request().then(data => Object.assign(entry, { data, error: null }), error => Object.assign(entry, { error, data: null }))
       .finally(() => { clearTimeout(expiry); Object.assign(entry, { pending: null, at: performance.now(), requestedAt }) })
   }
   if (isExpired || !(entry.data || entry.error)) await Promise.race([entry.pending, new Promise(done => setTimeout(done, maxWait))])
-  if (entry.data && path !== "whoami") showsDataFrom(entry.requestedAt) // pages do not display the identity
+  if (entry.data && id !== "whoami") showsDataFrom(entry.requestedAt) // pages do not display the identity
   return entry
 }
 
+/** @type {(path: string, every?: number) => ReturnType<typeof cached>} */
+export const cachedGet = (path, every = 1000) => cached(path, () => get(path), every)
+
 /**
- * expireCache makes cachedGet request everything again, because a write may have changed it.
+ * expireCache makes cached repeat all requests, because a write may have changed their results.
  * @type {() => void}
  */
 export const expireCache = () => { expiredAt = Date.now() }

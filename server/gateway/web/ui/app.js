@@ -2,9 +2,9 @@ import { account } from "./account.js"
 import { results } from "./actions.js"
 import { Failure, get } from "./api.js"
 import { addressOf, button, card, h, loading, patch, spelledOut } from "./dom.js"
-import { logOut, token } from "./login.js"
+import { logIn, logOut, token } from "./login.js"
 import { decodeName } from "./names.js"
-import { mayOpen, viewer } from "./permissions.js"
+import { may, mayOpen, viewerFor } from "./permissions.js"
 import { onRefresh, startDrawing } from "./refresh.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
@@ -52,10 +52,12 @@ function switchTheme() {
 }
 
 let drawing = new AbortController() // aborts the latest show
-let currentPage
 let redraw // the timer of the next refresh
 let cluster // the latest state of the cluster
+let clusterRequest // for the label, until it has failed
 let drawnAt // when the current page was last drawn; 0: never
+let dataTime // of the oldest data on the page
+let denial // why the current page was denied, and to which identity
 
 // A page without new data for staleAfter is marked as stale. While a node responds slowly, the page is refreshed less
 // often, but at least every maxRefresh.
@@ -64,9 +66,12 @@ const staleAfter = 10_000, maxRefresh = 5000
 // markStale greys out the page, and says why its data may be outdated.
 function markStale(why) {
   main.classList.add("old")
-  patch(alarm, [h("span", {}, `${why} Showing data from ${clock(drawnAt, { timeStyle: "medium" })}.`), linksToOtherNodes()])
+  patch(alarm, [h("span", {}, `${why} Showing data from ${clock(dataTime, { timeStyle: "medium" })}.`), linksToOtherNodes()])
   alarm.hidden = false
 }
+
+/** @type {(err: Failure) => string} */
+const causeOf = err => ["unavailable", "deadline"].includes(err.reason) ? `The cluster did not respond (${err.message}).` : sentence(err.message)
 
 function unmarkStale() {
   main.classList.remove("old")
@@ -75,17 +80,24 @@ function unmarkStale() {
 
 // drawPermitted returns the elements of a page, or else explains what the viewer may see.
 async function drawPermitted(name, rest, signal) {
-  const caller = await viewer()
+  const caller = await viewerFor(name, signal)
   signal.throwIfAborted()
+  showIdentity(caller)
   if (!mayOpen(caller, name)) return account(caller)
-  try {
-    return await pages[name].draw(rest, signal)
-  } catch (err) {
-    if (err.reason !== "denied") throw err
-    const current = await get("whoami", {}, signal)
-    if (current.mode !== "on") throw err // this port serves no keys
-    return [mayOpen(current, name) && card("all", "Permission required", null, h("p", {}, err.message)), account(current)]
+
+  // Nodes record each denied request, so it is repeated only once the viewer's permissions have changed.
+  if (denial?.identity !== JSON.stringify(caller ?? null)) {
+    denial = null
+    try {
+      return await pages[name].draw(rest, signal)
+    } catch (err) {
+      if (err.reason !== "denied") throw err
+      const current = await get("whoami", {}, signal)
+      if (current.mode !== "on") throw err // this port serves no keys
+      denial = { message: err.message, caller: current, identity: JSON.stringify(caller ?? null) }
+    }
   }
+  return [mayOpen(denial.caller, name) && card("all", "Permission required", null, h("p", {}, denial.message)), account(denial.caller)]
 }
 
 // show draws the page that the address names. Each call aborts the one before.
@@ -96,7 +108,6 @@ async function show(refresh) {
   const signal = drawing.signal
   const [, name, encoded] = location.hash.match(/^#\/(\w+)\/?(.*)$/s) ?? [null, "overview", ""]
   const page = pages[name] ?? overview, rest = decodeName(encoded)
-  currentPage = page
   for (const a of nav.children) {
     if (a.dataset.page !== (page.section ?? name)) a.removeAttribute("aria-current")
     else if (!a.hasAttribute("aria-current")) {
@@ -107,7 +118,10 @@ async function show(refresh) {
   document.title = `${spelledOut(page.titleOf?.(rest) || titles[name] || "Overview")} · kvd`
   main.setAttribute("aria-busy", !refresh)
   const started = performance.now(), timeOfData = startDrawing()
-  if (!refresh) drawnAt = 0
+  if (!refresh) {
+    drawnAt = 0
+    denial = null
+  }
   if (!main.hasChildNodes()) {
     main.append(loading())
     footer.textContent = ""
@@ -117,29 +131,29 @@ async function show(refresh) {
   try {
     const elements = await drawPermitted(name in pages ? name : "overview", rest, signal)
     if (signal.aborted) return
-    // A page that does not refresh holds on to its elements, so they must not be patched into older ones.
-    if (page.holdsElements) main.replaceChildren()
     patch(main, [elements].flat(Infinity).filter(Boolean))
     drawnAt = Date.now()
-    footer.textContent = "Last updated " + clock(timeOfData(), { timeStyle: "medium" })
+    dataTime = timeOfData()
+    footer.textContent = "Last updated " + clock(dataTime, { timeStyle: "medium" })
   } catch (err) {
     if (signal.aborted) return
     clearTimeout(staleTimer)
     if (!drawnAt) unmarkStale()
     if (!(err instanceof Failure) && !err.canceled) console.error(err)
     if (err.canceled) {
-      patch(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", () => show(), "main")))])
+      footer.textContent = ""
+      patch(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", logIn, "main")))])
       return
     }
-    if (drawnAt) markStale(sentence(err.message))
-    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, sentence(err.message), linksToOtherNodes())))])
+    if (drawnAt) markStale(causeOf(err))
+    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, causeOf(err), " This page retries by itself.", linksToOtherNodes())))])
     if (!document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
     return
   }
   clearTimeout(staleTimer)
   unmarkStale()
   main.removeAttribute("aria-busy")
-  if (!page.holdsElements && !document.hidden) redraw = setTimeout(() => show(true), Math.min(maxRefresh, Math.max(refreshEvery, 4 * (performance.now() - started))))
+  if (!document.hidden) redraw = setTimeout(() => show(true), Math.min(maxRefresh, Math.max(refreshEvery, 4 * (performance.now() - started))))
 }
 
 // linksToOtherNodes links to this page on other nodes.
@@ -157,17 +171,23 @@ async function search(text) {
   else location.hash = addressOf("keys", text)
 }
 
-async function showIdentity() {
-  const caller = await get("whoami").catch(() => null)
-  userInfo.replaceChildren(caller && caller.mode !== "off" ? spelledOut(caller.user) : "")
-  if (token) userInfo.append(" ", button("Log out", logOut, "quiet"))
+/** @type {(caller?: import("./permissions.js").Caller) => void} */
+function showIdentity(caller) {
+  const hasUser = caller != null && caller.mode !== "off"
+  patch(userInfo, [
+    hasUser && h("span", { class: "clipped", title: caller.user }, caller.user),
+    token ? button("Log out", logOut, "quiet") : hasUser && caller.user === "anonymous" && button("Log in", logIn, "quiet"),
+  ].filter(Boolean))
   for (const a of nav.children) a.hidden = a.dataset.page !== "overview" && !mayOpen(caller, a.dataset.page)
+  if (may("view") && !clusterRequest) clusterRequest = showCluster().catch(() => { clusterRequest = null })
+}
 
-  cluster = caller && mayOpen(caller, "nodes") ? await get("cluster").catch(() => null) : null
-  clusterLabel.hidden = !cluster
-  if (!cluster) return
+/** @type {() => Promise<void>} */
+async function showCluster() {
+  cluster = await get("cluster")
   clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
   clusterLabel.title = "Cluster ID: " + cluster.cluster_id
+  clusterLabel.hidden = false
 }
 
 const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target === help && help.close() }, h("h2", { id: "help" }, "Keyboard shortcuts"),
@@ -178,21 +198,14 @@ document.body.append(help)
 
 onRefresh(() => show(true))
 addEventListener("hashchange", () => { main.replaceChildren(); show(); scrollTo(0, 0) })
-// Redrawing a page that does not refresh would discard its search results.
-document.addEventListener("visibilitychange", () => document.hidden || (drawnAt && currentPage.holdsElements) || show(true))
+document.addEventListener("visibilitychange", () => document.hidden || show(true))
 addEventListener("keydown", e => {
   if (e.key === "Escape" && e.target === searchBox) searchBox.blur()
-  if (e.target.matches("input, textarea") || e.ctrlKey || e.metaKey || e.altKey || document.querySelector("dialog[open]")) return
+  if (e.target.matches("input, textarea, select") || e.ctrlKey || e.metaKey || e.altKey || document.querySelector("dialog[open]")) return
   if (e.key === "/") { e.preventDefault(); searchBox.focus() }
   if (e.key === "?") help.showModal()
   if (e.key === "t") switchTheme()
   if (e.key in [...Array(9).keys()] && e.key > 0) location.hash = "#/" + Object.keys(pages)[e.key - 1]
 })
-// A page that does not refresh would stay on screen after its token is revoked.
-async function checkLogin() {
-  if (!document.hidden) await get("whoami").catch(() => {})
-  setTimeout(checkLogin, refreshEvery)
-}
-if (token) setTimeout(checkLogin, refreshEvery)
 showIdentity()
 show()

@@ -1,116 +1,136 @@
 // The key browser's listing of a prefix.
 
 import { get } from "./api.js"
-import { button, card, h, hint, link, loading, patch } from "./dom.js"
+import { button, h, hint, link } from "./dom.js"
 import { isMetadata, keyspaceOf, plainName } from "./keyspaces.js"
-import { number, table, text } from "./table.js"
-import { bytes, count, whole } from "./units.js"
+import { keyOf } from "./names.js"
+import { mayAll, none } from "./permissions.js"
+import { refresh } from "./refresh.js"
+import { number, pagedCard, text } from "./table.js"
+import { bytes, clock, sum, whole } from "./units.js"
 
 /**
  * @typedef {{ keys: number, bytes: number, accuracy: "exact" | "estimated" | "lower_bound" }} Usage
- * @typedef {{ key?: string, key_base64?: string, folder: boolean, internal?: boolean, usage?: Usage, measuring?: boolean }} Entry
+ * @typedef {{ due: number, at?: number, byName?: Map<string, Usage>, error?: Error }} Sizes of one page
+ * @typedef {{ name: string, prefix: string, folder: boolean, internal: boolean, sizes?: Sizes }} Entry
+ * @typedef {{ contains: string, token: string, limit: number }} Params
  */
 
-const pageSize = 200
-const searchDelay = 250
 const sizeSigns = { exact: "", estimated: "≈ ", lower_bound: "≥ " }
 
-/** @type {(prefix: string, entry: Entry) => HTMLElement} */
-function entryName(prefix, e) {
-  if (e.key == null) return h("span", { class: "name" }, h("code", {}, plainName(atob(e.key_base64))), h("span", { class: "soft" }, " (binary key; use kvctl)"))
-  const otherSpace = !keyspaceOf(prefix) && keyspaceOf(e.key)
-  const label = otherSpace ? `${plainName(e.key)} (${otherSpace.title})` : e.key.slice(prefix.length) || plainName(e.key)
-  return h(e.folder ? "b" : "span", { class: "name", title: e.key }, link("keys", e.key, label))
+// A page whose internal keys are hidden is topped up with at most maxRequests before its first rows are shown.
+const maxRequests = 8
+
+// Sizes need a scan, so they are measured again only after minRest, plus restPerKey for each key that they cover (in ms).
+const minRest = 5000, restPerKey = 1
+const maxMeasuredPages = 8
+
+/**
+ * visit is the state of the displayed directory. isInternal is set if it has only internal keys.
+ * @type {{ prefix: string, showsInternal: boolean, hasInternal: boolean, isInternal: boolean, sizesByToken: Map<string, Sizes>, sizes?: Sizes }}
+ */
+let visit
+
+/** @type {(entry: Entry) => boolean} */
+const isVisible = entry => !entry.internal || visit.showsInternal || visit.isInternal
+
+/** @type {(name: string, entry: Entry) => HTMLElement} */
+function entryName(name, { prefix, folder }) {
+  const otherSpace = !keyspaceOf(prefix) && keyspaceOf(name)
+  const label = otherSpace ? `${plainName(name)} (${otherSpace.title})` : name.slice(prefix.length) || plainName(name)
+  return h(folder ? "b" : "span", { class: "name", title: name }, link("keys", name, label))
 }
 
 /** @type {(format: (usage: Usage) => string) => (entry: Entry) => string | undefined} */
-const usageText = format => e => e.measuring ? "…" : e.usage && format(e.usage)
+const usageText = format => ({ name, sizes }) => {
+  if (sizes && !sizes.byName && !sizes.error) return "…"
+  const usage = sizes?.byName?.get(name)
+  return usage && format(usage)
+}
 const keyCount = usageText(u => (u.accuracy === "lower_bound" ? "≥ " : "") + whole(u.keys))
 
-const columns = prefix => [
-  text("Name", e => e.key ?? e.key_base64, (_, e) => entryName(prefix, e)),
-  text("Type", e => (e.internal ? "internal " : "") + (e.folder ? "directory" : "key"), type => h("span", { class: "soft" }, type)),
-  number("Keys", e => e.folder ? keyCount(e) : null, String),
-  number("Size", usageText(u => sizeSigns[u.accuracy] + bytes(u.bytes)), String),
-]
+/** @type {(prefix: string, found: object[]) => Entry[]} */
+const entriesOf = (prefix, found) => found.map(e => {
+  const name = keyOf(e)
+  return { name, prefix, folder: e.folder, internal: keyspaceOf(prefix) ? isMetadata(name) : Boolean(e.internal) }
+})
+
+/**
+ * measure returns the sizes of a page. They are filled in later, so that they do not delay the names.
+ * @type {(params: { prefix: string, token: string, limit: number }) => Sizes}
+ */
+function measure(params) {
+  const { sizesByToken } = visit
+  if (!sizesByToken.has(params.token)) {
+    if (sizesByToken.size === maxMeasuredPages) sizesByToken.clear()
+    sizesByToken.set(params.token, { due: 0 })
+  }
+  const sizes = sizesByToken.get(params.token), at = Date.now()
+  if (at < sizes.due) return sizes
+
+  sizes.due = Infinity
+  get("usage", params).then(({ entries }) => {
+    const due = Date.now() + minRest + restPerKey * sum(entries.map(e => e.usage?.keys ?? 0))
+    Object.assign(sizes, { at, due, byName: new Map(entries.map(e => [keyOf(e), e.usage])), error: undefined })
+    if (visit.sizes === sizes) refresh()
+  }, error => Object.assign(sizes, { due: Date.now() + minRest, byName: undefined, error }))
+  return sizes
+}
+
+/** @type {(params: Params, signal: AbortSignal, prefix: string) => Promise<{ items: Entry[], next_token?: string }>} */
+async function loadNames({ token, limit }, signal, prefix) {
+  const all = [], visible = () => all.filter(isVisible)
+  let next = token
+  for (let requests = 0; requests === 0 || (next && requests < maxRequests && visible().length < limit); requests++) {
+    const page = await get("keys", { prefix, folders: true, token: next, limit: limit - visible().length }, signal)
+    all.push(...entriesOf(prefix, page.entries))
+    // A user who opens an internal directory wants to see its contents.
+    if (!next) visit.isInternal = prefix !== "" && all.every(e => e.internal)
+    next = page.next_token
+  }
+
+  visit.hasInternal ||= all.some(e => e.internal)
+  visit.sizes = all.length > 0 ? measure({ prefix, token, limit: all.length }) : undefined
+  return { items: visible().map(e => ({ ...e, sizes: visit.sizes })), next_token: next }
+}
+
+/** @type {(params: Params, signal: AbortSignal, prefix: string) => Promise<{ items: Entry[], next_token?: string, looked: number }>} */
+async function findNames({ contains, token, limit }, signal, prefix) {
+  visit.sizes = undefined
+  const page = await get("keys", { prefix, contains, token, limit, internal: visit.showsInternal || visit.isInternal }, signal)
+  return { ...page, items: entriesOf(prefix, page.entries).filter(isVisible) }
+}
+
+const list = pagedCard({
+  kind: "major",
+  title: "Keys",
+  load: (params, signal, prefix) => (params.contains ? findNames : loadNames)(params, signal, prefix),
+  columns: [
+    text("Name", e => e.name, entryName),
+    text("Type", e => (e.internal ? "internal " : "") + (e.folder ? "directory" : "key"), type => h("span", { class: "soft" }, type)),
+    number("Keys", e => e.folder ? keyCount(e) : null, String),
+    number("Size", usageText(u => sizeSigns[u.accuracy] + bytes(u.bytes)), String),
+  ],
+})
+
+/** @type {() => HTMLElement} */
+function footer() {
+  const { sizes, showsInternal, hasInternal, isInternal } = visit
+  const note = sizes?.error ? "Failed to measure the sizes: " + sizes.error.message
+    : sizes?.at ? `Sizes as of ${clock(sizes.at, { timeStyle: "medium" })}. They include keys and current values, but not history or storage overhead.` : ""
+  return h("div", { class: "pager" }, hint(note), hasInternal && !isInternal && button(showsInternal ? "Hide internal keys" : "Show internal keys", async () => {
+    visit.showsInternal = !showsInternal
+    visit.sizesByToken.clear()
+    await list.reload()
+    refresh()
+  }, "quiet"))
+}
 
 /**
  * directory returns a card with the keys and directories under a prefix.
- * @type {(prefix: string, pageSignal: AbortSignal, note?: string) => Promise<HTMLElement>}
+ * @type {(prefix: string) => Promise<HTMLElement>}
  */
-export async function directory(prefix, pageSignal, note) {
-  /** @type {Entry[]} */
-  let entries = []
-  const space = keyspaceOf(prefix)
-  const classify = e => space ? { ...e, internal: isMetadata(e.key ?? "") } : e
-  let showInternal = false
-  let listing = new AbortController()
-  const rows = h("div", {}), status = h("div", { class: "pager" })
-  const search = h("input", { type: "search", placeholder: "Search key names", "aria-label": "Search key names", spellcheck: "false" })
-  const showError = signal => err => signal.aborted || status.prepend(h("span", { role: "alert" }, err.message))
-
-  function render() {
-    // A user who opens an internal directory wants to see its contents.
-    const canHide = entries.some(e => e.internal) && (prefix === "" || entries.some(e => !e.internal))
-    const visible = canHide && !showInternal ? entries.filter(e => !e.internal) : entries
-    const toggle = button(showInternal ? "Hide internal keys" : "Show internal keys", () => { showInternal = !showInternal; render() }, "quiet")
-    const footnote = entries.some(e => e.usage || e.measuring) ? "Sizes include keys and current values, but not history or storage overhead." : ""
-    patch(rows, [table(columns(prefix), visible), h("div", { class: "pager" }, hint(footnote), canHide && toggle)])
-  }
-
-  // Sizes need a scan, so a second request fills them in after the names are shown.
-  async function measure(added, params, signal) {
-    try {
-      const page = await get("usage", params, signal)
-      for (const e of added) e.usage = page.entries.find(m => m.key === e.key && m.key_base64 === e.key_base64)?.usage
-    } finally {
-      for (const e of added) e.measuring = false
-      render()
-    }
-  }
-
-  async function loadPage(token, signal) {
-    const params = { prefix, limit: pageSize, token }
-    status.replaceChildren(loading())
-    const page = await get("keys", { ...params, folders: true }, signal).finally(() => signal.aborted || status.replaceChildren())
-    const added = page.entries.map(e => ({ ...classify(e), measuring: true }))
-    entries.push(...added)
-    render()
-    if (entries.length === 0) return status.append(hint("No keys found."))
-    if (page.more) status.append(hint(`First ${whole(entries.length)} entries`), button("Load more", () => loadPage(page.next_token, signal).catch(showError(signal))))
-    measure(added, params, signal).catch(showError(signal))
-  }
-
-  // Each request scans for about a second, so the user sees progress and can stop the search.
-  async function findNames(signal) {
-    for (let scanned = 0, token = ""; ;) {
-      const page = await get("keys", { contains: search.value, prefix, limit: pageSize - entries.length, token }, signal)
-      entries.push(...page.entries.map(classify))
-      render()
-      scanned += page.looked
-      token = page.next_token
-      const progress = `${count(entries.length, "match", "matches")} in ${count(scanned, "key")}`
-      if (!token) return status.replaceChildren(hint(progress))
-      if (entries.length === pageSize) return status.replaceChildren(hint(progress + ". Narrow the search to see others."))
-      status.replaceChildren(hint(progress + " so far…"), button("Stop", () => { listing.abort(); status.replaceChildren(hint(progress + " (stopped)")) }))
-    }
-  }
-
-  search.oninput = () => {
-    listing.abort()
-    listing = new AbortController()
-    const signal = AbortSignal.any([pageSignal, listing.signal])
-    setTimeout(() => {
-      if (signal.aborted) return
-      entries = []
-      status.replaceChildren()
-      const request = search.value ? findNames(signal) : loadPage("", signal)
-      request.catch(showError(signal))
-    }, searchDelay)
-  }
-
-  await loadPage("", AbortSignal.any([pageSignal, listing.signal]))
-  const box = card("major", prefix === space?.root ? space.title : plainName(prefix) || "All keys", note, rows, status)
-  box.querySelector("header").append(search)
-  return box
+export function directory(prefix) {
+  if (visit?.prefix !== prefix) visit = { prefix, showsInternal: false, hasInternal: false, isInternal: false, sizesByToken: new Map() }
+  return list({ scope: prefix, empty: none(prefix ? "keys with this prefix" : "keys", mayAll("read", prefix)), footer: footer() })
 }

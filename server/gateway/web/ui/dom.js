@@ -5,16 +5,38 @@ import { encodeName, escapedByte } from "./names.js"
 
 // Invisible characters can make two names look alike, and bidi controls reorder the text around them. So h and s replace
 // each with a label. Text that bypasses them must go through spelledOut or lines.
-const invisible = /([\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/gu
+const invisible = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}\udc80-\udcff]+/u
+
+// Such a character needs no label where it visibly changes its neighbors: within a standard emoji, and as a zero-width
+// non-joiner between two Arabic letters that would otherwise be joined, which is common in Persian.
+const joinsNext = "\u0626\u0628\u062a-\u062e\u0633-\u063f\u0641-\u0647\u0649\u064a\u0678-\u0687\u069a-\u06bf\u06c1\u06c2\u06cc\u06ce\u06d0\u06d1"
+const joinsPrevious = "\u0622-\u063f\u0641-\u064a\u0671-\u0673\u0675-\u06d3\u06d5"
+const needsLabel = new RegExp(String.raw`(?=\p{Emoji})\p{RGI_Emoji}|[${joinsNext}][\u064b-\u0652]*\u200c(?=[${joinsPrevious}])|(${invisible.source})`, "gv")
+
+/**
+ * splitAtInvisible returns the parts of a text. Those with an odd index need labels.
+ * @type {(text: string) => string[]}
+ */
+function splitAtInvisible(text) {
+  const parts = []
+  let from = 0
+  for (const { 1: run, index } of invisible.test(text) ? text.matchAll(needsLabel) : []) {
+    if (!run) continue
+    parts.push(text.slice(from, index), run)
+    from = index + run.length
+  }
+  return [...parts, text.slice(from)]
+}
+
 const escapes = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }
 const codeOf = c => c.isWellFormed() ? "U+" + c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0") : "0x" + escapedByte(c)
 const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? codeOf(c)}›`).join("")
 
 // spelledOut is for places that take only plain text.
-export const spelledOut = text => text.replace(invisible, labelsOf)
+export const spelledOut = text => splitAtInvisible(text).map((part, i) => i % 2 ? labelsOf(part) : part).join("")
 
 // labeled highlights the labels, which sets them apart from text that imitates one.
-const labeled = text => text.split(invisible).map((part, i) => i % 2 ? h("span", { class: "invisible" }, labelsOf(part)) : part).filter(Boolean)
+const labeled = text => splitAtInvisible(text).map((part, i) => i % 2 ? h("span", { class: "invisible" }, labelsOf(part)) : part).filter(Boolean)
 
 // lines returns the nodes of preformatted text, which keeps its line breaks and tabs.
 export const lines = text => text.split(/([\t\n]|\r\n)/).flatMap((part, i) => i % 2 ? new Text(part) : labeled(part))
@@ -37,6 +59,7 @@ export const h = factory(null)
 export const s = factory("http://www.w3.org/2000/svg")
 
 const handlers = ["onclick", "onsubmit", "oninput", "onchange", "ontoggle"]
+const changedByUser = ["open", "style"] // of expanded details, and of a resized text area
 
 /** @type {(node: Node) => string} */
 const kindOf = node => node.nodeName + " " + (node.dataset?.key ?? "")
@@ -58,11 +81,13 @@ export function drawnFrom(source, element) {
 // the focus, typed and selected text, opened details and scroll positions survive a refresh. Handlers must therefore reach
 // elements through their event.
 export function patch(parent, wanted) {
-  const kept = new Set(wanted)
-  const unused = Map.groupBy([...parent.childNodes].filter(old => !kept.has(old)), kindOf)
+  const given = new Set(wanted)
+  const unused = Map.groupBy([...parent.childNodes].filter(old => !given.has(old)), kindOf)
   const nodes = wanted.map(want => want.parentNode === parent ? want : update(unused.get(kindOf(want))?.shift(), want))
+
   // Moving an element takes its focus away, so the others make room first.
-  for (const old of [...unused.values()].flat()) old.remove()
+  const kept = new Set(nodes)
+  for (const old of [...parent.childNodes]) if (!kept.has(old)) old.remove()
   nodes.forEach((node, i) => parent.childNodes[i] === node || parent.insertBefore(node, parent.childNodes[i] ?? null))
 }
 
@@ -78,7 +103,7 @@ function update(old, want) {
     return old
   }
 
-  for (const { name } of [...old.attributes]) if (!want.hasAttribute(name) && name !== "open") old.removeAttribute(name)
+  for (const { name } of [...old.attributes]) if (!want.hasAttribute(name) && !changedByUser.includes(name)) old.removeAttribute(name)
   for (const { name, value } of want.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value)
   for (const name of handlers) old[name] = want[name]
   patch(old, [...want.childNodes])

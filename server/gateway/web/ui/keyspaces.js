@@ -1,13 +1,15 @@
 // The etcd, Consul and ZooKeeper APIs store their keys under prefixes. The key browser shows each as a root with plain names.
 
-import { get } from "./api.js"
+import { cached, get } from "./api.js"
 import { card, link } from "./dom.js"
+import { keyOf } from "./names.js"
 import { readablePrefixes } from "./permissions.js"
 import { table, text } from "./table.js"
 
 const apiTitles = { etcd: "etcd", consul: "Consul", zookeeper: "ZooKeeper" }
 const kindOf = api => api === "zookeeper" ? "n" : "k"
 const maxPerAPI = 100
+const listEvery = 10_000 // each keyspace costs a request
 
 // keyspaceOf returns the keyspace of a stored key, or null for a native one.
 export function keyspaceOf(key) {
@@ -28,7 +30,7 @@ export async function keyspacesOf(api, signal) {
   for (let start = `{${api}/`; found.length < maxPerAPI;) {
     const { kvs } = await get("keys", { start, end: `{${api}0`, limit: 1, keys_only: true }, signal)
     if (!kvs?.length) break
-    const [tag] = (kvs[0].key ?? atob(kvs[0].key_base64)).split("}")
+    const [tag] = keyOf(kvs[0]).split("}")
     found.push(keyspaceOf(tag + "}" + kindOf(api)))
     start = tag + "~" // follows "}"
   }
@@ -39,32 +41,33 @@ export async function keyspacesOf(api, signal) {
 const ignore = (...statuses) => err => statuses.includes(err.status) ? [] : Promise.reject(err)
 
 // listKeyspaces takes the keyspaces from the viewer's permissions, unless the viewer may read all keyspaces of an API.
-async function listKeyspaces(signal) {
-  const readable = await readablePrefixes(signal)
-  const ofAPI = api => readable.some(p => `{${api}/`.startsWith(p)) ? keyspacesOf(api, signal)
+async function listKeyspaces() {
+  const readable = await readablePrefixes()
+  const ofAPI = api => readable.some(p => `{${api}/`.startsWith(p)) ? keyspacesOf(api)
     : readable.map(p => keyspaceOf(p + kindOf(api))).filter(space => space?.api === api)
   const spaces = (await Promise.all(Object.keys(apiTitles).map(ofAPI))).flat()
   return [...new Map(spaces.map(space => [space.prefix, space])).values()]
 }
 
 // keyspacesCard links to the keyspaces that have data.
-export async function keyspacesCard(signal) {
-  const spaces = await listKeyspaces(signal)
-  return spaces.length > 0 && card("all", "Keyspaces", "data written through other APIs", table([
+export async function keyspacesCard() {
+  const { data: spaces } = await cached("keyspaces", listKeyspaces, listEvery)
+  return spaces?.length > 0 && card("all", "Keyspaces", "data written through other APIs", table([
     text("Keyspace", space => space.title, (title, space) => link("keys", space.root, title)),
     text("API", space => apiTitles[space.api]),
   ], spaces))
 }
 
 // namesakesCard links to the keyspaces in which keys start with a name.
-export async function namesakesCard(name, signal) {
+export async function namesakesCard(name) {
   const search = async space => {
     const key = space.api === "zookeeper" ? space.root + name.replace(/^\//, "") : space.prefix + name
-    const { kvs } = await get("keys", { prefix: key, limit: 1, keys_only: true }, signal)
+    const { kvs } = await get("keys", { prefix: key, limit: 1, keys_only: true })
     return kvs?.length ? [key] : []
   }
-  const keys = (await Promise.all((await listKeyspaces(signal)).map(space => search(space).catch(ignore(400, 403))))).flat()
-  return keys.length > 0 && card("all", "Found in other keyspaces", null, table([
+  const searchAll = async () => (await Promise.all((await listKeyspaces()).map(space => search(space).catch(ignore(400, 403))))).flat()
+  const { data: keys } = await cached("namesakes " + name, searchAll, listEvery)
+  return keys?.length > 0 && card("all", "Found in other keyspaces", null, table([
     text("Keyspace", key => keyspaceOf(key).title, (title, key) => link("keys", key, title)),
   ], keys))
 }

@@ -4,7 +4,7 @@
 // A document uses one token for its whole life, and any other login reloads it. So no element, cache, response or pending
 // write of one user is left for the next, whichever module holds it.
 
-import { button, h } from "./dom.js"
+import { button, h, spelledOut } from "./dom.js"
 
 const name = "kvd-login"
 const maxAge = 12 * 3600_000
@@ -48,6 +48,33 @@ export const hasExpired = () => (read()?.token ?? "") !== token
 
 const root = document.documentElement
 let dialog, submitted
+
+// A user who has closed the dialog is not prompted again until they ask to log in. The flag outlives the reload of a logout.
+const dismissedFlag = "kvd-login-dismissed"
+let isDismissed = !own && sessionStorage.getItem(dismissedFlag) != null
+sessionStorage.removeItem(dismissedFlag)
+
+/** @type {() => Error} */
+const cancellation = () => Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true })
+
+/**
+ * logIn shows the dialog at the user's request.
+ * @type {() => void}
+ */
+export function logIn() {
+  isDismissed = false
+  askForLogin().catch(() => {}) // the page stays as it is
+}
+
+/**
+ * problemOf says why a text cannot be a token. Browsers refuse to send most such characters in a header.
+ * @type {(text: string) => string | undefined}
+ */
+function problemOf(text) {
+  const [character] = text.match(/[^!-~]|["']/u) ?? []
+  if (!character) return text ? undefined : "Enter a token."
+  return `A token cannot contain ${character === " " ? "a space" : spelledOut(character)}. Copy it again, without quotes or other text around it.`
+}
 
 // hide takes the user's data off the screen, including the names in the title and the address. It returns its inverse.
 function hide() {
@@ -99,15 +126,21 @@ addEventListener("pageshow", e => e.persisted && location.reload())
 // forms. It fails if an unauthenticated user cancels. It does not show the node's error, which can name a key or
 // the user.
 export function askForLogin(signal) {
+  if (isDismissed) return Promise.reject(cancellation())
   submitted ??= new Promise((done, fail) => {
     const unhide = own && hide()
     const input = h("input", { type: "password", required: true, autocomplete: "off", placeholder: "Token", "aria-label": "Token" })
+    const problem = h("p", { class: "danger", role: "alert", hidden: true })
     dialog = h("dialog", { class: "login", "aria-labelledby": "who", onclose: () => {
       const isResumed = dialog.returnValue === "resumed"
-      if (own && !isResumed) return logOut()
+      isDismissed = !isResumed
+      if (own && isDismissed) {
+        sessionStorage.setItem(dismissedFlag, "yes")
+        return logOut()
+      }
       dialog.remove()
       dialog = submitted = null
-      if (!own) return fail(Object.assign(new Error("Authentication is required."), { status: 401, reason: "unauthenticated", canceled: true }))
+      if (!own) return fail(cancellation())
       unhide()
       done()
     } }, h("h2", { id: "who" }, "Log in to kvd"),
@@ -115,9 +148,12 @@ export function askForLogin(signal) {
     h("form", { onsubmit: e => {
       e.preventDefault()
       const entered = input.value.trim()
+      problem.textContent = problemOf(entered)
+      problem.hidden = !problem.textContent
+      if (!problem.hidden) return
       publish(newLogin(entered, entered === token ? own?.id : undefined))
       applyLogin()
-    } }, input, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => dialog.close(), "quiet"))))
+    } }, input, problem, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => dialog.close(), "quiet"))))
     document.body.append(dialog)
     dialog.showModal()
   })

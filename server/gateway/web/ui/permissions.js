@@ -20,11 +20,13 @@ const includedIn = { view: ["operate", "admin"], read: ["backup", "admin"] }
 let known
 
 /**
- * viewer returns the viewer's latest identity, or nothing while it is unknown, so that a slow response does not hold up a page.
- * @type {() => Promise<Caller | undefined>}
+ * viewerFor returns the viewer's identity for a page. Pages with user data wait for it, because it decides what they offer.
+ * The cluster's pages do not, so that a slow response cannot hold them up.
+ * @type {(page: string, signal: AbortSignal) => Promise<Caller | undefined>}
  */
-export async function viewer() {
+export async function viewerFor(page, signal) {
   known = (await cachedGet("whoami")).data ?? known
+  if (!known && !(page in requiredByPage)) known = await get("whoami", {}, signal)
   return known
 }
 

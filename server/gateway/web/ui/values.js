@@ -86,8 +86,8 @@ export function textOf(data) {
 /** @type {(data: Uint8Array) => string} */
 const hex = data => Array.from(data, byte => byte.toString(16).padStart(2, "0")).join(" ")
 
-/** @type {(data: Uint8Array, fileName: string) => HTMLElement} */
-export const downloadButton = (data, fileName) => button("Download", () => {
+/** @type {(data: Uint8Array, fileName: string, label?: string) => HTMLElement} */
+export const downloadButton = (data, fileName, label = "Download") => button(label, () => {
   const anchor = h("a", { href: URL.createObjectURL(new Blob([data])), download: fileName.split("/").pop() || "value" })
   anchor.click()
   setTimeout(() => URL.revokeObjectURL(anchor.href), 1000)

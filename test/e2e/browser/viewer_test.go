@@ -1,0 +1,158 @@
+//go:build browser
+
+package browser
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// viewerPage is a tab on a cluster with authentication.
+type viewerPage struct {
+	*tab
+	root *client.Client
+	ui   string
+}
+
+// addUser creates a user with a role of its own.
+func (p viewerPage) addUser(name string, token client.NewToken, permissions ...client.Permission) client.AccessChanged {
+	p.t.Helper()
+	_, err := p.root.Admin().UpdateRole(p.t.Context(), client.RoleChange{Name: name, Grant: permissions})
+	noError(p.t, err)
+	user, err := p.root.Admin().UpdateUser(p.t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{name}, Token: &token})
+	noError(p.t, err)
+	return user
+}
+
+func (p viewerPage) wantNoText(texts ...string) {
+	p.t.Helper()
+	for _, text := range texts {
+		if got := p.text(); strings.Contains(got, text) {
+			p.t.Errorf("got %q, want a page without it:\n%s", text, got)
+		}
+	}
+}
+
+var readsApp = client.Permission{Kind: "read", Prefix: "app/"}
+
+// TestViewers runs the cases for logins and permissions on one cluster. Each starts at the login dialog of a key's page.
+func TestViewers(t *testing.T) {
+	t.Parallel()
+	c, root, _ := startWithAuthentication(t)
+	_, err := root.Put(t.Context(), "app/setting", []byte("secret value"))
+	noError(t, err)
+	for name, run := range map[string]func(viewerPage){
+		"pasted token":  rejectsMalformedToken,
+		"expired token": reportsExpiredToken,
+		"revoked token": hidesPageOfRevokedToken,
+		"offers":        offersOnlyPermittedWrites,
+		"second tab":    opensSecondTab,
+	} {
+		t.Run(name, func(t *testing.T) {
+			ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
+			run(viewerPage{startBrowser(t).openTab(ui + "#/keys/app%2Fsetting"), root, ui})
+		})
+	}
+}
+
+// rejectsMalformedToken: the dialog names the character that cannot be part of a token. The bar still fits a phone afterwards.
+func rejectsMalformedToken(p viewerPage) {
+	token := p.addUser("a-user-with-a-very-long-name", client.NewToken{}, readsApp, client.Permission{Kind: "view"}).Token
+	p.logIn("“" + token + "”")
+	p.awaitText("A token cannot contain “.")
+	p.screenshot("login with a quote")
+	p.logIn(token)
+	p.awaitText("secret value")
+
+	p.awaitText("Cluster ")
+	p.checkFit("logged in")
+	p.emulateScreen(390, false)
+	p.awaitTrue(`document.querySelector(".bar input").offsetWidth > 150`)
+	p.awaitTrue(`{ const b = document.querySelector(".user button"), r = b.getBoundingClientRect(); document.elementFromPoint(r.right - 2, r.top + 5) === b }`)
+}
+
+// reportsExpiredToken: the page blames the token, not the node.
+func reportsExpiredToken(p viewerPage) {
+	p.logIn(p.addUser("expiring", client.NewToken{Ends: time.Now().Add(2 * time.Second)}, readsApp).Token)
+	p.awaitText("The token is invalid, has expired or was revoked.")
+	p.wantNoText("secret value", "slowly", "unreachable")
+}
+
+// hidesPageOfRevokedToken: Escape closes the dialog for good, and the next user sees only what that user may read.
+func hidesPageOfRevokedToken(p viewerPage) {
+	user := p.addUser("revoked", client.NewToken{}, readsApp)
+	p.logIn(user.Token)
+	p.awaitText("secret value")
+	_, err := p.root.Admin().RevokeToken(p.t.Context(), user.TokenID)
+	noError(p.t, err)
+	p.awaitText("The token is invalid, has expired or was revoked.")
+
+	p.press("Escape")
+	p.awaitText("Authentication required")
+	p.wantNoText("secret value", "Log in to kvd")
+
+	p.click("Log in")
+	p.logIn(p.addUser("stranger", client.NewToken{}, client.Permission{Kind: "view"}).Token)
+	p.awaitText("stranger")
+	p.click("Keys")
+	p.awaitText("No keys that you may see.")
+	p.goTo(p.ui + "#/keys/app%2Fsetting")
+	p.awaitText("Permission required")
+	p.wantNoText("secret value")
+
+	// Nodes record each denial, so the page retries only when the permissions change.
+	const requests = `performance.getEntriesByType("resource").filter(r => r.name.includes("key=app")).length`
+	p.awaitRefresh()
+	before := p.eval(requests)
+	p.awaitRefresh()
+	if got := p.eval(requests); got != before {
+		p.t.Errorf("got %v denied requests, want still %v", got, before)
+	}
+	_, err = p.root.Admin().UpdateRole(p.t.Context(), client.RoleChange{Name: "stranger", Grant: []client.Permission{readsApp}})
+	noError(p.t, err)
+	p.awaitText("secret value")
+}
+
+// offersOnlyPermittedWrites: the forms follow the viewer's permissions, and the cluster's read-only mode.
+func offersOnlyPermittedWrites(p viewerPage) {
+	ctx := p.t.Context()
+	const hasNoForm = `document.querySelector("main form, main .editor") === null`
+	p.logIn(p.addUser("reader", client.NewToken{}, readsApp).Token)
+	p.awaitText("secret value")
+	p.awaitTrue(hasNoForm)
+	p.click("app/")
+	p.awaitColumn("Name", "setting")
+	p.awaitTrue(hasNoForm)
+
+	_, err := p.root.Admin().UpdateRole(ctx, client.RoleChange{Name: "reader", Grant: []client.Permission{{Kind: "write", Prefix: "app/"}}})
+	noError(p.t, err)
+	p.awaitText("New key")
+	p.click("setting")
+	p.awaitText("Edit or delete")
+
+	_, err = p.root.Admin().SetReadOnly(ctx, true)
+	noError(p.t, err)
+	p.awaitTrue(hasNoForm)
+	_, err = p.root.Admin().SetReadOnly(ctx, false)
+	noError(p.t, err)
+	p.awaitText("Edit or delete")
+}
+
+// opensSecondTab: a second tab takes over the login without an exception.
+func opensSecondTab(p viewerPage) {
+	p.logIn(p.addUser("tabs", client.NewToken{}, readsApp).Token)
+	p.awaitText("secret value")
+
+	second := p.openTab("about:blank")
+	const recordErrors = `addEventListener("error", e => { sessionStorage.error = e.message })
+		addEventListener("unhandledrejection", e => { sessionStorage.error = e.reason })`
+	second.call(second.session, "Page.addScriptToEvaluateOnNewDocument", map[string]any{"source": recordErrors}, nil)
+	second.goTo(p.ui + "#/keys/app%2Fsetting")
+	second.awaitText("secret value")
+	if got := second.eval("sessionStorage.error"); got != nil {
+		p.t.Errorf("got the exception %q, want none", got)
+	}
+}
