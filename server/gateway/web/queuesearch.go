@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
@@ -42,13 +43,20 @@ type rankedQueue struct {
 	depth view.Depth
 }
 
-// queueMatches is a page of the queues that a search has found. The sums cover all its pages.
+// queueMatches is a page of the queues that a search has found. The totals cover all its pages.
 type queueMatches struct {
-	view.Queues
-	Total        int    `json:"total"`
-	TotalWaiting uint64 `json:"total_waiting"`
-	TotalDead    uint64 `json:"total_dead"`
-	Looked       int    `json:"looked"`
+	Queues       []matchedQueue `json:"queues"`
+	More         bool           `json:"more"`
+	NextToken    string         `json:"next_token,omitempty"`
+	Total        int            `json:"total"`
+	TotalWaiting uint64         `json:"total_waiting"`
+	TotalDead    uint64         `json:"total_dead"`
+	Looked       int            `json:"looked"`
+}
+
+type matchedQueue struct {
+	view.Queue
+	QueueBase64 []byte `json:"queue_base64,omitempty"` // set if the name is not UTF-8
 }
 
 // queueOrder is the value of ?sort=.
@@ -135,9 +143,12 @@ func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, l
 	}
 
 	trim()
-	out.Queues.Queues = make([]view.Queue, len(page))
+	out.Queues = make([]matchedQueue, len(page))
 	for i, q := range page {
-		out.Queues.Queues[i] = view.Queue{Queue: view.PrintableName(q.name), Depth: q.depth}
+		out.Queues[i].Queue = view.Queue{Queue: view.PrintableName(q.name), Depth: q.depth}
+		if !utf8.ValidString(q.name) {
+			out.Queues[i].QueueBase64 = []byte(q.name)
+		}
 	}
 	if out.More {
 		out.NextToken = page[limit-1].token()

@@ -79,7 +79,7 @@ let expiredAt = 0
 export async function cached(id, request, every) {
   for (const [other, { usedAt }] of cache) if (Date.now() - usedAt > maxUnused) cache.delete(other)
   if (!cache.has(id)) cache.set(id, { at: -Infinity, requestedAt: 0 })
-  const entry = cache.get(id), isExpired = entry.requestedAt <= expiredAt
+  const entry = cache.get(id), isExpired = isOutdated(entry.requestedAt)
   entry.usedAt = Date.now()
   if (!entry.pending && (isExpired || performance.now() - entry.at >= (entry.error ? retryAfter : every))) {
     const requestedAt = Date.now(), expiry = setTimeout(() => { entry.data = null }, maxAge)
@@ -99,3 +99,9 @@ export const cachedGet = (path, every = 1000) => cached(path, () => get(path), e
  * @type {() => void}
  */
 export const expireCache = () => { expiredAt = Date.now() }
+
+/**
+ * isOutdated reports whether this tab has written since it sent a request.
+ * @type {(requestedAt: number) => boolean}
+ */
+export const isOutdated = requestedAt => requestedAt <= expiredAt

@@ -9,6 +9,7 @@ import { onRefresh, startDrawing } from "./refresh.js"
 import { clock, sentence } from "./units.js"
 import * as access from "./access.js"
 import * as backups from "./backups.js"
+import * as job from "./job.js"
 import * as keys from "./keys.js"
 import * as lease from "./lease.js"
 import * as lock from "./lock.js"
@@ -22,7 +23,7 @@ import * as waits from "./waits.js"
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
 // page's name. It is drawn again every two seconds while its tab is visible, also after an error. A page that is not
 // in the navigation bar exports the section that it belongs to.
-const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, lease, lock }
+const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, job, lease, lock }
 const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access", services: "Services" }
 const refreshEvery = 2000
 

@@ -68,8 +68,8 @@ export const queuePrefix = name => /^[^{]*\{[^}]+\}/.test(name) ? `queue/${name}
 export function may(permission, name = "") {
   if (permission !== "queue") return usableGrants(permission).some(g => g.exact ? name === g.prefix : name.startsWith(g.prefix))
 
-  // A grant on a queue does not cover the queues whose names start with its name.
-  const own = queuePrefix(name), isOnOtherQueue = g => g.prefix !== own && /^queue\/[^{]*\{[^}]+\}.*\/$/s.test(g.prefix)
+  // A grant on a queue does not cover the queues whose names start with its name, except for its companion.
+  const own = queuePrefix(name), isOnOtherQueue = g => ![g.prefix, g.prefix + ".dead/"].includes(own) && /^queue\/[^{]*\{[^}]+\}.*\/$/s.test(g.prefix)
   return ["read", "write"].every(kind => usableGrants(kind).some(g => !g.exact && own.startsWith(g.prefix) && !isOnOtherQueue(g)))
 }
 

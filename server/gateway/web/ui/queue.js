@@ -1,68 +1,118 @@
 // The page of one queue.
 
-import { call, expireCache, Failure, get } from "./api.js"
-import { button, card, commandCard, fact, h, hint, lines, link, spelledOut, totals } from "./dom.js"
-import { number, table, text } from "./table.js"
-import { dateTime, span, whole } from "./units.js"
+import { actionButton, quoted } from "./actions.js"
+import { call, get } from "./api.js"
+import { commandCard, fact, h, lines, link, totals } from "./dom.js"
+import { jobActions, namedJob, previewBytes, queuePath } from "./messages.js"
+import { may } from "./permissions.js"
+import { refresh } from "./refresh.js"
+import { number, pagedCard, text } from "./table.js"
+import { bytes, count, dateTime, sentence, span, sum, whole } from "./units.js"
 
 export const section = "waits"
 export const titleOf = name => "Queue " + name.slice(-60)
 
-const limit = 50, maxPreview = 500
-const verbatim = value => h("code", { class: "message" }, lines(value))
-const preview = value => verbatim(value.length > maxPreview ? value.slice(0, maxPreview) + "…" : value)
+const states = { waiting: "Waiting", delayed: "Delayed", taken: "Taken", dead: "Dead letters" }
 
-const messageCard = (title, { messages, more }, moreColumns = [], alert = null) => card("all", title, more && `first ${messages.length}`, alert,
-  messages.length === 0 ? hint("None.") : table([
-    text("ID", m => m.id, preview),
-    text("Name", m => m.name, preview),
-    text("Message", m => m.text ?? "(binary)", preview),
-    number("Priority", m => m.priority),
+/**
+ * selected is the displayed list. It survives a visit to a job's page, with its filter and its page.
+ * @type {{ queue: string, state: string, query: string } | null}
+ */
+let selected = null
+addEventListener("hashchange", () => { if (!/^#\/(queue|job)\//.test(location.hash)) selected = null })
+
+/** @type {(value: string) => HTMLElement} */
+const clipped = value => h("span", { class: "name", title: value }, value)
+
+/** @type {(m: import("./messages.js").Message) => HTMLElement} */
+const preview = m => m.text ? h("code", { class: "name" }, lines(m.size > previewBytes ? m.text + "…" : m.text))
+  : h("span", { class: "soft" }, m.size > 0 ? "binary, " + bytes(m.size) : "empty")
+
+const list = pagedCard({
+  kind: "all",
+  title: "Messages",
+  key: m => m.id,
+  columns: [
+    text("ID", m => m.push_id, (id, m) => h("code", {}, link("job", `${m.queue}/${m.id}`, id))),
+    text("Name", m => m.name, clipped),
+    text("Message", m => m.id, (_, m) => preview(m)),
+    number("Priority", m => m.priority || null),
     number("Attempts", m => m.attempts),
     text("Since", m => m.since, dateTime),
     text("Due", m => m.due, dateTime),
-    ...moreColumns,
-  ], messages))
+    text("Worker", m => m.worker, clipped),
+    text("Last error", m => m.reason, clipped),
+    text("Actions", m => may("queue", m.queue) ? m.id : null, (_, m) => h("span", { class: "actions" }, jobActions(m.queue, m))),
+  ],
+  async load(params, signal, { queue, state }) {
+    const page = await get(`${queuePath(queue)}/${state}`, { ...params, preview: previewBytes }, signal)
+    return { looked_bytes: sum(page.messages.map(m => m.size)), ...page, items: page.messages.map(m => ({ ...m, queue, state })) }
+  },
+})
 
-function deadLetterCard(path, letters) {
-  const alert = h("p", { role: "alert", class: "danger" })
-  async function send(method, route) {
-    try {
-      await call(method, `${path}/dead/${route}`)
-      expireCache()
-      dispatchEvent(new Event("hashchange"))
-    } catch (err) {
-      if (!(err instanceof Failure) && !err.canceled) throw err
-      alert.textContent = err.reason === "not_found" ? "This dead letter no longer exists. Reload the page." : spelledOut(err.message)
-      alert.scrollIntoView({ block: "nearest" })
-    }
-  }
-  const actions = id => h("span", {},
-    button("Retry", () => send("POST", encodeURIComponent(id) + "/retry")), " ",
-    button("Drop", () => confirm(`Delete the dead letter ${spelledOut(id)}?`) && send("DELETE", encodeURIComponent(id)), "danger"))
-  return messageCard("Dead letters", letters, [text("Reason", m => m.reason, verbatim), text("Actions", m => m.id, actions)], alert)
+/** @type {(state: string) => HTMLElement} */
+const tab = state => h("button", { type: "button", "aria-pressed": String(state === selected.state), onclick: () => {
+  selected = { queue: selected.queue, state, query: list.filter() }
+  refresh()
+} }, states[state])
+
+/** @type {(queue: string, isPaused: boolean) => HTMLElement | null} */
+function pauseButton(queue, isPaused) {
+  const action = isPaused ? { label: "Resume", done: "resumed", kind: "main" }
+    : { label: "Pause", done: "paused", confirm: "Workers get no jobs until it is resumed. Running jobs finish, and pushes continue." }
+  return actionButton({ ...action, object: "queue " + quoted(queue), allowed: may("queue", queue),
+    run: () => call("POST", `${queuePath(queue)}/${isPaused ? "resume" : "pause"}`) })
+}
+
+/** @type {(queue: string, letters: number) => (HTMLElement | null)[]} */
+function deadLetterActions(queue, letters) {
+  const forAll = (label, verb, done, kind) => actionButton({
+    label, verb, done, kind,
+    object: "all dead letters of queue " + quoted(queue),
+    allowed: may("queue", queue),
+    confirm: `The queue has ${count(letters, "dead letter")}. The filter does not apply.`,
+    async run() {
+      const result = await call("POST", `${queuePath(queue)}/dead/${verb}`, { body: JSON.stringify({ all: true }) })
+      const left = result.name_in_use.length
+      return sentence(`${done} ${count(result.count, "dead letter")} of queue ${quoted(queue)}`)
+        + (left > 0 ? ` Skipped ${whole(left)} whose name another job has.` : "")
+    },
+  })
+  return [forAll("Retry all", "retry", "retried"), forAll("Drop all", "drop", "dropped", "danger")]
 }
 
 // A command contains the queue's name only if every shell takes that as one plain argument.
 const asArgument = name => /^\w[\w./:-]*$/.test(name) ? name : "NAME"
 
-export async function draw(name, signal) {
-  const path = "queues/" + encodeURIComponent(name)
-  const lists = ["waiting", "delayed", "taken", "dead"].map(state => get(path + "/" + state, { limit }, signal))
-  const [depth, waiting, delayed, taken, dead] = await Promise.all([get(path, {}, signal), ...lists])
+/** @type {(queue: string, signal: AbortSignal) => Promise<unknown[]>} */
+export async function draw(queue, signal) {
+  const depth = await get(queuePath(queue), {}, signal)
+  if (selected?.queue !== queue) selected = { queue, state: ["dead", ...Object.keys(states)].find(state => depth[state] > 0) ?? "waiting", query: "" }
+  const scope = selected, { state, query } = scope
+
+  // Next jobs count as delayed, but no list has them.
+  const hasUnlisted = state === "delayed" && depth.delayed > 0
+  const messages = await list({
+    scope,
+    query,
+    total: hasUnlisted ? null : depth[state],
+    empty: hasUnlisted ? "Only next jobs are delayed. Each is on the page of the job that it follows." : state === "dead" ? "No dead letters." : `No ${state} messages.`,
+    footer: list.filter() && h("p", { class: "pager" }, link("job", namedJob(queue, list.filter()), "Look in the other states for the job named " + quoted(list.filter()))),
+  })
+
   return [
-    h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Queues"), " › ", h("b", {}, name)),
-    totals(fact("Waiting", whole(depth.waiting)), fact("Delayed", whole(depth.delayed ?? 0)), fact("Taken", whole(depth.taken)), fact("Dead letters", whole(depth.dead)),
-      fact("Oldest waiting", span(1000 * (depth.oldest_age_s ?? 0))), depth.paused && fact("Delivery", "Paused", { tone: "warn" })),
-    depth.dead > 0 && deadLetterCard(path, dead),
-    messageCard("Waiting messages", waiting),
-    depth.delayed > 0 && messageCard("Delayed messages", delayed),
-    depth.taken > 0 && messageCard("Taken messages", taken),
-    commandCard("all", {
-      "Cancel a message": `kvctl queue cancel ${asArgument(name)} ID`,
-      "Delete all messages": `kvctl queue purge ${asArgument(name)}`,
-      "Retry a dead letter": `kvctl queue dead retry ${asArgument(name)} ID`,
-      "Drop a dead letter": `kvctl queue dead drop ${asArgument(name)} ID`,
+    h("div", { class: "toolbar" }, h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Queues"), " › ", h("b", {}, queue)),
+      pauseButton(queue, depth.paused)),
+    totals(Object.entries(states).map(([name, title]) => fact(title, whole(depth[name]), { tone: name === "dead" && depth.dead > 0 && "warn" })),
+      fact("Oldest waiting", depth.waiting > 0 || depth.oldest_age_s ? span(1000 * (depth.oldest_age_s ?? 0)) : null),
+      fact("Delivery", depth.paused ? "Paused" : "Active", { tone: depth.paused && "warn" })),
+    h("div", { class: "toolbar", "data-key": "states" }, h("p", { class: "tabs", role: "group", "aria-label": "State" }, Object.keys(states).map(tab)),
+      state === "dead" && depth.dead > 0 && h("p", { class: "actions" }, deadLetterActions(queue, depth.dead))),
+    messages,
+    may("queue", queue) && commandCard("all", {
+      "Cancel a message": `kvctl queue cancel ${asArgument(queue)} ID`,
+      "Delete all messages": `kvctl queue purge ${asArgument(queue)}`,
+      "Export dead letters": `kvctl queue dead list ${asArgument(queue)} -o json`,
     }),
   ]
 }

@@ -1,53 +1,46 @@
 // The list of queues.
 
-import { cachedGet } from "./api.js"
-import { button, card, fact, h, link, pending, state } from "./dom.js"
-import { number, tableCard, text } from "./table.js"
-import { span, sum, whole } from "./units.js"
+import { get } from "./api.js"
+import { fact, h, link, state } from "./dom.js"
+import { nameFromBase64 } from "./names.js"
+import { mayAll, none } from "./permissions.js"
+import { number, pagedCard, sortedBy, text } from "./table.js"
+import { count, span, whole } from "./units.js"
 
-const queueTable = tableCard({ kind: "all", title: "Queues", empty: "No queued messages.", columns: [
-  text("Queue", q => q.queue, queue => h("b", { class: "message" }, link("queue", queue))),
-  number("Waiting", q => q.waiting),
-  number("Oldest", q => q.oldest_age_s, seconds => span(1000 * seconds)),
-  number("Delayed", q => q.delayed),
-  number("Taken", q => q.taken),
-  number("Dead letters", q => q.dead, (n, q) => n > 0 ? link("queue", q.queue, state("warn", whole(n))) : "0"),
-] })
+/**
+ * queueNameOf returns the name of a queue in a list.
+ * @type {(item: { queue: string, queue_base64?: string }) => string}
+ */
+export const queueNameOf = item => item.queue_base64 ? nameFromBase64(item.queue_base64) : item.queue
 
-// Each listed queue costs the cluster a transaction, so the long list is loaded only on request, and less often.
-const maxQueues = 1000
-let wantsAllQueues = false
-// queueTokens leads from the first batch to the displayed one.
-let queueTokens = []
-
-const getQueues = () => wantsAllQueues
-  ? cachedGet(`queues?limit=${maxQueues}&token=${queueTokens.at(-1) ?? ""}`, 30_000)
-  : cachedGet("queues", 5000)
-
-function queueCard(request) {
-  if (!request.data) return card("all", "Queues", null, pending(request))
-  const { queues, next_token: next } = request.data
-  const go = tokens => async () => {
-    wantsAllQueues = true
-    queueTokens = tokens
-    queueCard(await getQueues())
-  }
-  const covered = queueTokens.length > 0 ? `batch ${queueTokens.length + 1} of the` : `the first ${whole(queues.length)}`
-  return queueTable(queues, "", (next || queueTokens.length > 0) && h("p", { class: "pager" },
-    h("span", { class: "soft" }, `The table and its filter cover ${covered} queues by name.`),
-    wantsAllQueues ? [
-      h("button", { disabled: queueTokens.length === 0, onclick: go(queueTokens.slice(0, -1)) }, "Previous " + whole(maxQueues)),
-      h("button", { disabled: !next, onclick: go([...queueTokens, next]) }, "Next " + whole(maxQueues)),
-    ] : button("Load up to " + whole(maxQueues), go([]))))
-}
+const list = pagedCard({
+  kind: "all",
+  title: "Queues",
+  columns: [
+    sortedBy("queue", text("Queue", queueNameOf, queue => h("b", { class: "message" }, link("queue", queue)))),
+    sortedBy("paused", number("Delivery", q => Number(q.paused), paused => paused ? state("warn", "paused") : h("span", { class: "soft" }, "active"))),
+    sortedBy("waiting", number("Waiting", q => q.waiting)),
+    sortedBy("oldest_age_s", number("Oldest", q => q.oldest_age_s, seconds => span(1000 * seconds))),
+    sortedBy("delayed", number("Delayed", q => q.delayed)),
+    sortedBy("taken", number("Taken", q => q.taken)),
+    sortedBy("dead", number("Dead letters", q => q.dead, (n, q) => n > 0 ? link("queue", queueNameOf(q), state("warn", whole(n))) : "0")),
+  ],
+  async load(params, signal) {
+    const page = await get("queues", { ...params, sort: params.sort || "-dead" }, signal)
+    return { ...page, items: page.queues, isFiltered: params.contains !== "" }
+  },
+})
 
 /**
  * queueSection returns the card that lists the queues, and their facts for the totals of its page.
  * @type {() => Promise<{ card: HTMLElement, facts: HTMLElement[] }>}
  */
 export async function queueSection() {
-  const request = await getQueues()
-  const { queues, more } = request.data ?? {}
-  const waiting = queues && (more || queueTokens.length > 0 ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))
-  return { card: queueCard(request), facts: [fact("Waiting messages", waiting)] }
+  const card = await list({ empty: none("queues", mayAll("read", "queue/")) })
+  const page = list.response()
+  const note = page ? "in " + count(page.total, page.isFiltered ? "matching queue" : "queue") : "…"
+  return { card, facts: [
+    fact("Waiting messages", page && whole(page.total_waiting), { note }),
+    fact("Dead letters", page && whole(page.total_dead), { note, tone: page?.total_dead > 0 && "warn" }),
+  ] }
 }

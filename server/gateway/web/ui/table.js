@@ -1,7 +1,9 @@
 // Tables, and the one kind of list: a card with a filter, sortable columns and pages. tableCard fills it from an array, and pagedCard
 // from the API.
 
+import { isOutdated } from "./api.js"
 import { button, h, hint, loading, patch, spelledOut } from "./dom.js"
+import { showsDataFrom } from "./refresh.js"
 import { clock, sentence, whole } from "./units.js"
 
 /**
@@ -211,35 +213,37 @@ export function tableCard(options) {
  * @property {T[]} items may be fewer than the limit, or none, even if more follow
  * @property {string} [next_token]
  * @property {number} [looked] how many items the node has examined
+ * @property {number} [looked_bytes] their size
  * @property {number} [total] how many items match, on all pages
  */
 
 /**
  * @typedef {object} PagedState
- * @property {string} [scope] whose items are listed, such as a queue's name; another scope starts the list afresh
+ * @property {unknown} [scope] whose items are listed, such as a queue's name; another scope starts the list afresh
  * @property {string} [query] presets the filter in a new scope
  * @property {number} [total] the number of items without a filter, if the page knows it
  * @property {string} [empty]
  * @property {Node} [footer]
  */
 
-// All in ms. A list is loaded with each refresh of its page, unless it needs a scan. It then rests for each item that the node has
-// examined and for each further request, and shows its age.
-const restPerItem = 1, restPerRequest = 10_000, maxSilentAge = 5000
+// All in ms. A list is loaded with each refresh of its page, unless it needs a scan. It then rests for each item and byte that the node
+// has examined and for each further request, and shows its age. A write ends the rest.
+const restPerItem = 1, restPerByte = 1 / 1024, restPerRequest = 1000, maxSilentAge = 5000
 const typingDelay = 250, maxPageDelay = 500
 
 /**
  * pagedCard creates a list that the API filters, sorts and pages. It returns a function that reloads the current page and returns
- * the card. That function's reload() skips the rest after a scan, and its filter() returns the filter's text.
+ * the card. That function's reload() loads the page immediately, its filter() returns the filter's text, and its response() the last
+ * result of load for the displayed page.
  * @template T
- * @param {ListOptions<T> & { load: (params: PageParams, signal: AbortSignal, scope?: string) => Promise<Page<T>>, hasFilter?: boolean }} options
- * @returns {((state?: PagedState) => Promise<HTMLElement>) & { reload: () => Promise<void>, filter: () => string }}
+ * @param {ListOptions<T> & { load: (params: PageParams, signal: AbortSignal, scope?: any) => Promise<Page<T>>, hasFilter?: boolean }} options
+ * @returns {((state?: PagedState) => Promise<HTMLElement>) & { reload: () => Promise<void>, filter: () => string, response: () => Page<T> | undefined }}
  */
 export function pagedCard(options) {
   let state = null
   let tokens = [""] // of the first page, up to the displayed one
   let loaded = null // the displayed page, which is partial during its first load
-  let failure = null, request = null
+  let failure = null, request = null, requestedAt = 0
   const view = listView(options, column => column.field != null, () => go([""], typingDelay))
   const contains = () => view.filter.value.trim()
   view.filter.hidden = options.hasFilter === false
@@ -257,6 +261,7 @@ export function pagedCard(options) {
     request?.abort()
     const own = new AbortController()
     request = own
+    requestedAt = Date.now()
     return new Promise(start => setTimeout(start, delay)).then(() => loadPage(own.signal)).then(() => null, err => err).then(err => {
       if (own.signal.aborted) return
       request = null
@@ -269,22 +274,22 @@ export function pagedCard(options) {
   async function loadPage(signal) {
     const { column, direction } = view.order
     const params = { contains: contains(), sort: column ? (direction < 0 ? "-" : "") + column.field : "" }
-    const page = { items: [], next: tokens.at(-1), looked: 0, requests: 0, at: Date.now(), isPartial: true }
+    const page = { items: [], next: tokens.at(-1), looked: 0, rest: -restPerRequest, at: Date.now(), isPartial: true }
     do {
       signal.throwIfAborted()
       const part = await options.load({ ...params, token: page.next, limit: pageSize - page.items.length }, signal, state.scope)
       signal.throwIfAborted()
       page.items.push(...part.items)
       page.next = part.next_token
-      page.total = part.total
+      page.response = part
       page.looked += part.looked ?? 0
-      page.requests++
+      page.rest += restPerRequest + restPerItem * (part.looked ?? 0) + restPerByte * (part.looked_bytes ?? 0)
       if (!loaded) view.forget()
       if (!loaded || loaded.isPartial) loaded = page
       page.isPartial = Boolean(page.next) && page.items.length < pageSize
       if (page.isPartial) show()
     } while (page.isPartial)
-    page.restUntil = Date.now() + restPerItem * page.looked + restPerRequest * (page.requests - 1)
+    page.restUntil = Date.now() + page.rest
     loaded = page
   }
 
@@ -298,7 +303,7 @@ export function pagedCard(options) {
       return view.showStatus(problem)
     }
 
-    const { items, next, total, looked, at, isPartial } = loaded
+    const { items, next, response: { total }, looked, at, isPartial } = loaded
     view.showRows(items, !isPartial && hint(contains() ? noMatch : state.empty ?? options.empty))
     if (isPartial) return view.showStatus(problem || h("span", { class: "soft" }, `Searching… ${whole(looked)} examined so far.`))
 
@@ -332,13 +337,14 @@ export function pagedCard(options) {
     if (isNewScope || (!loaded && !request && !failure)) {
       clear(loading())
       done = go(isNewScope ? [""] : tokens)
-    } else if (!request && (failure || Date.now() >= loaded.restUntil)) {
+    } else if (isOutdated(requestedAt) || (!request && (failure || Date.now() >= loaded.restUntil))) {
       done = reload()
     }
     // A scan must not hold up the rest of the page.
     await Promise.race([done, new Promise(expire => setTimeout(expire, maxPageDelay))])
     show()
+    if (loaded) showsDataFrom(loaded.at)
     return view.card
   }
-  return Object.assign(update, { reload: () => reload(), filter: contains })
+  return Object.assign(update, { reload: () => reload(), filter: contains, response: () => loaded?.response })
 }
