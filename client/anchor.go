@@ -71,7 +71,7 @@ func (c *Client) sendCounterTxn(
 		resp, err := c.sendTxn(ctx, t, req, operation)
 		switch {
 		case err != nil:
-			return nil, nameCounter(err, increments)
+			return nil, nameCounter(err, t.increments())
 		case resp.Redirect == 0:
 			c.noteContention(resp.ContendedShard, increments)
 			return resp, nil

@@ -227,7 +227,7 @@ func (tx *Tx) resultingKeyValue(op Op) (KeyValue, error) {
 		return KeyValue{}, ErrNotFound
 	}
 	if op.isIncrement() {
-		return tx.readIncremented(put)
+		return tx.readIncremented(op)
 	}
 	return KeyValue{Key: string(put.Key), Value: slices.Clone(put.Value), Lease: put.Lease}, nil
 }

@@ -86,6 +86,13 @@ func mergeIncrements(first, second Op) (Op, error) {
 	op.pb = proto.CloneOf(first.pb) // a running Range may still use the first
 	put := op.pb.GetPut()
 	put.Add, put.Min, put.Max = &merged.Add, merged.Min, merged.Max
+	op.mergedBounds = &BoundError{Key: string(a.Key), floor: b.Min, ceiling: b.Max}
+	if merged.Min != b.Min {
+		op.mergedBounds.floor = first.boundError().floor
+	}
+	if merged.Max != b.Max {
+		op.mergedBounds.ceiling = first.boundError().ceiling
+	}
 	op.sums = slices.Concat(first.sums, second.sums)
 	for i := range first.sums {
 		op.sums[i].addedLater += *b.Add
@@ -96,7 +103,7 @@ func mergeIncrements(first, second Op) (Op, error) {
 // incrementOwnWrite returns the put that replaces a put or delete, and an increment after it.
 func (tx *Tx) incrementOwnWrite(key string, write, increment Op) (Op, error) {
 	earlier, inc := write.pb.GetPut(), increment.pb.GetPut()
-	sum, err := sumOf(inc, earlier.GetValue(), earlier != nil)
+	sum, err := increment.sumAfter(earlier.GetValue(), earlier != nil)
 	if err != nil {
 		return Op{}, err
 	}
@@ -126,7 +133,7 @@ func (tx *Tx) overwriteIncrement(key string, increment, write Op) (Op, error) {
 		return Op{}, err
 	}
 	inc := increment.pb.GetPut()
-	sum, err := sumOf(inc, stored.Value, stored.ModRevision != 0)
+	sum, err := increment.sumAfter(stored.Value, stored.ModRevision != 0)
 	if err != nil {
 		return Op{}, err
 	}
@@ -144,18 +151,19 @@ func setsTTL(increment *kvdpb.PutOp, exists, expires bool) bool {
 }
 
 // readIncremented returns a key as it is after a buffered increment.
-func (tx *Tx) readIncremented(increment *kvdpb.PutOp) (KeyValue, error) {
-	key := string(increment.Key)
+func (tx *Tx) readIncremented(increment Op) (KeyValue, error) {
+	key := string(increment.span.start)
 	stored, err := tx.storedKey(key, true /* needsValue */)
 	if err != nil {
 		return KeyValue{}, err
 	}
-	sum, err := sumOf(increment, stored.Value, stored.ModRevision != 0)
+	sum, err := increment.sumAfter(stored.Value, stored.ModRevision != 0)
 	return KeyValue{Key: key, Value: counter.Format(sum), Lease: stored.Lease}, err
 }
 
-// sumOf computes an increment in the client.
-func sumOf(increment *kvdpb.PutOp, value []byte, exists bool) (int64, error) {
+// sumAfter computes an increment in the client.
+func (o *Op) sumAfter(value []byte, exists bool) (int64, error) {
+	increment := o.pb.GetPut()
 	if !exists {
 		value = counter.Format(0)
 	}
@@ -164,7 +172,7 @@ func sumOf(increment *kvdpb.PutOp, value []byte, exists bool) (int64, error) {
 	case err != nil:
 		return 0, notNumberError(increment.Key, err)
 	case !counter.InBounds(sum, increment.Min, increment.Max):
-		return 0, newBoundError(increment)
+		return 0, o.boundError()
 	}
 	return sum, nil
 }

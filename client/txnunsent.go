@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
-	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -17,11 +16,11 @@ func (in Internal) ConfirmUnsent(ctx context.Context, t Txn, cause error) error 
 		return cause
 	}
 
-	var increments []*kvdpb.PutOp
+	var increments []Op
 	var counters, guarded, written [][]byte
 	for _, op := range slices.Concat(t.Then, t.Else) {
 		if op.isIncrement() {
-			increments = append(increments, op.pb.GetPut())
+			increments = append(increments, op)
 			counters = append(counters, op.span.start)
 		} else if op.isWrite && op.isSingleKey() {
 			written = append(written, op.span.start)

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -214,5 +215,46 @@ func TestTxnIncrementPermissions(t *testing.T) {
 		both := newUser(t, c, admin, "both", client.Permission{Kind: "read"}, client.Permission{Kind: "write"})
 		noError(t, errorOf(both.Txn(t.Context(), txn)))
 		wantNumberAt(t, admin, counter, 10)
+	})
+}
+
+// TestBoundErrorHasCallersBounds: a rejection names only numbers that the caller has passed, although a commit merges the increments of
+// a key, and shifts their bounds.
+func TestBoundErrorHasCallersBounds(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		type step struct {
+			delta  int64
+			bounds []client.PutOption
+		}
+		add := func(delta int64, bounds ...client.PutOption) step { return step{delta, bounds} }
+		endings := map[string]func(*client.Tx) error{
+			"commit":    func(*client.Tx) error { return nil },
+			"read":      func(tx *client.Tx) error { return errorOf(tx.Get("n")) },
+			"overwrite": func(tx *client.Tx) error { return tx.Delete("n") },
+		}
+		put(t, cl, "n", "8")
+
+		for want, steps := range map[string][]step{
+			"be below its minimum of 0":                            {add(-9, client.Min(0)), add(2), add(20)},
+			"be below its minimum of 7":                            {add(-1, client.Min(0)), add(-1, client.Min(7))},
+			"be above its maximum of 9":                            {add(2, client.Max(9)), add(-5, client.Max(100))},
+			"be below its minimum of 0 or above its maximum of 50": {add(-9, client.Min(0)), add(2, client.Max(50))},
+
+			"still be above its maximum of 6 after adding -1: a bound applies to the sum": {add(-1, client.Max(6))},
+			"still be below its minimum of 10 after adding 1: a bound applies to the sum": {add(1, client.Min(10))},
+		} {
+			for name, end := range endings {
+				_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
+					noError(t, tx.Increment("other", 1, client.Max(5)))
+					for _, s := range steps {
+						noError(t, tx.Increment("n", s.delta, s.bounds...))
+					}
+					return end(tx)
+				})
+				if !strings.HasSuffix(fmt.Sprint(err), `counter "n" would `+want) {
+					t.Errorf("%s: got %v, want that it would %s", name, err, want)
+				}
+			}
+		}
 	})
 }
