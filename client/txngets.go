@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"maps"
@@ -61,13 +62,8 @@ func (c *Client) readGets(ctx context.Context, gets []Op) (*kvdpb.TxnResponse, e
 	if err != nil {
 		return nil, err
 	}
-	for _, read := range reads {
-		if read.Result.More {
-			return nil, errNeedsTxn
-		}
-		for _, kv := range read.Result.Kvs {
-			found[string(kv.Key)] = kv
-		}
+	if err := c.collectPages(ctx, deadline, reads, found); err != nil {
+		return nil, err
 	}
 	for _, op := range gets {
 		resp.Results = append(resp.Results, &kvdpb.TxnResult{Kv: found[string(op.span.start)]})
@@ -76,4 +72,36 @@ func (c *Client) readGets(ctx context.Context, gets []Op) (*kvdpb.TxnResponse, e
 		return nil, errNeedsTxn
 	}
 	return resp, nil
+}
+
+// collectPages adds the results of validated reads to found. It fetches the keys that they have left out at the same revision, for which
+// the validation also holds.
+func (c *Client) collectPages(ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, found map[string]*kvdpb.KeyValue) error {
+	size := 0
+	for {
+		var rest []*cluster.ShardRead
+		for _, read := range reads {
+			kvs, keys := read.Result.Kvs, read.Request.Keys
+			for _, kv := range kvs {
+				found[string(kv.Key)] = kv
+				size += len(kv.Key) + len(kv.Value)
+			}
+			if read.Result.More {
+				last, _ := slices.BinarySearchFunc(keys, kvs[len(kvs)-1].Key, bytes.Compare)
+				next := &kvdpb.ShardRead{Keys: keys[last+1:], Revision: read.Request.Revision}
+				rest = append(rest, &cluster.ShardRead{Shard: read.Shard, Request: next})
+			}
+		}
+
+		if size > MaxTxnBytes {
+			return errNeedsTxn
+		}
+		if len(rest) == 0 {
+			return nil
+		}
+		if err := c.cluster.ReadShards(ctx, deadline, rest); err != nil {
+			return err
+		}
+		reads = rest
+	}
 }

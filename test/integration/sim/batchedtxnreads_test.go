@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -41,6 +42,41 @@ func TestBatchedReadsUnderOwnLatch(t *testing.T) {
 					t.Errorf("%s: %s took %v under a latch, want no wait", name, both(read), took)
 				}
 				post("txn?latch=" + granted.Latch + " " + both(write))
+			}
+		}
+	})
+}
+
+// TestLargeGetsUnderOwnLatch: gets do not wait for the caller's latch even if a shard needs several pages for them.
+func TestLargeGetsUnderOwnLatch(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		var gets, deletes client.Txn
+		values := make([]string, 40)
+		for i := range values {
+			key := fmt.Sprint("k", i)
+			if i%5 != 0 {
+				values[i] = strings.Repeat(key, 20_000)
+				put(t, cl, key, values[i])
+			}
+			gets.Then = append(gets.Then, client.OpGet(key))
+			deletes.Then = append(deletes.Then, client.OpDelete(key))
+		}
+		noError(t, errorOf(cl.Internal().LatchTxn(ctx, deletes, time.Second)))
+
+		began := time.Now()
+		res, err := concurrency.JobTxn{Txn: gets}.Commit(ctx, cl)
+		noError(t, err)
+		if took := time.Since(began); took > 500*time.Millisecond {
+			t.Errorf("the gets took %v under a latch, want no wait", took)
+		}
+		for i, want := range values {
+			got := ""
+			if kv := res.Results[i].KV; kv != nil {
+				got = string(kv.Value)
+			}
+			if got != want {
+				t.Errorf("get %d: got %.20q, want %.20q", i, got, want)
 			}
 		}
 	})
