@@ -163,6 +163,9 @@ func (op JobOp) supersede(ctx context.Context, s jobStore, current foundJob, pus
 	if op.action != pushJob {
 		res.Found = job.state
 	}
+	if err := job.passPriority(s, push); err != nil {
+		return res, err
+	}
 	for _, key := range job.keys {
 		if err := s.Delete(key); err != nil {
 			return res, err
@@ -218,6 +221,29 @@ type foundJob struct {
 	message queue.Message // only its key and its ID; zero if it was not found
 	next    queue.Entry   // the record of the next job, if there is one; see addNext
 	keys    []string
+}
+
+// passPriority gives the job's priority to a push that takes over its name, unless the push is nil or has its own.
+func (job foundJob) passPriority(s jobStore, push *pushRequest) error {
+	if push == nil || push.hasPriority {
+		return nil
+	}
+	pushID := ""
+	if job.message.Key != "" {
+		position := queue.PositionOf(job.message.ID)
+		push.priority = queue.PriorityOf(position)
+		pushID = queue.PushID(position)
+	}
+	if job.next.Key == "" {
+		return nil
+	}
+
+	// The name is pending, so a next job that the leader would promote already has it. job.next may lack the value.
+	record, err := s.get(job.next.Key)
+	if next, ok := queue.DecodeNext(record.Value); ok && (pushID == "" || next.After == pushID) {
+		push.priority = next.Priority
+	}
+	return err
 }
 
 // findJob returns the state of a name, given its location record.

@@ -164,6 +164,45 @@ func TestNextJobWakesConsumer(t *testing.T) {
 	})
 }
 
+// TestReplacementKeepsPriority: a replacement or a put has the priority of the job that had its name, unless the caller gives one.
+func TestReplacementKeepsPriority(t *testing.T) {
+	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {
+		ctx := l.t.Context()
+		want := func(step string, priority int) {
+			l.t.Helper()
+			if got := l.getJob().Priority; got != priority {
+				l.t.Errorf("after %s: got priority %d, want %d", step, got, priority)
+			}
+		}
+		l.put("next", concurrency.JobTaken, concurrency.Priority(7))
+		l.ack()
+		noError(l.t, errorOf(l.queue.ReplaceJob(ctx, "job", []byte("urgent"))))
+		want("replacing a next job", 7)
+		l.taken = l.wantPop("urgent")
+		l.put("again", concurrency.JobTaken)
+		l.ack()
+		want("a put during a run", 7)
+
+		const job = `"queue":"jobs","name":"job","text":"v"`
+		for _, step := range []struct {
+			line     string
+			priority int
+		}{
+			{"POST queues/jobs?job=job&replace=true&delay=1h v", 7},
+			{"PUT queues/jobs/job?job=job v", 7},
+			{`POST txn {"then":[{"push":{` + job + `,"replace":true}}]}`, 7},
+			{`POST txn {"then":[{"put_job":{` + job + `,"priority":0}}]}`, 0},
+			{`POST txn {"then":[{"put_job":{` + job + `,"priority":4}},{"put_job":{` + job + `}}]}`, 4},
+			{`POST txn {"then":[{"cancel":{"queue":"jobs","name":"job"}},{"put_job":{` + job + `}}]}`, 0},
+			{"PUT queues/jobs/job?job=job&priority=2 v", 2},
+			{"POST queues/jobs?job=job&replace=true&priority=0 v", 0},
+		} {
+			keyedRequest{line: step.line}.want(l.t, l.cluster, "n1", http.StatusOK)
+			want(step.line, step.priority)
+		}
+	})
+}
+
 // TestUnpromotedJob: between an ack and the next pop, a next job is the pending job of its name.
 func TestUnpromotedJob(t *testing.T) {
 	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {

@@ -110,7 +110,7 @@ func newQueuePut(a *cli.App) *cobra.Command {
 // add adds the flags that describe a message.
 func (f *pushFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
-	cmd.Flags().IntVar(&f.priority, "priority", 0, "message priority from 0 to 9; higher values are delivered first")
+	cmd.Flags().IntVar(&f.priority, "priority", 0, "from 0 to 9, where higher is delivered first (default: that of a job that is replaced, or 0)")
 	cmd.Flags().StringVar(&f.at, "at", "", "hide the message until this `time`, such as 2030-01-31T09:00:00Z")
 	addDelayFlag(cmd, &f.delay)
 }
@@ -126,7 +126,10 @@ func (f *pushFlags) message(a *cli.App, cmd *cobra.Command, args []string) ([]by
 }
 
 func (f *pushFlags) options(cmd *cobra.Command) ([]concurrency.PushOption, error) {
-	opts := []concurrency.PushOption{concurrency.Priority(f.priority), concurrency.PushDelay(f.delay)}
+	opts := []concurrency.PushOption{concurrency.PushDelay(f.delay)}
+	if cmd.Flags().Changed("priority") {
+		opts = append(opts, concurrency.Priority(f.priority))
+	}
 	switch {
 	case f.priority < 0 || f.priority > concurrency.MaxPriority:
 		return nil, cli.Usagef("invalid --priority %d: must be between 0 and %d", f.priority, concurrency.MaxPriority)
