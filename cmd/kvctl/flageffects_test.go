@@ -68,7 +68,7 @@ var flagCases = []flagCase{
 
 	{slices.Concat(someKeys, []string{"del @/a"}), "watch --prefix @/ --from-revision $1 --limit 4 --timeout 2s", []string{
 		"--prefix @/b", "--start @/b", "--end @/b", "--from-revision $2", "--initial", "--prev", "--puts-only", "--deletes-only",
-		"--progress 1s", "--limit 1", "--keyspace consul", "--until $2",
+		"--progress 1s", "--limit 1", "--keyspace consul", "--until $2", "--times",
 	}, nil},
 	{someKeys, "watch --prefix @/ --since $1 --until now", []string{"--since $2", "--until $2", "--from-revision $2", "--initial"}, nil},
 	{someKeys, "watch @/a --from-revision $2 --limit 1 -o json", []string{"--prev", "--prefix @", "--start @", "--end @"}, nil},

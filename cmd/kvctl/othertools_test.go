@@ -32,6 +32,7 @@ func TestDidYouMean(t *testing.T) {
 		"member list":               "kvctl node list",
 		"endpoint health --cluster": "kvctl check health",
 		"get --prefix p":            "kvctl range --prefix",
+		"history --prefix p":        "kvctl watch --prefix",
 		"get k --rev 5":             "--revision",
 		"kv get --recurse k":        "kvctl get",
 		"SET k v":                   "kvctl put",

@@ -112,6 +112,7 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "list", Ours: "kvctl ls"},
 	{Theirs: "dir", Ours: "kvctl ls"},
 	{Theirs: "del -f", Ours: "kvctl rm -r", Note: "never prompts for confirmation"},
+	{Theirs: "history --prefix", Ours: "kvctl watch --prefix", Note: "P --since 5m --until now --times"},
 	{Theirs: "cat", Ours: "kvctl get"},
 	{Theirs: "health", Ours: "kvctl check health"},
 	{Theirs: "start", Ours: "kvd start"},

@@ -57,7 +57,7 @@ var outcomes = []cli.Outcome{
 	{
 		Matches: cli.MatchesAny(errNoVersions),
 		Status:  cli.ExitNotFound,
-		Advice:  "list keys with 'kvctl range --keys-only --prefix P'",
+		Advice:  "list keys with 'kvctl range --keys-only --prefix P', or their changes with 'kvctl watch --prefix P --since 5m --until now'",
 	},
 	{
 		Matches: cli.MatchesAny(errNoneSucceeded, errNotLoaded),

@@ -19,7 +19,8 @@ func newHistory(a *cli.App) *cobra.Command {
 		Use:   "history KEY",
 		Short: "Show the version history of a key",
 		Long: "Show all retained versions of a key, newest first. Each line contains the time, revision, event type (put or delete)\n" +
-			"and value, separated by tabs. Exits with status 4 if the key has no history.",
+			"and value, separated by tabs. Exits with status 4 if the key has no history.\n\n" +
+			"For the history of a prefix, oldest first, use 'kvctl watch --prefix P --since 5m --until now --times'.",
 		Example:           "  kvctl history greeting\n  kvctl history greeting --limit 10 -o json",
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: space.completeKeys(a),

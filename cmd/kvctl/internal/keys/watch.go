@@ -29,6 +29,7 @@ type watchFlags struct {
 	since, until     cli.PointFlag
 	initial          bool
 	prev             bool
+	times            bool
 	putsOnly         bool
 	deletesOnly      bool
 	progressInterval time.Duration
@@ -53,7 +54,7 @@ func newWatch(a *cli.App) *cobra.Command {
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
 			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
 		Example: "  kvctl watch --prefix 'services/{web}/' --initial\n  kvctl watch config --from-revision 773259273240576 -o json\n" +
-			"  kvctl watch --prefix catalog/ --since 5m --until now\n  kvctl watch config -- systemctl reload app",
+			"  kvctl watch --prefix catalog/ --since 5m --until now --times\n  kvctl watch config -- systemctl reload app",
 		ValidArgsFunction: f.space.completeKeys(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			a.RunsUntilInterrupted = true
@@ -75,6 +76,7 @@ func newWatch(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&f.initial, "initial", false, "print a consistent snapshot of the current keys first")
 	cmd.Flags().BoolVar(&f.prev, "prev", false,
 		"with -o json, include each key's previous version unless it has been compacted (up to 4 MiB per revision)")
+	cmd.Flags().BoolVar(&f.times, "times", false, "begin each line with the time of its revision, which -o json always has")
 	cmd.Flags().BoolVar(&f.putsOnly, "puts-only", false, "print only put events")
 	cmd.Flags().BoolVar(&f.deletesOnly, "deletes-only", false, "print only delete events")
 	cli.DurationVar(cmd.Flags(), &f.progressInterval, "progress", 0, "with -o json, emit a progress notification at this interval")
@@ -256,7 +258,11 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 		}
 
 		for i, e := range update.Events {
-			event := watchEvent{Event: view.NewEvent(e, update.Initial), Last: isLast(update, i)}
+			event := watchEvent{
+				Event: view.NewEvent(e, update.Initial),
+				Time:  client.TimeOf(e.KV.ModRevision).Format(view.TimeFormat),
+				Last:  isLast(update, i),
+			}
 			if err := w.handle(ctx, e, event); err != nil {
 				return err
 			}
@@ -282,7 +288,8 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 // watchEvent is an event in JSON.
 type watchEvent struct {
 	view.Event
-	Last bool `json:"last,omitempty"` // no further event belongs to its revision, or to the initial keys
+	Time string `json:"time"`           // of its revision
+	Last bool   `json:"last,omitempty"` // no further event belongs to its revision, or to the initial keys
 }
 
 // isLast reports whether event i of an update ends its revision, or the initial keys.
@@ -325,7 +332,11 @@ func (w *watchWriter) handle(ctx context.Context, e *client.Event, event watchEv
 		return w.PrintJSON(event)
 	}
 
-	line := strconv.AppendUint(nil, e.KV.ModRevision, 10)
+	var line []byte
+	if w.flags.times {
+		line = append([]byte(event.Time), '\t')
+	}
+	line = strconv.AppendUint(line, e.KV.ModRevision, 10)
 	for _, field := range [...]string{event.Type, cli.KeyField(e.KV.Key), cli.ValueField(e.KV.Value)} {
 		line = append(line, '\t')
 		line = append(line, field...)
