@@ -7,14 +7,14 @@ from ._deferred import Deferred
 from ._errors import Error
 from ._outcomes import GiveUp, Snooze
 from ._results import CancelResult, Contender, Depth, JobInfo, JobState, KeyValue, Lease, Listing, Lock, Message
-from ._results import NextJob, RetryResult, Revision, TxnResult
+from ._results import NextJob, Page, Queues, RetryResult, Revision, TxnResult
 from ._transaction import AsyncTransaction, Transaction
 
 __all__ = [
     "AsyncClient", "AsyncHeldLock", "AsyncTransaction", "CancelResult", "Client", "Contender", "Deferred", "Depth",
     "Duration", "Error", "GiveUp", "HeldLock", "Job", "JobInfo", "JobState", "Json", "KeyValue", "Lease", "Listing",
-    "Lock", "Message", "NextJob", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "RetryResult", "Revision", "Snooze",
-    "Transaction", "TxnResult", "Value",
+    "Lock", "Message", "NextJob", "Page", "Queues", "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "RetryResult", "Revision",
+    "Snooze", "Transaction", "TxnResult", "Value",
 ]
 
 REQUEST_TIMEOUT: float = 5  # seconds without a response until a small request is retried, in addition to any wait

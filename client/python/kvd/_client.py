@@ -13,7 +13,7 @@ from ._blocking import _BlockingRuntime
 from ._callbacks import _to_completion
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._keys import _KeyCalls
-from ._locks import _LockCalls
+from ._locks import _DEFAULT_TTL, _LockCalls
 from ._nodes import _Nodes
 from ._outcomes import _RetryPolicy
 from ._queues import _QueueCalls
@@ -58,7 +58,8 @@ class AsyncClient(_AllCalls):
         return client
 
     def hold(
-        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+        self, name: str, ttl: Duration = _DEFAULT_TTL, wait: Duration = 0, *,
+        owner: str | None = None, shared: bool = False,
     ) -> AsyncContextManager[AsyncHeldLock]:
         """See Client.hold."""
         return self._hold(AsyncHeldLock, name, ttl, wait, owner, shared)
@@ -158,7 +159,8 @@ class Client:
         return client
 
     def hold(
-        self, name: str, ttl: Duration, wait: Duration = 0, *, owner: str | None = None, shared: bool = False
+        self, name: str, ttl: Duration = _DEFAULT_TTL, wait: Duration = 0, *,
+        owner: str | None = None, shared: bool = False,
     ) -> ContextManager[HeldLock]:
         """Acquires a lock, renews it in the background, and releases it at the end of the with block.
 

@@ -16,7 +16,10 @@ class Deferred(Generic[_T]):
     @property
     def value(self) -> _T:
         if not self._is_committed:
-            raise RuntimeError("the transaction has not committed: read this value after transact has returned it")
+            raise RuntimeError(
+                "the transaction has not committed: read this value after transact has returned it, "
+                "or read the counter with tx.get and the job with tx.job_states"
+            )
         if self._value is None:
             raise Error("answer_lost", "the transaction has committed, but this result is no longer available")
         return self._value

@@ -10,7 +10,7 @@ from ._arguments import Duration, Json, Value, _bytes, _check_deleted_range, _in
 from ._arguments import _distinct_keys, _point_in_time, _text, _txn_item, _without_none
 from ._errors import Error
 from ._request import _Request
-from ._results import KeyValue, Lease, Listing, Lock, TxnResult, _Change, _key_of, _key_value, _previous
+from ._results import KeyValue, Lease, Listing, Lock, Page, TxnResult, _Change, _key_of, _key_value, _previous
 from ._transport import _Transport
 
 _MAX_PAGE = 10_000
@@ -94,21 +94,24 @@ class _KeyCalls(_Calls):
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
         return int((await self._transport.send(_Request("GET", "keys", count_only=True, **params).slow()))["count"])
 
-    async def children(self, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+    async def children(self, prefix: str = "", *, limit: int | None = None, token: str | None = None) -> Page[str]:
         """Returns the keys and directories directly below a prefix. A directory ends with a slash."""
-        entries, _ = await self._pages("keys", "entries", limit, folders=True, **_span(prefix))
-        return [_key_of(entry) for entry in entries]
+        entries, last = await self._pages("keys", "entries", limit, token=token, folders=True, **_span(prefix))
+        return Page(map(_key_of, entries), last.get("next_token"))
 
-    async def search(self, contains: str, prefix: str = "", *, limit: int | None = None) -> Sequence[str]:
+    async def search(
+        self, contains: str, prefix: str = "", *, limit: int | None = None, token: str | None = None
+    ) -> Page[str]:
         """Scans for the keys whose names contain a substring."""
-        contains = _text("contains", contains)
-        entries, _ = await self._pages("keys", "entries", limit, is_slow=True, contains=contains, **_span(prefix))
-        return [_key_of(entry) for entry in entries]
+        params: Json = {"contains": _text("contains", contains), **_span(prefix)}
+        entries, last = await self._pages("keys", "entries", limit, is_slow=True, token=token, **params)
+        return Page(map(_key_of, entries), last.get("next_token"))
 
-    async def history(self, key: str, *, limit: int | None = None) -> Sequence[_Change]:
+    async def history(self, key: str, *, limit: int | None = None, token: str | None = None) -> Page[_Change]:
         """Returns the versions of a key, newest first."""
-        versions, _ = await self._pages("history", "versions", limit, page_size=_MAX_PAGE, key=_text("key", key))
-        return [(version["type"], _key_value(version)) for version in versions]
+        key = _text("key", key)
+        versions, last = await self._pages("history", "versions", limit, page_size=_MAX_PAGE, token=token, key=key)
+        return Page(((version["type"], _key_value(version)) for version in versions), last.get("next_token"))
 
     async def list(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,

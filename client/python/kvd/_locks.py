@@ -20,19 +20,23 @@ from ._transport import _MAX_SILENCE, _MAX_WAIT, _Transport
 
 _H = TypeVar("_H", bound=_Held)
 
+_DEFAULT_TTL = 30  # seconds
+
 
 class _LockCalls(_Calls):
     async def lock(
         self, name: str, ttl: Duration | None = None, wait: Duration = 0, *,
         owner: str | None = None, shared: bool = False, lease: str | None = None,
     ) -> Lock:
-        """Fails with "locked" if the wait ends first. The lock is lost unless it is renewed within its TTL.
+        """Fails with "locked" if the wait ends first. The lock is lost unless it is renewed within its TTL (30 s).
 
         Others see the owner, which defaults to HOST:PID. Waits with the same lease and owner count as one contender,
         so with a lease there is no default.
         """
-        if (ttl is None) == (lease is None):
+        if ttl is not None and lease is not None:
             raise ValueError("pass either a ttl or a lease")
+        if ttl is None and lease is None:
+            ttl = _DEFAULT_TTL
         if owner is None and lease is None:
             owner = f"{socket.gethostname()}:{os.getpid()}"
 

@@ -11,7 +11,8 @@ from ._errors import Error
 from ._keys import _Calls
 from ._outcomes import _cut_reason
 from ._request import _Request
-from ._results import CancelResult, Depth, JobInfo, JobState, Message, RetryResult, _depth, _job_info, _message
+from ._results import CancelResult, Depth, JobInfo, JobState, Message, Page, Queues, RetryResult
+from ._results import _depth, _job_info, _message
 
 _MAX_QUEUES_PER_PAGE = 1000
 _MAX_IDS = 10_000  # per request
@@ -146,29 +147,33 @@ class _QueueCalls(_Calls):
         """Returns the number of messages in each state."""
         return _depth(await self._transport.call("GET", _path("queues", queue)))
 
-    async def queues(self, prefix: str = "", *, limit: int | None = None) -> dict[str, Depth]:
+    async def queues(self, prefix: str = "", *, limit: int | None = None, token: str | None = None) -> Queues:
         """Returns the queues whose names have the prefix, unless they are empty and not paused."""
-        found, _ = await self._pages(
-            "queues", "queues", limit, page_size=_MAX_QUEUES_PER_PAGE, prefix=_text("prefix", prefix) or None
+        found, last = await self._pages(
+            "queues", "queues", limit,
+            page_size=_MAX_QUEUES_PER_PAGE, token=token, prefix=_text("prefix", prefix) or None,
         )
-        return {queue["queue"]: _depth(queue) for queue in found}
+        queues = Queues({queue["queue"]: _depth(queue) for queue in found})
+        queues.next_token = last.get("next_token")
+        return queues
 
     async def messages(
-        self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *, limit: int | None = None
-    ) -> Sequence[Message]:
-        """Lists messages without taking them."""
+        self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *,
+        limit: int | None = None, token: str | None = None,
+    ) -> Page[Message]:
+        """Lists messages without taking them. To continue after a limit, pass the result's next_token."""
         if state not in ("waiting", "delayed", "taken", "dead"):
             raise ValueError(f"state is {state!r}: must be 'waiting', 'delayed', 'taken' or 'dead'")
-        found, _ = await self._pages(_path("queues", queue, state), "messages", limit)
-        return [_message(message) for message in found]
+        found, last = await self._pages(_path("queues", queue, state), "messages", limit, token=token)
+        return Page(map(_message, found), last.get("next_token"))
 
-    async def retry_dead(self, queue: str, message: Message) -> None:
+    async def retry_dead(self, queue: str, message: Message | str) -> None:
         """Requeues a dead letter, and resets its attempt count. Fails with "name_in_use" if a job has its name."""
-        await self._transport.call("POST", _path("queues", queue, "dead", message.id, "retry"))
+        await self._transport.call("POST", _path("queues", queue, "dead", _id_of(message), "retry"))
 
-    async def drop_dead(self, queue: str, message: Message) -> None:
+    async def drop_dead(self, queue: str, message: Message | str) -> None:
         """Deletes a dead letter."""
-        await self._transport.call("DELETE", _path("queues", queue, "dead", message.id))
+        await self._transport.call("DELETE", _path("queues", queue, "dead", _id_of(message)))
 
     async def retry_dead_letters(
         self, queue: str, ids: Iterable[str | Message] | None = None, *, all: bool = False
@@ -189,12 +194,17 @@ def _delivery_path(queue: str, message: Message, *action: str) -> str:
     return _path("queues", _queue_of(queue, message), message.id, *action)
 
 
+def _id_of(message: Message | str) -> str:
+    text = message.id if isinstance(message, Message) else message
+    if not isinstance(text, str) or not text:
+        raise TypeError(f"got {message!r:.64}: must be a message, or an ID that is not empty")
+    return text
+
+
 def _id_batches(ids: Iterable[str | Message]) -> list[Json]:
     if isinstance(ids, (str, bytes)):
         raise TypeError(f"ids must be a list, not one {type(ids).__name__}")
-    texts = [item.id if isinstance(item, Message) else item for item in ids]
-    if not all(isinstance(text, str) and text for text in texts):
-        raise TypeError("ids must contain only messages and IDs that are not empty")
+    texts = [_id_of(item) for item in ids]
     return [{"ids": texts[i:i + _MAX_IDS]} for i in range(0, len(texts), _MAX_IDS)]
 
 

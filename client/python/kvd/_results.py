@@ -1,10 +1,12 @@
 """The results of calls. All durations are in seconds."""
 
 import base64
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict, cast
 
 from ._arguments import Json, _key_text
+from ._runtime import _T
 
 
 @dataclass(frozen=True)
@@ -21,6 +23,11 @@ class KeyValue:
     expires_in: float | None = field(default=None, compare=False)
     expired: bool = field(default=False, compare=False)  # a deletion was due to the TTL or lease
     prev: "KeyValue | None" = field(default=None, compare=False)  # set by watch(prev=True)
+
+    @property
+    def mod_revision(self) -> int:
+        """The revision, under the name that it has in comparisons and in the other APIs."""
+        return self.revision
 
     @property
     def text(self) -> str:
@@ -44,6 +51,12 @@ class Listing:
     kvs: list[KeyValue]
     revision: int  # pass it to watch to get every later change
     next_token: str | None = None  # set if a limit has left out keys
+
+
+class Page(list[_T]):
+    def __init__(self, items: Iterable[_T] = (), next_token: str | None = None) -> None:
+        super().__init__(items)
+        self.next_token = next_token  # set if a limit has left out items
 
 
 @dataclass(frozen=True)
@@ -123,6 +136,10 @@ class Depth:
     dead: int
     oldest_age: float = field(default=0, compare=False)
     paused: bool = False
+
+
+class Queues(dict[str, Depth]):
+    next_token: str | None = None  # set if a limit has left out queues
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,8 @@ async def _transact(
             raise
         else:
             returned = time.monotonic()
-            results = await _commit(transport, state.ops(), state.compares, fences, latch)
+            with state.restating_bounds():
+                results = await _commit(transport, state.ops(), state.compares, fences, latch)
             if results is not None:
                 state.record_commit(results)
                 return result

@@ -14,6 +14,7 @@ from ._arguments import _key_bytes, _seconds, _text, _txn_item, _without_none
 from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._counters import _Increment
 from ._deferred import Deferred
+from ._errors import Error
 from ._keys import _KeyCalls, _check_size, _limit
 from ._ranges import _KeyRange
 from ._results import JobInfo, JobState, KeyValue, Message
@@ -62,6 +63,17 @@ class _TransactionState:
             yield
         except Exception as error:
             self.rejection = self.rejection or error
+            raise
+
+    @contextmanager
+    def restating_bounds(self) -> Iterator[None]:
+        """A node knows only the shifted bounds of merged increments, which would mean nothing to the caller."""
+        try:
+            yield
+        except Error as error:
+            increment = self.increments.get(error.key or "")
+            if increment and increment.given:
+                raise increment.out_of_bounds() from None
             raise
 
     def read(self, call: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:

@@ -451,4 +451,4 @@ class _Worker:
         delivery.abort_at = delivery.limit
 
     def _attempt_name(self, job: Job) -> str:
-        return f"queue {self._queue!r}: attempt {job.attempts} at message {job.push_id}"
+        return f"queue {self._queue!r}: attempt {job.attempts} at message {repr(job.name) if job.name else job.push_id}"

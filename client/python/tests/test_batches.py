@@ -63,6 +63,9 @@ class TestBlocking(WorkerCase, MockCase):
     async def note(self, job: kvd.Job) -> None:
         self.started.append(job.id)
 
+    async def fail_job(self, job: kvd.Job) -> None:
+        raise ValueError
+
     def test_one_settle_carries_all_that_finish_during_the_previous_one(self) -> None:
         self.may_settle.clear()
         self.deliver("a")
@@ -85,13 +88,10 @@ class TestBlocking(WorkerCase, MockCase):
         self.assertEqual(self.counts()[0], 1000)
 
     def test_backoff_has_jitter_and_a_limit(self) -> None:
-        async def fail(job: kvd.Job) -> None:
-            raise ValueError
-
         highs = {1: 1500, 3: 6000, 9: 300_000, 5000: 300_000}
         for attempts in highs:
             self.deliver(*(f"{attempts}/{i}" for i in range(20)), attempts=attempts)
-        with self.working(self.client, "q", fail, concurrency=80, visibility=600):
+        with self.working(self.client, "q", self.fail_job, concurrency=80, visibility=600):
             until(lambda: len(self.outcomes("fail")) == 80)
         for attempts, high in highs.items():
             delays = {int(self.outcomes("fail")[f"{attempts}/{i}"]["delay"].removesuffix("ms")) for i in range(20)}
@@ -119,6 +119,12 @@ class TestBlocking(WorkerCase, MockCase):
         inner.__context__.__cause__ = outer
         want = "RuntimeError: outer; caused by OSError: inner; caused by ValueError: root"
         self.assertEqual(self.outcome_of(outer)["reason"], want)
+
+    def test_log_has_the_name_of_a_job(self) -> None:
+        self.deliver("a", name="mail/17")
+        with self.working(self.client, "q", self.fail_job):
+            until(self.settles)
+        self.assertEqual(self.logs, ["queue 'q': attempt 1 at message 'mail/17' failed"])
 
     def test_reason_is_cut(self) -> None:
         self.assertEqual(self.outcome_of(ValueError("\udcff" + "é" * 5000))["reason"], "ValueError: ?" + "é" * 505)

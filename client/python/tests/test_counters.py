@@ -39,6 +39,26 @@ class TestCounters(Case):
                 self.assertEqual((error.reason, error.key), ("out_of_bounds", key))
             self.assertEqual(self.value(key), b"2")
 
+    def test_error_has_the_callers_bounds(self) -> None:
+        def run(tx: kvd.Transaction) -> None:
+            for delta, floor, ceiling in steps:
+                tx.increment(self.name, delta, min=floor, max=ceiling)
+            if reads:
+                tx.get(self.name)
+
+        self.client.put(self.name, "8")
+        cases: dict[str, list[tuple[int, int | None, int | None]]] = {
+            "below its minimum of 0": [(-9, 0, None), (2, None, None), (20, None, None)],
+            "below its minimum of 7": [(-1, 0, None), (-1, 7, None)],
+            "above its maximum of 9": [(2, None, 9), (-5, None, 100)],
+            "below its minimum of 0 or above its maximum of 50": [(-9, 0, None), (2, None, 50)],
+        }
+        for violation, steps in cases.items():
+            for reads in False, True:
+                with self.assertRaisesRegex(kvd.Error, f"^out_of_bounds: .* would be {violation}$") as raised:
+                    self.client.transact(run)
+                self.assertEqual(raised.exception.key, self.name)
+
     def test_stock_sells_exactly_once_without_conflicts(self) -> None:
         def buy(order: int) -> int:
             def place(tx: kvd.Transaction) -> kvd.Deferred[int]:

@@ -40,7 +40,7 @@ OPTIONS: dict[str, Any] = {
     "running": True,
 }
 # The arguments without which a call, or one of its options, would be rejected in any case.
-BASELINES: dict[str, dict[str, Any]] = {"lock": {"ttl": 600}, "delete_range": {"start": "a"}}
+BASELINES: dict[str, dict[str, Any]] = {"delete_range": {"start": "a"}}
 BASELINES |= dict.fromkeys(["retry_dead_letters", "drop_dead_letters"], {"ids": ["i"]})
 # The wait of a stream ends it, and is not sent.
 OVERRIDES: dict[tuple[str, str], object] = {(name, "wait"): 0 for name in ("watch", "watch_revisions", "observe")}

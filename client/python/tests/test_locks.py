@@ -18,6 +18,12 @@ class TestLocks(Case):
             self.assertFalse(held.lost)
         self.client.unlock(self.client.lock(self.name, 30))
 
+    def test_default_ttl(self) -> None:
+        with self.client.hold(self.name) as held:
+            for lock in held.lock, self.client.lock(self.name + "/other"):
+                lease = self.client.get_lease(lock["lease"])
+                self.assertEqual(lease and lease.ttl, 30)
+
     def test_wait_longer_than_ttl(self) -> None:
         self.client.lock(self.name, 9)
         with self.client.hold(self.name, 8, wait=60) as held:

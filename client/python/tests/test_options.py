@@ -25,7 +25,7 @@ class TestArguments(Case):
             ("put", "k", 7), ("put", "k", None), ("put", None, b""), ("put", "k", "\ud800"), ("put", "k", b"", "soon"),
             ("put", "k", b"", math.inf), ("put", "k", b"", True), ("increment", "k", 1.5), ("delete", None),
             ("delete_range", ""), ("compare_and_swap", "k", b"", None), ("pop", "q", -1), ("pop", "q", math.nan),
-            ("pop", ""), ("lock", "l"), ("txn", {"put": {}}), ("txn", [], [], ["lock"]), ("work", "q", handler),
+            ("pop", ""), ("lock", ""), ("txn", {"put": {}}), ("txn", [], [], ["lock"]), ("work", "q", handler),
             ("request", "PUT", "keys?key=mode"), ("request", "GET", "keys/a b"), ("messages", "q", "failed"),
         ]
         for method, *args in calls:

@@ -5,6 +5,7 @@ import base64
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import kvd
@@ -88,6 +89,22 @@ class TestLists(Case):
         for version in range(10):
             self.client.put(self.name, bytes([version]) * 1_000_000)
         self.assertEqual([kv.value[0] for _, kv in self.client.history(self.name)], list(range(9, -1, -1)))
+
+    def test_lists_continue_at_their_token(self) -> None:
+        prefix = self.name + "/"
+        for i in range(3):
+            self.client.put(f"{prefix}k{i}", "")
+            self.client.put(self.name, str(i))
+            self.client.push(f"{prefix}{i}", "")
+        calls: list[Callable[..., Any]] = [self.client.children, self.client.queues, partial(self.client.search, "k")]
+        for call in [*(partial(call, prefix) for call in calls), partial(self.client.history, self.name)]:
+            first = call(limit=2)
+            rest = call(token=first.next_token)
+            self.assertEqual(([*first, *rest], len(rest), rest.next_token), ([*call()], 1, None))
+
+    def test_revision_has_the_name_of_the_other_clients(self) -> None:
+        revision = self.client.put(self.name, "")
+        self.assertEqual([kv.mod_revision for kv in self.client.list(self.name).kvs], [revision])
 
     def test_transaction_lists_around_reserved_keys(self) -> None:
         def list_keys(tx: kvd.Transaction) -> list[str]:

@@ -100,6 +100,28 @@ class TestBlocking(WorkerCase, Case):
             until(lambda: sum("was canceled" in line for line in self.logs) == 3)
         self.assertEqual(([job.lost for job in jobs.values()], self.call("depth")), ([True] * 3, EMPTY))
 
+    def test_replacement_keeps_the_priority(self) -> None:
+        self.call("push_job", "mail", "", priority=7)
+        for method, priority, want in ("replace_job", None, 7), ("put_job", None, 7), ("replace_job", 0, 0):
+            self.call(method, "mail", "", priority=priority)
+            self.assertEqual(self.call("get_job", "mail").priority, want)
+
+    def test_list_continues_at_its_token(self) -> None:
+        self.push(5)
+        first = self.call("messages", limit=3)
+        rest = pickle.loads(pickle.dumps(self.call("messages", limit=3, token=first.next_token)))
+        self.assertEqual(([m.text for m in first + rest], rest.next_token), (list("01234"), None))
+
+    def test_dead_letter_is_given_as_such_or_by_id(self) -> None:
+        self.push(4)
+        for _ in range(4):
+            self.kill_next()
+        a, b, c, d = self.call("messages", "dead")
+        for method, letter in ("retry_dead", a), ("retry_dead", b.id), ("drop_dead", c), ("drop_dead", d.id):
+            self.call(method, letter)
+        self.assertEqual(self.call("depth"), kvd.Depth(2, 0, 0, 0))
+        self.assertRaises(TypeError, self.call, "retry_dead", None)
+
     def test_bulk_cancel(self) -> None:
         self.push(20)
         push_id = self.call("push", "", delay="1h")
@@ -135,7 +157,7 @@ class TestBlocking(WorkerCase, Case):
             self.assertRaisesRegex(ValueError, "either", self.call, method, [], all=True)
             self.assertRaisesRegex(ValueError, "either", self.call, method, all="no")
         for ids in "one-id", [""], [None]:
-            self.assertRaisesRegex(TypeError, "ids must", self.call, "cancel_messages", ids)
+            self.assertRaisesRegex(TypeError, "must be a (list|message)", self.call, "cancel_messages", ids)
 
     def test_pause_and_resume(self) -> None:
         async def handle(job: kvd.Job) -> None:

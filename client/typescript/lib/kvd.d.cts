@@ -275,8 +275,11 @@ export type CanceledMessages = {
     canceled: number;
     in_flight: string[];
 };
-/** The IDs of dead letters, or all of them. */
-export type DeadLetters = readonly string[] | {
+export type MessageOrId = {
+    id: string;
+} | string;
+/** Some dead letters, or all of them. */
+export type DeadLetters = readonly MessageOrId[] | {
     all: true;
 };
 /** `name_in_use` has the IDs that a retry has left because another job has their name. */
@@ -652,8 +655,9 @@ export declare class Client {
     leader(name: string, options?: CallOptions): Promise<Ticket | undefined>;
     /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
     observe(name: string, options?: CallOptions): AsyncGenerator<Ticket | undefined>;
-    push(queue: string, value: Value, options?: PushOptions): Promise<void>;
-    /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+    /** Returns the message's `push_id`, which `cancelMessage` takes. */
+    push(queue: string, value: Value, options?: PushOptions): Promise<string>;
+    /** The same as `push`. */
     enqueue(queue: string, value: Value, options?: PushOptions): Promise<string>;
     /** Pushes a named message. Returns false and does nothing if one of that name is waiting, delayed or taken. */
     pushJob(queue: string, name: string, value: Value, options?: PushOptions): Promise<boolean>;
@@ -687,8 +691,8 @@ export declare class Client {
     }): Promise<void>;
     /** Deletes a message. Fails with "not_found" if it is gone, and without `running`, with "in_flight" if it is taken. */
     cancelMessage(queue: string, pushId: string, options?: CancelOptions): Promise<void>;
-    /** Deletes up to 10,000 messages, and skips those that are gone. */
-    cancelMessages(queue: string, ids: readonly string[], options?: CancelOptions): Promise<CanceledMessages>;
+    /** Deletes messages, and skips those that are gone. */
+    cancelMessages(queue: string, ids: readonly MessageOrId[], options?: CancelOptions): Promise<CanceledMessages>;
     /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
     pause(queue: string, options?: CallOptions): Promise<void>;
     resume(queue: string, options?: CallOptions): Promise<void>;
@@ -701,10 +705,10 @@ export declare class Client {
     }): Promise<Queues>;
     /** Returns messages, without taking them. */
     messages(queue: string, state: MessageState, options?: PageOptions): Promise<Messages>;
-    /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
-    retryDead(queue: string, id: string, options?: CallOptions): Promise<void>;
-    dropDead(queue: string, id: string, options?: CallOptions): Promise<void>;
-    /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+    /** Requeues a dead letter, and resets its attempts. It takes a message from `messages`, or its `id`. */
+    retryDead(queue: string, message: MessageOrId, options?: CallOptions): Promise<void>;
+    dropDead(queue: string, message: MessageOrId, options?: CallOptions): Promise<void>;
+    /** Like `retryDead`, for many dead letters or all. It skips those that are gone. */
     retryDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
     dropDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */

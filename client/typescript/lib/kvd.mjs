@@ -396,11 +396,6 @@ function toRoute(...segments) {
     return `/v1/${escaped.join("/")}`;
 }
 /** Returns the body of a request for many messages. */
-function encodeIds(ids) {
-    if (!Array.isArray(ids))
-        throw invalid("the list of IDs", ids, "an array of strings");
-    return Buffer.from(JSON.stringify({ ids: Array.from(ids, (id) => toName("an ID", id)) }));
-}
 function isAll(selection) {
     return JSON.stringify(selection) === '{"all":true}';
 }
@@ -1940,7 +1935,9 @@ function workerSettings(queue, options) {
 function printWorkerError(queue, error, message) {
     const id = message && (message.name ?? message.push_id ?? message.id);
     const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
-    console.error("kvd: worker of queue %j%s:", queue, job, error);
+    // The stack of an abort would show only the worker's own code.
+    const isAbort = hasReason(error, "not_taken", "time_limit");
+    console.error("kvd: worker of queue %j%s:", queue, job, isAbort ? error.message : error);
 }
 class QueueWorker {
     #cluster;
@@ -2575,14 +2572,19 @@ function mergeIncrements(first, later) {
         throw new TypeError(`the increments of ${quoted(first)} have different TTL options: pass one to the first only`);
     }
     let { min, max } = later;
-    if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN))
+    const given = { min, max };
+    if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN)) {
         min = first.min + later.add;
-    if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX))
+        given.min = (first.given ?? first).min;
+    }
+    if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX)) {
         max = first.max + later.add;
+        given.max = (first.given ?? first).max;
+    }
     if ((min ?? INT64_MIN) > (max ?? INT64_MAX))
-        throw outOfBounds(first);
+        throw outOfBounds({ ...first, given });
     const sums = [...first.sums.map(({ result, added }) => ({ result, added: added + later.add })), ...later.sums];
-    return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, sums };
+    return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, given, sums };
 }
 /** Does what kvd would, for a key whose value the transaction knows. It returns the new value. */
 function applyIncrement(increment, kv) {
@@ -2609,7 +2611,12 @@ function quoted({ key }) {
     return JSON.stringify(key);
 }
 function outOfBounds(increment) {
-    const message = `the sum for ${quoted(increment)} would be out of bounds`;
+    const { min, max } = increment.given ?? increment;
+    const sides = [
+        min !== undefined && `below its minimum of ${min}`,
+        max !== undefined && `above its maximum of ${max}`,
+    ];
+    const message = `counter ${quoted(increment)} would be ${sides.filter(Boolean).join(" or ")}`;
     return new KvdError("out_of_bounds", message, false, undefined, increment.key);
 }
 // Lets the concurrent reads of a transaction share a request.
@@ -3005,6 +3012,11 @@ class TransactionRun {
                 this.#jobPuts.get(op)?.set(put_job.found);
         }
     }
+    /** A node knows only the shifted bounds of merged increments, which would mean nothing to the caller. */
+    restateBounds(error) {
+        const increment = error instanceof KvdError ? this.#increments.get(error.key ?? "") : undefined;
+        return increment?.given ? outOfBounds(increment) : error;
+    }
     get #sentIncrements() {
         return [...this.#increments.values()].filter(({ key }) => !this.#writes.has(key));
     }
@@ -3089,7 +3101,7 @@ async function runTransaction(cluster, fn, options) {
             if (hasReason(error, "conflict"))
                 return { succeeded: false, results: [] };
             const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
-            throw hasTimedOut ? conflictError(conflicts) : error;
+            throw hasTimedOut ? conflictError(conflicts) : tx.restateBounds(error);
         });
         if (succeeded) {
             if (status === "fulfilled")
@@ -3154,6 +3166,46 @@ async function acquireLatch(cluster, body, tookMs, scope) {
         }
     }
     return undefined;
+}
+// The calls on many messages, which take as many requests as their IDs need.
+/** The limit on the IDs in one request. */
+const MAX_IDS = 10_000;
+function toMessageId(message) {
+    return toName("an ID", typeof message === "object" && message !== null && "id" in message ? message.id : message);
+}
+async function cancelMany(cluster, queue, ids, options) {
+    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: toParams(options, "running") };
+    const parts = await sendEach(cluster, call, splitIds(ids), options);
+    return {
+        canceled: parts.reduce((sum, part) => sum + part.canceled, 0),
+        in_flight: parts.flatMap((part) => part.in_flight),
+    };
+}
+async function endDeadLetters(cluster, queue, action, ids, options) {
+    const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params: toParams(options) };
+    const parts = await sendEach(cluster, call, isAll(ids) ? [ids] : splitIds(ids), options);
+    return {
+        count: parts.reduce((sum, part) => sum + part.count, 0),
+        name_in_use: parts.flatMap((part) => part.name_in_use),
+    };
+}
+function splitIds(messages) {
+    if (!Array.isArray(messages))
+        throw invalid("the list of IDs", messages, "an array of messages or IDs");
+    const ids = Array.from(messages, toMessageId);
+    const selections = [];
+    while (ids.length > 0)
+        selections.push({ ids: ids.splice(0, MAX_IDS) });
+    return selections;
+}
+/** The requests share one timeout. */
+async function sendEach(cluster, call, selections, options) {
+    const scope = cluster.scope(options);
+    const parts = [];
+    for (const selection of selections) {
+        parts.push(await cluster.send({ ...call, body: Buffer.from(JSON.stringify(selection)), isBulk: true }, scope));
+    }
+    return parts;
 }
 const MAX_VERSIONS_PER_PAGE = 10_000;
 const MAX_QUEUES_PER_PAGE = 1000;
@@ -3319,12 +3371,13 @@ export class Client {
             return (scope) => streamLeaders(this.#cluster, route, scope);
         });
     }
+    /** Returns the message's `push_id`, which `cancelMessage` takes. */
     async push(queue, value, options = {}) {
-        await this.enqueue(queue, value, options);
-    }
-    /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
-    async enqueue(queue, value, options = {}) {
         return (await this.#push(queue, value, options)).push_id;
+    }
+    /** The same as `push`. */
+    async enqueue(queue, value, options = {}) {
+        return this.push(queue, value, options);
     }
     /** Pushes a named message. Returns false and does nothing if one of that name is waiting, delayed or taken. */
     async pushJob(queue, name, value, options = {}) {
@@ -3394,10 +3447,9 @@ export class Client {
     async cancelMessage(queue, pushId, options = {}) {
         await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options, "running");
     }
-    /** Deletes up to 10,000 messages, and skips those that are gone. */
+    /** Deletes messages, and skips those that are gone. */
     async cancelMessages(queue, ids, options = {}) {
-        const call = { method: "POST", route: toRoute("queues", queue, "cancel"), body: encodeIds(ids) };
-        return this.#sendBulk(call, options, "running");
+        return cancelMany(this.#cluster, queue, ids, options);
     }
     /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
     async pause(queue, options = {}) {
@@ -3426,19 +3478,19 @@ export class Client {
             throw invalid("the state", state, `one of ${states.join(", ")}`);
         return this.#pages(["queues", queue, state], "messages", options);
     }
-    /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
-    async retryDead(queue, id, options = {}) {
-        await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
+    /** Requeues a dead letter, and resets its attempts. It takes a message from `messages`, or its `id`. */
+    async retryDead(queue, message, options = {}) {
+        await this.#call("POST", ["queues", queue, "dead", toMessageId(message), "retry"], options);
     }
-    async dropDead(queue, id, options = {}) {
-        await this.#call("DELETE", ["queues", queue, "dead", id], options);
+    async dropDead(queue, message, options = {}) {
+        await this.#call("DELETE", ["queues", queue, "dead", toMessageId(message)], options);
     }
-    /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+    /** Like `retryDead`, for many dead letters or all. It skips those that are gone. */
     async retryDeadLetters(queue, ids, options = {}) {
-        return this.#endDeadLetters(queue, "retry", ids, options);
+        return endDeadLetters(this.#cluster, queue, "retry", ids, options);
     }
     async dropDeadLetters(queue, ids, options = {}) {
-        return this.#endDeadLetters(queue, "drop", ids, options);
+        return endDeadLetters(this.#cluster, queue, "drop", ids, options);
     }
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
     async request(method, route, params = {}, body, options = {}) {
@@ -3509,10 +3561,6 @@ export class Client {
     #sendBulk(call, options, ...allowed) {
         const params = { ...call.params, ...toParams(options, ...allowed) };
         return this.#send({ ...call, params, isBulk: true }, options);
-    }
-    #endDeadLetters(queue, action, ids, options) {
-        const body = isAll(ids) ? Buffer.from(JSON.stringify(ids)) : encodeIds(ids);
-        return this.#sendBulk({ method: "POST", route: toRoute("queues", queue, "dead", action), body }, options);
     }
     #pages(path, field, options, pageSize, ...allowed) {
         const first = toParams(options, "limit", "token", ...allowed);

@@ -251,11 +251,6 @@ export function toRoute(...segments: string[]): string {
 }
 
 /** Returns the body of a request for many messages. */
-export function encodeIds(ids: unknown): Buffer {
-  if (!Array.isArray(ids)) throw invalid("the list of IDs", ids, "an array of strings");
-  return Buffer.from(JSON.stringify({ ids: Array.from(ids, (id) => toName("an ID", id)) }));
-}
-
 export function isAll(selection: unknown): boolean {
   return JSON.stringify(selection) === '{"all":true}';
 }

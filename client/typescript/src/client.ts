@@ -1,7 +1,6 @@
 import {
   checkDeletedRange,
   conditionHeaders,
-  encodeIds,
   encodeTxn,
   invalid,
   isAll,
@@ -20,6 +19,7 @@ import {
   toReason,
   toRoute,
 } from "./arguments.js";
+import { cancelMany, endDeadLetters, toMessageId } from "./bulk.js";
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
@@ -61,6 +61,7 @@ import type {
   LockOptions,
   LockState,
   Message,
+  MessageOrId,
   MessageState,
   Messages,
   NackOptions,
@@ -312,13 +313,14 @@ export class Client {
     });
   }
 
-  async push(queue: string, value: Value, options: PushOptions = {}): Promise<void> {
-    await this.enqueue(queue, value, options);
+  /** Returns the message's `push_id`, which `cancelMessage` takes. */
+  async push(queue: string, value: Value, options: PushOptions = {}): Promise<string> {
+    return (await this.#push(queue, value, options)).push_id;
   }
 
-  /** Like `push`, but returns the message's `push_id`, which `cancelMessage` takes. */
+  /** The same as `push`. */
   async enqueue(queue: string, value: Value, options: PushOptions = {}): Promise<string> {
-    return (await this.#push(queue, value, options)).push_id;
+    return this.push(queue, value, options);
   }
 
   /** Pushes a named message. Returns false and does nothing if one of that name is waiting, delayed or taken. */
@@ -411,10 +413,13 @@ export class Client {
     await this.#sendBulk({ method: "POST", route: toRoute("queues", queue, pushId, "cancel") }, options, "running");
   }
 
-  /** Deletes up to 10,000 messages, and skips those that are gone. */
-  async cancelMessages(queue: string, ids: readonly string[], options: CancelOptions = {}): Promise<CanceledMessages> {
-    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), body: encodeIds(ids) };
-    return this.#sendBulk(call, options, "running");
+  /** Deletes messages, and skips those that are gone. */
+  async cancelMessages(
+    queue: string,
+    ids: readonly MessageOrId[],
+    options: CancelOptions = {},
+  ): Promise<CanceledMessages> {
+    return cancelMany(this.#cluster, queue, ids, options);
   }
 
   /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
@@ -449,22 +454,22 @@ export class Client {
     return this.#pages<"messages", Messages>(["queues", queue, state], "messages", options);
   }
 
-  /** Requeues a dead letter, and resets its attempts. It takes the `id` from `messages`, not the `push_id`. */
-  async retryDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
-    await this.#call("POST", ["queues", queue, "dead", id, "retry"], options);
+  /** Requeues a dead letter, and resets its attempts. It takes a message from `messages`, or its `id`. */
+  async retryDead(queue: string, message: MessageOrId, options: CallOptions = {}): Promise<void> {
+    await this.#call("POST", ["queues", queue, "dead", toMessageId(message), "retry"], options);
   }
 
-  async dropDead(queue: string, id: string, options: CallOptions = {}): Promise<void> {
-    await this.#call("DELETE", ["queues", queue, "dead", id], options);
+  async dropDead(queue: string, message: MessageOrId, options: CallOptions = {}): Promise<void> {
+    await this.#call("DELETE", ["queues", queue, "dead", toMessageId(message)], options);
   }
 
-  /** Like `retryDead`, for up to 10,000 dead letters or all. It skips those that are gone. */
+  /** Like `retryDead`, for many dead letters or all. It skips those that are gone. */
   async retryDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
-    return this.#endDeadLetters(queue, "retry", ids, options);
+    return endDeadLetters(this.#cluster, queue, "retry", ids, options);
   }
 
   async dropDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
-    return this.#endDeadLetters(queue, "drop", ids, options);
+    return endDeadLetters(this.#cluster, queue, "drop", ids, options);
   }
 
   /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
@@ -549,11 +554,6 @@ export class Client {
   #sendBulk<T>(call: Call, options: CancelOptions, ...allowed: "running"[]): Promise<T> {
     const params = { ...call.params, ...toParams(options, ...allowed) };
     return this.#send({ ...call, params, isBulk: true }, options);
-  }
-
-  #endDeadLetters(queue: string, action: string, ids: DeadLetters, options: CallOptions): Promise<EndedDeadLetters> {
-    const body = isAll(ids) ? Buffer.from(JSON.stringify(ids)) : encodeIds(ids);
-    return this.#sendBulk({ method: "POST", route: toRoute("queues", queue, "dead", action), body }, options);
   }
 
   #pages<F extends string, P extends Page & Record<F, unknown[]>>(

@@ -13,6 +13,8 @@ export type Increment = {
   max?: bigint;
   ttl?: string;
   ensure_ttl?: string;
+  /** The caller's own bounds, if mergeIncrements has shifted them. */
+  given?: { min?: bigint; max?: bigint };
   /** The result of each call, with what later calls have added. */
   sums: { result: SumResult; added: bigint }[];
 };
@@ -40,12 +42,19 @@ export function mergeIncrements(first: Increment, later: Increment): Increment {
     throw new TypeError(`the increments of ${quoted(first)} have different TTL options: pass one to the first only`);
   }
   let { min, max } = later;
-  if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN)) min = first.min + later.add;
-  if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX)) max = first.max + later.add;
-  if ((min ?? INT64_MIN) > (max ?? INT64_MAX)) throw outOfBounds(first);
+  const given = { min, max };
+  if (first.min !== undefined && first.min + later.add > (min ?? INT64_MIN)) {
+    min = first.min + later.add;
+    given.min = (first.given ?? first).min;
+  }
+  if (first.max !== undefined && first.max + later.add < (max ?? INT64_MAX)) {
+    max = first.max + later.add;
+    given.max = (first.given ?? first).max;
+  }
+  if ((min ?? INT64_MIN) > (max ?? INT64_MAX)) throw outOfBounds({ ...first, given });
 
   const sums = [...first.sums.map(({ result, added }) => ({ result, added: added + later.add })), ...later.sums];
-  return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, sums };
+  return { ...first, add: toInteger("the total amount", first.add + later.add), min, max, given, sums };
 }
 
 /** Does what kvd would, for a key whose value the transaction knows. It returns the new value. */
@@ -74,7 +83,12 @@ function quoted({ key }: Increment): string {
   return JSON.stringify(key);
 }
 
-function outOfBounds(increment: Increment): KvdError {
-  const message = `the sum for ${quoted(increment)} would be out of bounds`;
+export function outOfBounds(increment: Increment): KvdError {
+  const { min, max } = increment.given ?? increment;
+  const sides = [
+    min !== undefined && `below its minimum of ${min}`,
+    max !== undefined && `above its maximum of ${max}`,
+  ];
+  const message = `counter ${quoted(increment)} would be ${sides.filter(Boolean).join(" or ")}`;
   return new KvdError("out_of_bounds", message, false, undefined, increment.key);
 }

@@ -41,7 +41,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     const { succeeded, results } = await cluster.send<TxnResult>(commit, scope).catch((error) => {
       if (hasReason(error, "conflict")) return { succeeded: false, results: [] };
       const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
-      throw hasTimedOut ? conflictError(conflicts) : error;
+      throw hasTimedOut ? conflictError(conflicts) : tx.restateBounds(error);
     });
     if (succeeded) {
       if (status === "fulfilled") tx.recordCommit(results);

@@ -2,8 +2,17 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { rangeParams, rejectExtraOptions, toBuffer, toKey, toKeys, toName, toTxParams } from "./arguments.js";
 import { completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
-import { applyIncrement, type Increment, incrementOp, mergeIncrements, newIncrement, setSum } from "./counters.js";
+import {
+  applyIncrement,
+  type Increment,
+  incrementOp,
+  mergeIncrements,
+  newIncrement,
+  outOfBounds,
+  setSum,
+} from "./counters.js";
 import { AwaitTracker, CancelResult, type CommitResult, PushResult, SumResult } from "./deferred.js";
+import { KvdError } from "./errors.js";
 import { compareKeys } from "./keys.js";
 import { byKey, checkSize, readKey, readKeys } from "./reads.js";
 import type { Scope } from "./scope.js";
@@ -322,6 +331,12 @@ export class TransactionRun implements Transaction {
       if (push) this.#namedPushes.get(op)?.set(Boolean(push.pushed));
       if (put_job) this.#jobPuts.get(op)?.set(put_job.found);
     }
+  }
+
+  /** A node knows only the shifted bounds of merged increments, which would mean nothing to the caller. */
+  restateBounds(error: unknown): unknown {
+    const increment = error instanceof KvdError ? this.#increments.get(error.key ?? "") : undefined;
+    return increment?.given ? outOfBounds(increment) : error;
   }
 
   get #sentIncrements(): Increment[] {

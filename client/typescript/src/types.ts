@@ -172,8 +172,9 @@ export type JobInfo = JobContents & {
 export type CancelOptions = CallOptions & { running?: boolean };
 /** `in_flight` has the IDs that were left because a worker has them. */
 export type CanceledMessages = { canceled: number; in_flight: string[] };
-/** The IDs of dead letters, or all of them. */
-export type DeadLetters = readonly string[] | { all: true };
+export type MessageOrId = { id: string } | string;
+/** Some dead letters, or all of them. */
+export type DeadLetters = readonly MessageOrId[] | { all: true };
 /** `name_in_use` has the IDs that a retry has left because another job has their name. */
 export type EndedDeadLetters = { count: number; name_in_use: string[] };
 export type Messages = {

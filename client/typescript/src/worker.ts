@@ -4,7 +4,7 @@ import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMs, 
 import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
-import { KvdError } from "./errors.js";
+import { hasReason, KvdError } from "./errors.js";
 import { describeFailure, GiveUp, Snooze } from "./failures.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
@@ -54,7 +54,9 @@ function workerSettings(queue: string, options: WorkOptions) {
 function printWorkerError(queue: string, error: unknown, message?: Message): void {
   const id = message && (message.name ?? message.push_id ?? message.id);
   const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
-  console.error("kvd: worker of queue %j%s:", queue, job, error);
+  // The stack of an abort would show only the worker's own code.
+  const isAbort = hasReason(error, "not_taken", "time_limit");
+  console.error("kvd: worker of queue %j%s:", queue, job, isAbort ? (error as KvdError).message : error);
 }
 
 export class QueueWorker {

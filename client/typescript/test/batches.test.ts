@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { hostname } from "node:os";
 import { describe, test } from "node:test";
+import { format } from "node:util";
 import { GiveUp, Snooze, type WorkOptions } from "kvd";
 import { fails } from "./helpers.js";
 import { type Entry, newManualHandler, startScriptedNode, startWorker } from "./workerhelpers.js";
@@ -126,6 +127,20 @@ describe("batches", { timeout: 240_000 }, () => {
       worker.errors.map(({ reason }) => reason),
       ["not_taken"],
     );
+  });
+
+  test("by default, a canceled job is logged in one line", async (t) => {
+    const node = await startScriptedNode(t);
+    const logged: string[] = [];
+    t.mock.method(console, "error", (...args: unknown[]) => logged.push(format(...args)));
+    const worker = startWorker(t, node.client, newManualHandler().handle, { onError: undefined });
+    (await node.pop()).deliver(["a"], { name: "mail/17" });
+    await node.clock.advance(10_000);
+    await node.confirm("a");
+    await node.clock.idle();
+    await worker.stop();
+    const error = "not_taken: message a has been canceled, deleted or delivered again";
+    assert.deepEqual(logged, [`kvd: worker of queue "${t.name}", job "mail/17", attempt 1: ${error}`]);
   });
 
   test("a handler's own ack that overtakes a renewal is no error", async (t) => {

@@ -46,6 +46,35 @@ describe("counters", { concurrency: 4, timeout: 240_000 }, () => {
     }
   });
 
+  test("a rejection has the caller's bounds, although the increments of a key are merged", async ({ name: key }) => {
+    await client.put(key, "8");
+    const cases: Record<string, Omit<Step, "method">[]> = {
+      "below its minimum of 0": [{ number: -9, min: 0 }, { number: 2 }, { number: 20 }],
+      "below its minimum of 7": [
+        { number: -1, min: 0 },
+        { number: -1, min: 7 },
+      ],
+      "above its maximum of 9": [
+        { number: 2, max: 9 },
+        { number: -5, max: 100 },
+      ],
+      "below its minimum of 0 or above its maximum of 50": [
+        { number: -9, min: 0 },
+        { number: 2, max: 50 },
+      ],
+    };
+    for (const [violation, increments] of Object.entries(cases)) {
+      const steps = increments.map((step) => ({ ...step, method: "increment" }));
+      const error = { reason: "out_of_bounds", key, message: new RegExp(` would be ${violation}$`) };
+      for (const reads of [[], [{ method: "get", number: 0 }]]) {
+        await assert.rejects(
+          client.transact((tx) => runSteps(tx, key, [...steps, ...reads])),
+          error,
+        );
+      }
+    }
+  });
+
   test("sums, amounts and bounds are exact in all 64 bits", async ({ name: key }) => {
     const big = 1_800_000_000_000_000_001n;
     assert.equal((await client.increment(key, 2 ** 53 - 1)).number, 2 ** 53 - 1);

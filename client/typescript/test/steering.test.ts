@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { hostname } from "node:os";
+import { json } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { Client, GiveUp, type Job, Snooze } from "kvd";
 import { client, fails, startMock, text, until } from "./helpers.js";
@@ -135,10 +136,42 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     assert.equal((await client.dropDeadLetters(name, { all: true })).count, 1);
   });
 
+  test("a dead letter is given as such or by its ID", async ({ name }) => {
+    for (const job of "abcde") await bury(name, job);
+    const [a, b, c, d, e] = await dead(name);
+    assert.ok(a && b && c && d && e);
+    await client.retryDead(name, a);
+    await client.dropDead(name, b);
+    assert.deepEqual(await client.retryDeadLetters(name, [c, d.id]), { count: 2, name_in_use: [] });
+    assert.deepEqual(await dead(name), [e]);
+  });
+
+  test("a bulk call splits its IDs, and adds up the results", async (t) => {
+    const node = await startMock(t, async (req, res) => {
+      const { ids } = (await json(req)) as { ids: string[] };
+      res.end(JSON.stringify({ canceled: ids.length, count: ids.length, in_flight: [ids[0]], name_in_use: [ids[0]] }));
+    });
+    const c = new Client([node.url]);
+    const ids = Array.from({ length: 10_001 }, (_, i) => String(i));
+    assert.deepEqual(await c.cancelMessages("q", ids), { canceled: 10_001, in_flight: ["0", "10000"] });
+    assert.deepEqual(await c.retryDeadLetters("q", ids), { count: 10_001, name_in_use: ["0", "10000"] });
+  });
+
+  test("a push returns its ID, and a replacement keeps the priority", async ({ name }) => {
+    await client.cancelMessage(name, await client.push(name, "canceled"));
+    await client.pushJob(name, "n", "old", { priority: 7 });
+    await client.transact((tx) => void tx.replaceJob(name, "n", "new"));
+    const { messages } = await client.messages(name, "waiting");
+    assert.deepEqual(
+      messages.map(({ text, priority }) => [text, priority]),
+      [["new", 7]],
+    );
+  });
+
   test("a bulk call rejects anything but IDs or all", async (t) => {
     const node = await startMock(t, (_, res) => res.end("{}"));
     const c = new Client([node.url]);
-    for (const ids of [undefined, "id", {}, { all: false }, [undefined], [{ id: "a" }]] as never[]) {
+    for (const ids of [undefined, "id", {}, { all: false }, [undefined], [{ push_id: "a" }]] as never[]) {
       await assert.rejects(c.cancelMessages("q", ids), TypeError);
       await assert.rejects(c.retryDeadLetters("q", ids), TypeError);
       await assert.rejects(c.dropDeadLetters("q", ids), TypeError);

@@ -1,0 +1,59 @@
+// The calls on many messages, which take as many requests as their IDs need.
+
+import { invalid, isAll, toName, toParams, toRoute } from "./arguments.js";
+import type { Call, Cluster } from "./cluster.js";
+import type { CallOptions, CanceledMessages, CancelOptions, DeadLetters, EndedDeadLetters } from "./types.js";
+
+/** The limit on the IDs in one request. */
+const MAX_IDS = 10_000;
+
+export function toMessageId(message: unknown): string {
+  return toName("an ID", typeof message === "object" && message !== null && "id" in message ? message.id : message);
+}
+
+export async function cancelMany(
+  cluster: Cluster,
+  queue: string,
+  ids: unknown,
+  options: CancelOptions,
+): Promise<CanceledMessages> {
+  const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: toParams(options, "running") };
+  const parts = await sendEach<CanceledMessages>(cluster, call, splitIds(ids), options);
+  return {
+    canceled: parts.reduce((sum, part) => sum + part.canceled, 0),
+    in_flight: parts.flatMap((part) => part.in_flight),
+  };
+}
+
+export async function endDeadLetters(
+  cluster: Cluster,
+  queue: string,
+  action: "retry" | "drop",
+  ids: DeadLetters,
+  options: CallOptions,
+): Promise<EndedDeadLetters> {
+  const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params: toParams(options) };
+  const parts = await sendEach<EndedDeadLetters>(cluster, call, isAll(ids) ? [ids] : splitIds(ids), options);
+  return {
+    count: parts.reduce((sum, part) => sum + part.count, 0),
+    name_in_use: parts.flatMap((part) => part.name_in_use),
+  };
+}
+
+function splitIds(messages: unknown): object[] {
+  if (!Array.isArray(messages)) throw invalid("the list of IDs", messages, "an array of messages or IDs");
+  const ids = Array.from(messages, toMessageId);
+  const selections: object[] = [];
+  while (ids.length > 0) selections.push({ ids: ids.splice(0, MAX_IDS) });
+  return selections;
+}
+
+/** The requests share one timeout. */
+async function sendEach<T>(cluster: Cluster, call: Call, selections: object[], options: CallOptions): Promise<T[]> {
+  const scope = cluster.scope(options);
+  const parts: T[] = [];
+  for (const selection of selections) {
+    parts.push(await cluster.send<T>({ ...call, body: Buffer.from(JSON.stringify(selection)), isBulk: true }, scope));
+  }
+  return parts;
+}
