@@ -23,7 +23,7 @@ const (
 
 var _ = registerFeatures(feature{name: queueOps, percent: 20, paths: []string{pathCancelDenied}, start: startQueueOps})
 
-// startQueueOps cancels and purges messages while a consumer keeps moving them. Each round has a queue of its own, and nothing is
+// startQueueOps finds, cancels and purges messages while a consumer keeps moving them. Each round has a queue of its own, and nothing is
 // acknowledged, so its messages are known exactly. A round ends at its first error, and leaves them for the check of the metrics.
 func startQueueOps(s *swarm) {
 	s.runClients(queueOps, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
@@ -65,7 +65,7 @@ func (r *queueRound) run(ctx context.Context) {
 		return true
 	}
 
-	if succeeds(r.push, r.push, r.push, r.amongMoves(r.cancel), r.check) && r.rng.IntN(8) > 0 {
+	if succeeds(r.push, r.push, r.push, r.amongMoves(r.find), r.amongMoves(r.cancel), r.check) && r.rng.IntN(8) > 0 {
 		succeeds(r.amongMoves(r.purge), r.check)
 	}
 }
@@ -100,6 +100,15 @@ func (r *queueRound) amongMoves(step func(context.Context) error) func(context.C
 		sleepFor(ctx, durationBelow(r.rng, 20*r.swarm.config.Latency+time.Millisecond))
 		return step(ctx)
 	}
+}
+
+func (r *queueRound) find(ctx context.Context) error {
+	m, err := r.queue.Find(ctx, r.pushIDs["0"])
+	if errors.Is(err, concurrency.ErrNoMessage) || (err == nil && string(m.Value) != "0") {
+		r.swarm.report(errors.Join(fmt.Errorf("%s: found %+v, want the first message", r.queue.Name(), m), err))
+		return nil
+	}
+	return err
 }
 
 func (r *queueRound) cancel(ctx context.Context) error {
