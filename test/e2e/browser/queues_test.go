@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 )
@@ -193,6 +194,9 @@ func reachesAllDeadLetters(p queuesPage) {
 	p.wantDepth(q, concurrency.Depth{Dead: 10_000, Paused: true})
 	p.click("Resume")
 	p.awaitFact("Delivery", "Active")
+	p.click("Retry all")
+	p.awaitText(`Retried 10,000 dead letters of queue "mail/out".`)
+	p.wantDepth(q, concurrency.Depth{Waiting: 10_000})
 
 	q = p.withDeadLetters("few", 500)
 	p.showQueue("few")
@@ -202,9 +206,6 @@ func reachesAllDeadLetters(p queuesPage) {
 	p.awaitText("No dead letters.")
 	p.awaitFact("Waiting", "500")
 
-	p.failAll(q, 300, func(int) string { return "" })
-	p.click("Retry all")
-	p.awaitText(`Retried 300 dead letters of queue "few".`)
 	p.failAll(q, 100, func(int) string { return "" })
 	p.awaitFact("Dead letters", "100")
 	p.click("Drop all")
@@ -318,7 +319,7 @@ func followsNamedJob(p queuesPage) {
 	m, err := q.Pop(ctx)
 	noError(p.t, err)
 	for _, value := range []string{"newer", "newest"} {
-		_, err = q.PutJob(ctx, "page/17", []byte(value), concurrency.PushDelay(3*time.Hour+time.Minute))
+		_, err = q.PutJob(ctx, "page/17", []byte(value), concurrency.PushDelay(3*time.Hour+30*time.Minute))
 		noError(p.t, err)
 		p.awaitTrue(`[...document.querySelectorAll("[data-key='allNext job'] pre")].map(e => e.innerText).join() === ` + quoteJS(value))
 	}
@@ -365,6 +366,7 @@ func followsUnnamedJob(p queuesPage) {
 	_, err = companion.Pop(ctx)
 	noError(p.t, err)
 	p.awaitText("{resize}/.dead")
+	p.awaitFact("State", "Taken")
 	p.click("Cancel")
 	p.awaitTrue(`question.includes("aborts its handler")`)
 	p.awaitText("This job is no longer in the queue")
@@ -385,21 +387,26 @@ func TestQueuePermissions(t *testing.T) {
 	letters, err := jobs.Dead(ctx, 1)
 	noError(t, err)
 
-	prefix := concurrency.QueuePrefix("jobs")
-	read, write := client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix}
+	grantsOf := func(permission string) (grants []client.Permission) {
+		for _, g := range kvdpb.QueueGrants(permission, "jobs") {
+			grants = append(grants, client.Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix)})
+		}
+		return grants
+	}
 	for _, role := range []struct {
 		name    string
 		grants  []client.Permission
 		buttons string // "" if it may not read the queue
 	}{
 		{"viewer", []client.Permission{{Kind: "view"}}, ""},
-		{"producer", []client.Permission{{Kind: "write", Prefix: prefix + "r/"}, {Kind: "read", Prefix: prefix + "t/"}}, ""},
-		{"reader", []client.Permission{read}, "none"},
-		{"worker", []client.Permission{read, write}, "Pause,Retry all,Drop all,Retry,Drop"},
+		{"producer", grantsOf("queue-push"), ""},
+		{"reader", []client.Permission{{Kind: "read", Prefix: concurrency.QueuePrefix("jobs")}}, "none"},
+		{"worker", grantsOf("queue"), "Pause,Retry all,Drop all,Retry,Drop"},
 	} {
 		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "queue-" + role.name, Grant: role.grants})
 		noError(t, err)
-		user, err := root.Admin().UpdateUser(ctx, client.UserChange{Name: role.name, Create: true, AddRoles: []string{"queue-" + role.name}, Token: &client.NewToken{}})
+		change := client.UserChange{Name: role.name, Create: true, AddRoles: []string{"queue-" + role.name}, Token: &client.NewToken{}}
+		user, err := root.Admin().UpdateUser(ctx, change)
 		noError(t, err)
 		p.logIn(user.Token)
 		p.awaitText("Log out")
@@ -430,10 +437,10 @@ func TestQueuePermissions(t *testing.T) {
 // TestListRecovers: a list that fails to load says so and shows the age of its rows, and recovers without a click.
 func TestListRecovers(t *testing.T) {
 	t.Parallel()
-	var waiting atomic.Pointer[view.Messages]
+	var waiting atomic.Pointer[map[string]any]
 	serve := func(name string) {
-		m := view.ListedMessage{Message: view.Message{ID: name, PushID: name, Name: name}, Since: "2030-01-31T09:00:00Z"}
-		waiting.Store(&view.Messages{Messages: []view.ListedMessage{m}})
+		message := map[string]any{"id": name, "push_id": name, "name": name, "size": 0, "since": "2030-01-31T09:00:00Z"}
+		waiting.Store(&map[string]any{"messages": []any{message}})
 	}
 	node := fakeNode(t, func(path string) any {
 		if page := waiting.Load(); page != nil && path == "queues/jobs/waiting" {

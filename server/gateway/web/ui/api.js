@@ -17,7 +17,7 @@ export class Failure extends Error {
   }
 }
 
-const timeout = 15_000
+const defaultTimeout = 15_000
 
 // call calls the API. If the API requires a login, call asks the user for one and tries again.
 export async function call(method, path, options = {}) {
@@ -32,7 +32,7 @@ export async function call(method, path, options = {}) {
   }
 }
 
-async function attempt(method, path, { params = {}, headers = {}, body, signal }) {
+async function attempt(method, path, { params = {}, headers = {}, body, signal, timeout = defaultTimeout }) {
   const query = Object.entries(params).filter(([, value]) => value != null && value !== "").map(([name, value]) => `${name}=${encodeName(value)}`).join("&")
   const unreachable = status =>
     new Failure(status, { reason: "unreachable", message: method === "GET" ? "This node is unreachable." : "No response arrived from this node." }, method)
