@@ -5,6 +5,7 @@ package browser
 import (
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -139,6 +140,27 @@ func TestLockPage(t *testing.T) {
 	page.awaitText("until its lock delay is over")
 }
 
+// TestLockOnOlderLeader: if a leader lists no tickets after the first ones, the page says what it covers.
+func TestLockOnOlderLeader(t *testing.T) {
+	t.Parallel()
+	first := view.Lock{Lock: "l", Queue: []view.Ticket{{Token: 1, Held: true, Lease: "1"}, {Token: 2, Lease: "2"}}, Waiting: 1500, More: true}
+	rest := view.Lock{Lock: "l", Queue: []view.Ticket{}, Waiting: 1500, More: true}
+	var requests atomic.Int64
+	node := fakeNode(t, func(path string) any {
+		switch path {
+		case "whoami":
+			return map[string]any{"mode": "off", "rights": []string{}}
+		case "locks":
+			return []view.Lock{rest, first}[requests.Add(1)%2]
+		}
+		return nil
+	})
+
+	page := startBrowser(t).openTab(node.URL + "/ui/#/lock/l")
+	page.awaitText("cover the first 2 holders and waiters")
+	page.awaitText("Waiters\n1,500")
+}
+
 // TestLeasePage: the list finds a lease by its key or lock, and links lead to them even if their names are not UTF-8.
 func TestLeasePage(t *testing.T) {
 	t.Parallel()
@@ -196,7 +218,9 @@ func TestLocksOfOtherUsers(t *testing.T) {
 	noError(t, err)
 	defer alice.Close()
 	ofRoot := requestLock(t, root, "app/readers", client.LockRequest{Owner: "of root", Shared: true})
-	requestLock(t, alice, "app/readers", client.LockRequest{Owner: "of alice", Shared: true})
+	ofAlice := requestLock(t, alice, "app/readers", client.LockRequest{Owner: "of alice", Shared: true})
+	_, err = root.Put(ctx, "secret", nil, client.WithLease(ofRoot.Lease))
+	noError(t, err)
 
 	page := open(addUser("viewer", "view"), "waits")
 	page.awaitText("No locks that you may see.")
@@ -209,9 +233,18 @@ func TestLocksOfOtherUsers(t *testing.T) {
 	}
 	page.eval(`location.hash = "#/lock/app%2Freaders"`)
 	page.awaitText("Permission required")
+	for _, text := range []string{"app/readers", "secret", view.LeaseID(ofRoot.Lease)} {
+		page.searchAll(text)
+		page.awaitText("› " + text)
+		page.awaitText("or key that you may see has this text")
+	}
 	page.close()
 
-	page = open(aliceToken, "lock/app%2Freaders")
+	page = open(aliceToken, "waits")
+	page.awaitCells("Leases", "Lease", view.LeaseID(ofAlice.Lease))
+	page.filterTable("Leases", "secret")
+	page.awaitInTable("Leases", "No rows match the filter.")
+	page.click("app/readers")
 	page.awaitCells("Holders", "Owner", "of root", "of alice")
 	page.awaitCells("Holders", "Action", "Release")
 	page.eval(`window.confirm = () => true`)

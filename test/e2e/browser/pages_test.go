@@ -70,7 +70,7 @@ func TestKeyboard(t *testing.T) {
 			t.Errorf("the focus on %v is not visible", page.eval("document.activeElement.outerHTML"))
 		}
 	}
-	for _, want := range []string{"Skip to content", "Shards", "Search keys, nodes and locks", "Toggle dark mode", "kvd-0"} {
+	for _, want := range []string{"Skip to content", "Shards", "Search by name", "Toggle dark mode", "kvd-0"} {
 		if !seen[want] {
 			t.Errorf("%s cannot be reached with Tab: %v", want, seen)
 		}
@@ -86,7 +86,7 @@ func TestKeyboard(t *testing.T) {
 	page.press("a")
 	page.awaitTrue("document.activeElement.value === 'a'")
 	page.press("Enter")
-	page.awaitTrue("location.hash === '#/keys/a'")
+	page.awaitTrue("location.hash === '#/search/a'")
 }
 
 // TestFolderWithValue: a key that ends with a slash is shown as a folder, and can still be read and deleted.

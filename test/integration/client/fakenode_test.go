@@ -46,6 +46,7 @@ type fakeNode struct {
 	recovery       kvdpb.RecoveryServer
 	backup         kvdpb.BackupServer
 	leases         kvdpb.LeaseServer
+	locks          kvdpb.LockServer
 	queues         kvdpb.QueueServer
 
 	// These handlers are called without mu, because they may take long.
@@ -113,6 +114,9 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	}
 	if n.leases != nil {
 		kvdpb.RegisterLeaseServer(s, n.leases)
+	}
+	if n.locks != nil {
+		kvdpb.RegisterLockServer(s, n.locks)
 	}
 	if n.queues != nil {
 		kvdpb.RegisterQueueServer(s, n.queues)

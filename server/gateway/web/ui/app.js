@@ -1,7 +1,7 @@
 import { account } from "./account.js"
 import { results } from "./actions.js"
 import { Failure, get } from "./api.js"
-import { addressOf, button, card, h, loading, patch, spelledOut } from "./dom.js"
+import { button, card, h, loading, patch, spelledOut } from "./dom.js"
 import { logIn, logOut, token } from "./login.js"
 import { decodeName } from "./names.js"
 import { may, mayOpen, viewerFor } from "./permissions.js"
@@ -16,6 +16,7 @@ import * as lock from "./lock.js"
 import * as nodes from "./nodes.js"
 import * as overview from "./overview.js"
 import * as queue from "./queue.js"
+import * as search from "./search.js"
 import * as services from "./services.js"
 import * as shards from "./shards.js"
 import * as waits from "./waits.js"
@@ -23,7 +24,7 @@ import * as waits from "./waits.js"
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
 // page's name. It is drawn again every two seconds while its tab is visible, also after an error. A page that is not
 // in the navigation bar exports the section that it belongs to.
-const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, job, lease, lock }
+const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, job, lease, lock, search }
 const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access", services: "Services" }
 const refreshEvery = 2000
 
@@ -33,12 +34,12 @@ const alarm = h("p", { class: "alarm", role: "alert", hidden: true })
 const clusterLabel = h("span", { class: "cluster clipped", hidden: true })
 const userInfo = h("span", { class: "user soft" })
 const nav = h("nav", { "aria-label": "Pages" }, Object.entries(titles).map(([name, title]) => h("a", { href: "#/" + name, "data-page": name }, title)))
-const searchBox = h("input", { type: "search", placeholder: "Search", "aria-label": "Search keys, nodes and locks", autocapitalize: "off", spellcheck: "false" })
+const searchBox = h("input", { type: "search", placeholder: "Search", "aria-label": "Search by name", autocapitalize: "off", spellcheck: "false" })
 
 document.body.append(
   h("a", { class: "skip", href: "#main", onclick: e => { e.preventDefault(); main.focus() } }, "Skip to content"),
   h("header", { class: "bar" }, h("a", { class: "brand", href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 22, height: 22 }), "kvd"), clusterLabel, nav,
-    h("form", { role: "search", onsubmit: e => { e.preventDefault(); search(searchBox.value) } }, searchBox, h("kbd", { "aria-hidden": true }, "/")),
+    h("form", { role: "search", onsubmit: e => { e.preventDefault(); searchBox.blur(); search.submit(searchBox.value) } }, searchBox, h("kbd", { "aria-hidden": true }, "/")),
     userInfo, button("◐", switchTheme, "theme")),
   alarm, main, footer, results)
 Object.assign(document.querySelector(".theme"), { title: "Toggle dark mode", ariaLabel: "Toggle dark mode" })
@@ -164,14 +165,6 @@ function linksToOtherNodes() {
   return h("span", {}, links.length > 0 && [" Try another node:", links])
 }
 
-// search opens the node or lock with that name, or else the key.
-async function search(text) {
-  searchBox.blur()
-  if (cluster?.nodes.some(n => n.id === text)) location.hash = addressOf("nodes", text)
-  else if (text && (await get("locks/" + encodeURIComponent(text)).catch(() => null))?.queue.length > 0) location.hash = addressOf("waits", text)
-  else location.hash = addressOf("keys", text)
-}
-
 /** @type {(caller?: import("./permissions.js").Caller) => void} */
 function showIdentity(caller) {
   const hasUser = caller != null && caller.mode !== "off"
@@ -192,7 +185,7 @@ async function showCluster() {
 }
 
 const help = h("dialog", { "aria-labelledby": "help", onclick: e => e.target === help && help.close() }, h("h2", { id: "help" }, "Keyboard shortcuts"),
-  h("dl", { class: "keys" }, Object.entries({ "/": "Search keys, nodes and locks", "1 – 8": "Go to a page", "t": "Toggle dark mode", "← →": "Move the chart cursor", "?": "Show keyboard shortcuts" })
+  h("dl", { class: "keys" }, Object.entries({ "/": "Search by name", "1 – 8": "Go to a page", "t": "Toggle dark mode", "← →": "Move the chart cursor", "?": "Show keyboard shortcuts" })
     .map(([key, action]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, action)])),
   h("p", {}, button("Close", () => help.close())))
 document.body.append(help)

@@ -47,8 +47,9 @@ export const maxLeasePage = 10_000
 // firstLeases gets the first leases that the viewer may see.
 export const firstLeases = wholeList(signal => get("leases", { limit: maxLeasePage }, signal), page => page.leases.length)
 
-// Reading the keys and locks of a lease costs several requests in the cluster, so a row keeps them for maxUsesAge ms.
-const maxUsesAge = 30_000
+// Reading the keys and locks of a lease costs several requests in the cluster, so a row keeps them for maxUsesAge, and a filtered
+// list rests for each lease that was examined. Both are in ms.
+const maxUsesAge = 30_000, restPerLease = 20
 
 /** @type {Map<string, { at: number, lease: LeaseDetails | null }>} */
 const detailsByID = new Map()
@@ -84,7 +85,8 @@ const leaseList = pagedCard({
   async load({ contains, token, limit }, signal) {
     for (const [id, { at }] of detailsByID) if (Date.now() - at > maxUsesAge) detailsByID.delete(id)
     const page = await get("leases", { contains, token, limit }, signal)
-    return { ...page, items: await Promise.all(page.leases.map(async l => ({ ...l, uses: await usesOf(l.lease, contains, signal) }))) }
+    const items = await Promise.all(page.leases.map(async l => ({ ...l, uses: await usesOf(l.lease, contains, signal) })))
+    return { ...page, items, rest: restPerLease * (page.looked ?? 0) }
   },
 })
 
@@ -94,8 +96,9 @@ const leaseList = pagedCard({
  */
 export async function leaseSection(signal) {
   const { leases, next_token: more } = (await firstLeases(signal)).data
+  const footer = leases.length > 0 && h("p", { class: "soft pager" }, `"Used for" is updated every ${span(maxUsesAge)}.`)
   return {
-    card: await leaseList({ total: more ? undefined : leases.length, empty: none("leases", seesAllLeases()) }),
+    card: await leaseList({ total: more ? undefined : leases.length, empty: none("leases", seesAllLeases()), footer }),
     facts: [fact("Leases", (more ? "over " : "") + whole(leases.length), { note: !seesAllLeases() && "that you may see" })],
   }
 }

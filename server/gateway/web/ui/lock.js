@@ -9,7 +9,7 @@ import { may } from "./permissions.js"
 import { number, tableCard, text } from "./table.js"
 import { ago, count, whole } from "./units.js"
 import { bytesOf, valueView } from "./values.js"
-import { expireLists, wholeList } from "./wholelist.js"
+import { wholeList } from "./wholelist.js"
 
 /**
  * @typedef {import("./locks.js").Lock} Lock
@@ -67,7 +67,7 @@ const releaseButton = (name, { owner, token }) => actionButton({
   allowed: true,
   confirm: "The next waiter gets the lock, although this holder may still be working. Only its writes with the fencing token are then rejected.",
   explain: { not_held: "That holder no longer has the lock." },
-  run: () => call("DELETE", "locks", { params: { key: name, token } }).finally(expireLists),
+  run: () => call("DELETE", "locks", { params: { key: name, token } }),
 })
 
 const key = ticket => ticket.token

@@ -214,6 +214,7 @@ export function tableCard(options) {
  * @property {string} [next_token]
  * @property {number} [looked] how many items the node has examined
  * @property {number} [looked_bytes] their size
+ * @property {number} [rest] how much longer the list rests, in ms, if an item is costly to examine
  * @property {number} [total] how many items match, on all pages
  */
 
@@ -283,7 +284,7 @@ export function pagedCard(options) {
       page.next = part.next_token
       page.response = part
       page.looked += part.looked ?? 0
-      page.rest += restPerRequest + restPerItem * (part.looked ?? 0) + restPerByte * (part.looked_bytes ?? 0)
+      page.rest += restPerRequest + restPerItem * (part.looked ?? 0) + restPerByte * (part.looked_bytes ?? 0) + (part.rest ?? 0)
       if (!loaded) view.forget()
       if (!loaded || loaded.isPartial) loaded = page
       page.isPartial = Boolean(page.next) && page.items.length < pageSize

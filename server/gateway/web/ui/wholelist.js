@@ -1,5 +1,6 @@
 // Lists that the API returns whole, and that the browser filters, sorts and pages. The longer one is, the less often it is loaded.
 
+import { expireCache, isOutdated } from "./api.js"
 import { button, h } from "./dom.js"
 import { refresh, showsDataFrom } from "./refresh.js"
 import { clock } from "./units.js"
@@ -9,17 +10,11 @@ const restPerItem = 3, minRest = 3000
 
 /** @type {Map<Function, { scope: string, data: any, at: number, rest: number }>} */
 const loaded = new Map()
-
-/**
- * expireLists makes the next refresh load all lists.
- * @type {() => void}
- */
-export const expireLists = () => loaded.clear()
-addEventListener("hashchange", expireLists)
+addEventListener("hashchange", () => loaded.clear())
 
 /** @type {(at: number) => HTMLElement} */
 const ageOf = at => h("p", { class: "soft note age" }, `As of ${clock(at, { timeStyle: "medium" })} `, button("Refresh", () => {
-  expireLists()
+  expireCache()
   refresh()
 }, "quiet"))
 
@@ -32,7 +27,7 @@ const ageOf = at => h("p", { class: "soft note age" }, `As of ${clock(at, { time
  */
 export const wholeList = (load, countItems) => async (signal, scope) => {
   let list = loaded.get(load)
-  if (!list || list.scope !== scope || list.rest < minRest || Date.now() >= list.at + list.rest) {
+  if (!list || list.scope !== scope || list.rest < minRest || isOutdated(list.at) || Date.now() >= list.at + list.rest) {
     const at = Date.now(), data = await load(signal, scope)
     list = { scope, data, at, rest: restPerItem * countItems(data) }
     loaded.set(load, list)

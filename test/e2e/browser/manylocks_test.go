@@ -1,0 +1,91 @@
+//go:build browser
+
+package browser
+
+import (
+	"fmt"
+	"net/url"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/inmemory"
+)
+
+// TestManyLocksAndLeases: with 10,000 locks, leases, waiters of a lock, and keys and locks of a lease, the totals are right, and the
+// filters find the last one.
+func TestManyLocksAndLeases(t *testing.T) {
+	t.Parallel()
+	const n = 10_000
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	cl := c.Client()
+
+	// One lease holds all locks, and each of the others waits for the first lock.
+	const busy = "{all}00000"
+	lease := requestLock(t, cl, busy, client.LockRequest{Owner: "holder"}).Lease
+	var writes errgroup.Group
+	writes.SetLimit(200)
+	for i := 1; i < n; i++ {
+		writes.Go(func() error {
+			_, err := cl.AcquireLock(ctx, fmt.Sprintf("{all}%05d", i), client.LockRequest{Lease: lease})
+			return err
+		})
+		writes.Go(func() error {
+			_, err := cl.Put(ctx, fmt.Sprintf("{all}key-%05d", i), nil, client.WithLease(lease))
+			return err
+		})
+		if i > 1 {
+			writes.Go(func() error {
+				_, err := cl.AcquireLock(ctx, busy, client.LockRequest{TTL: time.Hour, Owner: fmt.Sprint("waiter-", i)})
+				return err
+			})
+		}
+	}
+	noError(t, writes.Wait())
+	last := requestLock(t, cl, busy, client.LockRequest{Owner: "latest"})
+	_, err := cl.Put(ctx, "needle", nil, client.WithLease(last.Lease))
+	noError(t, err)
+
+	ui := "http://" + c.Node(0).HTTPAddr + "/ui/#/"
+	page := startBrowser(t).openTab(ui + "waits")
+	for _, total := range []string{"Locks\n10,000", "Waiters\n9,999", "Leases\n10,000"} {
+		page.awaitText(total)
+	}
+	for _, title := range []string{"Locks", "Leases"} {
+		page.awaitInTable(title, "1–25 of 10,000")
+		page.pageTable(title)
+		page.awaitInTable(title, "26–50 of 10,000")
+	}
+	page.awaitInTable("Locks", "As of")
+	page.checkFit("many locks")
+	page.filterTable("Locks", "}09999")
+	page.awaitCells("Locks", "Lock", "{all}09999")
+	page.filterTable("Leases", "needle")
+	page.awaitCells("Leases", "Lease", view.LeaseID(last.Lease))
+
+	page.goTo(ui + "lock/" + url.PathEscape(busy))
+	page.awaitInTable("Waiters", "1–25 of 9,999")
+	page.filterTable("Waiters", "latest")
+	page.awaitCells("Waiters", "Place", "9,999")
+	page.checkFit("many waiters")
+
+	page.click(view.LeaseID(lease))
+	page.awaitInTable("Keys", "1–25 of 9,999")
+	page.awaitInTable("Locks", "1–25 of 10,000")
+	page.filterTable("Keys", "09999")
+	page.awaitCells("Keys", "Key", "{all}key-09999")
+	page.filterTable("Locks", "09999")
+	page.awaitCells("Locks", "Lock", "{all}09999")
+
+	page.searchAll(view.LeaseID(last.Lease)[2:])
+	page.awaitCells("Keys", "Key", "needle")
+	page.searchAll(view.LeaseID(last.Lease)[:4]) // the slot, which all leases share
+	page.awaitInTable("Leases", "1–25")
+	page.pageTable("Leases")
+	page.awaitInTable("Leases", "26–50")
+}

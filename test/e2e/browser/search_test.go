@@ -1,0 +1,78 @@
+//go:build browser
+
+package browser
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/inmemory"
+)
+
+// searchAll submits a text in the top bar.
+func (p *tab) searchAll(text string) {
+	p.t.Helper()
+	p.awaitTrue(fmt.Sprintf(`{ const e = document.querySelector(".bar input"); if (e) { e.value = %s; e.form.requestSubmit() }; e != null }`, quoteJS(text)))
+}
+
+// TestSearch: the top bar finds each kind of thing by a part of its name. It opens a sole match, and lists several.
+func TestSearch(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	cl := c.Client()
+	session, err := concurrency.NewSession(cl)
+	noError(t, err)
+	queues := []string{"billing"} // the exact match comes first
+	for i := range 60 {
+		queues = append(queues, fmt.Sprintf("a-billing-%02d", i))
+	}
+	for _, name := range queues {
+		noError(t, session.Queue(name).Push(ctx, nil))
+	}
+	noError(t, session.Close(ctx))
+	lease := view.LeaseID(requestLock(t, cl, "billing/nightly", client.LockRequest{}).Lease)
+	for _, key := range []string{"app/billing/rate", "billing", "gone"} {
+		_, err := cl.Put(ctx, key, nil)
+		noError(t, err)
+	}
+	for _, key := range []string{"billing", "gone"} {
+		_, err := cl.Delete(ctx, key)
+		noError(t, err)
+	}
+
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/overview")
+	for text, address := range map[string]string{
+		"NIGHT":      "lock/billing%2Fnightly",
+		"billing-59": "queue/a-billing-59",
+		"g/rate":     "keys/app%2Fbilling%2Frate",
+		"gone":       "keys/gone",
+		lease[3:]:    "lease/" + lease,
+		c.Node(0).Name: "nodes/" + c.Node(0).Name,
+	} {
+		page.searchAll(text)
+		page.awaitTrue("location.hash === " + quoteJS("#/"+address))
+	}
+
+	page.searchAll("billing")
+	page.awaitCells("Locks", "Lock", "billing/nightly")
+	page.awaitCells("Keys", "Key", "billing (deleted)", "app/billing/rate")
+	page.awaitCells("Queues", "Queue", queues[:25]...)
+	page.awaitTrue(`[...document.querySelectorAll("main h2")].map(e => e.innerText).join() === "Locks,Queues,Keys"`)
+	page.checkFit("search")
+	page.pageTable("Queues")
+	page.awaitCells("Queues", "Queue", queues[25:50]...)
+	page.pageTable("Queues")
+	page.awaitCells("Queues", "Queue", queues[50:]...)
+
+	page.searchAll("missing")
+	page.awaitText("No node, lock, queue, lease or key has this text in its name.")
+	page.checkFit("search without matches")
+	page.typeInto(".new-key textarea", "created")
+	page.click("Create")
+	page.awaitTrue(`location.hash === "#/keys/missing" && document.querySelector("main pre")?.innerText === "created"`)
+}
