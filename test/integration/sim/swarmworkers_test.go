@@ -190,11 +190,11 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 	workCtx, stop := context.WithTimeout(ctx, 20*limit)
 	defer stop()
 
-	var running sync.Mutex // guards ids
+	running := make(chan struct{}, 1) // guards ids; a wait for a mutex would stop virtual time
 	var ids []string
 	r.work(workCtx, q, func(jobCtx context.Context, m concurrency.Message) error {
-		running.Lock()
-		defer running.Unlock()
+		running <- struct{}{}
+		defer func() { <-running }()
 		if slices.Contains(ids, m.ID) {
 			r.violation("the delivery ID %s has repeated", m.ID)
 		}
@@ -215,8 +215,8 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 		}
 		return nil
 	}, concurrency.Timeout(limit))
-	running.Lock() // an aborted handler must not outlive the run
-	defer running.Unlock()
+	running <- struct{}{} // an aborted handler must not outlive the run
+	<-running
 }
 
 // ackLate acknowledges a delivery that is over.
