@@ -36,7 +36,7 @@ type Member struct {
 	Bytes    uint64 // size of the node's data files
 	// MetaReplicas, MetaWanted and MetaLeads are the meta shard's contribution (0 or 1) to Replicas, Wanted and Leads.
 	MetaReplicas, MetaWanted, MetaLeads int
-	// Heard is the time since the cluster last received something from the node.
+	// Heard is the time since the meta shard's leader last heard from the node. If it has not, it is the time since its own start.
 	Heard time.Duration
 	// Note describes what happens to the node next. It may be empty.
 	Note string

@@ -18,6 +18,15 @@ type NodeMetrics struct {
 	Figures []TimeSeries
 	// Silences lists the periods in which a peer was unreachable from this node.
 	Silences []Outage
+	// NeverHeard lists the peers that the node has not heard from during its whole Uptime. They are not among the Silences.
+	NeverHeard []string
+	Uptime     time.Duration
+	// ByObject has the shards or queues with the highest values in the newest sample, by time series and then by shard ID or queue
+	// name. It is set only if all series were requested, and includes only queues that the caller may read.
+	ByObject map[string]map[string]float64
+	// Rates has the reads and writes per second during the last RateWindow, which is 0 if the node reports none.
+	Rates      map[string]float64
+	RateWindow time.Duration
 }
 
 // TimeSeries is a time series. Name is a metric name, or one of reads, writes, seconds (request latency), refused (requests
@@ -69,6 +78,21 @@ func newNodeMetrics(resp *kvdpb.GetSamplesResponse) NodeMetrics {
 	out := NodeMetrics{
 		Every: time.Duration(resp.GetStepMs()) * time.Millisecond,
 		Age:   time.Duration(resp.GetAgeMs()) * time.Millisecond,
+
+		NeverHeard: resp.GetNeverHeard(),
+		Uptime:     time.Duration(resp.GetUptimeMs()) * time.Millisecond,
+		ByObject:   map[string]map[string]float64{},
+		Rates:      map[string]float64{},
+		RateWindow: time.Duration(resp.GetRateWindowMs()) * time.Millisecond,
+	}
+	for _, s := range resp.GetObjects() {
+		if out.ByObject[s.Figure] == nil {
+			out.ByObject[s.Figure] = map[string]float64{}
+		}
+		out.ByObject[s.Figure][string(s.Name)] = s.Value
+	}
+	for _, rate := range resp.GetRates() {
+		out.Rates[rate.Figure] = rate.PerSecond
 	}
 	for _, s := range resp.GetSamples() {
 		out.Figures = append(out.Figures, TimeSeries{Name: s.Figure, UpTo: s.Le, Values: s.Values})

@@ -45,6 +45,9 @@ type NodeStatus struct {
 	Warnings []string
 	// WarningAlerts maps each of the Warnings that belongs to an alerting rule to the name of that rule.
 	WarningAlerts map[string]string
+	// WarningShards and WarningUsers map those warnings to the shard and the user that they name, if any.
+	WarningShards map[string]uint32
+	WarningUsers  map[string]string
 	// Slow is why the node's disk counts as slow. It is "" if the disk is not slow.
 	Slow string
 	// AvoidsLeadership is why the node leaves some or all of its shards to other leaders, or "" if it does not.
@@ -210,8 +213,16 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 	n.NotReady = resp.NotReady
 	n.Warnings = resp.Warnings
 	n.WarningAlerts = make(map[string]string, len(resp.AlertWarnings))
+	n.WarningShards = map[string]uint32{}
+	n.WarningUsers = map[string]string{}
 	for _, w := range resp.AlertWarnings {
 		n.WarningAlerts[w.Text] = w.Alert
+		if w.Shard != nil {
+			n.WarningShards[w.Text] = *w.Shard
+		}
+		if w.User != "" {
+			n.WarningUsers[w.Text] = w.User
+		}
 	}
 	n.Slow = resp.Slow
 	n.AvoidsLeadership = resp.AvoidsLeadership

@@ -3,13 +3,11 @@ package server
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	dto "github.com/prometheus/client_model/go"
 
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/revision"
@@ -31,6 +29,11 @@ const (
 // queueMetrics returns the metrics of the queues on the shards that this node leads. They are not in the node's registry, because
 // their labels depend on the permissions of the caller. A nil caller gets no names.
 func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheus.Gatherer {
+	all, untracked, failed := n.readQueueSeries(ctx)
+	return newQueueMetrics(all, untracked, failed, caller)
+}
+
+func newQueueMetrics(all []queueSeries, rest queue.Counts, failed int, caller *authz.Caller) prometheus.Gatherer {
 	messages := prometheus.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "kvd_queue_messages",
 		Help: "Messages in a queue by state: waiting, delayed, taken or dead. Reported by the leader of the queue's shard.",
@@ -57,13 +60,12 @@ func (n *Node) queueMetrics(ctx context.Context, caller *authz.Caller) prometheu
 		Help: "Shards whose queues this scrape has failed to read, so that their ages may be too low. The node logs the cause.",
 	})
 
-	stats, rest, failed := n.readQueueStats(ctx)
 	unsurveyed.Set(float64(failed))
 	for _, count := range rest {
 		untracked.Add(float64(count))
 	}
 
-	for label, s := range labelQueues(stats, rest, caller, revision.Time(n.shardNode.Clock().Now())) {
+	for label, s := range labelQueues(all, rest, caller) {
 		// The messages of an untracked queue count among the others.
 		if s.counts != (queue.Counts{}) || label == otherQueues {
 			for state := range queue.StateCount {
@@ -89,8 +91,10 @@ type queueSeries struct {
 
 func (s *queueSeries) highestAge() time.Duration { return slices.Max(s.ages[:]) }
 
-// labelQueues returns the series by their labels. It names the queues that are furthest behind, so that an alert names its queue.
-func labelQueues(stats []queues.Stats, untracked queue.Counts, caller *authz.Caller, now time.Time) map[string]*queueSeries {
+// readQueueSeries is readQueueStats with ages in place of times, and without the queues that have caught up.
+func (n *Node) readQueueSeries(ctx context.Context) (_ []queueSeries, untracked queue.Counts, failed int) {
+	stats, untracked, failed := n.readQueueStats(ctx)
+	now := revision.Time(n.shardNode.Clock().Now())
 	all := make([]queueSeries, 0, len(stats))
 	for i := range stats {
 		s := queueSeries{prefix: stats[i].Prefix, counts: stats[i].Counts}
@@ -103,6 +107,11 @@ func labelQueues(stats []queues.Stats, untracked queue.Counts, caller *authz.Cal
 			all = append(all, s)
 		}
 	}
+	return all, untracked, failed
+}
+
+// labelQueues returns the series by their labels. It names the queues that are furthest behind, so that an alert names its queue.
+func labelQueues(all []queueSeries, untracked queue.Counts, caller *authz.Caller) map[string]*queueSeries {
 	if caller != nil { // otherwise none is named
 		slices.SortFunc(all, func(a, b queueSeries) int {
 			return cmp.Or(cmp.Compare(b.highestAge(), a.highestAge()), b.counts[queue.StateDead]-a.counts[queue.StateDead], cmp.Compare(a.prefix, b.prefix))
@@ -152,9 +161,13 @@ func (n *Node) readQueueStats(ctx context.Context) (all []queues.Stats, untracke
 	return all, untracked, failed
 }
 
-// queueLabel names a queue if the caller may read its timers, which reveal no messages.
+// maySeeQueue reports whether a caller may learn a queue's name. That is so if it may read its timers, which reveal no messages.
+func maySeeQueue(caller *authz.Caller, prefix queue.Prefix) bool {
+	return caller != nil && caller.MayAccessQueuePart(authz.ReadGrant, prefix, queue.Timers)
+}
+
 func queueLabel(prefix queue.Prefix, caller *authz.Caller) string {
-	if caller == nil || !caller.MayAccessQueuePart(authz.ReadGrant, prefix, queue.Timers) {
+	if !maySeeQueue(caller, prefix) {
 		return otherQueues
 	}
 	name := prefix.Name()
@@ -165,13 +178,4 @@ func queueLabel(prefix queue.Prefix, caller *authz.Caller) string {
 		return quoted
 	}
 	return name
-}
-
-// sampledMetrics returns the metrics from which the node keeps samples for its findings.
-func (n *Node) sampledMetrics() prometheus.GathererFunc {
-	return func() ([]*dto.MetricFamily, error) {
-		registered, err := n.cfg.Registry.Gather()
-		ofQueues, queuesErr := n.queueMetrics(context.Background(), nil /* caller */).Gather()
-		return append(registered, ofQueues...), errors.Join(err, queuesErr)
-	}
 }

@@ -22,8 +22,8 @@ func (n *Node) expiringTokens() []*kvdpb.Token {
 // tokenWarnings describes the tokens that are about to expire. Only administrators may list tokens, so other callers learn
 // just their number, which is also a metric.
 func (n *Node) tokenWarnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
-	warn := func(format string, args ...any) {
-		warnings = append(warnings, &kvdpb.NodeWarning{Alert: kvdpb.AlertTokenExpires, Text: fmt.Sprintf(format, args...)})
+	warn := func(user, format string, args ...any) {
+		warnings = append(warnings, &kvdpb.NodeWarning{Alert: kvdpb.AlertTokenExpires, User: user, Text: fmt.Sprintf(format, args...)})
 	}
 
 	tokens := n.expiringTokens()
@@ -32,16 +32,16 @@ func (n *Node) tokenWarnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
 		named = tokens[:min(len(tokens), maxNamedTokens)]
 	}
 	for _, t := range named {
-		warn("token %s of user %s expires at %s", t.Id, t.User, time.UnixMilli(int64(t.EndsMs)).UTC().Format(time.RFC3339))
+		warn(t.User, "token %s of user %s expires at %s", t.Id, t.User, time.UnixMilli(int64(t.EndsMs)).UTC().Format(time.RFC3339))
 	}
 
 	const advice = "an administrator can run 'kvctl token list'"
 	switch {
 	case len(named) == len(tokens):
 	case len(tokens) == 1:
-		warn("a token expires soon: %s", advice)
+		warn("" /* user */, "a token expires soon: %s", advice)
 	default:
-		warn("%d tokens expire soon: %s", len(tokens), advice)
+		warn("" /* user */, "%d tokens expire soon: %s", len(tokens), advice)
 	}
 	return warnings
 }

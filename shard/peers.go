@@ -71,9 +71,15 @@ func (n *Node) UnreachablePeers() (unreachable []string) {
 // DisconnectedPeers is like UnreachablePeers, but omits the nodes that this one has not heard from yet, as after a start or a
 // join.
 func (n *Node) DisconnectedPeers() []string {
-	neverHeard := func(node string) bool { return n.transport.LastHeard(node).IsZero() }
-	return slices.DeleteFunc(n.UnreachablePeers(), neverHeard)
+	return slices.DeleteFunc(n.UnreachablePeers(), n.wasNeverHeard)
 }
+
+// NeverHeardPeers returns the nodes that DisconnectedPeers omits.
+func (n *Node) NeverHeardPeers() []string {
+	return slices.DeleteFunc(n.UnreachablePeers(), func(node string) bool { return !n.wasNeverHeard(node) })
+}
+
+func (n *Node) wasNeverHeard(node string) bool { return n.transport.LastHeard(node).IsZero() }
 
 // MayReach reports whether a peer is alive, or is still being dialed, as after a start or a join.
 func (n *Node) MayReach(node string) bool { return n.alive(node) || n.transport.Connecting(node) }

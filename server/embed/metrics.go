@@ -14,7 +14,7 @@ func newGatewayMetrics(reg prometheus.Registerer) (gateway.Metrics, error) {
 	requests := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_gateway_requests_total",
 		Help: "Requests by API (http, etcd, consul, dns, zookeeper) and final outcome: ok, rejected (invalid, denied or not found), " +
-			"canceled by the client, or failed (unavailable, overloaded or timed out).",
+			"canceled by the client, or failed (unavailable, overloaded or timed out). Excludes the dashboard's requests.",
 	}, []string{"api", "outcome"})
 	latencies := prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "kvd_gateway_request_duration_seconds",

@@ -6,6 +6,9 @@ import (
 	"strings"
 
 	dto "github.com/prometheus/client_model/go"
+	"google.golang.org/grpc"
+
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // metricKind determines how the series of a metric are aggregated.
@@ -33,6 +36,9 @@ type recordedMetric struct {
 	series      []series  // if nil, the Prometheus metric called name
 	api         string    // if set, selects only series with this api label
 	upperBounds []float64 // bucket bounds, except for the last bucket, which is unbounded
+	hasRate     bool      // the node also reports its current rate
+	namesShard  bool      // the node also reports the shard with the highest value
+	skipsAdmin  bool      // omits the requests that query or manage the cluster
 }
 
 const requestMetric = "kvd_request_duration_seconds"
@@ -40,16 +46,18 @@ const requestMetric = "kvd_request_duration_seconds"
 // recordedMetrics lists everything that a node samples. TestSamplesFitInMemory bounds their size.
 var recordedMetrics = []recordedMetric{
 	{
-		name: "reads",
-		kind: kindIncrease,
+		name:    "reads",
+		hasRate: true,
+		kind:    kindIncrease,
 		series: []series{
 			{metric: "kvd_batch_gets_sum"},
 			{requestMetric + "_count", "method", []string{"Get", "Range", "History"}},
 		},
 	},
 	{
-		name: "writes",
-		kind: kindIncrease,
+		name:    "writes",
+		hasRate: true,
+		kind:    kindIncrease,
 		series: []series{
 			{metric: "kvd_batch_writes_sum"},
 			{requestMetric + "_count", "method", []string{"Put", "Delete", "DeleteRange", "Txn"}},
@@ -65,15 +73,17 @@ var recordedMetrics = []recordedMetric{
 	},
 	{
 		// Clients retry these requests.
-		name: "refused",
-		kind: kindIncrease,
+		name:       "refused",
+		skipsAdmin: true,
+		kind:       kindIncrease,
 		series: []series{
 			{requestMetric + "_count", "code", []string{"Unavailable", "ResourceExhausted", "Aborted"}},
 		},
 	},
 	{
-		name: "failed",
-		kind: kindIncrease,
+		name:       "failed",
+		skipsAdmin: true,
+		kind:       kindIncrease,
 		series: []series{
 			{requestMetric + "_count", "code", []string{"DeadlineExceeded", "Unknown", "Internal", "DataLoss"}},
 		},
@@ -108,11 +118,11 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_nodelog_live_bytes", kind: kindSum},
 	{name: "kvd_shard_leaderships_total", kind: kindIncrease},
 	{name: "kvd_shard_read_round_failures_total", kind: kindIncrease},
-	{name: "kvd_shard_queue_bytes", kind: kindMaxMagnitude},
-	{name: "kvd_shard_staleness_seconds", kind: kindMaxMagnitude},
-	{name: "kvd_fsm_commit_violations_total", kind: kindSum},
+	{name: "kvd_shard_queue_bytes", kind: kindMaxMagnitude, namesShard: true},
+	{name: "kvd_shard_staleness_seconds", kind: kindMaxMagnitude, namesShard: true},
+	{name: "kvd_fsm_commit_violations_total", kind: kindSum, namesShard: true},
 	{name: "kvd_replicas_corrupt", kind: kindSum},
-	{name: "kvd_txn_in_doubt_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_txn_in_doubt_seconds", kind: kindMaxMagnitude, namesShard: true},
 	{name: "kvd_queue_oldest_age_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_queue_oldest_taken_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_queue_paused_seconds", kind: kindMaxMagnitude},
@@ -176,10 +186,13 @@ func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []
 	for _, s := range sources {
 		name := strings.TrimSuffix(strings.TrimSuffix(s.metric, "_sum"), "_count")
 		for _, m := range families[name].GetMetric() {
-			if s.labelName != "" && !hasLabel(m, s.labelName, s.labelValues...) {
+			if s.labelName != "" && !slices.Contains(s.labelValues, labelOf(m, s.labelName)) {
 				continue
 			}
-			if f.api != "" && !hasLabel(m, "api", f.api) {
+			if f.api != "" && labelOf(m, "api") != f.api {
+				continue
+			}
+			if f.skipsAdmin && isAdminMethod(labelOf(m, "method")) {
 				continue
 			}
 
@@ -192,7 +205,7 @@ func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []
 			case h != nil:
 				out[0] += float64(h.GetSampleCount())
 			default:
-				v := m.GetGauge().GetValue() + m.GetCounter().GetValue() // the other one is 0
+				v := scalarOf(m)
 				if f.kind != kindMaxMagnitude {
 					out[0] += v
 				} else if math.Abs(v) > math.Abs(out[0]) {
@@ -203,11 +216,46 @@ func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []
 	}
 }
 
-func hasLabel(m *dto.Metric, name string, values ...string) bool {
-	return slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool {
-		return l.GetName() == name && slices.Contains(values, l.GetValue())
-	})
+// labelOf returns the value of a label, or "".
+func labelOf(m *dto.Metric, name string) string {
+	for _, l := range m.Label {
+		if l.GetName() == name {
+			return l.GetValue()
+		}
+	}
+	return ""
 }
+
+// isAdminMethod reports whether a label of requestMetric is a method that queries or manages the cluster. Whoever monitors an outage makes
+// such requests fail, which says nothing about applications.
+func isAdminMethod(method string) bool {
+	service, _, _ := strings.Cut(method, ".")
+	isMethod := func(d grpc.MethodDesc) bool { return d.MethodName == method }
+	return service == "Access" || service == "Backup" || service == "Recovery" || slices.ContainsFunc(kvdpb.Cluster_ServiceDesc.Methods, isMethod)
+}
+
+// findWorstShards returns the shard with the highest value above 0 for each metric that names one.
+func findWorstShards(families map[string]*dto.MetricFamily) (found []*kvdpb.ObjectSample) {
+	for i := range recordedMetrics {
+		if !recordedMetrics[i].namesShard {
+			continue
+		}
+		worst := &kvdpb.ObjectSample{Figure: recordedMetrics[i].name}
+		for _, m := range families[worst.Figure].GetMetric() {
+			if v := scalarOf(m); v > worst.Value {
+				worst.Name = []byte(labelOf(m, "shard"))
+				worst.Value = v
+			}
+		}
+		if worst.Value > 0 {
+			found = append(found, worst)
+		}
+	}
+	return found
+}
+
+// scalarOf returns the value of a gauge or a counter.
+func scalarOf(m *dto.Metric) float64 { return m.GetGauge().GetValue() + m.GetCounter().GetValue() }
 
 // addHistogram adds the observations in each bucket of a histogram. Prometheus buckets are cumulative, and the recorded
 // ones are not.

@@ -2,6 +2,7 @@ package samples
 
 import (
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,37 +25,42 @@ const (
 	// Interval is the time between two samples, and MaxSamples is how many are kept, which is enough for an hour.
 	Interval   = 10 * time.Second
 	MaxSamples = 360
-	// outageCheckInterval is how often a recorder checks which other nodes are unreachable.
-	outageCheckInterval = time.Second
+	// tickInterval is how often a recorder counts requests, and checks which other nodes are unreachable.
+	tickInterval = time.Second
 )
+
+// Sources are what a recorder reads.
+type Sources struct {
+	Metrics prometheus.Gatherer
+	// Requests has only the metrics behind reads and writes, so that it is cheap to gather at every tick.
+	Requests prometheus.Gatherer
+	// Unreachable returns the nodes that this one no longer hears from.
+	Unreachable func() []string
+}
 
 // Recorder records a node's own metrics.
 type Recorder struct {
-	metrics          prometheus.Gatherer
-	unreachableNodes func() []string
-	start            time.Time
+	sources Sources
+	start   time.Time
 
 	mu             sync.Mutex // guards the fields below
 	lastNumber     int        // sequence number of the last sample, or -1 before the first
 	lastTime       time.Time  // time of the last sample
 	sampleRing     [MaxSamples][]float32
-	previousTotals []float64 // totals at the last sample, or nil if unknown
+	previousTotals []float64             // totals at the last sample, or nil if unknown
+	worstShards    []*kvdpb.ObjectSample // of the last sample
+	recentTotals   []requestTotals       // of the last ticks, oldest first
 	outages        outages
 }
 
-// New returns a recorder of metrics. unreachable returns the nodes that this one no longer hears from.
-func New(metrics prometheus.Gatherer, unreachable func() []string) *Recorder {
-	return &Recorder{
-		metrics:          metrics,
-		unreachableNodes: unreachable,
-		start:            time.Now(),
-		lastNumber:       -1,
-	}
+// New returns a recorder that has no samples until it runs.
+func New(sources Sources) *Recorder {
+	return &Recorder{sources: sources, start: time.Now(), lastNumber: -1}
 }
 
 // Run takes samples until stop is closed.
 func (r *Recorder) Run(stop <-chan struct{}) {
-	tick := time.NewTicker(outageCheckInterval)
+	tick := time.NewTicker(tickInterval)
 	defer tick.Stop()
 
 	r.sample()
@@ -62,6 +68,7 @@ func (r *Recorder) Run(stop <-chan struct{}) {
 		select {
 		case <-tick.C:
 			r.checkOutages()
+			r.countRequests()
 			// This needs no lock, because only sample changes lastNumber.
 			if time.Since(r.start) >= time.Duration(r.lastNumber+1)*Interval {
 				r.sample()
@@ -73,21 +80,24 @@ func (r *Recorder) Run(stop <-chan struct{}) {
 }
 
 func (r *Recorder) checkOutages() {
-	unreachable := r.unreachableNodes()
+	unreachable := r.sources.Unreachable()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.outages.update(unreachable, time.Now())
 }
 
-// gatherValues returns the current values of recordedMetrics as one row. Counters are totals, not yet increases.
-func (r *Recorder) gatherValues() []float64 {
+func gatherByName(metrics prometheus.Gatherer) map[string]*dto.MetricFamily {
 	// Gather returns as many metrics as it can, even on error.
-	families, _ := r.metrics.Gather()
+	families, _ := metrics.Gather()
 	byName := make(map[string]*dto.MetricFamily, len(families))
 	for _, f := range families {
 		byName[f.GetName()] = f
 	}
+	return byName
+}
 
+// rowOf returns the values of recordedMetrics as one row. Counters are totals, not yet increases.
+func rowOf(byName map[string]*dto.MetricFamily) []float64 {
 	values := make([]float64, valuesPerSample)
 	offset := 0
 	for i := range recordedMetrics {
@@ -100,7 +110,8 @@ func (r *Recorder) gatherValues() []float64 {
 
 // sample takes a sample. If the process was stopped for a while, the samples of that time are missing.
 func (r *Recorder) sample() {
-	values := r.gatherValues()
+	families := gatherByName(r.sources.Metrics)
+	values := rowOf(families)
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -136,6 +147,7 @@ func (r *Recorder) sample() {
 
 	r.sampleRing[number%MaxSamples] = row
 	r.previousTotals = values
+	r.worstShards = findWorstShards(families)
 	r.lastNumber = number
 }
 
@@ -157,11 +169,17 @@ func (r *Recorder) Read(names []string) *kvdpb.GetSamplesResponse {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	out := &kvdpb.GetSamplesResponse{StepMs: uint64(Interval.Milliseconds()), Silences: r.outages.read(time.Now())}
+	out.UptimeMs = uint64(time.Since(r.start).Milliseconds())
 	if r.lastNumber < 0 {
 		return out
 	}
 
 	out.AgeMs = uint64(time.Since(r.lastTime).Milliseconds())
+	r.addRates(out)
+	if len(names) == 0 {
+		out.Objects = slices.Clone(r.worstShards)
+	}
+
 	offset := 0
 	for i := range recordedMetrics {
 		metric := &recordedMetrics[i]

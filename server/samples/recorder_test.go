@@ -43,7 +43,7 @@ func TestRecordsLastHour(t *testing.T) {
 		queue := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_shard_queue_bytes"}, func() float64 { time.Sleep(time.Duration(stall.Load())); return 7 })
 		reg.MustRegister(rejected, waits, queue)
 
-		r := New(reg, func() []string { return nil })
+		r := New(Sources{Metrics: reg, Requests: prometheus.NewRegistry(), Unreachable: func() []string { return nil }})
 		stop, done := make(chan struct{}), make(chan struct{})
 		go func() { r.Run(stop); close(done) }()
 		defer func() { close(stop); <-done }()
@@ -72,7 +72,7 @@ func TestRecordsLastHour(t *testing.T) {
 		}
 
 		stall.Store(int64(3 * Interval))
-		time.Sleep(Interval + outageCheckInterval)
+		time.Sleep(Interval + tickInterval)
 		stall.Store(0)
 		time.Sleep(4 * Interval)
 		synctest.Wait()
@@ -120,4 +120,42 @@ func TestOutages(t *testing.T) {
 	if len(s.ended) != 0 {
 		t.Errorf("after an hour there are still %v", s.ended)
 	}
+}
+
+// TestCurrentValues: a burst shows its true rate within three seconds, and is gone as soon. A sample names its worst shard.
+func TestCurrentValues(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		reg := prometheus.NewRegistry()
+		writes := prometheus.NewHistogram(prometheus.HistogramOpts{Name: "kvd_batch_writes"})
+		staleness := prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "kvd_shard_staleness_seconds"}, []string{"shard"})
+		reg.MustRegister(writes, staleness)
+		staleness.WithLabelValues("1").Set(1)
+		staleness.WithLabelValues("2").Set(30)
+		staleness.WithLabelValues("3").Set(2)
+
+		r := New(Sources{Metrics: reg, Requests: reg, Unreachable: func() []string { return nil }})
+		stop, done := make(chan struct{}), make(chan struct{})
+		go func() { r.Run(stop); close(done) }()
+		defer func() { close(stop); <-done }()
+		wantRate := func(want float64) {
+			t.Helper()
+			rates := r.Read(nil).Rates
+			if !slices.ContainsFunc(rates, func(rate *kvdpb.Rate) bool { return rate.Figure == "writes" && rate.PerSecond == want }) {
+				t.Errorf("got the rates %v, want %v writes/s", rates, want)
+			}
+		}
+
+		time.Sleep(4550 * time.Millisecond)
+		for range 30 {
+			writes.Observe(30)
+			time.Sleep(100 * time.Millisecond)
+		}
+		wantRate(300)
+		time.Sleep(3 * time.Second)
+		wantRate(0)
+
+		if got := r.Read(nil).Objects; len(got) != 1 || string(got[0].Name) != "2" || got[0].Value != 30 {
+			t.Errorf("got the objects %v, want shard 2", got)
+		}
+	})
 }

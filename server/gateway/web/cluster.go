@@ -55,6 +55,9 @@ func showFindings(ctx context.Context, c *call) error {
 	}
 
 	cluster.Health = health
+	if c.hidesKeys {
+		cluster.HideQueueNames()
+	}
 	return c.respond(diagnostics.Diagnose(&cluster))
 }
 
@@ -107,11 +110,14 @@ func showAccess(ctx context.Context, c *call) error {
 	return c.respond(view.NewAccess(state))
 }
 
-// showArchives responds with the backups that are registered in the cluster.
+// showArchives responds with the backups and standbys that are registered in the cluster.
 func showArchives(ctx context.Context, c *call) error {
 	archives, err := c.client.Admin().Archives(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewArchives(archives))
+	return c.respond(struct {
+		view.Archives
+		Standbys []diagnostics.Standby `json:"standbys,omitempty"`
+	}{view.NewArchives(archives), diagnostics.FindStandbys(archives)})
 }

@@ -1197,7 +1197,7 @@ components:
               replicas: {type: integer, format: int64}
               leads: {type: integer, format: int64}
               bytes: {type: integer, format: int64}
-              heard_ms: {type: integer, format: int64}
+              heard_ms: {type: integer, format: int64, description: "The time since the meta shard's leader last heard from the node, at most its own uptime"}
               wanted: {type: integer, format: int64}
               note: {type: string, description: The next planned action for the node}
               data_replicas: {type: integer, format: int64, description: "Same as replicas, excluding the meta shard"}
@@ -1234,6 +1234,11 @@ components:
       required: [every_ms, figures, nodes, silences]
       properties:
         every_ms: {type: integer, format: int64, description: The sampling interval}
+        age_ms: {type: integer, format: int64, description: The mean age of the nodes' newest samples}
+        current:
+          type: object
+          description: The requests per second during the last window_ms. Omitted unless every reachable node reports them
+          properties: {window_ms: {type: integer, format: int64}, reads: {type: number}, writes: {type: number}}
         figures:
           type: object
           properties:
@@ -1255,6 +1260,10 @@ components:
               id: {type: string}
               problem: {type: string}
               reach_ms: {type: integer, format: int64}
+              unreachable:
+                type: object
+                description: The time since any reachable node last heard from this one. With at_least, none has since its own start
+                properties: {ms: {type: integer, format: int64}, at_least: {type: boolean}}
               cpu: {type: number}
               memory_bytes: {type: number}
               memory_budget:
@@ -1285,6 +1294,15 @@ components:
               runbook: {type: string, description: The URL of the alert's runbook}
               critical: {type: boolean}
               about: {type: array, items: {type: string}}
+              objects:
+                type: array
+                items:
+                  type: object
+                  required: [line, kind, name]
+                  properties:
+                    line: {type: integer, format: int64, description: The index of the line in about that concerns the object}
+                    kind: {type: string, description: "One of node, shard, queue, backup, standby and user"}
+                    name: {type: string, description: Empty for objects that the line does not name}
               text: {type: array, items: {type: string}}
               commands: {type: array, items: {type: string}}
     Busy:
@@ -1338,6 +1356,10 @@ components:
       type: object
       required: [archives]
       properties:
+        standbys:
+          type: array
+          description: The clusters that mirror this one
+          items: {type: object, properties: {name: {type: string}, behind_ms: {type: integer, format: int64}}}
         archives:
           type: array
           items:

@@ -128,8 +128,14 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		outcome = gateway.OutcomeOfStatus(r.Context(), toAPIError(err).HTTPStatus)
 		writeError(w, r, err)
 	}
-	s.metrics.Record(outcome, start, route != nil && route.isTimed())
+	if r.Header.Get(dashboardHeader) == "" {
+		s.metrics.Record(outcome, start, route != nil && route.isTimed())
+	}
 }
+
+// dashboardHeader marks the dashboard's requests, which the gateway's metrics omit. An open page keeps retrying during an outage, and
+// would otherwise raise the alerts that are meant for applications.
+const dashboardHeader = "Kvd-Dashboard"
 
 // serve admits, authenticates and executes a request. It returns an error only if no response has been sent.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, name string) error {

@@ -258,7 +258,11 @@ func (l *leaseLimits) warnings(nameUsers bool) (warnings []*kvdpb.NodeWarning) {
 		if u.ratio() >= atLimit {
 			text = "a lease limit is reached, "
 		}
-		warnings = append(warnings, &kvdpb.NodeWarning{Alert: kvdpb.AlertLeaseLimit, Text: text + u.describe()})
+		warning := &kvdpb.NodeWarning{Alert: kvdpb.AlertLeaseLimit, User: u.user, Text: text + u.describe()}
+		if limit != limitMemory && limit != limitUserMemory {
+			warning.Shard = &u.shard
+		}
+		warnings = append(warnings, warning)
 	}
 	return warnings
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -32,7 +33,7 @@ func TestSamplesOfCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		reg := prometheus.NewRegistry()
 		m := newMetrics(reg)
-		hour := samples.New(reg, func() []string { return nil })
+		hour := samples.New(samples.Sources{Metrics: reg, Requests: reg, Unreachable: func() []string { return nil }})
 		stop, done := make(chan struct{}), make(chan struct{})
 		go func() { hour.Run(stop); close(done) }()
 		defer func() { close(stop); <-done }()
@@ -43,6 +44,7 @@ func TestSamplesOfCalls(t *testing.T) {
 		m.observe(t.Context(), kvdpb.KV_Range_FullMethodName, nil, time.Millisecond)
 		m.observe(t.Context(), kvdpb.KV_Txn_FullMethodName, apierr.ErrStreamClosing, time.Millisecond)
 		m.observe(t.Context(), kvdpb.Cluster_CheckDisk_FullMethodName, nil, time.Hour) // no client waits for it
+		m.observe(t.Context(), kvdpb.Cluster_GetState_FullMethodName, status.Error(codes.DeadlineExceeded, "no quorum"), time.Second)
 		time.Sleep(samples.Interval)
 
 		got := map[string]float32{}

@@ -48,6 +48,7 @@ type Config struct {
 
 	Ready                func() error
 	Warnings             func(forAdmin bool) []*kvdpb.NodeWarning
+	QueueSamples         func(*authz.Caller) []*kvdpb.ObjectSample
 	ZooKeeperConnections func() uint32
 	DialRelayed          func(ctx context.Context, node, from string) (net.Conn, error)
 }
@@ -133,6 +134,12 @@ func (s *Server) ReadTxnResults(
 
 // RequestCount returns the number of requests so far.
 func (s *Server) RequestCount() uint64 { return s.svc.metrics.requestCount.Load() }
+
+// RequestMetrics returns the metrics that count reads and writes.
+func (s *Server) RequestMetrics() []prometheus.Collector {
+	m := s.svc.metrics
+	return []prometheus.Collector{m.latency, m.writesPerMessage, m.getsPerMessage}
+}
 
 // MeasureEtcdCall records an etcd request in the metrics.
 func (s *Server) MeasureEtcdCall(ctx context.Context, method string) (done func(error)) {

@@ -66,7 +66,7 @@ func apiResponse(c *diagnostics.Cluster, path string) any {
 		}
 		return nil
 	case "archives":
-		return view.NewArchives(c.Archives)
+		return map[string]any{"archives": view.NewArchives(c.Archives).Archives, "standbys": diagnostics.FindStandbys(c.Archives)}
 	case "whoami":
 		return map[string]string{"mode": "off"}
 	}
@@ -94,8 +94,8 @@ func TestHeadline(t *testing.T) {
 		{"calls are slow", func(c *diagnostics.Cluster) {
 			shard2(c).SlowestCall = 4 * time.Second
 		}, []string{"Requests to shard 2 are taking up to 4 s.", "led by n1", "Max latency"}},
-		{"calls have failed", setMetric("failed", 0, 5), []string{"Requests are failing at a rate of 0.5/s."}},
-		{"calls were slow", setMetric("seconds", 6.5536, 5), []string{"Latency is high: p99 is 6.5 s."}},
+		{"calls have failed", setMetric("failed", 0, 5), []string{"Requests failed at a rate of 0.5/s in the latest 10 s sample."}},
+		{"calls were slow", setMetric("seconds", 6.5536, 5), []string{"Latency is high: p99 was 6.5 s in the latest 10 s sample."}},
 		{"a disk is slow", func(c *diagnostics.Cluster) {
 			n := &c.Health.Status.Nodes[1]
 			n.Slow = "the disk is slow: 3 of the last 64 log writes took 713ms on average. Other nodes lead until it has been fast for 30s"

@@ -77,8 +77,8 @@ func TestConsulServices(t *testing.T) {
 	page.awaitColumn("Service", "junk")
 }
 
-// TestServiceBatches: the page reads a bounded part of a large catalog, and reaches the rest in further batches.
-func TestServiceBatches(t *testing.T) {
+// TestLargeCatalog: the totals, the filter and the pages cover a catalog that takes several requests to read.
+func TestLargeCatalog(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
 	for service, instances := range map[string]int{"a": 1500, "b": 2100, "c": 1} {
@@ -93,16 +93,15 @@ func TestServiceBatches(t *testing.T) {
 	}
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/services")
-	page.awaitColumn("Instances", "1,500")
-	page.click("Next batch")
-	page.awaitColumn("Instances", "1,999")
-	page.awaitText("too large to show in full")
-	page.click("Next batch")
+	page.awaitColumn("Instances", "1,500", "2,100", "1")
+	page.awaitText("3,601")
+	page.search("c")
 	page.awaitColumn("Service", "c")
-	page.click("Previous batch")
+	page.search("")
 	page.click("b")
-	page.awaitText("1–25 of 1,999")
-	page.awaitText("too large to show in full")
+	page.awaitText("1–25 of 2,100")
+	page.search("2099")
+	page.awaitColumn("Instance", "2099")
 }
 
 // TestServicePermissions: each viewer sees the services whose keys it may read, and causes no denied requests.
@@ -154,10 +153,10 @@ func TestServicePermissions(t *testing.T) {
 	page.awaitColumn("Service", "web")
 	page.awaitText("The checks of some catalog nodes are missing")
 	page.goTo(ui + "#/services/dc1/payroll")
-	page.awaitText("You may not read these services.")
+	page.awaitText("No services that you may see.")
 
 	openAs("viewer")
-	page.awaitText("You may not read these services.")
+	page.awaitText("No services that you may see.")
 
 	callers, err := root.Admin().NoncompliantClients(ctx)
 	noError(t, err)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
@@ -95,6 +96,66 @@ func TestLeaseFindingHidesUser(t *testing.T) {
 		}
 		if strings.Contains(whole, "greedy") {
 			t.Errorf("the diagnosis reveals the user to a viewer: %s", whole)
+		}
+	})
+}
+
+// TestDowntime: the duration of an outage does not depend on a quorum or on which node leads. Once no witness is left, it is a lower bound.
+func TestDowntime(t *testing.T) {
+	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		want := func(lines string) {
+			t.Helper()
+			if _, got := diagnose(t, cl, "KvdNodeDown"); got != lines {
+				t.Errorf("got %q, want %q", got, lines)
+			}
+		}
+
+		c.Crash("n3")
+		time.Sleep(time.Minute)
+		c.Crash("n2")
+		time.Sleep(130 * time.Second)
+		want("n2: unreachable for 2 minutes\nn3: unreachable for 3 minutes")
+
+		c.StartNode("n2")
+		time.Sleep(7 * time.Second)
+		want("n3: unreachable for 3 minutes")
+
+		c.Crash("n1")
+		c.StartNode("n1")
+		time.Sleep(2 * time.Minute)
+		want("n3: unreachable for at least 2 minutes")
+	})
+}
+
+// TestQueueFindingNames: a finding names only the queues that the caller may read, also after a failover.
+func TestQueueFindingNames(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
+		shop := newUser(t, c, admin, "shop", client.Permission{Kind: "view"}, client.Permission{Kind: "read", Prefix: concurrency.QueuePrefix("mail")})
+		session, err := concurrency.NewSession(admin)
+		noError(t, err)
+		for _, name := range []string{"mail", "payroll"} {
+			queue := session.Queue(name, concurrency.MaxAttempts(1))
+			noError(t, queue.Push(ctx, nil))
+			message, err := queue.Pop(ctx)
+			noError(t, err)
+			noError(t, queue.Nack(ctx, message.ID))
+		}
+		noError(t, session.Close(ctx))
+
+		for _, node := range c.Names() {
+			c.Crash(node)
+			time.Sleep(20 * time.Second)
+			if _, got := diagnose(t, admin, "KvdDeadLetters"); got != "queue mail: 1 dead letter\nqueue payroll: 1 dead letter" {
+				t.Errorf("without %s, the administrator got %q, want both queues", node, got)
+			}
+			whole, got := diagnose(t, shop, "KvdDeadLetters")
+			if got != "queue mail: 1 dead letter\nother queues: 1 dead letter" || strings.Contains(whole, "payroll") {
+				t.Errorf("without %s, the user got %s, want the name of only its own queue", node, whole)
+			}
+			c.StartNode(node)
+			c.WaitReady(recoverTimeout, node)
 		}
 	})
 }

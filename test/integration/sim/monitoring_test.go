@@ -94,5 +94,16 @@ func TestGatewayOutcomes(t *testing.T) {
 		c.Crash("n2")
 		c.Crash("n3")
 		checkPuts("failed")
+
+		// The dashboard's own requests raise no alert.
+		failures := c.Metric("n1", "kvd_gateway_requests_total", "failed")
+		req, _ := http.NewRequest(http.MethodGet, "http://n1:"+HTTPPort+"/v1/keys/a", nil)
+		req.Header.Set("Kvd-Dashboard", "1")
+		resp, err := app.Do(req)
+		noError(t, err)
+		resp.Body.Close()
+		if got := c.Metric("n1", "kvd_gateway_requests_total", "failed"); resp.StatusCode < http.StatusInternalServerError || got != failures {
+			t.Errorf("got %s and %v failures, want an error and still %v", resp.Status, got, failures)
+		}
 	})
 }

@@ -1,8 +1,10 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -10,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
 func newNode(a *cli.App) *cobra.Command {
@@ -46,16 +49,41 @@ func newNodeList(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return printMembers(a, m.Nodes)
+				return printMembers(a, m.Nodes, findDowntimes(ctx, c.Admin(), m.Nodes))
 			})
 		},
 	}
 }
 
-func printMembers(a *cli.App, nodes []client.Member) error {
+// findDowntimes returns the downtime of each unreachable node. Member.Heard is too low if the meta shard's leader has restarted since, so it
+// is used only if the peers know no better.
+func findDowntimes(ctx context.Context, admin *client.Admin, nodes []client.Member) map[string]diagnostics.Downtime {
+	downtimes := map[string]diagnostics.Downtime{}
+	isUnreachable := func(n client.Member) bool { return n.Heard >= justSeenThreshold }
+	if !slices.ContainsFunc(nodes, isUnreachable) {
+		return downtimes
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
+	defer cancel()
+	metrics, _ := admin.Metrics(ctx, "reads")
+	for _, n := range nodes {
+		if !isUnreachable(n) {
+			continue
+		}
+		downtimes[n.ID] = diagnostics.Downtime{MS: n.Heard.Milliseconds()}
+		if down := diagnostics.FindDowntime(metrics, n.ID); down != nil {
+			downtimes[n.ID] = *down
+		}
+	}
+	return downtimes
+}
+
+func printMembers(a *cli.App, nodes []client.Member, downtimes map[string]diagnostics.Downtime) error {
 	if a.Output == cli.OutputJSON {
 		out := make([]view.Member, len(nodes))
 		for i, n := range nodes {
+			n.Heard = cmp.Or(downtimes[n.ID].Duration(), n.Heard)
 			out[i] = view.NewMember(n)
 		}
 		return a.PrintJSON(struct {
@@ -73,7 +101,7 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 
 		cells := []any{
 			n.ID, cli.StateOf(n.State), cli.OrDash(n.Zone), replicas, n.LedDataShards,
-			cli.BytesText(n.Bytes), lastHeardText(member.Heard),
+			cli.BytesText(n.Bytes), lastSeenText(downtimes[n.ID]),
 		}
 		if n.Note != "" {
 			cells = append(cells, cli.OneLine(n.Note))
@@ -86,9 +114,12 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 // justSeenThreshold is how old a node's last message can be and still show as "now". Idle nodes send messages infrequently.
 const justSeenThreshold = 2 * time.Second
 
-func lastHeardText(d time.Duration) string {
-	if d < justSeenThreshold {
+func lastSeenText(down diagnostics.Downtime) string {
+	switch {
+	case down.MS == 0:
 		return "now"
+	case down.IsLowerBound:
+		return "over " + cli.ShortDurationText(down.Duration()) + " ago"
 	}
-	return cli.ShortDurationText(d) + " ago"
+	return cli.ShortDurationText(down.Duration()) + " ago"
 }

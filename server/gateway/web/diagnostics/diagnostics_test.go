@@ -58,6 +58,13 @@ func withFigure(name string, v float32) func(c *Cluster) {
 	return withSamples(constantSamples("n2", map[string]float32{name: v}))
 }
 
+// withObject is withFigure for a value that comes from one shard or queue.
+func withObject(name, object string, v float32) func(c *Cluster) {
+	n := constantSamples("n2", map[string]float32{name: v})
+	n.ByObject = map[string]map[string]float64{name: {object: float64(v)}}
+	return withSamples(n)
+}
+
 func withWarning(alert string) func(c *Cluster) {
 	return func(c *Cluster) {
 		n := &c.Health.Status.Nodes[1]
@@ -103,7 +110,7 @@ func TestFindingsMatchAlertingRules(t *testing.T) {
 	defer func() { alertRules = rules }()
 	alertRules = maps.Clone(rules)
 	for name := range alertRules {
-		alertRules[name] = func(*Cluster) []string { return []string{name} }
+		alertRules[name] = func(*Cluster) []line { return []line{{text: name}} }
 	}
 	var got []string
 	for _, f := range FindProblems(healthyCluster()) {
@@ -183,7 +190,7 @@ func TestFindings(t *testing.T) {
 		"KvdPlanWaits":       {func(c *Cluster) { c.Members.Open = []client.Move{{Shard: 3, Since: time.Hour}} }, "shard 3: a move has been"},
 		"KvdMovesWait":       {withSamples(histogramSamples("n2", "kvd_move_wait_seconds", 95, 5)), "n2"},
 		"KvdLeadersChange":   {withFigure("kvd_shard_leaderships_total", 1), "180 leader changes"},
-		"KvdReplicaStale":    {withFigure("kvd_shard_staleness_seconds", 200), "n2: a replica is 3 minutes behind"},
+		"KvdReplicaStale":    {withObject("kvd_shard_staleness_seconds", "2", 200), "n2: a replica is 3 minutes behind (shard 2)"},
 		"KvdDiskSlow":        {func(c *Cluster) { c.Health.Status.Nodes[1].Slow = "the disk is slow" }, "n2: the disk is slow"},
 		"KvdCPUStarved":      {withFigure("kvd_cpu_wait_seconds_total", 5), "n2: waits for a CPU 50%"},
 		"KvdWritesQueue":     {withFigure("kvd_shard_queue_bytes", 13<<20), "n2: 13 MiB"},
@@ -207,10 +214,10 @@ func TestFindings(t *testing.T) {
 		"KvdReplicaRepaired":    {withWarning("KvdReplicaRepaired"), "n2"},
 		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: a transaction was applied only in part"},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: a transaction has been in doubt for 11 seconds"},
-		"KvdQueueNotServed":     {withFigure("kvd_queue_oldest_age_seconds", 1200), "n2: a queue message has waited for 20 minutes"},
-		"KvdJobHung":            {withFigure("kvd_queue_oldest_taken_seconds", 3*3600), "n2: a job has been running for 3 hours"},
-		"KvdQueuePaused":        {withFigure("kvd_queue_paused_seconds", 3*3600), "n2: a queue has been paused for 3 hours"},
-		"KvdDeadLetters":        {withFigure("dead_letters", 3), "n2: queues have dead letters (3)"},
+		"KvdQueueNotServed":     {withObject(waitingMetric, "mail", 1200), "queue mail: a message has waited for 20 minutes"},
+		"KvdJobHung":            {withObject(runningMetric, "mail", 3*3600), "queue mail: a job has been running for 3 hours"},
+		"KvdQueuePaused":        {withObject(pausedMetric, "mail", 3*3600), "queue mail: paused for 3 hours"},
+		"KvdDeadLetters":        {withObject(deadLettersMetric, "mail", 3), "queue mail: 3 dead letters"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},
 		"KvdConnectionsRefused": {withFigure("kvd_connections_refused_total", 1), "n2: 60 connections"},
 		"KvdLogLinesLost":       {withFigure("kvd_stderr_dropped_lines_total", 1), "n2: 60 log lines"},
@@ -233,7 +240,13 @@ func TestFindings(t *testing.T) {
 		c.change(cluster)
 		found := FindProblems(cluster)
 		if len(found) != 1 || found[0].Alert != a.Name || len(found[0].Text) == 0 || !strings.HasPrefix(strings.Join(found[0].Affected, " "), c.about) {
-			t.Errorf("%s: found %+v", a.Name, found)
+			t.Fatalf("%s: found %+v", a.Name, found)
+		}
+		for i, text := range found[0].Affected {
+			isMentioned := func(o Object) bool { return o.Line == i && strings.Contains(text, o.Name) }
+			if !slices.ContainsFunc(found[0].Objects, isMentioned) {
+				t.Errorf("%s: %q has the objects %+v, want one that it mentions", a.Name, text, found[0].Objects)
+			}
 		}
 	}
 }
@@ -248,7 +261,7 @@ func TestGatewayFindings(t *testing.T) {
 	} {
 		c := healthyCluster()
 		c.Nodes[1] = samples
-		if got := strings.Join(alertRules["KvdCallsFail"](c), "; "); got != want {
+		if got := strings.Join(textsOf(alertRules["KvdCallsFail"](c)), "; "); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
@@ -386,5 +399,39 @@ func TestMissingMetrics(t *testing.T) {
 	want := []string{"n1: the node did not return its metrics, so findings may be missing"}
 	if got := Diagnose(c).Notices; !slices.Equal(got, want) {
 		t.Errorf("got the notices %q, want %q", got, want)
+	}
+}
+
+// TestUnnamedQueues: a queue that a node does not name, as one of 1.4 never does, still has a line.
+func TestUnnamedQueues(t *testing.T) {
+	c := healthyCluster()
+	c.Nodes[1] = constantSamples("n2", map[string]float32{deadLettersMetric: 7, pausedMetric: 3 * 3600})
+	c.Nodes[1].ByObject = map[string]map[string]float64{deadLettersMetric: {"a": 1, "b": 4}, pausedMetric: {"a": 2 * 3600, "b": 60}}
+	want := func(lines ...string) {
+		t.Helper()
+		var got []string
+		for _, f := range FindProblems(c) {
+			got = append(got, f.Affected...)
+		}
+		if !slices.Equal(got, lines) {
+			t.Errorf("got the lines %q, want %q", got, lines)
+		}
+	}
+
+	want("queue a: paused for 2 hours", "other queues: paused for 3 hours",
+		"queue b: 4 dead letters", "queue a: 1 dead letter", "other queues: 2 dead letters")
+	c.HideQueueNames()
+	want("queues whose names are not available to you: paused for 3 hours", "queues whose names are not available to you: 7 dead letters")
+}
+
+// TestRatesDuringUpgrade: a current rate is never a sum that lacks a reachable node.
+func TestRatesDuringUpgrade(t *testing.T) {
+	upgraded := client.NodeMetrics{Every: sampleInterval, RateWindow: 2 * time.Second, Rates: map[string]float64{"writes": 100}}
+	nodes := []client.NodeMetrics{upgraded, upgraded, {Err: client.ErrUnavailable}}
+	if got := SummarizeHour(nodes).Current; got == nil || got.Writes != 200 {
+		t.Errorf("got %+v, want 200 writes/s", got)
+	}
+	if got := SummarizeHour(append(nodes, client.NodeMetrics{Every: sampleInterval})).Current; got != nil {
+		t.Errorf("got %+v although a node reports no rates, want none", got)
 	}
 }

@@ -21,8 +21,9 @@ type Finding struct {
 	Alert    string `json:"alert"`
 	Runbook  string `json:"runbook"`
 	Critical bool   `json:"critical"`
-	// Affected names the affected nodes, shards or backups, and says what is wrong with them. Each line stands alone.
+	// Affected names the affected nodes, shards, queues or backups, and says what is wrong with them. Each line stands alone.
 	Affected []string `json:"about"`
+	Objects  []Object `json:"objects"`
 	// Text is the manual's explanation of the alert, in paragraphs. Text between backticks is code.
 	Text     []string `json:"text"`
 	Commands []string `json:"commands"`
@@ -41,7 +42,8 @@ func FindProblems(c *Cluster) []Finding {
 				Alert:    alert.Name,
 				Runbook:  alert.Runbook,
 				Critical: alert.Critical,
-				Affected: affected,
+				Affected: textsOf(affected),
+				Objects:  objectsOf(affected),
 				Text:     alert.Text,
 				Commands: append([]string{}, alert.Commands...),
 			})
@@ -52,7 +54,7 @@ func FindProblems(c *Cluster) []Finding {
 
 // alertRules mirror the conditions in deploy/prometheus/kvd.rules.yaml, and return what is affected. Most fire sooner than
 // the alerts, because an operator is already looking. TestFindingsMatchAlertingRules keeps the two lists equal.
-var alertRules = map[string]func(c *Cluster) []string{
+var alertRules = map[string]func(c *Cluster) []line{
 	kvdpb.AlertAuditLogFails:   warningRule(kvdpb.AlertAuditLogFails),
 	kvdpb.AlertCertificateEnds: warningRule(kvdpb.AlertCertificateEnds),
 	kvdpb.AlertLeaseLimit:      warningRule(kvdpb.AlertLeaseLimit),
@@ -60,7 +62,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 	kvdpb.AlertRepairsRepeat:   warningRule(kvdpb.AlertRepairsRepeat),
 	kvdpb.AlertReplicaRepaired: warningRule(kvdpb.AlertReplicaRepaired),
 	kvdpb.AlertTokenExpires:    warningRule(kvdpb.AlertTokenExpires),
-	kvdpb.AlertReplicaCorrupt: func(c *Cluster) []string {
+	kvdpb.AlertReplicaCorrupt: func(c *Cluster) []line {
 		corruptRule := forEachNode(func(n *nodeSamples) string {
 			return findingIf(n.lastValue("kvd_replicas_corrupt") > 0, "a corrupt replica is waiting for its repair")
 		})
@@ -69,36 +71,35 @@ var alertRules = map[string]func(c *Cluster) []string{
 
 	"KvdNoSpare":  shardsWithoutSpare,
 	"KvdNoLeader": shardsWithoutLeader,
-	"KvdCallsFail": func(c *Cluster) []string {
+	"KvdCallsFail": func(c *Cluster) []line {
 		gatewayRule := forEachNode((*nodeSamples).gatewayProblems)
 		return append(requestProblems(c.Health.Status), gatewayRule(c)...)
 	},
 	"KvdNodeDown": downNodes,
-	"KvdPlanWaits": func(c *Cluster) (found []string) {
+	"KvdPlanWaits": func(c *Cluster) (found []line) {
 		for _, m := range c.openMoves() {
 			if m.Since > 30*time.Minute {
-				found = append(found, fmt.Sprintf("shard %d: a move has been in the same step for %s", m.Shard, formatDuration(m.Since)))
+				found = append(found, lineAbout(kindShard, fmt.Sprint(m.Shard), "shard %d: a move has been in the same step for %s", m.Shard, formatDuration(m.Since)))
 			}
 		}
 		return found
 	},
 	kvdpb.AlertCertificateLastWeek: warningRule(kvdpb.AlertCertificateLastWeek),
-	"KvdBackupOld": func(c *Cluster) (found []string) {
+	"KvdBackupOld": func(c *Cluster) (found []line) {
 		for _, a := range OldBackups(c.Archives, 30*time.Minute, 26*time.Hour) {
-			found = append(found, fmt.Sprintf("%s: the latest backup is %s old", a.Archive, formatDuration(a.Age())))
+			found = append(found, lineAbout(kindBackup, a.Archive, "%s: the latest backup is %s old", a.Archive, formatDuration(a.Age())))
 		}
 		return found
 	},
-	"KvdMirrorBehind": func(c *Cluster) (found []string) {
-		for i := range c.Archives {
-			archive := &c.Archives[i]
-			if name, ok := archive.Mirror(); ok && archive.Age() > time.Minute {
-				found = append(found, fmt.Sprintf("standby %s is %s behind", name, formatDuration(archive.Age())))
+	"KvdMirrorBehind": func(c *Cluster) (found []line) {
+		for _, standby := range FindStandbys(c.Archives) {
+			if behind := time.Duration(standby.BehindMS) * time.Millisecond; behind > time.Minute {
+				found = append(found, lineAbout(kindStandby, standby.Name, "standby %s is %s behind", standby.Name, formatDuration(behind)))
 			}
 		}
 		return found
 	},
-	"KvdLeadersChange": func(c *Cluster) []string {
+	"KvdLeadersChange": func(c *Cluster) []line {
 		// The samples hold only the sum over all shards, so scale the threshold by the shard count.
 		shards := float64(len(c.Health.Status.Shards) + 1)
 		changes := 0.0
@@ -108,7 +109,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 		if changes <= 7*shards {
 			return nil
 		}
-		return []string{fmt.Sprintf("%.0f leader changes in 30 minutes", changes)}
+		return []line{lineAbout(kindShard, "", "%.0f leader changes in 30 minutes", changes)}
 	},
 
 	"KvdDiskNearlyFull": forEachNode(func(n *nodeSamples) string {
@@ -123,11 +124,11 @@ var alertRules = map[string]func(c *Cluster) []string{
 		slowShare := n.overflowShare("kvd_move_wait_seconds", 10*time.Minute)
 		return findingIf(slowShare > 0.01, "slot moves are delaying writes")
 	}),
-	"KvdReplicaStale": forEachNode(func(n *nodeSamples) string {
+	"KvdReplicaStale": forWorstShard("kvd_shard_staleness_seconds", func(n *nodeSamples) string {
 		stale := n.holdsThroughout("kvd_shard_staleness_seconds", time.Minute, magnitudeAbove(10))
 		return findingIf(stale, "a replica is %s behind", formatSeconds(n.lastValue("kvd_shard_staleness_seconds")))
 	}),
-	"KvdDiskSlow": func(c *Cluster) []string {
+	"KvdDiskSlow": func(c *Cluster) []line {
 		var groups nodeGroups
 		for _, n := range c.Health.Status.Nodes {
 			groups.add(n.ID, n.Slow)
@@ -139,7 +140,7 @@ var alertRules = map[string]func(c *Cluster) []string{
 		share := n.sumOfIncreases("kvd_cpu_wait_seconds_total", period) / period.Seconds()
 		return findingIf(share > 0.25, "waits for a CPU %.0f%% of the time", 100*share)
 	}),
-	"KvdWritesQueue": forEachNode(func(n *nodeSamples) string {
+	"KvdWritesQueue": forWorstShard("kvd_shard_queue_bytes", func(n *nodeSamples) string {
 		backlogged := n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20))
 		return findingIf(backlogged, "%.0f MiB of writes are queued", n.lastValue("kvd_shard_queue_bytes")/mib)
 	}),
@@ -164,24 +165,21 @@ var alertRules = map[string]func(c *Cluster) []string{
 		return findingIf(skewed, "the clock is off by %s", formatSeconds(offset))
 	}),
 	// Require two samples, because a node that has just started may still be resolving old transactions.
-	"KvdTxnInDoubt": forEachNode(func(n *nodeSamples) string {
+	"KvdTxnInDoubt": forWorstShard("kvd_txn_in_doubt_seconds", func(n *nodeSamples) string {
 		inDoubt := n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10))
 		return findingIf(inDoubt, "a transaction has been in doubt for %s", formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
 	}),
-	"KvdTxnTorn": forEachNode(func(n *nodeSamples) string {
+	"KvdTxnTorn": forWorstShard("kvd_fsm_commit_violations_total", func(n *nodeSamples) string {
 		return findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "a transaction was applied only in part: see the node's error log")
 	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
 		return findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
-	"KvdQueueNotServed": queueAgeRule("kvd_queue_oldest_age_seconds", 15*time.Minute, "a queue message has waited for %s"),
-	"KvdJobHung":        queueAgeRule("kvd_queue_oldest_taken_seconds", time.Hour, "a job has been running for %s"),
-	"KvdQueuePaused":    queueAgeRule("kvd_queue_paused_seconds", time.Hour, "a queue has been paused for %s"),
-	"KvdDeadLetters": forEachNode(func(n *nodeSamples) string {
-		count := n.lastValue("dead_letters")
-		return findingIf(count > 0, "queues have dead letters (%.0f)", count)
-	}),
+	"KvdQueueNotServed":     queueAgeRule(waitingMetric, 15*time.Minute, "a message has waited for %s"),
+	"KvdJobHung":            queueAgeRule(runningMetric, time.Hour, "a job has been running for %s"),
+	"KvdQueuePaused":        queueAgeRule(pausedMetric, time.Hour, "paused for %s"),
+	"KvdDeadLetters":        deadLetters,
 	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
 	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "log lines dropped"),
@@ -190,17 +188,9 @@ var alertRules = map[string]func(c *Cluster) []string{
 
 const mib = 1 << 20
 
-// queueAgeRule reports an age that has been above a limit for a minute.
-func queueAgeRule(metric string, limit time.Duration, format string) func(*Cluster) []string {
-	return forEachNode(func(n *nodeSamples) string {
-		isOld := n.holdsThroughout(metric, time.Minute, magnitudeAbove(limit.Seconds()))
-		return findingIf(isOld, format, formatSeconds(n.lastValue(metric)))
-	})
-}
-
 // forEachNode applies a rule to each node.
-func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []string {
-	return func(c *Cluster) []string {
+func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []line {
+	return func(c *Cluster) []line {
 		var groups nodeGroups
 		for i := range c.Nodes {
 			groups.add(c.Nodes[i].Node, find((*nodeSamples)(&c.Nodes[i])))
@@ -218,18 +208,19 @@ func findingIf(condition bool, format string, args ...any) string {
 }
 
 // requestProblems names the shards whose requests recently failed or took over a second, whatever the cause.
-func requestProblems(st client.Status) (found []string) {
+func requestProblems(st client.Status) (found []line) {
 	for _, s := range st.Shards {
-		shard := fmt.Sprintf("shard %d", s.ID)
+		shard, objects := fmt.Sprintf("shard %d", s.ID), []Object{shardObject(s.ID)}
 		if s.Leader != "" {
 			shard += ", now led by " + s.Leader
+			objects = append(objects, Object{Kind: kindNode, Name: s.Leader})
 		}
 		if s.FailedCalls > 0 {
-			found = append(found, fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls))
+			found = append(found, line{fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls), objects})
 		}
 		if s.SlowestCall > 0 {
 			slowest := s.SlowestCall.Round(100 * time.Millisecond)
-			found = append(found, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, slowest))
+			found = append(found, line{fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, slowest), objects})
 		}
 	}
 	return found
@@ -253,7 +244,7 @@ func (n *nodeSamples) gatewayProblems() string {
 }
 
 // lossRule returns a rule that fires when a counter of losses increases.
-func lossRule(metric, description string) func(*Cluster) []string {
+func lossRule(metric, description string) func(*Cluster) []line {
 	return forEachNode(func(n *nodeSamples) string {
 		count := n.sumOfIncreases(metric, 10*time.Minute)
 		return findingIf(count > 0, "%.0f %s in 10 minutes", count, description)
@@ -272,7 +263,7 @@ func (c *Cluster) openMoves() []client.Move {
 }
 
 // shardsWithoutSpare finds the shards that would lose quorum if one more replica failed.
-func shardsWithoutSpare(c *Cluster) []string {
+func shardsWithoutSpare(c *Cluster) []line {
 	var ids []uint32
 	for _, s := range c.Health.Status.Shards {
 		alive := 0
@@ -290,7 +281,7 @@ func shardsWithoutSpare(c *Cluster) []string {
 	return shardFinding(ids, c, "one failure away from losing quorum")
 }
 
-func shardsWithoutLeader(c *Cluster) []string {
+func shardsWithoutLeader(c *Cluster) []line {
 	var ids []uint32
 	for _, s := range c.Health.Status.Shards {
 		if s.Leader == "" {
@@ -303,45 +294,61 @@ func shardsWithoutLeader(c *Cluster) []string {
 // maxListedShards bounds how many shards a finding lists.
 const maxListedShards = 10
 
-func shardFinding(ids []uint32, c *Cluster, problem string) []string {
+func shardFinding(ids []uint32, c *Cluster, problem string) []line {
 	if len(ids) == 0 {
 		return nil
 	}
 
 	var listed []string
+	var objects []Object
 	for _, id := range ids[:min(len(ids), maxListedShards)] {
 		listed = append(listed, fmt.Sprint(id))
+		objects = append(objects, shardObject(id))
 	}
 	names := strings.Join(listed, ", ")
 
 	switch {
 	case len(ids) == len(c.Health.Status.Shards):
 		names = "all shards"
+		objects = []Object{{Kind: kindShard}}
 	case len(ids) == 1:
 		names = "shard " + names
 	case len(ids) > len(listed):
 		names = fmt.Sprintf("shards %s and %d more", names, len(ids)-len(listed))
+		objects = append(objects, Object{Kind: kindShard})
 	default:
 		names = "shards " + names
 	}
-	return []string{names + ": " + problem}
+	return []line{{names + ": " + problem, objects}}
 }
 
-func downNodes(c *Cluster) (found []string) {
+func downNodes(c *Cluster) (found []line) {
 	for _, n := range c.Health.Status.Nodes {
 		if n.Alive {
 			continue
 		}
 
-		text := n.ID + ": unreachable"
-		if c.Members != nil {
-			for _, m := range c.Members.Nodes {
-				if m.ID == n.ID && m.Heard > 0 {
-					text += " for " + formatDuration(m.Heard)
-				}
-			}
+		duration := ""
+		if down := FindDowntime(c.Nodes, n.ID); down != nil {
+			duration = " for " + down.String()
 		}
-		found = append(found, text)
+		found = append(found, lineAbout(kindNode, n.ID, "%s: unreachable%s", n.ID, duration))
+	}
+	return found
+}
+
+// Standby is a cluster that mirrors this one.
+type Standby struct {
+	Name     string `json:"name"`
+	BehindMS int64  `json:"behind_ms"`
+}
+
+// FindStandbys returns the standbys that have reported their progress.
+func FindStandbys(reports []client.ArchiveReport) (found []Standby) {
+	for i := range reports {
+		if name, ok := reports[i].Mirror(); ok {
+			found = append(found, Standby{Name: name, BehindMS: reports[i].Age().Milliseconds()})
+		}
 	}
 	return found
 }

@@ -1,6 +1,7 @@
 package diagnostics
 
 import (
+	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -28,8 +29,18 @@ type HourSummary struct {
 		MemoryBytes Values `json:"memory_bytes,omitempty"`
 		SyncMS      Values `json:"sync_ms,omitempty"`
 	} `json:"figures"`
-	Nodes    []Node    `json:"nodes"`
-	Silences []Silence `json:"silences"`
+	// Current is omitted unless every reachable node reports its rates.
+	Current  *CurrentRates `json:"current,omitempty"`
+	AgeMS    int64         `json:"age_ms"` // mean age of the nodes' newest samples
+	Nodes    []Node        `json:"nodes"`
+	Silences []Silence     `json:"silences"`
+}
+
+// CurrentRates are the requests per second during the last WindowMS.
+type CurrentRates struct {
+	WindowMS int64   `json:"window_ms"`
+	Reads    float64 `json:"reads"`
+	Writes   float64 `json:"writes"`
 }
 
 // Node is the current state of a node.
@@ -43,6 +54,7 @@ type Node struct {
 	// SlowSyncMS is the mean log append latency in the newest sample with writes, or null if there were no recent writes.
 	SlowSyncMS *float64 `json:"slow_sync_ms"`
 
+	Unreachable  *Downtime     `json:"unreachable,omitempty"`
 	MemoryBudget *MemoryBudget `json:"memory_budget,omitempty"`
 }
 
@@ -114,6 +126,7 @@ func summarize(nodes, selected []client.NodeMetrics) HourSummary {
 	for i := range nodes {
 		n := (*nodeSamples)(&nodes[i])
 		out.Nodes[i] = n.summary()
+		out.Nodes[i].Unreachable = FindDowntime(nodes, n.Node)
 		out.EveryMS = max(out.EveryMS, n.Every.Milliseconds())
 	}
 
@@ -123,7 +136,28 @@ func summarize(nodes, selected []client.NodeMetrics) HourSummary {
 	f.Refused = perSecond(sumNamed(selected, "refused"), out.EveryMS)
 	f.Failed = perSecond(sumNamed(selected, "failed"), out.EveryMS)
 	f.MedianMS, f.SlowMS = callDurationPercentiles(selected)
+
+	reachable := slices.DeleteFunc(slices.Clone(selected), func(n client.NodeMetrics) bool { return n.Err != nil })
+	out.Current = sumRates(reachable)
+	for _, n := range reachable {
+		out.AgeMS += n.Age.Milliseconds() / int64(len(reachable))
+	}
 	return out
+}
+
+// sumRates returns nil if there are no nodes, or the sum would lack one.
+func sumRates(nodes []client.NodeMetrics) *CurrentRates {
+	var sum *CurrentRates
+	for _, n := range nodes {
+		if n.RateWindow == 0 {
+			return nil
+		}
+		sum = cmp.Or(sum, new(CurrentRates))
+		sum.WindowMS = max(sum.WindowMS, n.RateWindow.Milliseconds())
+		sum.Reads += n.Rates["reads"]
+		sum.Writes += n.Rates["writes"]
+	}
+	return sum
 }
 
 // sumNamed is sumFigures for the time series with a name.

@@ -64,3 +64,49 @@ func newSilence(node string, began, ended time.Duration) Silence {
 	}
 	return out
 }
+
+// outageDetection is how long after a peer's last message a node begins to record its outage.
+const outageDetection = 2 * time.Second
+
+// Downtime is how long a node has been unreachable from its peers.
+type Downtime struct {
+	MS int64 `json:"ms"`
+	// IsLowerBound is set if no reachable node has heard from the node since its own start.
+	IsLowerBound bool `json:"at_least"`
+}
+
+// Duration returns the downtime.
+func (d Downtime) Duration() time.Duration { return time.Duration(d.MS) * time.Millisecond }
+
+func (d Downtime) String() string {
+	if d.IsLowerBound {
+		return "at least " + formatDuration(d.Duration())
+	}
+	return formatDuration(d.Duration())
+}
+
+// FindDowntime returns the time since any reachable node last heard from a node, or nil if one still hears it or none responds. Unlike
+// client.Member.Heard, it needs no quorum, and survives a change or a restart of the meta shard's leader.
+func FindDowntime(nodes []client.NodeMetrics, id string) *Downtime {
+	var outages, uptimes []time.Duration
+	for _, observer := range nodes {
+		ongoing := slices.IndexFunc(observer.Silences, func(o client.Outage) bool { return o.Node == id && o.Ended == 0 })
+		switch {
+		case observer.Node == id || observer.Err != nil:
+		case ongoing >= 0:
+			outages = append(outages, observer.Silences[ongoing].Began+outageDetection)
+		case slices.Contains(observer.NeverHeard, id):
+			uptimes = append(uptimes, observer.Uptime)
+		default:
+			return nil
+		}
+	}
+
+	switch {
+	case len(outages) > 0:
+		return &Downtime{MS: slices.Min(outages).Milliseconds()}
+	case len(uptimes) > 0:
+		return &Downtime{MS: slices.Max(uptimes).Milliseconds(), IsLowerBound: true}
+	}
+	return nil
+}

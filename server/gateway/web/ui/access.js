@@ -11,11 +11,14 @@ const modes = {
 
 const wrapped = value => h("span", { class: "wrap" }, value)
 
+/** @type {(token: { id: string, expires?: string }) => string} */
+const describeToken = ({ id, expires }) => expires ? `${id} (${new Date(expires) < Date.now() ? "expired" : "expires"} ${dateTime(expires)})` : id
+
 const userTable = tableCard({ kind: "half", title: "Users", empty: "No users.", columns: [
   text("User", u => u.user, name),
   text("Status", u => u.disabled ? "disabled" : "enabled", (label, u) => state(u.disabled ? "warn" : "ok", label)),
   text("Roles", u => u.roles.join(", "), wrapped),
-  text("Tokens", u => u.tokens.map(t => t.expires ? `${t.id} (expires ${dateTime(t.expires)})` : t.id).join(", "), wrapped),
+  text("Tokens", u => u.tokens.map(describeToken).join(", "), wrapped),
 ] })
 
 const roleTable = tableCard({ kind: "half", title: "Roles", empty: "No roles.", columns: [
@@ -24,12 +27,12 @@ const roleTable = tableCard({ kind: "half", title: "Roles", empty: "No roles.", 
   text("Users", r => r.users.join(", "), wrapped),
 ] })
 
-export async function draw(_, signal) {
+export async function draw(query, signal) {
   const [caller, { users, roles }] = await Promise.all([get("whoami", {}, signal), get("access", {}, signal)])
   return [
     totals(fact("Authentication", ...modes[caller.mode]), fact("Your connection", caller.tls ? "TLS" : "Unencrypted"),
       fact("Users", whole(users.length)), fact("Roles", whole(roles.length))),
-    userTable(users), roleTable(roles),
+    userTable(users, query), roleTable(roles),
     commandCard("all", { "Show authentication status": "kvctl auth status", "Create a user with a token": "kvctl user add NAME --role ROLE --token" }),
   ]
 }

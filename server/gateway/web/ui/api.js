@@ -41,7 +41,7 @@ async function attempt(method, path, { params = {}, headers = {}, body, signal, 
   try {
     // Relative to /ui/, because a reverse proxy may serve /ui/ and /v1/ below a path of its own.
     response = await fetch("../v1/" + path + (query && "?" + query), {
-      method, headers: { Accept: "application/json", ...headers }, body,
+      method, headers: { Accept: "application/json", "Kvd-Dashboard": "1", ...headers }, body,
       signal: AbortSignal.any([AbortSignal.timeout(timeout), ...(signal ? [signal] : [])]),
     })
     text = await response.text()

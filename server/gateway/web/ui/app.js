@@ -4,6 +4,7 @@ import { Failure, get } from "./api.js"
 import { button, card, h, loading, patch, spelledOut } from "./dom.js"
 import { logIn, logOut, token } from "./login.js"
 import { decodeName } from "./names.js"
+import { linksToOtherNodes, noteNodes } from "./othernodes.js"
 import { may, mayOpen, viewerFor } from "./permissions.js"
 import { onRefresh, startDrawing } from "./refresh.js"
 import { clock, sentence } from "./units.js"
@@ -55,7 +56,6 @@ function switchTheme() {
 
 let drawing = new AbortController() // aborts the latest show
 let redraw // the timer of the next refresh
-let cluster // the latest state of the cluster
 let clusterRequest // for the label, until it has failed
 let drawnAt // when the current page was last drawn; 0: never
 let dataTime // of the oldest data on the page
@@ -66,9 +66,9 @@ let denial // why the current page was denied, and to which identity
 const staleAfter = 10_000, maxRefresh = 5000
 
 // markStale greys out the page, and says why its data may be outdated.
-function markStale(why) {
+function markStale(why, error) {
   main.classList.add("old")
-  patch(alarm, [h("span", {}, `${why} Showing data from ${clock(dataTime, { timeStyle: "medium" })}.`), linksToOtherNodes()])
+  patch(alarm, [h("span", {}, `${why} Showing data from ${clock(dataTime, { timeStyle: "medium" })}.`), linksToOtherNodes(error)])
   alarm.hidden = false
 }
 
@@ -147,8 +147,8 @@ async function show(refresh) {
       patch(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", logIn, "main")))])
       return
     }
-    if (drawnAt) markStale(causeOf(err))
-    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, causeOf(err), " This page retries by itself.", linksToOtherNodes())))])
+    if (drawnAt) markStale(causeOf(err), err)
+    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, causeOf(err), " This page retries by itself.", linksToOtherNodes(err))))])
     if (!document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
     return
   }
@@ -156,13 +156,6 @@ async function show(refresh) {
   unmarkStale()
   main.removeAttribute("aria-busy")
   if (!document.hidden) redraw = setTimeout(() => show(true), Math.min(maxRefresh, Math.max(refreshEvery, 4 * (performance.now() - started))))
-}
-
-// linksToOtherNodes links to this page on other nodes.
-function linksToOtherNodes() {
-  const links = (cluster?.nodes ?? []).filter(n => n.http_addr && n.http_addr !== location.host).slice(0, 5)
-    .map(n => [" ", h("a", { href: `${location.protocol}//${n.http_addr}/ui/${location.hash}` }, n.id)])
-  return h("span", {}, links.length > 0 && [" Try another node:", links])
 }
 
 /** @type {(caller?: import("./permissions.js").Caller) => void} */
@@ -178,7 +171,8 @@ function showIdentity(caller) {
 
 /** @type {() => Promise<void>} */
 async function showCluster() {
-  cluster = await get("cluster")
+  const cluster = await get("cluster")
+  noteNodes(cluster.nodes)
   clusterLabel.textContent = "Cluster " + cluster.cluster_id.slice(0, 8)
   clusterLabel.title = "Cluster ID: " + cluster.cluster_id
   clusterLabel.hidden = false

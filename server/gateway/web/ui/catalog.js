@@ -9,14 +9,11 @@ import { keyspacesOf } from "./keyspaces.js"
  * @typedef {{ service: string, node: string, id: string, address: string, tags: string[], checks: Check[] }} Instance
  */
 
-// One read returns at most maxRecords keys, from at most maxRanges ranges.
-export const maxRecords = 2000
-const maxRanges = 50
+const recordsPerRequest = 2000
 
 const aliveSuffix = "\0t"
-const rootOf = datacenter => `{consul/${datacenter}}s`
-const endOf = prefix => prefix.slice(0, -1) + String.fromCharCode(prefix.charCodeAt(prefix.length - 1) + 1)
-const servicePrefix = (datacenter, name) => rootOf(datacenter) + name.toLowerCase().replace(/[%/\0]/g, encodeURIComponent) + "/"
+export const rootOf = datacenter => `{consul/${datacenter}}s`
+export const servicePrefix = (datacenter, name) => rootOf(datacenter) + name.toLowerCase().replace(/[%/\0]/g, encodeURIComponent) + "/"
 const unescaped = part => part.replace(/%(25|2F|00)/g, decodeURIComponent)
 
 // within returns the readable parts of a prefix.
@@ -32,18 +29,18 @@ export async function datacentersOf(readable, signal) {
   return [...new Set(names)].filter(name => within(readable, rootOf(name)).length > 0)
 }
 
-const rangeOf = prefix => [prefix, endOf(prefix)]
-
-// readRecords reads the keys in some ranges, from start on. more says that it stopped at a limit.
-async function readRecords(ranges, start, signal) {
-  const kvs = [], remaining = ranges.filter(([, end]) => end > start)
-  for (const [from, end] of remaining.slice(0, maxRanges)) {
-    if (kvs.length === maxRecords) return { kvs, more: true }
-    const page = await get("keys", { start: from > start ? from : start, end, limit: maxRecords - kvs.length }, signal)
-    kvs.push(...page.kvs.filter(kv => kv.key != null))
-    if (page.next_token) return { kvs, more: true }
+/** @type {(prefixes: string[], signal: AbortSignal) => Promise<object[]>} */
+async function readRecords(prefixes, signal) {
+  const kvs = []
+  for (const prefix of prefixes) {
+    let token = ""
+    do {
+      const page = await get("keys", { prefix, token, limit: recordsPerRequest }, signal)
+      kvs.push(...page.kvs.filter(kv => kv.key != null))
+      token = page.next_token
+    } while (token)
   }
-  return { kvs, more: remaining.length > maxRanges, resumeAt: remaining[maxRanges]?.[0] }
+  return kvs
 }
 
 // A user who may write a service can store anything in its records, so nothing here trusts their types.
@@ -81,37 +78,20 @@ function decode(root, kvs) {
   return [...instances.values()]
 }
 
-// before returns the records that precede the last one's service (depth 1) or instance (depth 3), which may be incomplete.
-function before(root, kvs, depth) {
-  const last = root + (kvs.at(-1)?.key ?? root).slice(root.length).split("/").slice(0, depth).join("/") + "/"
-  return { last, kvs: kvs.filter(kv => !kv.key.startsWith(last)) }
-}
-
 /**
- * readInstances returns a batch of a datacenter's instances, or of one service's. Each includes the checks of its catalog
- * node, unless lacksNodes is set. next is the start of the next batch, and partial is set if this one lacks instances of a
- * service that it shows.
- * @returns {Promise<{ instances: Instance[], next?: string, partial: boolean, lacksNodes: boolean }>}
+ * readInstances returns all readable instances of a datacenter, or of one service. Each includes the checks of its catalog node, unless
+ * lacksNodes is set. records is the number of keys that were read.
+ * @type {(readable: string[], datacenter: string, service: string, signal: AbortSignal) =>
+ *   Promise<{ instances: Instance[], records: number, lacksNodes: boolean }>}
  */
-export async function readInstances(readable, datacenter, { service, start = "" }, signal) {
+export async function readInstances(readable, datacenter, service, signal) {
   const root = rootOf(datacenter), nodesPrefix = root + "/"
-  // The records of catalog nodes sort among the services. They are read apart, because every batch needs them.
-  const ranges = within(readable, service ? servicePrefix(datacenter, service) : root).filter(p => !p.startsWith(nodesPrefix))
-    .flatMap(p => p === root ? [[root, nodesPrefix], [endOf(nodesPrefix), endOf(root)]] : [rangeOf(p)])
-  const [nodeRecords, records] = await Promise.all([readRecords(within(readable, nodesPrefix).map(rangeOf), "", signal), readRecords(ranges, start, signal)])
+  const prefixes = service ? [nodesPrefix, servicePrefix(datacenter, service)] : [root]
+  const kvs = await readRecords(prefixes.flatMap(prefix => within(readable, prefix)), signal)
 
-  let { kvs, resumeAt: next } = records, partial = false
-  if (records.more && !next) {
-    const services = before(root, kvs, 1)
-    // A service that fills a batch alone is shown in part.
-    partial = services.kvs.length === 0
-    kvs = partial ? before(root, kvs, 3).kvs : services.kvs
-    next = partial ? endOf(services.last) : services.last
-  }
-
-  const nodes = new Map(decode(root, nodeRecords.more ? before(root, nodeRecords.kvs, 3).kvs : nodeRecords.kvs).map(n => [n.node, n]))
-  const instances = decode(root, kvs).filter(i => i.id !== "").map(i => ({
+  const all = decode(root, kvs), nodes = new Map(all.filter(i => i.service === "").map(n => [n.node, n]))
+  const instances = all.filter(i => i.service !== "" && i.id !== "").map(i => ({
     ...i, address: i.address || nodes.get(i.node)?.address, checks: [...nodes.get(i.node)?.checks ?? [], ...i.checks],
   }))
-  return { instances, next, partial, lacksNodes: nodeRecords.more || !readable.some(p => nodesPrefix.startsWith(p)) }
+  return { instances, records: kvs.length, lacksNodes: !readable.some(p => nodesPrefix.startsWith(p)) }
 }

@@ -2,7 +2,7 @@
 
 import { byteScale, linearScale, logScale, timeTicks } from "./axes.js"
 import { h, s } from "./dom.js"
-import { bytes, clock, latency, latest, percent, rate } from "./units.js"
+import { bytes, clock, latency, latestAge, percent, rate, span } from "./units.js"
 
 const height = 150, left = 54, right = 16, top = 22, bottom = 22
 const minTickSpacing = 56
@@ -11,19 +11,20 @@ let cursor = null // how many values before the newest one; null: no cursor
 
 export const requestCharts = () => [
   chart("Requests", rate, linearScale, [{ name: "reads", title: "reads", look: "a" }, { name: "writes", title: "writes", look: "b" }]),
-  chart("Latency", latency, logScale, [{ name: "median_ms", title: "p50", look: "a" }, { name: "slow_ms", title: "p99", look: "b" }]),
+  chart("Latency", latency, logScale, [{ name: "median_ms", title: "p50", look: "a" }, { name: "slow_ms", title: "p99", look: "b" }], "samples"),
   chart("Errors", rate, linearScale, [{ name: "refused", title: "retryable", look: "a" }, { name: "failed", title: "failed", look: "c" }]),
 ]
 
 // resourceCharts need the samples of a single node.
 export const resourceCharts = () => [
   chart("CPU", percent, linearScale, [{ name: "cpu", title: "used", look: "a" }]),
-  chart("Memory", n => bytes(n).replace(".0 ", " "), byteScale, [{ name: "memory_bytes", title: "RSS", look: "a" }]),
+  chart("Memory", n => bytes(n).replace(".0 ", " "), byteScale, [{ name: "memory_bytes", title: "RSS", look: "a" }], "samples"),
   chart("fsync", latency, logScale, [{ name: "sync_ms", title: "mean", look: "a" }]),
 ]
 
-// chart returns an element that is reused for each refresh. Its update takes a response of GET /v1/samples.
-function chart(title, format, scaleOf, lines) {
+// chart returns an element that is reused for each refresh. Its update takes a response of GET /v1/samples. points says what
+// the values are.
+function chart(title, format, scaleOf, lines, points = "averages") {
   const when = h("span", { class: "soft" })
   const legend = h("p", { class: "legend" })
   const plot = s("svg", { class: "plot", role: "img", tabindex: 0 })
@@ -40,14 +41,21 @@ function chart(title, format, scaleOf, lines) {
     const scale = scaleOf(series.flatMap(l => l.values))
     const y = v => height - bottom - scale.position(v) * (height - top - bottom)
     const at = ago => from - ago * data.every_ms
-    const value = l => (cursor == null ? latest(l.values) : l.values.at(-1 - cursor)) ?? null
-    const readings = series.map(l => [l, value(l) == null ? "–" : format(value(l))])
 
-    when.textContent = cursor == null ? shownSteps === 360 ? "last hour" : `last ${Math.round(shownSteps * data.every_ms / 60_000)} minutes` : clock(at(cursor), { timeStyle: "medium" })
-    legend.replaceChildren(...readings.map(([l, text]) => h("span", {}, s("svg", { viewBox: "0 0 18 8", "aria-hidden": true }, s("path", { d: "M0 4H18", class: l.look })), l.title, " ", h("b", {}, text))))
+    // Without a cursor, the legend has the current rates if the nodes report them, and otherwise the latest sample.
+    const current = cursor == null && series.every(l => l.name in (data.current ?? {})) ? data.current : null
+    const age = cursor ?? latestAge(series[0].values)
+    const value = l => (current ? current[l.name] : l.values.at(-1 - age)) ?? null
+    const readings = series.map(l => [l, value(l) == null ? "–" : format(value(l))])
+    const period = current ? "last " + span(current.window_ms) : "at " + clock(at(age), { timeStyle: "medium" })
+
+    when.textContent = `${shownSteps === 360 ? "last hour" : `last ${Math.round(shownSteps * data.every_ms / 60_000)} min`}, ${span(data.every_ms)} ${points}`
+    legend.replaceChildren(...readings.map(([l, text]) => h("span", {}, s("svg", { viewBox: "0 0 18 8", "aria-hidden": true }, s("path", { d: "M0 4H18", class: l.look })), l.title, " ", h("b", {}, text))),
+      h("span", {}, period))
     plot.setAttribute("viewBox", `0 0 ${width} ${height}`)
     plot.setAttribute("aria-label", title + ": " + readings.map(([l, text]) => l.title + " " + text).join(", "))
-    const marks = data.silences.map(q => ({ ...q, x: Math.max(left, x(q.began_ms / data.every_ms)), end: Math.max(left, x((q.ended_ms ?? 0) / data.every_ms)) })).filter(q => q.end > left)
+    const stepsBefore = ms => Math.max(0, ms - (data.age_ms ?? 0)) / data.every_ms // before the newest sample
+    const marks = data.silences.map(q => ({ ...q, x: Math.max(left, x(stepsBefore(q.began_ms))), end: Math.max(left, x(stepsBefore(q.ended_ms ?? 0))) })).filter(q => q.end > left)
     const ticks = timeTicks(at(shownSteps - 1), from, (width - left - right) / minTickSpacing).map(t => ({ x: x((from - t) / data.every_ms), label: clock(t) }))
     plot.replaceChildren(
       ...marks.map(q => s("rect", { class: "mark", x: q.x, width: Math.max(2, q.end - q.x), y: top, height: height - top - bottom })),
@@ -72,7 +80,7 @@ function chart(title, format, scaleOf, lines) {
   box.update = newer => {
     if (newer === data) return
     data = newer
-    from = Date.now()
+    from = Date.now() - (data.age_ms ?? 0)
     draw()
   }
   return box

@@ -38,10 +38,11 @@ export function failuresLeft(shard) {
   return shard.leader ? reachable - (Math.floor(shard.replicas.length / 2) + 1) : -1
 }
 
-// joinNodes adds to each node its entries in /v1/plan (member) and /v1/samples (metrics), where available.
+// joinNodes adds to each node its entries in /v1/plan (member) and /v1/samples (downtime and metrics), where available.
 export const joinNodes = (cluster, plan, samples) => cluster.nodes.map(n => ({
   ...n,
   member: plan?.nodes.find(m => m.id === n.id),
+  downtime: n.alive ? null : samples?.nodes.find(m => m.id === n.id)?.unreachable,
   metrics: samples?.nodes.find(m => m.id === n.id && n.alive && !m.problem && m.reach_ms > 0),
 })).sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }))
 

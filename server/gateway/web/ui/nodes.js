@@ -3,10 +3,9 @@ import { requestCharts, resourceCharts } from "./charts.js"
 import { badge, joinNodes, nodeStatus, readyNodes, worstFirst } from "./cluster.js"
 import { card, commandCard, fact, h, hint, link, pending, totals } from "./dom.js"
 import { memoryCard } from "./memory.js"
+import { may } from "./permissions.js"
 import { number, table, tableCard, text } from "./table.js"
 import { bytes, latency, list, percent, sentence, span, sum, whole } from "./units.js"
-
-export const refreshes = true
 
 const membership = { joining: "joining", drained: "drained", leaving: "decommissioning" }
 
@@ -19,14 +18,15 @@ const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
   text("Version", n => n.version),
   number("Replicas", n => n.member?.data_replicas, (have, n) => link("shards", n.id, have < n.member.data_wanted ? `${have} of ${n.member.data_wanted}` : whole(have))),
   number("Leaders", n => n.member?.data_leads),
-  number("Size on disk", n => n.member?.bytes, bytes),
+  number("Size on disk", n => n.member?.bytes || null, bytes),
   number("CPU", n => n.metrics?.cpu, percent),
   number("RSS", n => n.metrics?.memory_bytes || null, bytes),
   number("Disk used", n => n.metrics?.disk_share, percent),
   number("fsync", n => n.metrics?.slow_sync_ms, latency),
 ] })
 
-const noticesOf = n => [!n.alive && n.member?.state === "silent" && "unreachable for " + span(n.member.heard_ms), n.alive && n.problem, n.member?.note, ...n.warnings ?? []]
+const noticesOf = n => [n.downtime && `unreachable for ${n.downtime.at_least ? "at least " : ""}${span(n.downtime.ms)}`,
+  n.alive && n.problem, n.member?.note, ...n.warnings ?? []]
   .filter(Boolean).flatMap(notice => notice.split("\n"))
 
 // noticesCard has one row per notice, however many nodes report it.
@@ -42,7 +42,7 @@ const charts = [...requestCharts(), ...resourceCharts()]
 
 // chartsOf loads the time series of one node only, so its cost does not grow with the cluster.
 async function chartsOf(node) {
-  const samples = await cachedGet("samples?node=" + encodeURIComponent(node.id), 5000)
+  const samples = await cachedGet("samples?node=" + encodeURIComponent(node.id))
   if (!samples.data) return card("all", "Metrics", null, pending(samples))
   if (samples.data.nodes.some(n => n.id === node.id && n.problem)) return card("all", "Metrics", null, hint(`Metrics from ${node.id} are missing: the node is unreachable.`))
   charts.forEach(c => c.update(samples.data))
@@ -50,7 +50,7 @@ async function chartsOf(node) {
 }
 
 export async function draw(query, signal) {
-  const [cluster, plan, samples] = await Promise.all([get("cluster", {}, signal), cachedGet("plan"), cachedGet("samples", 10_000)])
+  const [cluster, plan, samples] = await Promise.all([get("cluster", {}, signal), cachedGet("plan"), cachedGet("samples", 5000)])
   const nodes = joinNodes(cluster, plan.data, samples.data)
   const members = plan.data?.nodes
   const selected = nodes.find(n => n.id === query), shown = selected ? [selected] : nodes
@@ -61,10 +61,11 @@ export async function draw(query, signal) {
       fact("Size on disk (all replicas)", members && bytes(sum(members.map(m => m.bytes)))),
       fact("Feature level", cluster.feature_level)),
     noticesCard(shown),
-    nodeTable(worstFirst(shown, nodeStatus), selected ? "" : query, !selected && h("p", { class: "pager soft" }, "Select a node to see its charts.")),
+    nodeTable(worstFirst(shown, nodeStatus), selected ? "" : query,
+      h("p", { class: "pager soft" }, "CPU and fsync are 10 s averages.", !selected && " Select a node to see its charts.")),
     selected && await chartsOf(selected),
     memoryCard(shown, samples),
-    commandCard("all", {
+    may("operate") && commandCard("all", {
       "Drain a node for maintenance": "kvctl node drain NODE",
       "Decommission a node": "kvctl node remove NODE",
       "Return a node to service": "kvctl node keep NODE",

@@ -1,16 +1,15 @@
 import { cachedGet, get } from "./api.js"
 import { requestCharts } from "./charts.js"
 import { availableShards, dataTotals, failuresLeft, isUnderReplicated, joinNodes, readyNodes } from "./cluster.js"
-import { card, commands, fact, h, hint, pending, prose, state, totals } from "./dom.js"
+import { card, commands, fact, h, hint, link, pending, totals } from "./dom.js"
+import { findingView } from "./findings.js"
+import { noteNodes } from "./othernodes.js"
+import { may } from "./permissions.js"
 import { replicaMap } from "./replicas.js"
 import { count, dateTime, latency, latest, list, rate, sentence, span, whole } from "./units.js"
 
-export const refreshes = true
-
-const slowRefresh = 10_000 // for data that changes slowly
 const highLatencyMS = 1000
 const maxItems = 5
-const maxLine = 100
 
 const charts = requestCharts()
 
@@ -18,11 +17,12 @@ let hour // the latest response from /v1/samples
 
 export async function draw(_, signal) {
   const [{ cluster, findings, notices }, samples, plan, archives] = await Promise.all([
-    get("findings", {}, signal), cachedGet("samples", slowRefresh / 2), cachedGet("plan"), cachedGet("archives", slowRefresh),
+    get("findings", {}, signal), cachedGet("samples"), cachedGet("plan"), cachedGet("archives", 5000),
   ])
-  hour = samples.error ? null : samples.data ?? hour
+  hour = samples.data
   if (hour) charts.forEach(c => c.update(hour))
   const { nodes, shards } = cluster
+  noteNodes(nodes)
   return [
     verdict(cluster, findings, notices),
     totals(readyNodes(nodes), availableShards(shards), faultTolerance(shards), dataTotals(shards), latencyFact(shards), lastBackup(archives.data)),
@@ -32,6 +32,7 @@ export async function draw(_, signal) {
 }
 
 const current = name => hour ? latest(hour.figures[name]) : null
+const samplePeriod = () => span(hour.every_ms)
 const isAtRisk = shard => failuresLeft(shard) === 0 && shard.replicas.length > 1
 const maxLatency = shards => Math.max(...shards.map(x => x.slowest_call_ms ?? 0))
 const are = n => n === 1 ? "is" : "are"
@@ -45,8 +46,8 @@ function headline({ nodes, shards, healthy }, findings) {
   if (leaderless > 0) return ["bad", `${whole(leaderless)} of ${count(shards.length, "shard")} ${are(leaderless)} unavailable.`]
   if (failing.length > 0) return ["bad", `Requests to ${named(failing)} are failing.`]
   if (slow.length > 0) return ["warn", `Requests to ${named(slow)} are taking up to ${latency(maxLatency(slow))}.`]
-  if (current("failed") > 0) return ["warn", `Requests are failing at a rate of ${rate(current("failed"))}.`]
-  if (current("slow_ms") >= highLatencyMS) return ["warn", `Latency is high: p99 is ${latency(current("slow_ms"))}.`]
+  if (current("failed") > 0) return ["warn", `Requests failed at a rate of ${rate(current("failed"))} in the latest ${samplePeriod()} sample.`]
+  if (current("slow_ms") >= highLatencyMS) return ["warn", `Latency is high: p99 was ${latency(current("slow_ms"))} in the latest ${samplePeriod()} sample.`]
 
   const but = problem => `All shards are available, but ${problem}.`
   const slowNodes = nodes.filter(n => n.slow).map(n => n.id), atRisk = shards.filter(isAtRisk).length
@@ -59,26 +60,23 @@ function headline({ nodes, shards, healthy }, findings) {
   return ["ok", "The cluster is healthy."]
 }
 
-// The duration of an outage appears only in its alert. /v1/plan is polled separately, and would show a different one.
+// The duration of an outage appears only in its alert. /v1/samples is polled separately, and would show a different one.
 function verdict(cluster, findings, notices) {
   const [tone, title] = headline(cluster, findings)
-  const lines = cluster.nodes.filter(n => !n.alive || n.problem).map(n => n.alive ? `Node ${n.id} is not ready: ${n.problem}.` : `Node ${n.id} is unreachable.`)
+  const lines = cluster.nodes.filter(n => !n.alive || n.problem)
+    .map(n => h("p", {}, "Node ", link("nodes", n.id), n.alive ? ` is not ready: ${n.problem}.` : " is unreachable."))
   return h("section", { class: "card verdict " + tone, "data-key": "verdict" },
     h("h1", { "aria-live": "polite" }, title),
-    firstOf(lines).map(text => h("p", {}, text)), firstOf(notices).map(text => h("p", { class: "soft" }, text)),
-    findings.length > 0 && h("div", { class: "findings", "data-key": "findings" }, findings.map(finding)))
+    folded("nodes", lines), folded("notices", notices.map(text => h("p", { class: "soft" }, text))),
+    findings.length > 0 && h("div", { class: "findings", "data-key": "findings" }, findings.map(findingView)))
 }
 
-const firstOf = texts => texts.length <= maxItems ? texts : [...texts.slice(0, maxItems - 1), `and ${texts.length - maxItems + 1} more`]
-
-// finding shows an alert and what it affects. Expanding it reveals the runbook entry and anything that did not fit.
-function finding(f) {
-  const [first, ...others] = f.about, line = f.about.join("; "), fits = line.length <= maxLine
-  return h("details", { "data-key": f.alert },
-    h("summary", {}, state(f.critical ? "bad" : "warn", h("b", {}, f.alert)), " ", fits ? line : first + (others.length > 0 ? ` and ${others.length} more` : "")),
-    h("div", { class: "manual" }, !fits && others.map(text => h("p", {}, text)), f.text.map(text => h("p", {}, prose(text))), commands(f.commands),
-      f.runbook && h("p", {}, h("a", { href: f.runbook, target: "_blank" }, "Runbook"))))
-}
+/**
+ * folded shows the first lines of a long list, and the others on request.
+ * @type {(key: string, lines: HTMLElement[]) => HTMLElement[]}
+ */
+const folded = (key, lines) => lines.length <= maxItems ? lines
+  : [...lines.slice(0, maxItems - 1), h("details", { "data-key": key }, h("summary", {}, `${whole(lines.length - maxItems + 1)} more`), lines.slice(maxItems - 1))]
 
 function faultTolerance(shards) {
   const left = Math.min(...shards.map(failuresLeft))
@@ -86,9 +84,9 @@ function faultTolerance(shards) {
 }
 
 function latencyFact(shards) {
-  if (maxLatency(shards) > 0) return fact("Max latency", latency(maxLatency(shards)), { tone: "warn" })
+  if (maxLatency(shards) > 0) return fact("Max latency", latency(maxLatency(shards)), { tone: "warn", note: "last 10 s" })
   const p99 = current("slow_ms")
-  return fact("p99 latency", p99 == null ? null : latency(p99), { tone: p99 >= highLatencyMS && "warn" })
+  return fact("p99 latency", p99 == null ? null : latency(p99), { tone: p99 >= highLatencyMS && "warn", note: p99 != null && `latest ${samplePeriod()} sample` })
 }
 
 function lastBackup(response) {
@@ -121,14 +119,16 @@ function moveTitle(m) {
 
 function activity(plan, cluster) {
   const { nodes = [], open = [], policy } = plan.data ?? {}
+  const noted = nodes.filter(n => n.note)
   const items = [
     underReplication(cluster),
     open.slice(0, maxItems).map(m => item(moveTitle(m), sentence([movePhases[m.doing] ?? m.doing, m.why].filter(Boolean).join(": ")),
       m.of > 0 && h("progress", { max: m.of, value: m.copied, "aria-label": "Data copied" }))),
     open.length > maxItems && item(count(open.length - maxItems, "more move"), null, commands(["kvctl plan"])),
-    nodes.filter(n => n.note).slice(0, maxItems).map(n => item("Node " + n.id, sentence(n.note))),
+    noted.slice(0, maxItems).map(n => item("Node " + n.id, sentence(n.note))),
+    noted.length > maxItems && item(link("nodes", "", count(noted.length - maxItems, "more node"))),
     cluster.nodes.every(n => n.feature_level > cluster.feature_level) && item("Upgrade ready to finalize",
-      "All nodes are running the new release. Finalizing enables its features and prevents a downgrade.", commands(["kvctl upgrade finish"])),
+      "All nodes are running the new release. Finalizing enables its features and prevents a downgrade.", may("operate") && commands(["kvctl upgrade finish"])),
   ].flat().filter(Boolean)
   return card("minor", "Replication status", policy?.paused && "rebalancing paused",
     items.length > 0 && h("ol", {}, items),

@@ -1,10 +1,9 @@
 import { cachedGet, get } from "./api.js"
 import { availableShards, badge, dataTotals, isUnderReplicated, shardStatus, worstFirst } from "./cluster.js"
 import { card, commandCard, fact, h, hint, name, pending, totals } from "./dom.js"
-import { number, table, tableCard, text } from "./table.js"
-import { bytes, latency, percent, short, whole } from "./units.js"
-
-export const refreshes = true
+import { may } from "./permissions.js"
+import { number, tableCard, text } from "./table.js"
+import { bytes, latency, list, percent, short, whole } from "./units.js"
 
 function replicasOf(shard) {
   const voters = shard.replicas.map(r => r.role ? r.node : r.node + " (unreachable)")
@@ -19,7 +18,7 @@ const shardTable = tableCard({ kind: "all", title: "Shards", columns: [
   text("Shard", x => x.id, id => h("b", {}, id)),
   text("Status", x => shardStatus(x).label, (_, x) => badge(shardStatus(x))),
   text("Leader", x => x.leader),
-  text("Replicas", replicasOf, list => h("span", { class: "wrap" }, list)),
+  text("Replicas", replicasOf, replicas => h("span", { class: "wrap" }, replicas)),
   number("Lag (entries)", ifAvailable(maxLag)),
   number("Slots", x => x.slots),
   number("Keys", ifAvailable(x => x.keys)),
@@ -27,26 +26,38 @@ const shardTable = tableCard({ kind: "all", title: "Shards", columns: [
 ] })
 
 export async function draw(query, signal) {
-  const [{ shards }, top] = await Promise.all([get("cluster", {}, signal), cachedGet("top", 2000)])
+  const [{ shards }, top] = await Promise.all([get("cluster", {}, signal), may("operate") && cachedGet("top")])
   const underReplicated = shards.filter(isUnderReplicated).length
   return [
     totals(availableShards(shards), fact("Under-replicated", whole(underReplicated), { tone: underReplicated > 0 && "warn" }), dataTotals(shards)),
     shardTable(worstFirst(shards, shardStatus), query),
-    card("all", "Hot prefixes", top.data && `${short(top.data.calls_per_second)} requests/s in total`, pending(top) ?? hotPrefixes(top.data.prefixes)),
-    card("all", "In-flight requests", "oldest first", pending(top) ?? inFlight(top.data.under_way)),
-    commandCard("all", { "List shards": "kvctl shard list", "Rebalance shards": "kvctl rebalance --help", "Show pending moves": "kvctl plan", "Monitor requests": "kvctl top" }),
+    top ? traffic(top) : card("all", "Traffic", null, hint("Hot prefixes and in-flight requests require the operate permission.")),
+    commandCard("all", {
+      "List shards": "kvctl shard list",
+      "Show pending moves": "kvctl plan",
+      ...may("operate") && { "Rebalance shards": "kvctl rebalance --help", "Monitor requests": "kvctl top" },
+    }),
   ]
 }
 
-const maxTopRows = 10
+/** @type {(top: { data?: object, error?: Error }) => HTMLElement | HTMLElement[]} */
+function traffic(top) {
+  if (!top.data) return card("all", "Traffic", null, pending(top))
+  const { calls_per_second, prefixes, under_way, problems = [] } = top.data
+  const footer = text => h("p", { class: "pager soft" }, text, problems.length > 0 && ` The requests at ${list(problems.map(p => p.node))} are missing.`)
+  return [
+    hotPrefixes(prefixes, "", footer(`${short(calls_per_second)} requests/s in total. Rates are estimates, averaged over the last 10 s.`)),
+    inFlight(under_way, "", footer("Each node reports its 100 oldest requests.")),
+  ]
+}
 
-const hotPrefixes = prefixes => prefixes.length === 0 ? hint("No recent requests.") : table([
+const hotPrefixes = tableCard({ kind: "all", title: "Hot prefixes", empty: "No recent requests.", columns: [
   text("Prefix", p => p.prefix ?? "(other)", name),
   text("Top client", p => p.user),
   number("Requests/s", p => p.calls_per_second, short),
   number("Share", p => p.share, percent),
   number("Throughput", p => p.bytes_per_second, n => bytes(n) + "/s"),
-], prefixes.slice(0, maxTopRows))
+] })
 
 const waitingFor = r => ({
   turn: "conflicting transaction", queue: "write queue", log: `disk on ${r.node}`, apply: "state machine", prepare: "other shards",
@@ -54,11 +65,11 @@ const waitingFor = r => ({
   admission: `admission limit on ${r.node}`, node: "local processing",
 })[r.at] ?? r.at
 
-const inFlight = requests => requests.length === 0 ? hint("No requests in flight.") : table([
+const inFlight = tableCard({ kind: "all", title: "In-flight requests", empty: "No requests in flight.", columns: [
   text("Operation", r => r.op),
   text("Key", r => r.key, name),
   text("Client", r => r.user),
   text("Node", r => r.node),
   text("Waiting for", waitingFor),
   number("Elapsed", r => r.ms, latency),
-], requests.slice(0, maxTopRows))
+] })

@@ -9,9 +9,13 @@ export const count = (n, one, many = one + "s") => whole(n) + " " + (n === 1 ? o
 
 export const sum = numbers => numbers.reduce((a, b) => a + b, 0)
 
-// latest returns the current value of a time series, if it has one. Nodes sample at different times, so the last few
-// samples count as current.
-export const latest = values => values.slice(-3).findLast(v => v != null)
+/**
+ * latestAge returns how many samples before the end a time series has its current value, or 0 if it has none. Nodes sample at
+ * different times, so the last few samples count as current.
+ * @type {(values: (number | null)[]) => number}
+ */
+export const latestAge = values => Math.max(0, values.slice(-3).reverse().findIndex(v => v != null))
+export const latest = values => values.at(-1 - latestAge(values))
 
 // list joins names for a sentence.
 export const list = names => names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} others` : names.join(", ").replace(/, ([^,]*)$/, " and $1")
