@@ -234,16 +234,18 @@ func (job foundJob) passPriority(s jobStore, push *pushRequest) error {
 		push.priority = queue.PriorityOf(position)
 		pushID = queue.PushID(position)
 	}
-	if job.next.Key == "" {
-		return nil
-	}
 
 	// The name is pending, so a next job that the leader would promote already has it. job.next may lack the value.
-	record, err := s.get(job.next.Key)
-	if next, ok := queue.DecodeNext(record.Value); ok && (pushID == "" || next.After == pushID) {
-		push.priority = next.Priority
+	if job.next.Key != "" {
+		record, err := s.get(job.next.Key)
+		if err != nil {
+			return err
+		}
+		if next, ok := queue.DecodeNext(record.Value); ok && (pushID == "" || next.After == pushID) {
+			push.priority = next.Priority
+		}
 	}
-	return err
+	return nil
 }
 
 // findJob returns the state of a name, given its location record.

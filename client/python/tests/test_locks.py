@@ -23,6 +23,7 @@ class TestLocks(Case):
             for lock in held.lock, self.client.lock(self.name + "/other"):
                 lease = self.client.get_lease(lock["lease"])
                 self.assertEqual(lease and lease.ttl, 30)
+        self.assertRaisesRegex(ValueError, "either", self.client.lock, self.name, 30, lease="1")
 
     def test_wait_longer_than_ttl(self) -> None:
         self.client.lock(self.name, 9)

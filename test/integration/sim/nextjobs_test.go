@@ -182,6 +182,12 @@ func TestReplacementKeepsPriority(t *testing.T) {
 		l.put("again", concurrency.JobTaken)
 		l.ack()
 		want("a put during a run", 7)
+		l.taken = l.wantPop("again")
+		l.put("next", concurrency.JobTaken, concurrency.Priority(1))
+		time.Sleep(2 * nextJobTimeout)
+		l.put("after a crash", concurrency.JobPending)
+		want("replacing the next job of an expired one", 1)
+		l.put("urgent", concurrency.JobPending, concurrency.Priority(7))
 
 		const job = `"queue":"jobs","name":"job","text":"v"`
 		for _, step := range []struct {
