@@ -414,6 +414,7 @@ func TestQueuePermissions(t *testing.T) {
 
 		if role.buttons == "" {
 			p.awaitText("No queues that you may see.")
+			p.awaitText("in 0 queues that you may see")
 			p.goTo(p.ui + "job/jobs/" + letters[0].ID)
 			p.awaitText("Permission required")
 		} else {

@@ -116,7 +116,7 @@ export async function draw(queue, signal) {
     may("queue", queue) && commandCard("all", {
       "Cancel a message": `kvctl queue cancel ${asArgument(queue)} ID`,
       "Delete all messages": `kvctl queue purge ${asArgument(queue)}`,
-      "Export dead letters": `kvctl queue dead list ${asArgument(queue)} -o json`,
+      "List dead letters as JSON": `kvctl queue dead list ${asArgument(queue)} -o json`,
     }),
   ]
 }

@@ -36,9 +36,10 @@ const list = pagedCard({
  * @type {() => Promise<{ card: HTMLElement, facts: HTMLElement[] }>}
  */
 export async function queueSection() {
-  const card = await list({ empty: none("queues", mayAll("read", "queue/")) })
+  const seesAll = mayAll("read", "queue/")
+  const card = await list({ empty: none("queues", seesAll) })
   const page = list.response()
-  const note = page ? "in " + count(page.total, page.isFiltered ? "matching queue" : "queue") : "…"
+  const note = page ? "in " + count(page.total, page.isFiltered ? "matching queue" : "queue") + (seesAll ? "" : " that you may see") : "…"
   return { card, facts: [
     fact("Waiting messages", page && whole(page.total_waiting), { note }),
     fact("Dead letters", page && whole(page.total_dead), { note, tone: page?.total_dead > 0 && "warn" }),
