@@ -4,6 +4,7 @@ package browser
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
@@ -27,13 +28,19 @@ func TestSearch(t *testing.T) {
 	cl := c.Client()
 	session, err := concurrency.NewSession(cl)
 	noError(t, err)
-	queues := []string{"billing"} // the exact match comes first
+	queues := []string{"billing"}
 	for i := range 60 {
 		queues = append(queues, fmt.Sprintf("a-billing-%02d", i))
 	}
 	for _, name := range queues {
 		noError(t, session.Queue(name).Push(ctx, nil))
 	}
+	failing := session.Queue("a-billing-59", concurrency.MaxAttempts(1))
+	message, err := failing.Pop(ctx)
+	noError(t, err)
+	noError(t, failing.Nack(ctx, message.ID))
+	// The exact match comes first, and then the queues with dead letters.
+	rows := slices.Concat(queues[:1], []string{"a-billing-59 (1 dead letter)"}, queues[1:60])
 	noError(t, session.Close(ctx))
 	lease := view.LeaseID(requestLock(t, cl, "billing/nightly", client.LockRequest{}).Lease)
 	for _, key := range []string{"app/billing/rate", "billing", "gone"} {
@@ -61,13 +68,13 @@ func TestSearch(t *testing.T) {
 	page.searchAll("billing")
 	page.awaitCells("Locks", "Lock", "billing/nightly")
 	page.awaitCells("Keys", "Key", "billing (deleted)", "app/billing/rate")
-	page.awaitCells("Queues", "Queue", queues[:25]...)
+	page.awaitCells("Queues", "Queue", rows[:25]...)
 	page.awaitTrue(`[...document.querySelectorAll("main h2")].map(e => e.innerText).join() === "Locks,Queues,Keys"`)
 	page.checkFit("search")
 	page.pageTable("Queues")
-	page.awaitCells("Queues", "Queue", queues[25:50]...)
+	page.awaitCells("Queues", "Queue", rows[25:50]...)
 	page.pageTable("Queues")
-	page.awaitCells("Queues", "Queue", queues[50:]...)
+	page.awaitCells("Queues", "Queue", rows[50:]...)
 
 	page.searchAll("missing")
 	page.awaitText("No node, lock, queue, lease or key has this text in its name.")

@@ -11,6 +11,7 @@ import { may, mayAll, maySome } from "./permissions.js"
 import { queueNameOf } from "./queues.js"
 import { refresh } from "./refresh.js"
 import { pagedCard, text } from "./table.js"
+import { count } from "./units.js"
 
 /**
  * @typedef {{ name: string, label?: string, note?: string }} Match
@@ -49,7 +50,7 @@ const findLocks = amongNames(async signal => (await allLocks(signal)).data.map(l
 /** @type {(params: object, signal: AbortSignal) => Promise<Page>} */
 async function listQueues(params, signal) {
   const page = await get("queues", params, signal)
-  return { ...page, items: page.queues.map(queue => ({ name: queueNameOf(queue) })) }
+  return { ...page, items: page.queues.map(queue => ({ name: queueNameOf(queue), note: queue.dead > 0 ? count(queue.dead, "dead letter") : undefined })) }
 }
 
 const findQueues = exactFirst(
@@ -78,8 +79,10 @@ const findKeys = exactFirst(async (query, signal) => {
   return { ...page, items: page.entries.map(entry => keyMatch(keyOf(entry))) }
 })
 
-// The current search. settled has the matches of each kind that is known to have none, one or several; it keeps at most two.
-let current = { query: null, settled: new Map(), opensSoleMatch: false }
+// In a search, settled has the matches of each kind that is known to have none, one or several; it keeps at most two.
+/** @type {(query: string | null, opensSoleMatch: boolean) => { query: string | null, settled: Map<string, Match[]>, opensSoleMatch: boolean, offersKey: boolean }} */
+const newSearch = (query, opensSoleMatch) => ({ query, settled: new Map(), opensSoleMatch, offersKey: false })
+let current = newSearch(null, false)
 
 /** @type {(title: string, page: string, find: Finder) => { page: string, list: ReturnType<typeof pagedCard> }} */
 function searchIn(title, page, find) {
@@ -130,20 +133,22 @@ function settle(page, matches) {
 export function submit(query) {
   const address = query ? addressOf("search", query) : addressOf("keys", "")
   if (address === location.hash) return
-  current = { query, settled: new Map(), opensSoleMatch: true }
+  current = newSearch(query, true)
   location.hash = address
 }
 
 export async function draw(query) {
   if (query === "") return card("all", "Search", null, hint("Enter a name in the top bar."))
-  if (query !== current.query) current = { query, settled: new Map(), opensSoleMatch: false }
+  if (query !== current.query) current = newSearch(query, false)
   const cards = await Promise.all(kinds.map(kind => kind.list({ scope: query })))
   const shown = cards.filter((_, i) => current.settled.get(kinds[i].page)?.length !== 0)
+  current.offersKey ||= shown.length === 0 // a later error or match must not discard what the user has typed
   const seesAll = may("view") && mayAll("lock") && mayAll("read") && seesAllLeases()
   const noMatch = `No node, lock, queue, lease or key ${seesAll ? "" : "that you may see "}has this text in its name.`
   return [
     h("p", { class: "path" }, "Search › ", h("b", {}, query)),
-    shown.length > 0 ? shown : [card("major", "No matches", null, hint(noMatch)), newKey(query)],
+    shown.length > 0 ? shown : card("major", "No matches", null, hint(noMatch)),
+    current.offersKey && newKey(query),
     h("p", { class: "note soft" }, "The search for keys is case-sensitive, and finds a deleted key only by its whole name. ",
       maySome("read", query) && link("keys", query, "Browse the keys with this prefix")),
   ]
