@@ -96,7 +96,7 @@ func TestQueueMetricsLabels(t *testing.T) {
 		for label, want := range map[string]float64{"oldest": 1, `"\xff\x1b"`: 1, `"(others)"`: 1, "(others)": 910} {
 			wantMessageSeries(t, series, label, "waiting", want)
 		}
-		if got, want := len(series), 101*7+1; got != want {
+		if got, want := len(series), 101*7+2; got != want {
 			t.Errorf("got %d series, want %d", got, want)
 		}
 		if got := series["untracked_messages"]; got != 10 {
