@@ -3,8 +3,11 @@
 package browser
 
 import (
+	"context"
+	"encoding/json"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -13,6 +16,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -24,9 +28,14 @@ import (
 type lossyProxy struct {
 	*httptest.Server
 	losesWrites atomic.Bool
-	// holdsReads keeps the page from noticing a change: reads wait until the next write arrives.
-	holdsReads atomic.Pointer[chan struct{}]
-	writes     atomic.Int32
+	hold        atomic.Pointer[readHold]
+	writes      atomic.Int32
+}
+
+// readHold keeps a page from noticing a change: its reads of keys wait until a write gets a response.
+type readHold struct {
+	isWaiting chan struct{} // receives once a read waits
+	released  chan struct{}
 }
 
 func startLossyProxy(t *testing.T, addr string) *lossyProxy {
@@ -35,11 +44,8 @@ func startLossyProxy(t *testing.T, addr string) *lossyProxy {
 	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
 	p.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodGet {
-			if held := p.holdsReads.Load(); held != nil {
-				select {
-				case <-*held:
-				case <-r.Context().Done():
-				}
+			if hold := p.hold.Load(); hold != nil && r.URL.Path == "/v1/keys" {
+				hold.wait(r.Context())
 			}
 			forward.ServeHTTP(w, r)
 			return
@@ -53,8 +59,8 @@ func startLossyProxy(t *testing.T, addr string) *lossyProxy {
 			_, _ = io.WriteString(w, "{")
 			return
 		}
-		if held := p.holdsReads.Swap(nil); held != nil {
-			defer close(*held)
+		if hold := p.hold.Swap(nil); hold != nil {
+			defer close(hold.released)
 		}
 		forward.ServeHTTP(w, r)
 	}))
@@ -62,7 +68,28 @@ func startLossyProxy(t *testing.T, addr string) *lossyProxy {
 	return p
 }
 
-func (p *lossyProxy) holdReads() { p.holdsReads.Store(new(make(chan struct{}))) }
+func (h *readHold) wait(ctx context.Context) {
+	select {
+	case h.isWaiting <- struct{}{}:
+	default:
+	}
+	select {
+	case <-h.released:
+	case <-ctx.Done():
+	}
+}
+
+// holdReads returns once a read waits, so that no earlier one is in flight.
+func (p keysPage) holdReads() {
+	p.t.Helper()
+	hold := &readHold{isWaiting: make(chan struct{}, 1), released: make(chan struct{})}
+	p.proxy.hold.Store(hold)
+	select {
+	case <-hold.isWaiting:
+	case <-time.After(pageTimeout):
+		p.t.Fatal("the page does not read its key again")
+	}
+}
 
 // keysPage is a tab on a cluster's key browser.
 type keysPage struct {
@@ -121,6 +148,7 @@ func TestKeyPages(t *testing.T) {
 		"expiry":        explainsExpiry,
 		"history":       pagesHistory,
 		"directory":     pagesDirectory,
+		"addresses":     encodesAnyName,
 		"names":         showsOddNames,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -151,6 +179,7 @@ func createsKeys(p keysPage) {
 	p.awaitTrue(`document.querySelector(".editor [name=ttl]").value === "3h30m"`)
 	p.typeInto(".editor [name=ttl]", "5h")
 	p.click("Save")
+	p.awaitText(`Saved key "missing".`)
 	p.awaitText("(TTL 5 h).")
 	p.typeInto(".editor [name=ttl]", " ")
 	p.click("Save")
@@ -232,10 +261,10 @@ func tellsUnknownOutcome(p keysPage) {
 	saveAgain("2", `Saved key "lost".`)
 
 	// These saves come before the page has seen the result of the lost one.
-	p.proxy.holdReads()
+	p.holdReads()
 	saveAndLose("3")
 	saveAgain("3", `Key "lost" already has this value.`)
-	p.proxy.holdReads()
+	p.holdReads()
 	saveAndLose("4")
 	saveAgain("5", `Saved key "lost".`)
 }
@@ -374,6 +403,34 @@ func showsOddNames(p keysPage) {
 	p.click("Delete")
 	p.awaitText(`Deleted key "odd/‹0xFF›‹0xC3›é".`)
 	p.awaitText("This key was deleted")
+}
+
+// encodesAnyName: any bytes survive the way from a response to an address and back, and UTF-8 stays readable.
+func encodesAnyName(p keysPage) {
+	random := rand.New(rand.NewPCG(1, 2))
+	pieces := []string{"a", "%", "%41", " ", "+", "\x00", "é", "\ufeff", "\ufffd", "💻", "\xed\xb2\x80", "\xc0\xaf", "\xf0\x9f", "\xf4\x90", "\x80", "\xff"}
+	names := make([][]byte, 1000)
+	for i := range names {
+		for range random.IntN(6) + 1 {
+			names[i] = append(names[i], pieces[random.IntN(len(pieces))]...)
+		}
+	}
+	inBase64, err := json.Marshal(names)
+	noError(p.t, err)
+
+	results := p.eval(fmt.Sprintf(`import(new URL("names.js", location)).then(({ decodeName, encodeName, nameFromBase64 }) =>
+		%s.map(nameFromBase64).map(name => [encodeName(decodeName(encodeName(name))), name.isWellFormed()]))`, inBase64)).([]any)
+	for i, name := range names {
+		result := results[i].([]any)
+		got, err := url.QueryUnescape(result[0].(string))
+		noError(p.t, err)
+		if got != string(name) {
+			p.t.Errorf("got %q, want %q", got, name)
+		}
+		if want := utf8.Valid(name); result[1] != want {
+			p.t.Errorf("%q: got well-formed text %v, want %v", name, result[1], want)
+		}
+	}
 }
 
 // TestKeyPageRecovers: a page that was opened without a quorum shows its key once the quorum is back.

@@ -3,11 +3,14 @@
 package browser
 
 import (
+	"fmt"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 )
 
 // viewerPage is a tab on a cluster with authentication.
@@ -49,6 +52,8 @@ func TestViewers(t *testing.T) {
 		"expired token": reportsExpiredToken,
 		"revoked token": hidesPageOfRevokedToken,
 		"offers":        offersOnlyPermittedWrites,
+		"odd grants":    agreesWithNodeOnGrants,
+		"internal keys": searchesOnlyReadableKeys,
 		"second tab":    opensSecondTab,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -76,7 +81,7 @@ func rejectsMalformedToken(p viewerPage) {
 
 // reportsExpiredToken: the page blames the token, not the node.
 func reportsExpiredToken(p viewerPage) {
-	p.logIn(p.addUser("expiring", client.NewToken{Ends: time.Now().Add(2 * time.Second)}, readsApp).Token)
+	p.logIn(p.addUser("expiring", client.NewToken{Ends: time.Now().Add(5 * time.Second)}, readsApp).Token)
 	p.awaitText("The token is invalid, has expired or was revoked.")
 	p.wantNoText("secret value", "slowly", "unreachable")
 }
@@ -139,6 +144,48 @@ func offersOnlyPermittedWrites(p viewerPage) {
 	_, err = p.root.Admin().SetReadOnly(ctx, false)
 	noError(p.t, err)
 	p.awaitText("Edit or delete")
+}
+
+// agreesWithNodeOnGrants: the page offers a write exactly if the node accepts it, however a permission is quoted.
+func agreesWithNodeOnGrants(p viewerPage) {
+	grants := []client.Permission{readsApp, {Kind: "write", Prefix: "exact", Exact: true}}
+	keys := []string{"exact", "exactly", "other"}
+	for _, prefix := range []string{"a b/", `q"\x41/`, "tab\t\u200b/", "é\xff\xfe/"} {
+		grants = append(grants, client.Permission{Kind: "write", Prefix: prefix})
+		keys = append(keys, prefix+"key", prefix[:len(prefix)-1], prefix[1:])
+	}
+	token := p.addUser("quoted", client.NewToken{}, grants...).Token
+	p.logIn(token)
+	p.awaitText("secret value")
+
+	for _, key := range keys {
+		got := p.eval(fmt.Sprintf(`Promise.all(["permissions.js", "names.js"].map(file => import(new URL(file, location)))).then(async ([{ may }, names]) => {
+			const key = %s, response = await fetch("../v1/keys?key=" + key, { method: "PUT", headers: { Authorization: %s } })
+			return [may("write", names.decodeName(key)), response.ok]
+		})`, quoteJS(strings.ReplaceAll(url.QueryEscape(key), "+", "%20")), quoteJS("Bearer "+token))).([]any)
+		if got[0] != got[1] {
+			p.t.Errorf("%q: got an offer %v, want %v", key, got[0], got[1])
+		}
+	}
+}
+
+// searchesOnlyReadableKeys: a search of internal keys omits the queues that the viewer may not read.
+func searchesOnlyReadableKeys(p viewerPage) {
+	ctx := p.t.Context()
+	session, err := concurrency.NewSession(p.root)
+	noError(p.t, err)
+	for _, name := range []string{"{shop}", "{shop}/payroll", "payroll"} {
+		noError(p.t, session.Queue(name).Push(ctx, nil))
+	}
+	noError(p.t, session.Close(ctx))
+
+	p.logIn(p.addUser("worker", client.NewToken{}, readsApp, client.Permission{Kind: "read", Prefix: concurrency.QueuePrefix("{shop}")}).Token)
+	p.click("All keys")
+	p.click("Show internal keys")
+	p.awaitColumn("Name", "app/", "queue/")
+	p.search("queue/")
+	p.awaitText("queue/{shop}/r/")
+	p.wantNoText("payroll")
 }
 
 // opensSecondTab: a second tab takes over the login without an exception.
