@@ -348,7 +348,7 @@ paths:
       description: The body is the message.
       requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: resize 7.png}}}
       parameters:
-        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}, description: "Defaults to that of a job that is replaced, or to 0"}
+        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}, description: "By default, a replaced job keeps its priority, and a new one has 0"}
         - {$ref: "#/components/parameters/delay"}
         - {name: at, in: query, schema: {type: string}, description: "When the message is due (RFC 3339), instead of a delay. A past time means now"}
         - {name: job, in: query, schema: {type: string}, description: "A name for the job. While a job of that name is waiting, delayed or taken, the push does nothing"}
@@ -446,7 +446,7 @@ paths:
       requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: page 7}}}
       parameters:
         - {$ref: "#/components/parameters/job"}
-        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}, description: "Defaults to that of a job that is replaced, or to 0"}
+        - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}, description: "By default, a replaced job keeps its priority, and a new one has 0"}
         - {$ref: "#/components/parameters/delay"}
         - {name: at, in: query, schema: {type: string}, description: "When the job is due (RFC 3339), instead of a delay. A past time means now"}
         - {$ref: "#/components/parameters/idempotency-key"}
@@ -870,7 +870,7 @@ components:
         text: {type: string, description: The value as plain text}
         value_base64: {type: string}
         value: {type: string, description: An alias for text}
-        priority: {type: integer, format: int64, description: "Defaults to that of a job that is replaced, or to 0"}
+        priority: {type: integer, format: int64, description: "By default, a replaced job keeps its priority, and a new one has 0"}
         delay: {type: string, description: How long the message stays hidden}
         at: {type: string, description: "When the message is due (RFC 3339), instead of a delay"}
         name: {type: string, description: "A name for the job. If it is in use, the push does nothing"}
@@ -893,7 +893,7 @@ components:
         text: {type: string, description: The value as plain text}
         value_base64: {type: string}
         value: {type: string, description: An alias for text}
-        priority: {type: integer, format: int64, minimum: 0, maximum: 9, description: "Defaults to that of a job that is replaced, or to 0"}
+        priority: {type: integer, format: int64, minimum: 0, maximum: 9, description: "By default, a replaced job keeps its priority, and a new one has 0"}
         delay: {type: string, description: How long the job stays hidden}
         at: {type: string, description: "When the job is due (RFC 3339), instead of a delay"}
     JobStateOp:

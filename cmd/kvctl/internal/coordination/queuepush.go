@@ -110,7 +110,7 @@ func newQueuePut(a *cli.App) *cobra.Command {
 // add adds the flags that describe a message.
 func (f *pushFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the message from this `file` (- for stdin)")
-	cmd.Flags().IntVar(&f.priority, "priority", 0, "from 0 to 9, where higher is delivered first (default: that of a job that is replaced, or 0)")
+	cmd.Flags().IntVar(&f.priority, "priority", 0, "from 0 to 9, where higher is delivered first; by default, a replaced job keeps its priority")
 	cmd.Flags().StringVar(&f.at, "at", "", "hide the message until this `time`, such as 2030-01-31T09:00:00Z")
 	addDelayFlag(cmd, &f.delay)
 }
