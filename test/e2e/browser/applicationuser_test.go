@@ -48,7 +48,7 @@ func TestApplicationUser(t *testing.T) {
 	noError(t, err)
 
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
-	page := startBrowser(t, "--ignore-certificate-errors").openTab(ui + "#secret=" + addUser("app", "shop"))
+	page := startBrowser(t).openTab(ui + "#secret=" + addUser("app", "shop"))
 	page.awaitText("read teams/shop/")
 	page.awaitTrue(`[...document.querySelectorAll(".bar nav a:not([hidden])")].map(a => a.dataset.page).join() === "overview,keys,waits,services"`)
 	page.screenshot("application overview")

@@ -40,8 +40,8 @@ type response struct {
 	Error  *struct{ Message string }
 }
 
-// startBrowser starts a browser with additional arguments. It is closed at the end of the test.
-func startBrowser(t *testing.T, arguments ...string) *chromium {
+// startBrowser starts a browser. It is closed at the end of the test.
+func startBrowser(t *testing.T) *chromium {
 	t.Helper()
 	browserIn, in, err := os.Pipe()
 	if err != nil {
@@ -52,11 +52,11 @@ func startBrowser(t *testing.T, arguments ...string) *chromium {
 		t.Fatal(err)
 	}
 
-	args := append(arguments,
+	args := []string{
 		"--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
 		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir="+t.TempDir(),
 		"--ignore-certificate-errors", // each test has its own CA
-	)
+	}
 	if os.Geteuid() == 0 { // Chromium cannot run as root with a sandbox
 		args = append(args, "--no-sandbox")
 	}

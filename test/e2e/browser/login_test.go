@@ -43,7 +43,7 @@ func TestLogin(t *testing.T) {
 	t.Parallel()
 	c, _, token := startWithAuthentication(t)
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
-	browser := startBrowser(t, "--ignore-certificate-errors") // the browser does not trust the CA of the test
+	browser := startBrowser(t)
 
 	first := browser.openTab(ui)
 	first.awaitText("This cluster requires authentication.")
@@ -90,7 +90,7 @@ func TestNextUser(t *testing.T) {
 	next := newUser("successor", client.NewToken{}, "admin").Token
 
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
-	browser := startBrowser(t, "--ignore-certificate-errors")
+	browser := startBrowser(t)
 	page := browser.openTab(ui)
 	openKey := func(user client.AccessChanged) {
 		page.logIn(user.Token)

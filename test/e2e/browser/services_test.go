@@ -137,7 +137,7 @@ func TestServicePermissions(t *testing.T) {
 	noError(t, err)
 
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
-	page := startBrowser(t, "--ignore-certificate-errors").openTab("about:blank") // the browser does not trust the CA of the test
+	page := startBrowser(t).openTab("about:blank")
 	openAs := func(user string) {
 		page.goTo("about:blank")
 		page.goTo(ui + "#secret=" + tokens[user])
