@@ -54,7 +54,7 @@ func startBrowser(t *testing.T) *chromium {
 
 	args := []string{
 		"--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
-		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir="+t.TempDir(),
+		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir=" + t.TempDir(),
 		"--ignore-certificate-errors", // each test has its own CA
 	}
 	if os.Geteuid() == 0 { // Chromium cannot run as root with a sandbox

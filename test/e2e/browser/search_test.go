@@ -54,11 +54,11 @@ func TestSearch(t *testing.T) {
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/overview")
 	for text, address := range map[string]string{
-		"NIGHT":      "lock/billing%2Fnightly",
-		"billing-59": "queue/a-billing-59",
-		"g/rate":     "keys/app%2Fbilling%2Frate",
-		"gone":       "keys/gone",
-		lease[3:]:    "lease/" + lease,
+		"NIGHT":        "lock/billing%2Fnightly",
+		"billing-59":   "queue/a-billing-59",
+		"g/rate":       "keys/app%2Fbilling%2Frate",
+		"gone":         "keys/gone",
+		lease[3:]:      "lease/" + lease,
 		c.Node(0).Name: "nodes/" + c.Node(0).Name,
 	} {
 		page.searchAll(text)

@@ -141,7 +141,7 @@ func TestServicePermissions(t *testing.T) {
 	openAs := func(user string) {
 		page.goTo("about:blank")
 		page.goTo(ui + "#secret=" + tokens[user])
-		page.awaitText(user + " Log out")
+		page.awaitText(user + "\nLog out")
 		page.click("Services")
 	}
 	for _, user := range []string{"root", "catalog"} {
