@@ -45,7 +45,8 @@ func (d *disk) CountWrite(bytes, before int) {
 // this one, and then the leader accepts no more new data. Or no more entries come, and deletes may be waiting behind
 // the data.
 //
-// On a nearly full disk, the first matching row says how much space an entry must leave free (see spacelevels.go):
+// On a nearly full disk, the first matching row says how much space an entry must leave free (see spacelevels.go). A
+// log on a disk of its own must leave the same share of that disk's reserve:
 //
 //	it adds no data                                         half of Raft's reserve
 //	it is uncommitted, and a cleanup or stalling its shard  Raft's reserve
@@ -58,18 +59,14 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	if limits == nil || reason == "" {
 		return nil
 	}
-	free, total, known := vfs.Space(d.files, d.dir)
-	if !known {
-		return nil
-	}
 
 	var e logpb.Entry
 	if err := fsm.Decode(entry, &e); err != nil {
 		return nil //nolint:nilerr // the state machine reports what is wrong with the entry
 	}
 
-	reserve := reserveOf(total)
-	minFree := min(raftThreshold.bytes(reserve), maxRaftReserve) / 2
+	minFree := func(reserve int64) int64 { return raftReserveOf(reserve) / 2 }
+	var growth int64 // of the data files
 	r, hosted := d.replicas.get(shard)
 	stalled := hosted && r.SinceCommit() >= stallTimeout
 	uncommitted := pending > 0
@@ -82,22 +79,27 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	case !slices.ContainsFunc(e.Groups, replica.AddsData):
 	// Entries that add no data get the lowest threshold.
 	case uncommitted && isCleanup:
-		minFree *= 2
+		minFree = raftReserveOf
 	case uncommitted && (stalledOnThisReplica || d.stalledByRejection(shard, pending)):
-		minFree *= 2 // the shard waits for this entry, and perhaps for deletes behind it
+		minFree = raftReserveOf // the shard waits for this entry, and perhaps for deletes behind it
 	default:
-		minFree = blockedThresholdWorst.bytes(reserve)
+		minFree = blockedThresholdWorst.bytes
 		if !needsThisReplica {
 			if hosted && !stalled {
 				d.recordRejection(shard, pending)
 				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoSpace, reason, shard)
 			}
-			minFree = stalledThresholdWorst.bytes(reserve)
+			minFree = stalledThresholdWorst.bytes
 		}
-		free -= d.maxFileGrowth(shard, before+len(entry))
+		growth = d.maxFileGrowth(shard, before+len(entry))
 	}
 
-	if free-int64(before+len(entry)) < minFree {
+	lacksSpace := func(dir string, needed int64) bool {
+		free, total, known := vfs.Space(d.files, dir)
+		return known && free-needed < minFree(reserveOf(total))
+	}
+	logBytes := int64(before + len(entry))
+	if lacksSpace(d.dir, logBytes+growth) || lacksSpace(d.logDir, logBytes) {
 		d.recordRejection(shard, pending)
 		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoSpace, reason)
 	}

@@ -2,7 +2,9 @@ package shard
 
 import (
 	"cmp"
+	"path/filepath"
 
+	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
 )
@@ -27,7 +29,8 @@ const (
 	minLogEntries = 8
 )
 
-// diskLimitsFor computes the limits for a configuration and shard count from the size of the disk.
+// diskLimitsFor computes the limits for a configuration and shard count from the size of the disk. If the log has a smaller disk of its own,
+// that counts: a log that keeps more than fits there would make the node reject new data forever.
 func diskLimitsFor(cfg Config, shards int) diskLimits {
 	memoryBytes := cmp.Or(cfg.UncheckpointedBytes, cfg.DefaultUncheckpointedBytes, store.DefaultNodeBytes)
 	limits := diskLimits{
@@ -39,6 +42,9 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 	_, total, known := vfs.Space(cfg.FS, cfg.Dir)
 	if !known {
 		return limits
+	}
+	if _, logTotal, known := vfs.Space(cfg.FS, filepath.Join(cfg.Dir, raftlog.NodeLogDir)); known {
+		total = min(total, logTotal)
 	}
 
 	share := total / logDiskDivisor

@@ -83,8 +83,7 @@ func (d *disk) reserveLeft() int64 {
 		return minReserve
 	}
 	reserve := reserveOf(total)
-	raftReserve := min(raftThreshold.bytes(reserve), maxRaftReserve)
-	left := min(reserve, free-raftReserve)
+	left := min(reserve, free-raftReserveOf(reserve))
 	if d.fullReason() == "" {
 		return min(left, minReserve)
 	}

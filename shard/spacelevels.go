@@ -19,6 +19,9 @@ func reserveOf(total int64) int64 {
 	return min(max(total/reserveDivisor, minReserve), maxReserve, total/maxReserveDivisor)
 }
 
+// raftReserveOf returns the part of a reserve that is never for data; see raftThreshold.
+func raftReserveOf(reserve int64) int64 { return min(raftThreshold.bytes(reserve), maxRaftReserve) }
+
 // spaceLevel is how much space a node's disk has for data.
 type spaceLevel int
 

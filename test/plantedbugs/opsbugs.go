@@ -83,6 +83,14 @@ var opsBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestLogDiskNearlyFull$"}, []edit{{"shard", `
 			- if logHeadroom < 0 && notice.level < diskFull {
 			+ if logHeadroom < 0 && notice.level < diskFull && !BUG {`}}},
+	{"log-disk-overrun", "A follower keeps writing entries to a nearly full log disk, until it exits.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestOneLogDiskNearlyFull$"}, []edit{{"shard", `
+			- if lacksSpace(d.dir, logBytes+growth) || lacksSpace(d.logDir, logBytes) {
+			+ if lacksSpace(d.dir, logBytes+growth) || !BUG && lacksSpace(d.logDir, logBytes) {`}}},
+	{"log-outgrows-disk", "A log retains more than its own small disk holds, so the node rejects new data forever.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSmallLogDisk$"}, []edit{{"shard", `
+			- if _, logTotal, known := vfs.Space(cfg.FS, filepath.Join(cfg.Dir, raftlog.NodeLogDir)); known {
+			+ if _, logTotal, known := vfs.Space(cfg.FS, filepath.Join(cfg.Dir, raftlog.NodeLogDir)); known && !BUG {`}}},
 	{"ephemeral-data-kept", "Each test of an application leaves the data of its kvd dev behind.",
 		testRun{pkg: "cmd/kvd", pattern: "^TestDevEphemeral$", wantMessage: "none left"}, []edit{{"cmd/kvd", `
 			- defer os.RemoveAll(dir) //nolint:errcheck
