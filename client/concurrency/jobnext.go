@@ -73,9 +73,16 @@ func (q *Queue) addNext(ctx context.Context, get queue.Getter, name string, job 
 
 // putNext writes the next job of a name whose job is taken.
 func (q *Queue) putNext(ctx context.Context, s jobStore, name string, taken foundJob, location queue.Entry, req *pushRequest) error {
-	if err := taken.passPriority(s, req); err != nil {
-		return err
+	if !req.hasPriority {
+		job, err := q.addNext(ctx, s.get, name, taken)
+		if err != nil {
+			return err
+		}
+		if err := job.passPriority(s, req); err != nil {
+			return err
+		}
 	}
+
 	next := queue.Next{Name: name, After: q.pushIDOf(taken, location), Priority: req.priority, Delay: req.delay}
 	if req.due != nil {
 		next.Due = *req.due

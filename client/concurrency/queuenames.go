@@ -235,7 +235,7 @@ func (job foundJob) passPriority(s jobStore, push *pushRequest) error {
 		pushID = queue.PushID(position)
 	}
 
-	// The name is pending, so a next job that the leader would promote already has it. job.next may lack the value.
+	// A next job that the leader would promote is what the push replaces. job.next may lack the value.
 	if job.next.Key != "" {
 		record, err := s.get(job.next.Key)
 		if err != nil {

@@ -174,8 +174,11 @@ func TestReplacementKeepsPriority(t *testing.T) {
 				l.t.Errorf("after %s: got priority %d, want %d", step, got, priority)
 			}
 		}
-		l.put("next", concurrency.JobTaken, concurrency.Priority(7))
+		l.put("first", concurrency.JobTaken, concurrency.Priority(7))
+		l.put("second", concurrency.JobTaken)
+		keyedRequest{line: "PUT queues/jobs/job?job=job third"}.want(l.t, l.cluster, "n1", http.StatusOK)
 		l.ack()
+		want("further puts during a run", 7)
 		noError(l.t, errorOf(l.queue.ReplaceJob(ctx, "job", []byte("urgent"))))
 		want("replacing a next job", 7)
 		l.taken = l.wantPop("urgent")
