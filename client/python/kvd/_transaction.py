@@ -73,7 +73,9 @@ class _TransactionState:
         except Error as error:
             increment = self.increments.get(error.key or "")
             if increment and increment.given:
-                raise increment.out_of_bounds() from None
+                restated = increment.out_of_bounds()
+                restated.status = error.status
+                raise restated from None
             raise
 
     def read(self, call: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:

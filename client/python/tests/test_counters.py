@@ -57,7 +57,7 @@ class TestCounters(Case):
             for reads in False, True:
                 with self.assertRaisesRegex(kvd.Error, f"^out_of_bounds: .* would be {violation}$") as raised:
                     self.client.transact(run)
-                self.assertEqual(raised.exception.key, self.name)
+                self.assertEqual((raised.exception.key, raised.exception.status), (self.name, None if reads else 409))
 
     def test_stock_sells_exactly_once_without_conflicts(self) -> None:
         def buy(order: int) -> int:
