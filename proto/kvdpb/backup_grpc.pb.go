@@ -49,7 +49,7 @@ type BackupClient interface {
 	// earlier requests are rejected.
 	OpenShard(ctx context.Context, in *OpenShardRequest, opts ...grpc.CallOption) (*OpenShardResponse, error)
 	// AdvanceRevision makes a shard assign only revisions above the given one. Fencing tokens and lease IDs derive from
-	// revisions, so a promoted standby does not reuse those of its source.
+	// revisions, so a promoted standby reuses none of its source's.
 	AdvanceRevision(ctx context.Context, in *AdvanceRevisionRequest, opts ...grpc.CallOption) (*AdvanceRevisionResponse, error)
 	// NoteArchive records an archive's latest complete revision or last test restore. Nodes use this to report the
 	// archive's age, even if backups stop.
@@ -155,7 +155,7 @@ type BackupServer interface {
 	// earlier requests are rejected.
 	OpenShard(context.Context, *OpenShardRequest) (*OpenShardResponse, error)
 	// AdvanceRevision makes a shard assign only revisions above the given one. Fencing tokens and lease IDs derive from
-	// revisions, so a promoted standby does not reuse those of its source.
+	// revisions, so a promoted standby reuses none of its source's.
 	AdvanceRevision(context.Context, *AdvanceRevisionRequest) (*AdvanceRevisionResponse, error)
 	// NoteArchive records an archive's latest complete revision or last test restore. Nodes use this to report the
 	// archive's age, even if backups stop.

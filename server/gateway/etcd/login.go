@@ -35,7 +35,7 @@ type callStateKey struct{}
 func (s *Server) clientOf(ctx context.Context) (*client.Client, error) {
 	state, ok := ctx.Value(callStateKey{}).(*callState)
 	if !ok {
-		return nil, errors.New("etcd: the context is not that of a request")
+		return nil, errors.New("etcd: the context does not belong to a request")
 	}
 
 	state.mu.Lock()

@@ -79,7 +79,7 @@ func hideBusiestKeys(moves []client.Move) {
 	for i := range moves {
 		move := &moves[i]
 		if move.Slots > 0 && move.ToShard == 0 {
-			move.Why = "its load is far above that of the other shards: run 'kvctl plan' for details"
+			move.Why = "it has far more load than the other shards: run 'kvctl plan' for details"
 		}
 	}
 }

@@ -114,7 +114,7 @@ type hotCheckout struct {
 }
 
 // TestHotCheckout: orders for one product commit together, whatever else they do. Those for two hot products all make progress.
-// With -v, it prints the rates in docs/using/counters.md.
+// With -v, it prints the rates.
 func TestHotCheckout(t *testing.T) {
 	for _, test := range []hotCheckout{
 		{name: "txn", order: (*buyer).byTxn, minRate: 1200},

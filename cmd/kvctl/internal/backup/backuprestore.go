@@ -111,7 +111,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false,
-		"restore all keys with a TTL or lease as permanent keys, even expired ones, except for those of locks and elections")
+		"restore all keys with a TTL or lease as permanent keys, even expired ones, except for the keys of locks and elections")
 	return cmd
 }
 

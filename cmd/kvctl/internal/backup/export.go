@@ -69,7 +69,7 @@ func newExport(a *cli.App) *cobra.Command {
 	f.AddFlags(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
 	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, except for those of locks and elections")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, except for the keys of locks and elections")
 	return cmd
 }
 
