@@ -435,3 +435,12 @@ func TestRatesDuringUpgrade(t *testing.T) {
 		t.Errorf("got %+v although a node reports no rates, want none", got)
 	}
 }
+
+// TestSingleReadOutage: the failed reads of one outage do not count as recurring a minute later.
+func TestSingleReadOutage(t *testing.T) {
+	c := healthyCluster()
+	c.Nodes[1].Figures = []client.TimeSeries{{Name: "kvd_shard_read_round_failures_total", Values: []float32{0, 3, 9, 0, 0, 0, 0, 0}}}
+	if found := FindProblems(c); len(found) > 0 {
+		t.Errorf("got %+v, want no findings", found)
+	}
+}

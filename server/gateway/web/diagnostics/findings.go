@@ -155,8 +155,10 @@ var alertRules = map[string]func(c *Cluster) []line{
 		return findingIf(manySegments && mostlyGarbage, "the Raft log is %.0f MiB", logBytes/mib)
 	}),
 	"KvdReadsFail": forEachNode(func(n *nodeSamples) string {
-		failed := n.sumOfIncreases("kvd_shard_read_round_failures_total", time.Minute)
-		recurring := failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed
+		const metric = "kvd_shard_read_round_failures_total"
+		failed := n.sumOfIncreases(metric, time.Minute)
+		// Skip a minute, because the failures of a single outage may lie on both sides of a boundary.
+		recurring := failed > 0 && n.sumOfIncreases(metric, recentPeriod) > n.sumOfIncreases(metric, 2*time.Minute)
 		return findingIf(recurring, "%.0f failures to confirm leadership for reads in the last minute", failed)
 	}),
 	"KvdClockWrong": forEachNode(func(n *nodeSamples) string {
