@@ -223,7 +223,7 @@ func (p *tab) awaitTrue(js string) {
 	for p.eval(js) != true {
 		select {
 		case <-ctx.Done():
-			p.t.Fatalf("this is still false: %s\n%v shows\n%s", js, p.eval("location.href"), p.text()[:min(len(p.text()), 2000)])
+			p.t.Fatalf("this is still false: %s\n%v shows\n%.2000s", js, p.eval("location.href"), p.text())
 		case <-time.After(50 * time.Millisecond):
 		}
 	}
