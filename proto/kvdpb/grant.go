@@ -26,6 +26,9 @@ func (x *Grant) DisplayText() string {
 		return x.Kind.DisplayName()
 	case x.Exact:
 		return x.Kind.DisplayName() + " =" + KeyText(x.Prefix)
+	case strings.HasPrefix(string(x.Prefix), "="):
+		// Without quotes, it would read as a grant on a single key.
+		return x.Kind.DisplayName() + " " + strconv.Quote(string(x.Prefix))
 	default:
 		return x.Kind.DisplayName() + " " + KeyText(x.Prefix)
 	}

@@ -150,7 +150,7 @@ func offersOnlyPermittedWrites(p viewerPage) {
 func agreesWithNodeOnGrants(p viewerPage) {
 	grants := []client.Permission{readsApp, {Kind: "write", Prefix: "exact", Exact: true}}
 	keys := []string{"exact", "exactly", "other"}
-	for _, prefix := range []string{"a b/", `q"\x41/`, "tab\t\u200b/", "é\xff\xfe/"} {
+	for _, prefix := range []string{"a b/", `q"\x41/`, "tab\t\u200b/", "é\xff\xfe/", "=sign/"} {
 		grants = append(grants, client.Permission{Kind: "write", Prefix: prefix})
 		keys = append(keys, prefix+"key", prefix[:len(prefix)-1], prefix[1:])
 	}
