@@ -114,7 +114,7 @@ func (p *queuePager) add(ctx context.Context, keyPrefix string) (more bool, err 
 		from := last + "\x00"
 		prefix, part, _, ok := queue.Split(last)
 		if ok {
-			_, from = prefix.Range(part)
+			from = prefix.AfterOwnKeys(part)
 		}
 		if !ok || !slices.Contains(cursor.Listed, len(prefix)) {
 			p.unrelatedReads++

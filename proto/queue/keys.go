@@ -74,6 +74,15 @@ func (p Prefix) Range(part string) (from, to string) {
 	return from, from[:len(from)-1] + "0" // "0" follows "/"
 }
 
+// AfterOwnKeys returns a key that follows the queue's own keys in a part. Of the queues that are nested in the part, it skips only those
+// whose names continue like such a key.
+func (p Prefix) AfterOwnKeys(part string) string {
+	if part == Waiting || part == Dead {
+		return p.Key(part, ":") // a position begins with a digit
+	}
+	return p.Key(part, "g") // the other keys begin with a hexadecimal digit
+}
+
 // Slot returns the slot of the queue's keys. ok is false if they have several, because the name begins with '}'.
 func (p Prefix) Slot() (s uint16, ok bool) { return slot.OfPrefix([]byte(p)) }
 

@@ -1,10 +1,14 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -26,9 +30,11 @@ const (
 type queueScan struct {
 	session *concurrency.Session
 	selects func(name string) bool
-	visit   func(name string, stats concurrency.QueueStats)
+	visit   func(name string, stats concurrency.QueueStats) // its calls do not overlap
 
 	readable *client.Readable
+	requests *errgroup.Group // for the depths of large queues
+	visiting sync.Mutex
 	// open has the queues that were found, and whose keys may continue in the next read. Queues can be nested.
 	open []queue.Prefix
 }
@@ -40,6 +46,13 @@ func (s *queueScan) run(ctx context.Context, cl *client.Client) (looked int, err
 		return 0, err
 	}
 
+	s.requests, ctx = errgroup.WithContext(ctx)
+	s.requests.SetLimit(maxConcurrentCounts)
+	looked, err = s.readAll(ctx)
+	return looked, cmp.Or(s.requests.Wait(), err)
+}
+
+func (s *queueScan) readAll(ctx context.Context) (looked int, _ error) {
 	for from, limit := queue.Root, keysPerScannedQueue; ; {
 		keys, err := s.read(ctx, from, limit)
 		if err != nil {
@@ -47,30 +60,18 @@ func (s *queueScan) run(ctx context.Context, cl *client.Client) (looked int, err
 		}
 		looked += len(keys)
 		if len(keys) < limit {
-			_, err := s.measure(ctx, keys, "" /* last */)
-			return looked, err
+			s.measure(ctx, keys, "" /* last */)
+			return looked, nil
 		}
 
 		last := keys[limit-1].Key
-		found, err := s.measure(ctx, keys, last)
-		if err != nil {
-			return 0, err
-		}
+		found := s.measure(ctx, keys, last)
 		from = last + "\x00"
 		if prefix, part, _, ok := queue.Split(last); ok && strings.HasPrefix(keys[limit-keysPerScannedQueue].Key, prefix.Key(part, "")) {
-			from = afterBacklog(prefix, part)
+			from = prefix.AfterOwnKeys(part)
 		}
 		limit = min(max(found, 1)*keysPerScannedQueue, maxScannedKeys)
 	}
-}
-
-// afterBacklog returns a key that follows the queue's own keys in a part. Of the queues that are nested in the part, it skips only those
-// whose names continue like such a key.
-func afterBacklog(prefix queue.Prefix, part string) string {
-	if part == queue.Waiting || part == queue.Dead {
-		return prefix.Key(part, ":") // a position begins with a digit
-	}
-	return prefix.Key(part, "g")
 }
 
 func (s *queueScan) read(ctx context.Context, from string, limit int) (keys []queue.Entry, _ error) {
@@ -85,7 +86,7 @@ func (s *queueScan) read(ctx context.Context, from string, limit int) (keys []qu
 
 // measure visits the queues that begin among the keys of a read. last is its last key if more may follow. It returns the number of these
 // queues, and of the keys that belong to none.
-func (s *queueScan) measure(ctx context.Context, keys []queue.Entry, last string) (found int, err error) {
+func (s *queueScan) measure(ctx context.Context, keys []queue.Entry, last string) (found int) {
 	byQueue := make(map[queue.Prefix][]queue.Entry)
 	for _, e := range keys {
 		prefix, _, _, ok := queue.Split(e.Key)
@@ -108,16 +109,25 @@ func (s *queueScan) measure(ctx context.Context, keys []queue.Entry, last string
 			continue
 		}
 
-		stats, ok := statsOfKeys(prefix, own)
-		if isOpen || !ok {
-			stats, err = s.session.Queue(name).Stats(ctx)
-			if err != nil {
-				return 0, err
-			}
+		if stats, ok := statsOfKeys(prefix, own); ok && !isOpen {
+			s.report(name, stats)
+			continue
 		}
-		s.visit(name, stats)
+		s.requests.Go(func() error {
+			stats, err := s.session.Queue(name).Stats(ctx)
+			if err == nil {
+				s.report(name, stats)
+			}
+			return err
+		})
 	}
-	return found + len(byQueue), nil
+	return found + len(byQueue)
+}
+
+func (s *queueScan) report(name string, stats concurrency.QueueStats) {
+	s.visiting.Lock()
+	defer s.visiting.Unlock()
+	s.visit(name, stats)
 }
 
 // statsOfKeys measures a queue from all its keys. ok is false if it has next jobs, whose age is in their values.

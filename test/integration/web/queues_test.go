@@ -73,6 +73,9 @@ func TestQueueSearch(t *testing.T) {
 	if got := queuePages(t, f.addr, "sort=queue&limit=4"); !slices.Equal(got, want) {
 		t.Errorf("by name: got %+v, want %+v", got, want)
 	}
+	if got := queuePages(t, f.addr, "limit=4"); len(got) != len(want) {
+		t.Errorf("unsorted: got %d queues, want %d", len(got), len(want))
+	}
 	slices.SortStableFunc(want, func(a, b view.Queue) int { return cmp.Compare(b.Dead, a.Dead) })
 	if got := queuePages(t, f.addr, "sort=-dead&limit=4"); !slices.Equal(got, want) {
 		t.Errorf("by dead letters: got %+v, want %+v", got, want)
