@@ -58,7 +58,7 @@ func TestApplicationUser(t *testing.T) {
 	page.awaitColumn("Keys", "1", "1")
 	page.awaitColumn("Keyspace", "consul/dc1")
 	page.screenshot("application keys")
-	page.search("/x")
+	page.filterTable("Keys", "/x")
 	page.awaitColumn("Name", "app/x", "teams/shop/x")
 	page.click("teams/shop/x")
 	page.awaitText("value of teams/shop/x")

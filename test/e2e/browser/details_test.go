@@ -3,6 +3,7 @@
 package browser
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -54,6 +55,16 @@ func TestKeyspaces(t *testing.T) {
 	page.click("zookeeper/default")
 	page.click("app")
 	page.awaitTrue(`document.querySelector("pre")?.innerText === "hello" && !document.querySelector("textarea")`)
+
+	for i := range 120 {
+		_, err := c.Client().Put(t.Context(), fmt.Sprintf("{etcd/team-%03d/1}ka", i), nil)
+		noError(t, err)
+	}
+	page.click("All keys")
+	page.awaitText("1–25 of 123")
+	page.filterTable("Keyspaces", "119")
+	page.click("etcd/team-119")
+	page.awaitColumn("Name", "a")
 }
 
 // TestQueueAndLeasePages: queues link to their messages and dead letters, and leases to what they hold.

@@ -4,12 +4,14 @@ import { cached, get } from "./api.js"
 import { card, link } from "./dom.js"
 import { keyOf } from "./names.js"
 import { readablePrefixes } from "./permissions.js"
-import { table, text } from "./table.js"
+import { table, tableCard, text } from "./table.js"
 
 const apiTitles = { etcd: "etcd", consul: "Consul", zookeeper: "ZooKeeper" }
 const kindOf = api => api === "zookeeper" ? "n" : "k"
-const maxPerAPI = 100
-const listEvery = 10_000 // each keyspace costs a request
+
+// In ms. Each keyspace costs a request, so the more there are, the less often they are listed.
+const minRest = 10_000, restPerKeyspace = 100
+let listEvery = minRest
 
 // keyspaceOf returns the keyspace of a stored key, or null for a native one.
 export function keyspaceOf(key) {
@@ -27,7 +29,7 @@ export const isMetadata = key => key.includes("\0") && keyspaceOf(key)?.api !== 
 // keyspacesOf reads the first key of each of an API's tags.
 export async function keyspacesOf(api, signal) {
   const found = []
-  for (let start = `{${api}/`; found.length < maxPerAPI;) {
+  for (let start = `{${api}/`; ;) {
     const { kvs } = await get("keys", { start, end: `{${api}0`, limit: 1, keys_only: true }, signal)
     if (!kvs?.length) break
     const [tag] = keyOf(kvs[0]).split("}")
@@ -46,16 +48,19 @@ async function listKeyspaces() {
   const ofAPI = api => readable.some(p => `{${api}/`.startsWith(p)) ? keyspacesOf(api)
     : readable.map(p => keyspaceOf(p + kindOf(api))).filter(space => space?.api === api)
   const spaces = (await Promise.all(Object.keys(apiTitles).map(ofAPI))).flat()
+  listEvery = Math.max(minRest, restPerKeyspace * spaces.length)
   return [...new Map(spaces.map(space => [space.prefix, space])).values()]
 }
+
+const keyspaceTable = tableCard({ kind: "all", title: "Keyspaces", key: space => space.prefix, columns: [
+  text("Keyspace", space => space.title, (title, space) => link("keys", space.root, title)),
+  text("API", space => apiTitles[space.api]),
+] })
 
 // keyspacesCard links to the keyspaces that have data.
 export async function keyspacesCard() {
   const { data: spaces } = await cached("keyspaces", listKeyspaces, listEvery)
-  return spaces?.length > 0 && card("all", "Keyspaces", "data written through other APIs", table([
-    text("Keyspace", space => space.title, (title, space) => link("keys", space.root, title)),
-    text("API", space => apiTitles[space.api]),
-  ], spaces))
+  return spaces?.length > 0 && keyspaceTable(spaces)
 }
 
 // namesakesCard links to the keyspaces in which keys start with a name.
