@@ -5,7 +5,7 @@ import { encodeName } from "./names.js"
 import { showsDataFrom } from "./refresh.js"
 
 // After an error with one of these reasons, a write may have been executed.
-const inconclusive = ["unreachable", "outcome_unknown", "answer_lost", "deadline", "canceled", "internal"]
+const inconclusive = ["unreachable", "outcome_unknown", "answer_lost", "deadline", "canceled", "internal", "request_expired"]
 
 export class Failure extends Error {
   constructor(status, error, method = "GET") {
@@ -18,6 +18,19 @@ export class Failure extends Error {
 }
 
 const defaultTimeout = 15_000
+
+// The node must time out first, so that its error says what has happened.
+const maxTimeoutSeconds = 300, timeoutMargin = 5000
+
+/**
+ * withMaxTimeout gives a request whose work grows with the data as much time as the API allows.
+ * @type {(options: { params?: object, body?: string, signal?: AbortSignal }) => object}
+ */
+export const withMaxTimeout = options =>
+  ({ ...options, params: { ...options.params, timeout: maxTimeoutSeconds + "s" }, timeout: 1000 * maxTimeoutSeconds + timeoutMargin })
+
+/** @type {() => string} crypto.randomUUID is not available over plain HTTP */
+const newIdempotencyKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-")
 
 // call calls the API. If the API requires a login, call asks the user for one and tries again.
 export async function call(method, path, options = {}) {
@@ -37,6 +50,8 @@ async function attempt(method, path, { params = {}, headers = {}, body, signal, 
   const unreachable = status =>
     new Failure(status, { reason: "unreachable", message: method === "GET" ? "This node is unreachable." : "No response arrived from this node." }, method)
   if (token) headers = { ...headers, Authorization: "Bearer " + token }
+  // Browsers and proxies resend a request, even a POST, if its connection closes before the response.
+  if (method !== "GET") headers = { ...headers, "Idempotency-Key": newIdempotencyKey() }
   let response, text
   try {
     // Relative to /ui/, because a reverse proxy may serve /ui/ and /v1/ below a path of its own.

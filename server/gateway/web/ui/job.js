@@ -77,6 +77,10 @@ async function drawName(queue, name, signal) {
     confirm: "This deletes it.",
     allowed: may("queue", queue),
     async run() {
+      // The API cancels whichever job has the name, and the question may have been open for long.
+      const current = await get(queuePath(queue) + "/job", { job: name })
+      if (current.mod_revision !== job.mod_revision) throw new Failure(409, { message: "It has joined the queue, or was replaced or canceled meanwhile." })
+
       const { canceled, found } = await call("POST", queuePath(queue) + "/cancel", { params: { job: name } })
       if (!canceled) throw new Failure(409, { message: found === "taken" ? "A worker has taken it meanwhile." : "It is no longer in the queue." })
     },

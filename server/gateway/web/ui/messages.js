@@ -20,8 +20,11 @@ import { may } from "./permissions.js"
 // previewBytes is how much of a value is loaded with each refresh.
 export const previewBytes = 120
 
-/** @type {(queue: string) => string} */
-export const queuePath = queue => "queues/" + encodeName(queue)
+/**
+ * queuePath returns the path of a queue. Browsers resolve the segments "." and "..", but the same queue also has its name in braces.
+ * @type {(queue: string) => string}
+ */
+export const queuePath = queue => "queues/" + encodeName(queue.replace(/^\.\.?$/, "{$&}"))
 
 // A job's address has its queue, a slash, and either an ID or namePrefix and its encoded name.
 export const namePrefix = "name="

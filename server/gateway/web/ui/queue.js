@@ -1,7 +1,7 @@
 // The page of one queue.
 
 import { actionButton, quoted } from "./actions.js"
-import { call, get } from "./api.js"
+import { call, get, withMaxTimeout } from "./api.js"
 import { commandCard, fact, h, lines, link, totals } from "./dom.js"
 import { jobActions, namedJob, previewBytes, queuePath } from "./messages.js"
 import { may } from "./permissions.js"
@@ -64,9 +64,6 @@ function pauseButton(queue, isPaused) {
     run: () => call("POST", `${queuePath(queue)}/${isPaused ? "resume" : "pause"}`) })
 }
 
-// bulkSeconds is the longest timeout that the API allows. Retrying large letters rewrites them all.
-const bulkSeconds = 300
-
 /** @type {(queue: string, letters: number) => (HTMLElement | null)[]} */
 function deadLetterActions(queue, letters) {
   const forAll = (label, verb, done, kind) => actionButton({
@@ -75,8 +72,7 @@ function deadLetterActions(queue, letters) {
     allowed: may("queue", queue),
     confirm: `The queue has ${count(letters, "dead letter")}. The filter does not apply.`,
     async run() {
-      const result = await call("POST", `${queuePath(queue)}/dead/${verb}`,
-        { params: { timeout: bulkSeconds + "s" }, timeout: 1000 * (bulkSeconds + 5), body: JSON.stringify({ all: true }) })
+      const result = await call("POST", `${queuePath(queue)}/dead/${verb}`, withMaxTimeout({ body: JSON.stringify({ all: true }) }))
       const left = result.name_in_use.length
       return sentence(`${done} ${count(result.count, "dead letter")} of queue ${quoted(queue)}`)
         + (left > 0 ? ` Skipped ${whole(left)} whose name another job has.` : "")

@@ -1,6 +1,6 @@
 // The list of queues.
 
-import { get } from "./api.js"
+import { call, withMaxTimeout } from "./api.js"
 import { fact, h, link, state } from "./dom.js"
 import { nameFromBase64 } from "./names.js"
 import { mayAll, none } from "./permissions.js"
@@ -12,6 +12,12 @@ import { count, span, whole } from "./units.js"
  * @type {(item: { queue: string, queue_base64?: string }) => string}
  */
 export const queueNameOf = item => item.queue_base64 ? nameFromBase64(item.queue_base64) : item.queue
+
+/**
+ * getQueues returns a page of queues. Sorting or filtering them is a scan of all.
+ * @type {(params: object, signal: AbortSignal) => Promise<any>}
+ */
+export const getQueues = (params, signal) => call("GET", "queues", withMaxTimeout({ params, signal }))
 
 const list = pagedCard({
   kind: "all",
@@ -26,7 +32,7 @@ const list = pagedCard({
     sortedBy("dead", number("Dead letters", q => q.dead, (n, q) => n > 0 ? link("queue", queueNameOf(q), state("warn", whole(n))) : "0")),
   ],
   async load(params, signal) {
-    const page = await get("queues", { ...params, sort: params.sort || "-dead" }, signal)
+    const page = await getQueues({ ...params, sort: params.sort || "-dead" }, signal)
     return { ...page, items: page.queues, isFiltered: params.contains !== "" }
   },
 })
