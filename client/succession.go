@@ -56,11 +56,11 @@ func WithFullTTL(ttl time.Duration) GrantOption { return fullTTLOption(ttl) }
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) LeaseTTL(ctx context.Context, lease uint64) (LeaseInfo, error) {
-	pb, err := a.client.getLease(ctx, lease)
+	resp, err := a.client.getLease(ctx, lease, "" /* afterLock */)
 	if err != nil {
 		return LeaseInfo{}, &Error{Op: "get lease", Err: err}
 	}
-	return newLeaseInfo(pb), nil
+	return newLeaseInfo(resp.Lease), nil
 }
 
 // AdvanceRevision makes all shards continue above a revision, along with their fencing tokens and lease IDs.

@@ -76,7 +76,7 @@ func TestLeaseEndDeletesKeys(t *testing.T) {
 
 	m.checkpoint()
 	m.reopen()
-	if keys, _ := m.fsm.Leases().Keys(lease, 10); len(keys) != 3 {
+	if keys, _ := m.fsm.Leases().Keys(lease, nil /* after */, 10); len(keys) != 3 {
 		t.Fatalf("%q are attached, want three", keys)
 	}
 

@@ -146,7 +146,7 @@ func testCopyOverLeftovers(t *testing.T, leave func(*mover), inFile bool) {
 }
 
 func attachedKeys(m *machine, lease uint64) string {
-	keys, _ := m.fsm.Leases().Keys(lease, 10)
+	keys, _ := m.fsm.Leases().Keys(lease, nil /* after */, 10)
 	return fmt.Sprintf("%q", keys)
 }
 

@@ -105,7 +105,7 @@ func TestLeaseTakesOverTTL(t *testing.T) {
 			if info, _ := m.fsm.Leases().Get(lease); info.TTLMs != 1000 || info.ElapsedMs != 300 || info.Owner != 7 || !info.ForKey {
 				t.Errorf("got %+v, want the key's TTL and owner, and 300 ms elapsed", info)
 			}
-			if keys, _ := m.fsm.Leases().Keys(lease, 10); !bytes.Contains(bytes.Join(keys, nil), []byte(key)) {
+			if keys, _ := m.fsm.Leases().Keys(lease, nil /* after */, 10); !bytes.Contains(bytes.Join(keys, nil), []byte(key)) {
 				t.Errorf("got the keys %q, want %s among them", keys, key)
 			}
 

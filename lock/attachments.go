@@ -9,6 +9,8 @@ import (
 	"sync"
 
 	"github.com/tidwall/btree"
+
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // attachmentID identifies the attachment of a lease in a slot.
@@ -251,31 +253,39 @@ func (s *attachments) keysInSlot(id attachmentID, limit int) (keys [][]byte, mor
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if a := s.get(id); a != nil {
-		keys, more = a.appendKeys(nil, limit)
+		keys, more = a.appendKeys(nil, "" /* from */, limit)
 	}
 	return keys, more
 }
 
-// keys returns up to limit keys of a lease, sorted by slot and key.
-func (s *attachments) keys(lease uint64, limit int) (keys [][]byte, more bool) {
+// keys returns up to limit keys of a lease, sorted by slot and key. They follow the key after, unless that is empty.
+func (s *attachments) keys(lease uint64, after []byte, limit int) (keys [][]byte, more bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 
-	first := attachmentID{lease: lease}.recordKey("")
+	id, from := attachmentID{lease: lease}, ""
+	if len(after) > 0 {
+		id.slot = slot.Of(after)
+		from = string(after) + "\x00"
+	}
+	first := id.recordKey("")
 	leasePrefix := first[:8]
 	s.attachmentsByName.Ascend(first, func(name string, a *attachment) bool {
 		if !strings.HasPrefix(name, leasePrefix) {
 			return false
 		}
-		keys, more = a.appendKeys(keys, limit)
+		if name != first {
+			from = ""
+		}
+		keys, more = a.appendKeys(keys, from, limit)
 		return !more
 	})
 	return keys, more
 }
 
-// appendKeys appends the attachment's keys until keys has limit elements. more reports whether any were omitted.
-func (a *attachment) appendKeys(keys [][]byte, limit int) (result [][]byte, more bool) {
-	a.keys.Scan(func(key string) bool {
+// appendKeys appends the attachment's keys, beginning at from, until keys has limit elements. more reports whether any were omitted.
+func (a *attachment) appendKeys(keys [][]byte, from string, limit int) (result [][]byte, more bool) {
+	a.keys.Ascend(from, func(key string) bool {
 		more = len(keys) == limit
 		if more {
 			return false

@@ -411,10 +411,10 @@ func (l *Leases) KeysInSlot(id uint64, s uint16, limit int) (keys [][]byte, more
 	return l.attachments.keysInSlot(attachmentID{id, s}, limit)
 }
 
-// Keys returns up to limit keys in this shard that are attached to a lease, sorted by slot and key. Safe for concurrent
-// use.
-func (l *Leases) Keys(id uint64, limit int) (keys [][]byte, more bool) {
-	return l.attachments.keys(id, limit)
+// Keys returns up to limit keys in this shard that are attached to a lease, sorted by slot and key. They follow the key after,
+// unless that is empty. Safe for concurrent use.
+func (l *Leases) Keys(id uint64, after []byte, limit int) (keys [][]byte, more bool) {
+	return l.attachments.keys(id, after, limit)
 }
 
 // HasAttachment reports whether a slot has an attachment of a lease. Safe for concurrent use.

@@ -55,7 +55,7 @@ func (m *leaseModel) requireEqual(t *testing.T, l *Leases, slots []uint16) {
 			}
 			keys = append(keys, slices.Sorted(maps.Keys(slotKeys))...)
 		}
-		got, more := l.Keys(id, noLimit)
+		got, more := l.Keys(id, nil /* after */, noLimit)
 		if len(got) != len(keys) || more {
 			t.Fatalf("lease %d has %q, want %q", id, got, keys)
 		}

@@ -74,7 +74,7 @@ type LeaseDetails struct {
 	LeaseState
 	Keys  []string `json:"keys"`
 	Locks []string `json:"locks"`          // locks that the lease holds or waits for
-	More  bool     `json:"more,omitempty"` // Keys is incomplete
+	More  bool     `json:"more,omitempty"` // the lists are incomplete
 }
 
 // RevokeResponse identifies the revoked lease.

@@ -2,6 +2,7 @@ package slot
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"iter"
 	"strconv"
@@ -18,6 +19,11 @@ var ErrWrongShard = errors.New("the slot belongs to another shard")
 // Of returns the slot of key: the xxHash64 (seed 0) of its [Tag], modulo Count.
 func Of(key []byte) uint16 {
 	return uint16(xxhash.Sum64(Tag(key)) % Count)
+}
+
+// CompareKeys orders keys by their slots, and then by their bytes. That is how a shard lists the keys of a lease.
+func CompareKeys(a, b string) int {
+	return cmp.Or(cmp.Compare(Of([]byte(a)), Of([]byte(b))), cmp.Compare(a, b))
 }
 
 // CountByShard returns how many slots each shard owns. owners lists the owner of every slot, or is empty.

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"io"
-	"slices"
-	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
@@ -110,48 +108,6 @@ func withLeaseID(handler func(ctx context.Context, c *call, id uint64) error) fu
 		}
 		return handler(ctx, c, id)
 	}
-}
-
-func showLease(ctx context.Context, c *call, id uint64) error {
-	info, err := c.client.LeaseState(ctx, id)
-	if err != nil {
-		return err
-	}
-	bytes := 0
-	for _, name := range slices.Concat(info.Keys, info.Locks) {
-		bytes += len(name)
-	}
-	if err := c.chargeValues(bytes); err != nil {
-		return err
-	}
-	return c.respond(leaseDetails{
-		LeaseDetails: view.LeaseDetails{
-			LeaseState: view.NewLeaseState(&info),
-			Keys:       view.PrintableNames(info.Keys),
-			Locks:      view.PrintableNames(info.Locks),
-			More:       info.MoreKeys,
-		},
-		KeysBase64:  exactNames(info.Keys),
-		LocksBase64: exactNames(info.Locks),
-	})
-}
-
-// leaseDetails adds the exact names, because a quoted name could also be one that is UTF-8 and starts with a quote.
-type leaseDetails struct {
-	view.LeaseDetails
-	KeysBase64  [][]byte `json:"keys_base64,omitempty"`
-	LocksBase64 [][]byte `json:"locks_base64,omitempty"`
-}
-
-// exactNames returns the bytes of all names, or nil if all are UTF-8.
-func exactNames(names []string) (exact [][]byte) {
-	if !slices.ContainsFunc(names, func(name string) bool { return !utf8.ValidString(name) }) {
-		return nil
-	}
-	for _, name := range names {
-		exact = append(exact, []byte(name))
-	}
-	return exact
 }
 
 func renewLease(ctx context.Context, c *call, id uint64) error {

@@ -77,14 +77,28 @@ func (c *call) matchLeases(ctx context.Context, leases []client.LeaseInfo) ([]bo
 		if matches[i] {
 			continue
 		}
-		reads.Go(func() error {
-			info, err := c.client.LeaseState(ctx, id)
-			if errors.Is(err, client.ErrLeaseNotFound) {
-				return nil // it has expired since it was listed
-			}
-			matches[i] = slices.ContainsFunc(info.Keys, hasText) || slices.ContainsFunc(info.Locks, hasText)
+		reads.Go(func() (err error) {
+			matches[i], err = c.leaseHasName(ctx, id, hasText)
 			return err
 		})
 	}
 	return matches, reads.Wait()
+}
+
+// leaseHasName reports whether any key or lock of a lease matches.
+func (c *call) leaseHasName(ctx context.Context, id uint64, matches func(name string) bool) (bool, error) {
+	for at := new(leaseCursor); at != nil; {
+		part, err := c.readLeasePart(ctx, id, *at)
+		if errors.Is(err, client.ErrLeaseNotFound) {
+			return false, nil // it has expired since it was listed
+		}
+		if err != nil {
+			return false, err
+		}
+		if slices.ContainsFunc(part.Keys, matches) || slices.ContainsFunc(part.Locks, matches) {
+			return true, nil
+		}
+		at = part.next
+	}
+	return false, nil
 }

@@ -272,6 +272,7 @@ paths:
     get:
       operationId: getLease
       summary: Get a lease with its keys and locks
+      parameters: [{name: token, in: query, schema: {type: string}, description: "The next_token of the previous response, to continue its keys and locks"}]
       responses: {"200": {description: The lease, content: {application/json: {schema: {$ref: "#/components/schemas/LeaseDetails"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: renewLease
@@ -948,7 +949,8 @@ components:
         locks: {type: array, items: {type: string}}
         keys_base64: {type: array, items: {type: string}, description: "All keys in the same order, if one is quoted because it is not UTF-8"}
         locks_base64: {type: array, items: {type: string}, description: The same for the locks}
-        more: {type: boolean, description: "The keys are incomplete, because a shard has over 10,000"}
+        more: {type: boolean, description: "The keys or locks are incomplete. A shard lists at most 10,000 keys, and 4 MiB of each"}
+        next_token: {type: string, description: "Set with more, unless a leader that runs 1.4 cannot list the rest"}
     Leases:
       type: object
       required: [leases]
@@ -1303,6 +1305,7 @@ components:
                     line: {type: integer, format: int64, description: The index of the line in about that concerns the object}
                     kind: {type: string, description: "One of node, shard, queue, backup, standby and user"}
                     name: {type: string, description: Empty for objects that the line does not name}
+                    name_base64: {type: string, description: "The exact name, if it is quoted because it is not UTF-8"}
               text: {type: array, items: {type: string}}
               commands: {type: array, items: {type: string}}
     Busy:

@@ -142,6 +142,7 @@ var routes = []route{
 		path:         "leases",
 		hasName:      true,
 		accessesData: true,
+		params:       []string{"token"},
 		serve:        withLeaseID(showLease),
 	},
 	{

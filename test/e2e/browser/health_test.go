@@ -120,7 +120,7 @@ func TestCurrentRate(t *testing.T) {
 	page.awaitTrue(writes + ` === 0`)
 }
 
-// TestFindingNamesQueue: the finding leads to the one queue with dead letters among 60, but names it only to those who may read it.
+// TestFindingNamesQueue: the finding leads to the queues with dead letters among 60, but names them only to those who may read them.
 func TestFindingNamesQueue(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
@@ -131,10 +131,13 @@ func TestFindingNamesQueue(t *testing.T) {
 	for i := range 60 {
 		noError(t, session.Queue(fmt.Sprint("tenant/", i)).Push(ctx, []byte("poison")))
 	}
-	queue := session.Queue("tenant/57", concurrency.MaxAttempts(1))
-	message, err := queue.Pop(ctx)
-	noError(t, err)
-	noError(t, queue.Nack(ctx, message.ID))
+	noError(t, session.Queue("tenant\xff").Push(ctx, []byte("for a binary name")))
+	for _, name := range []string{"tenant/57", "tenant\xff"} {
+		queue := session.Queue(name, concurrency.MaxAttempts(1))
+		message, err := queue.Pop(ctx)
+		noError(t, err)
+		noError(t, queue.Nack(ctx, message.ID))
+	}
 	viewer, err := root.Admin().UpdateUser(ctx, client.UserChange{Name: "viewer", Create: true, AddRoles: []string{"view"}, Token: &client.NewToken{}})
 	noError(t, err)
 
@@ -144,12 +147,15 @@ func TestFindingNamesQueue(t *testing.T) {
 	page.checkFit("finding of a queue")
 	page.click("tenant/57")
 	page.awaitText("poison")
+	page.click("Overview")
+	page.click(`"tenant\xff"`)
+	page.awaitText("for a binary name")
 
 	page.click("Log out")
 	page.logIn(viewer.Token)
 	page.awaitText("viewer")
 	page.click("Overview")
-	page.awaitText("queues whose names are not available to you: 1 dead letter")
+	page.awaitText("queues whose names are not available to you: 2 dead letters")
 	if html := page.eval("document.documentElement.outerHTML").(string); strings.Contains(html, "tenant") {
 		t.Errorf("the page names the queue to a viewer: %s", html)
 	}

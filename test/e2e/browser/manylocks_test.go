@@ -3,8 +3,10 @@
 package browser
 
 import (
+	"errors"
 	"fmt"
 	"net/url"
+	"strings"
 	"testing"
 	"time"
 
@@ -88,4 +90,46 @@ func TestManyLocksAndLeases(t *testing.T) {
 	page.awaitInTable("Leases", "1–25")
 	page.pageTable("Leases")
 	page.awaitInTable("Leases", "26–50")
+}
+
+// TestLargeLease: the page and the filter cover a lease whose keys and locks exceed a response, and leases can be sorted by expiry.
+func TestLargeLease(t *testing.T) {
+	t.Parallel()
+	const n = 1100
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	cl := c.Client()
+	large := requestLock(t, cl, "{big}", client.LockRequest{}).Lease
+	var writes errgroup.Group
+	writes.SetLimit(50)
+	for i := range n {
+		name := fmt.Sprintf("{big}%04d-%s", i, strings.Repeat("x", 4000))
+		writes.Go(func() error {
+			_, lockErr := cl.AcquireLock(ctx, name+"-lock", client.LockRequest{Lease: large})
+			_, putErr := cl.Put(ctx, name, nil, client.WithLease(large))
+			return errors.Join(lockErr, putErr)
+		})
+	}
+	noError(t, writes.Wait())
+	var longest uint64
+	for hours := range time.Duration(40) {
+		var err error
+		longest, err = cl.Grant(ctx, (2+hours)*time.Hour)
+		noError(t, err)
+	}
+
+	ui := "http://" + c.Node(0).HTTPAddr + "/ui/#/"
+	page := startBrowser(t).openTab(ui + "lease/" + view.LeaseID(large))
+	page.awaitInTable("Keys", "1–25 of 1,100")
+	page.awaitInTable("Locks", "1–25 of 1,101")
+
+	page.goTo(ui + "waits")
+	for _, first := range []uint64{longest, large} {
+		page.click("Expires in")
+		page.awaitTrue(tableJS("Leases") + `.querySelector("[data-head=Lease]")?.innerText === ` + quoteJS(view.LeaseID(first)))
+	}
+	page.pageTable("Leases")
+	page.awaitInTable("Leases", "26–41 of 41")
+	page.filterTable("Leases", "}1099-")
+	page.awaitCells("Leases", "Lease", view.LeaseID(large))
 }

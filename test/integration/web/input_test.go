@@ -170,7 +170,8 @@ func (f *fixture) reset() {
 	f.do(http.MethodPut, "keys/b/1?ttl=1h", "3", "")
 	f.do(http.MethodPut, "keys/c", "4", "")
 	v["$LEASE"] = f.do(http.MethodPost, "leases?ttl=2h&lock=free", "", "lease")
-	v["$TOKEN"] = f.do(http.MethodPost, "locks/held?ttl=3h", "", "token")
+	v["$HOLDER"] = f.do(http.MethodPost, "leases?ttl=3h&lock=held", "", "lease")
+	v["$TOKEN"] = f.do(http.MethodPost, "locks/held?lease="+v["$HOLDER"], "", "token")
 
 	// The queue q has two messages in each state.
 	for i := range 8 {

@@ -66,6 +66,7 @@ var inputCases = map[string]struct {
 		"contains": "contains=none",
 	}},
 	"grantLease":  {"leases?ttl=1h", map[string]string{"ttl": "leases?ttl=1h -> leases?ttl=5h"}},
+	"getLease":    {"leases/$HOLDER?", map[string]string{"token": "token=.eg"}},
 	"renewLease":  {base: "leases/$LEASE?"},
 	"revokeLease": {base: "leases/$LEASE?"},
 	"getLock":     {"locks/held?", map[string]string{"wait": "holder=$TOKEN&wait=1s", "after": "after=$TOKEN"}},

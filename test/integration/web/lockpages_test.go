@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/kvd-io/kvd/client/view"
@@ -99,4 +100,59 @@ func TestLeaseSearch(t *testing.T) {
 			t.Errorf("%q: examined %d leases, want %d", text, looked, len(ids))
 		}
 	}
+}
+
+// TestLeaseInPages: the pages of a lease have each of its keys and locks once, also if several shards cut their lists.
+func TestLeaseInPages(t *testing.T) {
+	t.Parallel()
+	f := &fixture{t: t, addr: startNode(t, nil)}
+	lease := f.do(http.MethodPost, "leases?ttl=1h&lock=big", "", "lease")
+	padding := strings.Repeat("x", 4000)
+	var wantKeys, wantLocks []string
+	for batch := range 24 {
+		var puts []string
+		for i := range 100 {
+			// Most keys share two slots, and the others are spread over all.
+			key := fmt.Sprintf("{%d}%02d-%02d-%s", batch%2, batch, i, padding)
+			if i%20 == 0 {
+				key = fmt.Sprintf("%02d-%02d", batch, i)
+			}
+			wantKeys = append(wantKeys, key)
+			puts = append(puts, fmt.Sprintf(`{"put":{"key":%q,"text":"","lease":%q}}`, key, lease))
+		}
+		f.do(http.MethodPost, "txn", `{"then":[`+strings.Join(puts, ",")+`]}`, "")
+	}
+	for i := range 1100 {
+		name := fmt.Sprintf("{big}%04d-%s", 1099-i, padding)
+		wantLocks = append(wantLocks, name)
+		f.do(http.MethodPost, "locks?lease="+lease+"&key="+url.QueryEscape(name), "", "")
+	}
+
+	var keys, locks []string
+	for token, more := "", true; more; {
+		var page struct {
+			view.LeaseDetails
+			NextToken string `json:"next_token"`
+		}
+		call(t, http.MethodGet, f.addr, "/v1/leases/"+lease+"?token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
+		if page.More != (page.NextToken != "") {
+			t.Fatalf("got more=%t with a token of %d bytes", page.More, len(page.NextToken))
+		}
+		keys = append(keys, page.Keys...)
+		locks = append(locks, page.Locks...)
+		token, more = page.NextToken, page.More
+	}
+	for _, names := range [][]string{keys, locks, wantKeys, wantLocks} {
+		slices.Sort(names)
+	}
+	if !slices.Equal(keys, wantKeys) || !slices.Equal(locks, wantLocks) {
+		t.Errorf("got %d keys and %d locks, want each of %d and %d once", len(keys), len(locks), len(wantKeys), len(wantLocks))
+	}
+
+	for _, text := range []string{"23-99-x", "22-99-x", "1099-x"} {
+		if got := f.do(http.MethodGet, "leases?contains="+text, "", "leases"); !strings.Contains(got, lease) {
+			t.Errorf("%s: got the matches %s, want the lease", text, got)
+		}
+	}
+	call(t, http.MethodGet, f.addr, "/v1/leases/"+lease+"?token=other", "").wantStatus(t, http.StatusBadRequest)
 }

@@ -19,6 +19,8 @@ type Object struct {
 	Kind string `json:"kind"`
 	// Name is empty for objects that the line does not name, because there are too many or the caller may not see them.
 	Name string `json:"name"`
+	// NameBase64 is set if Name is quoted, because it is not UTF-8.
+	NameBase64 []byte `json:"name_base64,omitempty"`
 }
 
 const (
@@ -100,7 +102,11 @@ func queueLines(byQueue map[string]float64, describe func(float64) string) (line
 	highestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(byQueue[b], byQueue[a]), cmp.Compare(a, b)) }
 	for _, queue := range slices.SortedFunc(maps.Keys(byQueue), highestFirst) {
 		name := view.PrintableName(queue)
-		lines = append(lines, lineAbout(kindQueue, name, "queue %s: %s", view.OneLine(name), describe(byQueue[queue])))
+		l := lineAbout(kindQueue, name, "queue %s: %s", view.OneLine(name), describe(byQueue[queue]))
+		if name != queue {
+			l.objects[0].NameBase64 = []byte(queue)
+		}
+		lines = append(lines, l)
 	}
 	return lines
 }

@@ -1,10 +1,11 @@
 // The findings on the overview, with links to what they concern.
 
 import { commands, h, link, prose, state } from "./dom.js"
+import { nameFromBase64 } from "./names.js"
 import { may } from "./permissions.js"
 
 /**
- * @typedef {{ line: number, kind: string, name: string }} Subject
+ * @typedef {{ line: number, kind: string, name: string, name_base64?: string }} Subject
  * @typedef {{ alert: string, critical: boolean, about: string[], objects?: Subject[], text: string[], commands: string[], runbook?: string }} Finding
  */
 
@@ -36,16 +37,17 @@ function indexOfWord(text, word, from) {
 function linked(text, objects) {
   const parts = [], unnamed = []
   let done = 0
-  for (const { kind, name } of objects.filter(hasPage)) {
+  for (const { kind, name, name_base64: exact } of objects.filter(hasPage)) {
     const [page, listPage, listTitle] = places[kind]
+    const anchor = link(page, exact ? nameFromBase64(exact) : name, name)
     // The same number may occur earlier, as in "the limit of 2 leases in shard 2".
     const labeled = indexOfWord(text, `${kind} ${name}`, done)
     const at = !name ? -1 : labeled >= 0 ? labeled + kind.length + 1 : indexOfWord(text, name, done)
     if (at < 0) {
-      unnamed.push(" · ", name ? link(page, name) : link(listPage, "", listTitle))
+      unnamed.push(" · ", name ? anchor : link(listPage, "", listTitle))
       continue
     }
-    parts.push(text.slice(done, at), link(page, name))
+    parts.push(text.slice(done, at), anchor)
     done = at + name.length
   }
   return [...parts, text.slice(done), ...unnamed]

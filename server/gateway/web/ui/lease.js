@@ -14,7 +14,21 @@ const linkTo = page => (label, item) => h("span", { class: "name", title: item }
 const keyTable = tableCard({ kind: "half", title: "Keys", empty: "No keys are attached.", key: String, columns: [text("Key", plainName, linkTo("keys"))] })
 const lockTable = tableCard({ kind: "half", title: "Locks", empty: "No locks are held or awaited.", columns: [text("Lock", String, linkTo("lock"))] })
 
-const wholeLease = wholeList(getLease, lease => lease ? lease.keys.length + lease.locks.length : 0)
+/**
+ * getWholeLease returns a lease with all its keys and locks. Only a leader that runs 1.4 leaves more.
+ * @type {typeof getLease}
+ */
+async function getWholeLease(signal, id) {
+  const pages = []
+  for (;;) {
+    const page = await getLease(signal, id, pages.at(-1)?.next_token)
+    if (!page) return null
+    pages.push(page)
+    if (!page.next_token) return { ...page, keys: pages.flatMap(p => p.keys).sort(), locks: pages.flatMap(p => p.locks) }
+  }
+}
+
+const wholeLease = wholeList(getWholeLease, lease => lease ? lease.keys.length + lease.locks.length : 0)
 
 /** @type {() => HTMLElement} */
 const notFound = () => seesAllLeases() ? card("all", "Lease not found", null, hint("It has expired, was revoked, or never existed."))
@@ -31,7 +45,7 @@ export async function draw(id, signal) {
     totals(fact("Expires in", timeLeft(lease), { note: !lease.ending && "unless it is renewed" }), fact("TTL", span(1000 * lease.ttl_s)),
       fact("Granted", ago(lease.revision)), fact("Keys", (more ? "over " : "") + whole(keys.length)), fact("Locks", whole(locks.length))),
     age,
-    keyTable(keys, "", more && hint(`The lease has more keys. This list and its filter cover ${whole(keys.length)}: each shard lists at most 10,000.`)),
+    keyTable(keys, "", more && hint(`The lease has more keys. This list and its filter cover ${whole(keys.length)}. Upgrade all nodes to see the others.`)),
     lockTable(locks),
   ]
 }

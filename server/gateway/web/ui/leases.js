@@ -5,13 +5,13 @@ import { fact, h, link } from "./dom.js"
 import { plainName } from "./keyspaces.js"
 import { encodeName, nameFromBase64 } from "./names.js"
 import { may, none } from "./permissions.js"
-import { number, pagedCard, text } from "./table.js"
+import { number, pagedCard, sliceOf, sortedBy, text } from "./table.js"
 import { span, whole } from "./units.js"
 import { wholeList } from "./wholelist.js"
 
 /**
  * @typedef {{ lease: string, ttl_s: number, left_s: number, ending: boolean }} Lease
- * @typedef {Lease & { keys: string[], locks: string[], more?: boolean }} LeaseDetails
+ * @typedef {Lease & { keys: string[], locks: string[], more?: boolean, next_token?: string }} LeaseDetails
  * @typedef {{ kind?: "lock" | "key", page?: string, name?: string, others: number, more?: boolean }} Uses
  */
 
@@ -28,12 +28,12 @@ export const leaseLink = id => h("code", {}, link("lease", id))
 export const timeLeft = lease => lease.ending ? "being removed" : span(1000 * lease.left_s)
 
 /**
- * getLease returns a lease with the exact names of its keys and locks, or null if the viewer has no such lease to see.
- * @type {(signal: AbortSignal, id: string) => Promise<LeaseDetails | null>}
+ * getLease returns a lease with the exact names of a page of its keys and locks, or null if the viewer has no such lease to see.
+ * @type {(signal: AbortSignal, id: string, token?: string) => Promise<LeaseDetails | null>}
  */
-export async function getLease(signal, id) {
+export async function getLease(signal, id, token) {
   try {
-    const lease = await get("leases/" + encodeName(id), {}, signal)
+    const lease = await get("leases/" + encodeName(id), { token }, signal)
     return { ...lease, keys: lease.keys_base64?.map(nameFromBase64) ?? lease.keys, locks: lease.locks_base64?.map(nameFromBase64) ?? lease.locks }
   } catch (err) {
     if (err.reason !== "lease_not_found") throw err
@@ -73,20 +73,36 @@ async function usesOf(id, filter, signal) {
 const describeUses = ({ kind, page, name, others, more }) => !kind ? h("span", { class: "soft" }, "nothing")
   : h("span", { class: "name", title: name }, kind, " ", link(page, name, kind === "key" ? plainName(name) : name), others > 0 && ` and ${more ? "over " : ""}${whole(others)} more`)
 
+/**
+ * sortedLeases returns a page of the leases in the order of a field. The API lists them only by their IDs, so it loads all that match.
+ * @type {(params: import("./table.js").PageParams, signal: AbortSignal) => Promise<import("./table.js").Page<Lease>>}
+ */
+async function sortedLeases({ contains, sort, token, limit }, signal) {
+  const all = [], field = sort.replace("-", ""), direction = sort.startsWith("-") ? -1 : 1
+  let next = "", looked = 0
+  do {
+    const page = await get("leases", { contains, token: next, limit: maxLeasePage }, signal)
+    all.push(...page.leases)
+    looked += page.looked ?? page.leases.length
+    next = page.next_token
+  } while (next)
+  return { ...sliceOf(all.sort((a, b) => direction * (a[field] - b[field])), token, limit), looked }
+}
+
 const leaseList = pagedCard({
   kind: "all",
   title: "Leases",
   columns: [
     text("Lease", l => l.lease, leaseLink),
     text("Used for", l => l.uses, describeUses),
-    number("Expires in", l => l.left_s, (_, l) => timeLeft(l)),
-    number("TTL", l => l.ttl_s, seconds => span(1000 * seconds)),
+    sortedBy("left_s", number("Expires in", l => l.left_s, (_, l) => timeLeft(l))),
+    sortedBy("ttl_s", number("TTL", l => l.ttl_s, seconds => span(1000 * seconds))),
   ],
-  async load({ contains, token, limit }, signal) {
+  async load(params, signal) {
     for (const [id, { at }] of detailsByID) if (Date.now() - at > maxUsesAge) detailsByID.delete(id)
-    const page = await get("leases", { contains, token, limit }, signal)
-    const items = await Promise.all(page.leases.map(async l => ({ ...l, uses: await usesOf(l.lease, contains, signal) })))
-    return { ...page, items, rest: restPerLease * (page.looked ?? 0) }
+    const page = await (params.sort ? sortedLeases(params, signal) : get("leases", params, signal).then(p => ({ ...p, items: p.leases })))
+    const items = await Promise.all(page.items.map(async l => ({ ...l, uses: await usesOf(l.lease, params.contains, signal) })))
+    return { ...page, items, rest: params.contains ? restPerLease * (page.looked ?? 0) : 0 }
   },
 })
 

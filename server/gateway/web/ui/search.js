@@ -8,9 +8,9 @@ import { maxLeasePage, seesAllLeases } from "./leases.js"
 import { allLocks } from "./locks.js"
 import { keyOf } from "./names.js"
 import { may, mayAll, maySome } from "./permissions.js"
-import { queueNameOf } from "./queues.js"
+import { getQueues, queueNameOf } from "./queues.js"
 import { refresh } from "./refresh.js"
-import { pagedCard, text } from "./table.js"
+import { pagedCard, sliceOf, text } from "./table.js"
 import { count } from "./units.js"
 
 /**
@@ -25,13 +25,12 @@ export const titleOf = query => "Search " + [...query].slice(0, 60).join("")
 const contains = (name, query) => name.toLowerCase().includes(query.toLowerCase())
 
 /**
- * amongNames searches a whole list. An exact match comes first, and a token is an offset.
+ * amongNames searches a whole list. An exact match comes first.
  * @type {(list: (signal: AbortSignal) => Promise<string[]>) => Finder}
  */
 const amongNames = list => async (query, token, limit, signal) => {
   const names = (await list(signal)).filter(name => contains(name, query)).toSorted((a, b) => (b === query) - (a === query))
-  const end = Number(token) + limit
-  return { items: names.slice(Number(token), end).map(name => ({ name })), total: names.length, next_token: end < names.length ? String(end) : "" }
+  return sliceOf(names.map(name => ({ name })), token, limit)
 }
 
 /**
@@ -49,7 +48,7 @@ const findLocks = amongNames(async signal => (await allLocks(signal)).data.map(l
 
 /** @type {(params: object, signal: AbortSignal) => Promise<Page>} */
 async function listQueues(params, signal) {
-  const page = await get("queues", params, signal)
+  const page = await getQueues(params, signal)
   return { ...page, items: page.queues.map(queue => ({ name: queueNameOf(queue), note: queue.dead > 0 ? count(queue.dead, "dead letter") : undefined })) }
 }
 

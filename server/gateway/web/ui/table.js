@@ -219,6 +219,15 @@ export function tableCard(options) {
  */
 
 /**
+ * sliceOf returns a page of a whole list. Its tokens are offsets.
+ * @type {<T>(all: T[], token: string, limit: number) => Page<T>}
+ */
+export function sliceOf(all, token, limit) {
+  const end = Number(token) + limit
+  return { items: all.slice(Number(token), end), total: all.length, next_token: end < all.length ? String(end) : "" }
+}
+
+/**
  * @typedef {object} PagedState
  * @property {unknown} [scope] whose items are listed, such as a queue's name; another scope starts the list afresh
  * @property {string} [query] presets the filter in a new scope
