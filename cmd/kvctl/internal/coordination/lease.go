@@ -172,9 +172,6 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 		fmt.Fprintf(&text, "\nlock\t%s", cli.KeyField(name))
 	}
 
-	if l.MoreKeys && a.Output != cli.OutputJSON {
-		fmt.Fprintf(a.Stderr, "kvctl: output truncated: the lease has more than these %d keys\n", len(keys))
-	}
 	details := view.LeaseDetails{LeaseState: view.NewLeaseState(l), Keys: keys, Locks: locks, More: l.MoreKeys}
 	keysCell := cli.FormatCell(strings.Join(keys, " "))
 	locksCell := cli.FormatCell(strings.Join(locks, " "))
