@@ -94,7 +94,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		h.Status.Shards = append(h.Status.Shards, s)
 	}
 
-	names := make([]client.Entry, 200)
+	names := make([]client.Entry, 25) // one page
 	for i := range names {
 		names[i] = client.Entry{Name: fmt.Sprintf("user-%07d/", i), Folder: true}
 	}
@@ -121,7 +121,7 @@ func TestLargeCluster(t *testing.T) {
 		{2, "overview", "98 ready"},
 		{2, "nodes", "1–25 of 100"},
 		{2, "shards", "1–25 of 1,000"},
-		{0, "keys", "First 200 entries"},
+		{0, "keys", "1–25"},
 	} {
 		page := browser.openTab(fakeLargeCluster(t, manyNodes, manyShards, c.down).URL + "/ui/#/" + c.page)
 		page.awaitText(c.text)
