@@ -232,3 +232,22 @@ func TestProxyPath(t *testing.T) {
 	defer proxy.Close()
 	startBrowser(t).openTab(proxy.URL + "/tools/kvd/ui/").awaitText("The cluster is healthy.")
 }
+
+// TestConnectionLabel: the page tells the browser's connection from the one between a proxy and the node.
+func TestConnectionLabel(t *testing.T) {
+	t.Parallel()
+	want := map[bool]string{false: "Unencrypted\nUsers", true: "Unencrypted\nto a proxy, and TLS from there to the node"}
+	if *behindNginx {
+		want = map[bool]string{false: "TLS\nto a proxy, and unencrypted from there to the node", true: "TLS\nUsers"}
+	}
+
+	browser := startBrowser(t)
+	for nodeSeesTLS, text := range want {
+		responses := map[string]any{
+			"whoami": map[string]any{"mode": "off", "tls": nodeSeesTLS},
+			"access": map[string][]any{"users": {}, "roles": {}},
+		}
+		node := fakeNode(t, func(path string) any { return responses[path] })
+		browser.openTab(node.URL + "/ui/#/access").awaitText("Your connection\n" + text)
+	}
+}

@@ -1,3 +1,4 @@
+import { connectionFact } from "./account.js"
 import { get } from "./api.js"
 import { commandCard, fact, h, name, state, totals } from "./dom.js"
 import { tableCard, text } from "./table.js"
@@ -30,7 +31,7 @@ const roleTable = tableCard({ kind: "half", title: "Roles", empty: "No roles.", 
 export async function draw(query, signal) {
   const [caller, { users, roles }] = await Promise.all([get("whoami", {}, signal), get("access", {}, signal)])
   return [
-    totals(fact("Authentication", ...modes[caller.mode]), fact("Your connection", caller.tls ? "TLS" : "Unencrypted"),
+    totals(fact("Authentication", ...modes[caller.mode]), connectionFact(caller),
       fact("Users", whole(users.length)), fact("Roles", whole(roles.length))),
     userTable(users, query), roleTable(roles),
     commandCard("all", { "Show authentication status": "kvctl auth status", "Create a user with a token": "kvctl user add NAME --role ROLE --token" }),
