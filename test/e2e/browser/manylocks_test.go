@@ -112,9 +112,9 @@ func TestLargeLease(t *testing.T) {
 	}
 	noError(t, writes.Wait())
 	var longest uint64
-	for hours := range time.Duration(40) {
+	for hours := range 40 {
 		var err error
-		longest, err = cl.Grant(ctx, (2+hours)*time.Hour)
+		longest, err = cl.Grant(ctx, time.Duration(2+hours)*time.Hour)
 		noError(t, err)
 	}
 
