@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/history"
+	"github.com/kvd-io/kvd/test/harness/schedule"
 )
 
 const (
@@ -146,8 +147,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			if shortAttempts > 0 && strings.Contains(resp.body, "superseded this request") { // by the duplicate that then gave up
 				isProvoked = true
 			}
-			// Replayed values come from the history.
-			if resp.hasLostResult() && slices.ContainsFunc(compactingFeatures, s.has) {
+			// Replayed values come from the history, which a full disk cuts too.
+			if resp.hasLostResult() && (slices.ContainsFunc(compactingFeatures, s.has) || slices.Contains(s.faults, schedule.FullDisk)) {
 				return resp, false
 			}
 			if strings.Contains(resp.body, "request_expired") && req.isAcknowledged() {
