@@ -251,3 +251,19 @@ func TestConnectionLabel(t *testing.T) {
 		browser.openTab(node.URL + "/ui/#/access").awaitText("Your connection\n" + text)
 	}
 }
+
+// TestProxyErrorPage: a proxy's rejection appears as its status, and not as the source of its error page.
+func TestProxyErrorPage(t *testing.T) {
+	t.Parallel()
+	node := fakeNode(t, func(string) any { return nil })
+	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !strings.HasPrefix(r.URL.Path, "/v1/") {
+			node.Config.Handler.ServeHTTP(w, r)
+			return
+		}
+		w.WriteHeader(http.StatusRequestURITooLong)
+		_, _ = w.Write([]byte("<html><body>414</body></html>")) // fails if the page was closed
+	}))
+	defer proxy.Close()
+	startBrowser(t).openTab(proxy.URL + "/ui/#/keys").awaitText("A proxy has responded with status 414.")
+}

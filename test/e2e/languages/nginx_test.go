@@ -108,6 +108,7 @@ func TestNginxOfManual(t *testing.T) {
 		puts = append(puts, fmt.Sprintf(`{"put": {"key": "{large}/%d", "value_base64": %q}}`, i, value))
 	}
 	post(t, https, url+"/v1/txn?timeout=4m", `{"then": [`+strings.Join(puts, ",")+`]}`, http.StatusOK)
+	post(t, https, url+"/v1/keys/"+strings.Repeat("%20", client.MaxKeySize)+"?add=1", "", http.StatusOK)
 	post(t, https, url+"/v1/queues/jobs%2Fresize", "photo.jpg", http.StatusOK)
 
 	dir := t.TempDir()

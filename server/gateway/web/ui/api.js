@@ -70,7 +70,8 @@ async function attempt(method, path, { params = {}, headers = {}, body, signal, 
     data = JSON.parse(text)
   } catch {
     if (response.status >= 500) throw unreachable(response.status) // a reverse proxy's error page
-    throw new Failure(response.status, { reason: "refused", message: text.trim() || response.statusText })
+    const isPlainText = text.trim() && response.headers.get("Content-Type")?.startsWith("text/plain")
+    throw new Failure(response.status, { reason: "refused", message: isPlainText ? text.trim() : `A proxy has responded with status ${response.status}.` })
   }
   if (!response.ok) throw new Failure(response.status, data.error, method)
   return data
