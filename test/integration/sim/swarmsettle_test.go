@@ -273,7 +273,12 @@ func startPausedQueues(s *swarm) {
 			return nil
 		}
 		first := r.request("batch/pop?count=2&visibility=1h")
+		began := time.Now()
 		popFirst := func(ctx context.Context) error {
+			// Once its idempotency key has expired, the request is a new one. Its retries take up to half of that time.
+			if r.ids != nil && time.Since(began) > s.config.Retention.Dedupe/4 {
+				return nil
+			}
 			r.ids = nil
 			return r.pop(ctx, first, 2)
 		}
