@@ -167,7 +167,8 @@ func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 
 	resp, err := s.settle(r.Ctx, r.cluster, write.Key, true /* peek */)
 	if err != nil {
-		return r.cluster.errs.NewOutcomeUnknownError(write, rejection)
+		cause := fmt.Errorf("%w; the search for an earlier attempt has failed too: %s", rejection, err.Error())
+		return r.cluster.errs.NewOutcomeUnknownError(write, cause)
 	}
 	return s.errorAfterPeek(r.cluster, resp, rejection)
 }

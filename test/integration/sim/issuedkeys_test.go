@@ -125,6 +125,27 @@ func TestFaultyUseOfIssuedKeys(t *testing.T) {
 	})
 }
 
+// TestExpiredKeyOverQuota: a rejection proves nothing about an earlier attempt whose record may be gone, and the error says so.
+func TestExpiredKeyOverQuota(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		req := keyedRequest{key: issueKey(t, c, ""), line: "PUT keys/full/new"}
+		noError(t, errorOf(cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "full/", Keys: new(uint64(1))})))
+		for range 12 {
+			put(t, cl, "other", "")
+			time.Sleep(time.Minute)
+		}
+		put(t, cl, "full/old", "")
+		time.Sleep(time.Minute)
+
+		resp := req.want(t, c, "n1", http.StatusGatewayTimeout)
+		for _, want := range []string{"outcome_unknown", "quota exceeded", "request expired"} {
+			if !strings.Contains(resp.body, want) {
+				t.Errorf("got %v, want it to say %q", resp, want)
+			}
+		}
+	})
+}
+
 // TestIssuedKeyAheadOfClock: the rejection is not final, because a proxy's duplicate of that attempt can still be accepted.
 // A client that went on with a new key would write twice.
 func TestIssuedKeyAheadOfClock(t *testing.T) {
