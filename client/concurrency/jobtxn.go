@@ -99,14 +99,12 @@ func (t JobTxn) awaitTurn(ctx context.Context, c *client.Client, took time.Durat
 		return "", ctx.Err()
 	}
 
-	if hadTurn {
-		// The commit may have given up its latch to queue for a counter.
-		txn = txn.LatchingCounters()
-	} else {
+	if !hadTurn {
 		// The attempt has mostly waited for other latches, and a lost client must not hold a long one.
 		took = 0
 	}
-	latch, err := c.Internal().LatchTxn(ctx, txn, took)
+	// After a turn, the commit may have given up its latch to queue for a counter.
+	latch, err := c.Internal().LatchTxn(ctx, txn, took, hadTurn /* withCounters */)
 	if err != nil {
 		return "", ctx.Err()
 	}

@@ -44,8 +44,8 @@ var jobBugs = append([]bug{
 			+ if err == nil && !reads.assumeFree && !BUG {`}}},
 	{"job-counters-never-latched", "A transaction on a hot name starves, because it keeps giving up its latch to queue for a counter.",
 		jobTest("TestHotJobName", "has starved"), []edit{{"client/concurrency", `
-			- txn = txn.LatchingCounters()
-			+ if !BUG { txn = txn.LatchingCounters() }`}}},
+			- latch, err := c.Internal().LatchTxn(ctx, txn, took, hadTurn /* withCounters */)
+			+ latch, err := c.Internal().LatchTxn(ctx, txn, took, hadTurn && !BUG)`}}},
 	{"duplicate-job-loses-latch", "A transaction loses its turn on a hot key if the name of its job is in use.",
 		jobTest("TestDuplicateJobUnderLatch", "before the waiting writer"), []edit{{"client/concurrency", `
 			- reads := jobReads{ctx: ctx, client: c, assumeFree: onlyPushes && len(ops) > 0 && t.Latch == ""}

@@ -62,7 +62,7 @@ func TestLargeGetsUnderOwnLatch(t *testing.T) {
 			gets.Then = append(gets.Then, client.OpGet(key))
 			deletes.Then = append(deletes.Then, client.OpDelete(key))
 		}
-		noError(t, errorOf(cl.Internal().LatchTxn(ctx, deletes, time.Second)))
+		noError(t, errorOf(cl.Internal().LatchTxn(ctx, deletes, time.Second, false /* withCounters */)))
 
 		began := time.Now()
 		res, err := concurrency.JobTxn{Txn: gets}.Commit(ctx, cl)

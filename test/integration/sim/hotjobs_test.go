@@ -61,7 +61,7 @@ func TestDuplicateJobUnderLatch(t *testing.T) {
 			Txn:      client.Txn{If: []client.Compare{client.IfMissing("hot")}, Then: []client.Op{client.OpPut("hot", nil)}},
 			ThenJobs: []concurrency.JobOp{q.PushJobOp("job", nil)},
 		}
-		latch, err := cl.Internal().LatchTxn(ctx, txn.Txn, 0 /* expected */)
+		latch, err := cl.Internal().LatchTxn(ctx, txn.Txn, 0 /* expected */, false /* withCounters */)
 		noError(t, err)
 		txn.Latch = latch
 

@@ -84,7 +84,7 @@ func TestLatchTxnOutlastsDismissals(t *testing.T) {
 		txn := client.Txn{Then: []client.Op{client.OpDelete("stock")}}
 		for i := range 3 { // no latch is used, so each expires and dismisses the next caller
 			put(t, f.clients[0], "other", "")
-			if _, err := f.clients[0].Internal().LatchTxn(f.ctx, txn, 0 /* expected */); err != nil {
+			if _, err := f.clients[0].Internal().LatchTxn(f.ctx, txn, 0 /* expected */, false /* withCounters */); err != nil {
 				t.Fatalf("latch %d: %v", i, err)
 			}
 		}
