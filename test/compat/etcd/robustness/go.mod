@@ -5,6 +5,7 @@ go 1.26.0
 replace github.com/kvd-io/kvd => ../../../..
 
 require (
+	github.com/anishathalye/porcupine v1.3.1
 	github.com/kvd-io/kvd v0.0.0-00010101000000-000000000000
 	go.etcd.io/etcd/client/v3 v3.7.4
 	go.etcd.io/etcd/tests/v3 v3.7.4
@@ -14,7 +15,6 @@ require (
 
 require (
 	github.com/VividCortex/ewma v1.2.0 // indirect
-	github.com/anishathalye/porcupine v1.3.1 // indirect
 	github.com/beorn7/perks v1.0.1 // indirect
 	github.com/bgentry/speakeasy v0.2.0 // indirect
 	github.com/cenkalti/backoff/v5 v5.0.3 // indirect

@@ -55,9 +55,12 @@ func TestLinearizable(t *testing.T) {
 
 			t.Logf("validating %d calls, %d events of watches, and %d revisions", calls, events, len(stored.revisions))
 			result := validate.ValidateAndReturnVisualize(log, validate.Config{ExpectRevisionUnique: c.traffic.ExpectUniqueRevision()},
-				seen, stored.requests(), validationTimeout)
+				seen, stored.requests(seen), validationTimeout)
 			if err := result.Error(); err != nil {
 				t.Error(err)
+			}
+			if result.Linearization.Error() != nil {
+				t.Log(explain(result.Linearization, seen))
 			}
 		})
 	}
