@@ -55,7 +55,9 @@ func (s *swarm) maxLateness() time.Duration {
 func forbidOutages(s *swarm) {
 	s.recorder.OnOutage = func(err error) {
 		isProvoked := s.has(leaseLimits) && errors.Is(err, client.ErrLeaseLimit)
-		if !isProvoked && s.clients.ctx.Err() == nil {
+		// On a slow cluster, a slot move may rightly delay a retry for longer than a short dedupe retention.
+		mayExpire := s.has("slot-moves") && s.config.Retention.Dedupe < s.maxCallTime() && errors.Is(err, client.ErrRequestExpired)
+		if !isProvoked && !mayExpire && s.clients.ctx.Err() == nil {
 			s.reportMiss(fmt.Errorf("outage without any fault: %w", err))
 		}
 	}
