@@ -214,11 +214,10 @@ func TestElectionAcrossChanges(t *testing.T) {
 			return nil
 		})
 
-		net.Partition([]string{"n2"}, c.otherNodes("n2")) // partition first, so that n3 never hears from n2
-		for _, node := range []string{"n1", "n4"} {
-			net.Unblock("n3", node)
-			net.Unblock(node, "n3")
-		}
+		// n3 must not hear from n2, nor from n1, whose blocked link still holds the appends that add n4.
+		net.Partition([]string{"n2"}, c.otherNodes("n2"))
+		net.Unblock("n3", "n4")
+		net.Unblock("n4", "n3")
 		began := time.Now()
 		if got := c.get(1, key); got != "by n2 and n4" {
 			t.Errorf("read %q", got)

@@ -111,8 +111,8 @@ var queueBugs = []bug{
 		jobTest("TestPushAdmission", "for a copied message"), []edit{{"fsm", `
 			- if !op.GetPush() {
 			+ if op == nil || !op.Push && !BUG {`}}},
-	{"range-misses-own-push", "A range in a transaction does not return the final key of an earlier push.",
-		jobTest("TestRangeSeesEarlierPush", "the range got"), []edit{{"client", `
+	{"range-misses-own-push", "A transaction cannot list a queue to which it has pushed.",
+		jobTest("TestRangeSeesEarlierPush", "covers keys of queue"), []edit{{"client", `
 			- coversQueues = true
 			+ coversQueues = !BUG`}}},
 	{"slow-pop-never-returns", "A slow pop renews its message forever.",

@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/timing"
 )
 
 // maxLostWaitersDelay is how long the manual allows lost waiters to delay a live writer.
@@ -82,7 +84,11 @@ func TestLostWaitersCostNothing(t *testing.T) {
 					f.Net.SetPaused(host, true)
 					defer f.Net.SetPaused(host, false)
 				}
-				f.wantServed(maxLostWaitersDelay, func(f *txnFleet, cl *client.Client) error {
+				limit := maxLostWaitersDelay
+				if slices.Equal(lost, []string{"callers"}) { // their gateway is alive, so only their latches count: two at most
+					limit = 2*timing.TransactLatch(0) + 250*time.Millisecond
+				}
+				f.wantServed(limit, func(f *txnFleet, cl *client.Client) error {
 					if _, err := cl.Increment(f.ctx, keys[0], 1); err != nil {
 						return err
 					}

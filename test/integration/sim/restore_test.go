@@ -135,6 +135,10 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 		if _, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); !errors.Is(err, client.ErrRefused) {
 			t.Errorf("restored into a cluster with data: %v", err)
 		}
+		// Restore checks first, but data may arrive between its check and this call.
+		if err := cl.Admin().BeginRestore(timeoutContext(t, recoverTimeout), before); !errors.Is(err, client.ErrRefused) {
+			t.Errorf("closed a cluster with data: %v", err)
+		}
 
 		if elapsed := client.TimeOf(put(t, cl, "lonely", "after")).Sub(m.Time); elapsed > 10*time.Second {
 			t.Errorf("rejected restores have advanced the cluster's clock by %v", elapsed)
