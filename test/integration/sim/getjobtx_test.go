@@ -110,3 +110,30 @@ func TestCompareJobRevision(t *testing.T) {
 		}
 	})
 }
+
+// TestNamedJobSizes checks what the manual says that the calls on a delayed job count toward the limit of a transaction.
+func TestNamedJobSizes(t *testing.T) {
+	withTakenJob(t, Config{Nodes: 1}, func(l *nextJobLab) {
+		later := concurrency.PushDelay(time.Hour)
+		noError(l.t, errorOf(l.queue.PushJob(l.t.Context(), "delayed", nil, later)))
+		for _, c := range []struct {
+			size int
+			call func(*client.Tx) error
+		}{
+			{4, func(tx *client.Tx) error { return errorOf(l.queue.PushJobTx(tx, "free", nil, later)) }},
+			{5, func(tx *client.Tx) error { return errorOf(l.queue.CancelJobTx(tx, "delayed")) }},
+			{8, func(tx *client.Tx) error { return errorOf(l.queue.PutJobTx(tx, "delayed", nil, later)) }},
+			{8, func(tx *client.Tx) error { return errorOf(l.queue.ReplaceJobTx(tx, "delayed", nil, later)) }},
+		} {
+			_, err := l.client.Transact(l.t.Context(), func(tx *client.Tx) error {
+				for i := range client.MaxTxnOps + 1 - c.size {
+					noError(l.t, tx.Put(fmt.Sprint("filler/", i), nil))
+				}
+				return c.call(tx)
+			})
+			if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), fmt.Sprint(client.MaxTxnOps+1, " operations")) {
+				l.t.Errorf("a call of size %d: got %v, want one operation too many", c.size, err)
+			}
+		}
+	})
+}
