@@ -151,7 +151,8 @@ func TestPromoteFromDemotedSource(t *testing.T) {
 
 // A mirror that closes its standby just after a promotion does not leave it read-only.
 func TestStandbyClosesDuringPromotion(t *testing.T) {
-	for delay := time.Second; delay < time.Minute; delay += 5 * time.Second {
+	const latency = 500 * time.Millisecond
+	withReopenedStandby := func(test func(t *testing.T, target *client.Client)) {
 		synctest.Test(t, func(t *testing.T) {
 			east, west := startTwoClusters(t, 1)
 			defer west.Close()
@@ -159,8 +160,28 @@ func TestStandbyClosesDuringPromotion(t *testing.T) {
 			target := west.Connect("admin", client.Config{})
 			defer startSyncedMirror(t, east.Connect("app", client.Config{}), west.Connect("slow", client.Config{})).stop()
 
-			west.Net.SetLatency("slow", "n1", 500*time.Millisecond)
+			west.Net.SetLatency("slow", "n1", latency)
 			noError(t, errorOf(target.Admin().SetReadOnly(t.Context(), false)))
+			test(t, target)
+		})
+	}
+
+	// The promotion must fall between the mirror's last check and its change, so find out when that is.
+	var closesAfter time.Duration
+	withReopenedStandby(func(t *testing.T, target *client.Client) {
+		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(latency / 10) {
+			me, err := target.Admin().WhoAmI(t.Context())
+			noError(t, err)
+			if me.ReadOnly {
+				closesAfter = time.Since(start)
+				return
+			}
+		}
+		t.Fatal("the mirror has not closed its standby")
+	})
+
+	for delay := closesAfter - 4*latency; delay <= closesAfter+latency; delay += latency / 2 {
+		withReopenedStandby(func(t *testing.T, target *client.Client) {
 			time.Sleep(delay)
 			noError(t, errorOf(mirror.Promote(t.Context(), target, mirror.PromoteOptions{AllowInconsistent: true})))
 
