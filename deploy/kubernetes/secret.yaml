@@ -37,7 +37,7 @@ subjects: [{kind: ServiceAccount, name: kvd-secret}]
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvd-secret-acf8262b
+  name: kvd-secret-b117241a
   labels:
     app: kvd-secret
 spec:
