@@ -123,6 +123,7 @@ func TestMirrorStoresTTLs(t *testing.T) {
 		}
 
 		m.start()
+		time.Sleep(10 * time.Second) // a promotion does not wait for the background scan that repairs the TTL
 		promoted, err := mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from})
 		noError(t, err)
 		if len(promoted.NotCarried) > 0 {

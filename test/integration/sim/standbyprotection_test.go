@@ -18,12 +18,18 @@ import (
 // writeToStandby executes operations in a standby in the way that a mirror does, and so makes it differ from its source.
 func writeToStandby(t *testing.T, standby *client.Client, ops ...client.Op) {
 	t.Helper()
-	cursor, err := standby.Get(t.Context(), mirror.CursorKey)
-	noError(t, err)
-	noError(t, errorOf(standby.Txn(t.Context(), client.Txn{
-		If:   []client.Compare{client.IfModRevision(cursor.Key, client.Equal, cursor.ModRevision)},
-		Then: append(ops, client.OpPut(cursor.Key, cursor.Value)),
-	})))
+	for { // the last write of a stopped mirror may still be in flight
+		cursor, err := standby.Get(t.Context(), mirror.CursorKey)
+		noError(t, err)
+		res, err := standby.Txn(t.Context(), client.Txn{
+			If:   []client.Compare{client.IfModRevision(cursor.Key, client.Equal, cursor.ModRevision)},
+			Then: append(ops, client.OpPut(cursor.Key, cursor.Value)),
+		})
+		noError(t, err)
+		if res.Succeeded {
+			return
+		}
+	}
 }
 
 // checkDeniesWrites returns an error for each kind of write to a key or a lease that a cluster does not deny.
