@@ -93,7 +93,8 @@ func (x *Exchange) Collect(ctx context.Context, read func() error) error {
 	})
 }
 
-// Reserve waits until the response has this much memory, and then for a slot. It is for a write that reads values first.
+// Reserve waits until the response has this much memory, and then for a slot. It is for a request that reads values, and
+// cannot charge them one by one.
 func (x *Exchange) Reserve(ctx context.Context, bytes int) error {
 	if x.Response.Set(bytes) != nil {
 		x.releaseSlot()

@@ -60,8 +60,8 @@ func executeTxn(ctx context.Context, c *call) error {
 		return badRequest("malformed latch: pass the value that was returned when it was acquired")
 	}
 
-	// A transaction that only reads can drop its results, and run again once there is memory for them. One that writes cannot.
-	if values := parsed.MaxValues(); values > 1 && !parsed.IsReadOnly() {
+	// The reservation limits how many results arrive at once, before they can be charged.
+	if values := parsed.MaxValues(); values > 1 {
 		if err := c.Reserve(ctx, min(values, maxReservedValues)*client.MaxValueSize); err != nil {
 			return err
 		}
@@ -72,6 +72,7 @@ func executeTxn(ctx context.Context, c *call) error {
 			return err
 		}
 
+		// A transaction that only reads can drop its results, and run again once there is memory for them. One that writes cannot.
 		charge := c.Response.Overdraw
 		if parsed.IsReadOnly() {
 			charge = c.Response.Set
