@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"net/http"
 	"net/url"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/memory"
 )
 
 // A queue name is a single path segment, so a '/' in it must be sent as %2F. The queue routes therefore parse the escaped
@@ -225,19 +227,13 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	}
 
 	size := 0
-	releases := make([]concurrency.Outcome, len(messages))
-	for i, m := range messages {
+	for _, m := range messages {
 		size += len(m.Value) + len(m.Name) + len(m.Reason)
-		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
 	}
-	err = cmp.Or(c.request.Context().Err(), c.chargeValues(size))
-	switch {
-	case err != nil && c.idempotent == nil: // no retry can recover the messages
-		_, _ = q.Settle(context.WithoutCancel(ctx), releases...)
-		return err
-	case err != nil:
-		return err
-	case c.hasParam("count"):
+	if err := cmp.Or(c.request.Context().Err(), c.chargeValues(size)); err != nil {
+		return c.abandonPop(ctx, q, messages, err)
+	}
+	if c.hasParam("count") {
 		deliveries := view.NewDeliveries(messages, p.waited)
 		if dead, _ := c.boolParam("dead"); dead { // withQueue has checked it
 			deliveries.Queue = q.Name()
@@ -245,6 +241,27 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 		return c.respond(deliveries)
 	}
 	return c.respond(view.NewMessage(&messages[0]))
+}
+
+// abandonPop returns the error for a pop whose messages cannot be sent, because its caller has gone or the node has no memory. That
+// error invites a retry, so that the messages do not lose an attempt.
+func (c *call) abandonPop(ctx context.Context, q concurrency.PriorityQueue, messages []concurrency.Message, cause error) error {
+	retryable := client.ErrOutcomeUnknown // a retry with the idempotency key gets the same messages
+	if c.idempotent == nil {
+		releases := make([]concurrency.Outcome, len(messages))
+		for i, m := range messages {
+			releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
+		}
+		if _, err := q.Settle(context.WithoutCancel(ctx), releases...); err != nil {
+			return cause
+		}
+		retryable = memory.ErrOverloaded
+	}
+
+	if !errors.Is(cause, client.ErrAnswerLost) {
+		return cause
+	}
+	return fmt.Errorf("%w: the node has no memory for the messages", retryable)
 }
 
 func pauseQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {

@@ -32,13 +32,14 @@ var errOutcomeUnknown = errors.New("outcome unknown")
 type httpClient struct {
 	transport *http.Transport
 	addr      string
+	key       string // the idempotency key of every request, if any
 }
 
 func (n *node) dialHTTP(addr, host string) httpClient {
 	dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return dialFrom(host)(ctx, addr) }
 	transport := &http.Transport{MaxIdleConnsPerHost: 1000, DialContext: dial}
 	n.t.Cleanup(transport.CloseIdleConnections)
-	return httpClient{transport, addr}
+	return httpClient{transport: transport, addr: addr}
 }
 
 // do makes one attempt at a request.
@@ -46,6 +47,9 @@ func (c httpClient) do(ctx context.Context, method, path string, body []byte) ([
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+c.addr+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, nil, err
+	}
+	if c.key != "" {
+		req.Header.Set("Idempotency-Key", c.key)
 	}
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -25,6 +26,7 @@ const (
 var queueCases = []loadCase{
 	{name: "http-queue-list", short: true, fill: fillQueue(listedJobs, listedJobBytes), load: httpQueueList, probe: probeHTTP},
 	{name: "http-queue-nack", fill: fillQueue(concurrentJobs, largeJobBytes), load: httpPopAndNack, probe: probeHTTP},
+	{name: "http-keyed-pops", fill: fillQueue(concurrentJobs, largeJobBytes), load: httpKeyedPops, probe: probeHTTP},
 	{name: "http-txn-jobs", fill: fillQueue(8, largeJobBytes), load: httpTxnJobs, probe: probeHTTP},
 	{name: "http-txn-reads", fill: fillNative(4, mib), load: httpTxnReads, probe: probeHTTP},
 	{name: "http-txn-write-reads", fill: fillNative(txnValues, mib), load: httpTxnWriteReads, probe: probeHTTP},
@@ -122,5 +124,30 @@ func (n *node) burstOfTxns(ctx context.Context, list string, count int, item fun
 	return burst(concurrentJobs, func(int) error {
 		_, err := c.post(ctx, "/v1/txn?timeout=2m", txn)
 		return err
+	})
+}
+
+// httpKeyedPops pops as the Python and TypeScript clients do. Every pop must get a message, so none may be lost in a response.
+func httpKeyedPops(ctx context.Context, n *node) error {
+	shared := n.dialHTTP(n.HTTPAddr, loadHost)
+	return burst(concurrentJobs, func(int) error {
+		data, err := shared.post(ctx, "/v1/idempotency-keys", nil)
+		if err != nil {
+			return err
+		}
+		var issued struct{ Key string }
+		if err := json.Unmarshal(data, &issued); err != nil {
+			return err
+		}
+
+		c := shared
+		c.key = issued.Key
+		return retry(ctx, func() error {
+			_, _, err := c.do(ctx, http.MethodPost, "/v1/queues/q/pop?visibility=1h&timeout=1m", nil)
+			if errors.Is(err, errOutcomeUnknown) && strings.Contains(err.Error(), "outcome_unknown") {
+				return fmt.Errorf("%w: %w", errOverloaded, err)
+			}
+			return err
+		})
 	})
 }
