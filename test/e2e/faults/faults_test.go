@@ -295,13 +295,13 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	if markErr != nil {
 		return errors.Join(err, markErr)
 	}
-	r.watches.Finish(mark.Revision)
+	err = errors.Join(err, r.watches.Finish(reading, reader, mark.Revision))
 	defer time.AfterFunc(maxRecoveryTime, unwatch).Stop()
 	watchers.Wait()
 
 	reading, done = context.WithTimeout(t.Context(), maxRecoveryTime)
 	defer done()
-	return errors.Join(err, r.watches.CheckFinalKeys(reading, reader), work.ReadAll(reading, reader, registerClients),
+	return errors.Join(err, r.watches.CheckFinalKeys(), work.ReadAll(reading, reader, registerClients),
 		lists.ReadAll(reading, reader, listClients), counters.Check(reading, reader))
 }
 

@@ -28,7 +28,8 @@ type Watches struct {
 	// all shards have reported.
 	ProgressInterval time.Duration
 
-	endRevision atomic.Uint64 // revision at which the watches end; 0: not known yet
+	endRevision atomic.Uint64              // revision at which the watches end; 0: not known yet
+	finalKeys   map[string]client.KeyValue // at endRevision
 
 	mu            sync.Mutex // guards the fields below
 	spans         []*watchedSpan
@@ -81,8 +82,20 @@ func (s *watchedSpan) covers(key string) bool { return strings.HasPrefix(key, s.
 // toleratedResumes is how many resumed watches may return nothing. In a long run, up to half of them may.
 const toleratedResumes = 20
 
-// Finish lets each watch end once it has all events up to a revision.
-func (w *Watches) Finish(revision uint64) { w.endRevision.Store(revision) }
+// Finish reads all keys at a recent revision, and lets each watch end once it has all events up to it. A later read would not do,
+// because leases go on expiring.
+func (w *Watches) Finish(ctx context.Context, cl *client.Client, revision uint64) error {
+	defer w.endRevision.Store(revision)
+	w.finalKeys = make(map[string]client.KeyValue)
+	for kv, err := range cl.Range(ctx, client.IncludeReserved(), client.AtRevision(revision)) {
+		if err != nil {
+			w.finalKeys = nil
+			return fmt.Errorf("read the final keys: %w", err)
+		}
+		w.finalKeys[kv.Key] = kv
+	}
+	return nil
+}
 
 // Run watches until the client has all events up to Finish, or ctx ends. Now and then, the client ends its watch and
 // resumes it.
@@ -383,34 +396,33 @@ func (s *watchedSpan) checkState(written map[uint64][]history.Op, unknown map[st
 	return nil
 }
 
-// CheckFinalKeys applies the events of each watch to its first state, and compares the result with the keys in the cluster.
-// No client may have written since Finish.
-func (w *Watches) CheckFinalKeys(ctx context.Context, cl *client.Client) error {
+// CheckFinalKeys applies the events of each watch to its first state, and compares the result with the keys that Finish has read.
+func (w *Watches) CheckFinalKeys() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	inCluster := make(map[string]client.KeyValue)
-	for kv, err := range cl.Range(ctx, client.IncludeReserved()) {
-		if err != nil {
-			return err
-		}
-		inCluster[kv.Key] = kv
+	if w.finalKeys == nil {
+		return nil // Finish has returned the error
 	}
 
+	end := w.endRevision.Load()
 	var violations error
 	for _, s := range w.spans {
-		if !w.isComplete(s) {
-			continue // the watch was interrupted
+		if !w.isComplete(s) || s.afterRevision > end {
+			continue // the watch was interrupted, or began later
 		}
 		replayed := maps.Clone(s.initialKeys)
 		for _, e := range s.events {
+			if e.KV.ModRevision > end {
+				break
+			}
 			replayed[e.KV.Key] = e.KV
 			if e.Deleted {
 				delete(replayed, e.KV.Key)
 			}
 		}
 
-		for key, kv := range inCluster {
+		for key, kv := range w.finalKeys {
 			if k, ok := replayed[key]; s.covers(key) && (!ok || k.ModRevision != kv.ModRevision || string(k.Value) != string(kv.Value)) {
 				violations = errors.Join(violations, fmt.Errorf("%v has %q as %q of revision %d, but it is %q of revision %d",
 					s, key, k.Value, k.ModRevision, kv.Value, kv.ModRevision))

@@ -274,9 +274,9 @@ func startWatches(s *swarm) {
 	s.atEnd(readPhase, func(ctx context.Context, cl *client.Client) error {
 		defer context.AfterFunc(ctx, watchers.cancel)()
 		mark, err := cl.Put(ctx, "mark", nil)
-		watches.Finish(mark.Revision)
+		err = errors.Join(err, watches.Finish(ctx, cl, mark.Revision))
 		watchers.running.Wait()
-		return errors.Join(err, watches.CheckFinalKeys(ctx, cl))
+		return errors.Join(err, watches.CheckFinalKeys())
 	})
 	s.checkHistory(watches.Check)
 	s.files["watches"] = watches
