@@ -226,21 +226,29 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 		return err
 	}
 
+	if err := p.respondWithMessages(messages); err != nil {
+		return c.abandonPop(ctx, q, messages, err)
+	}
+	return nil
+}
+
+// respondWithMessages fails only before it has sent anything.
+func (p *popper) respondWithMessages(messages []concurrency.Message) error {
 	size := 0
 	for _, m := range messages {
 		size += len(m.Value) + len(m.Name) + len(m.Reason)
 	}
-	if err := cmp.Or(c.request.Context().Err(), c.chargeValues(size)); err != nil {
-		return c.abandonPop(ctx, q, messages, err)
+	if err := cmp.Or(p.request.Context().Err(), p.chargeValues(size)); err != nil {
+		return err
 	}
-	if c.hasParam("count") {
+	if p.hasParam("count") {
 		deliveries := view.NewDeliveries(messages, p.waited)
-		if dead, _ := c.boolParam("dead"); dead { // withQueue has checked it
-			deliveries.Queue = q.Name()
+		if dead, _ := p.boolParam("dead"); dead { // withQueue has checked it
+			deliveries.Queue = p.queue.Name()
 		}
-		return c.respond(deliveries)
+		return p.respond(deliveries)
 	}
-	return c.respond(view.NewMessage(&messages[0]))
+	return p.respond(view.NewMessage(&messages[0]))
 }
 
 // abandonPop returns the error for a pop whose messages cannot be sent, because its caller has gone or the node has no memory. That
