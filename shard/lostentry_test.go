@@ -52,9 +52,17 @@ func testLostAppliedEntry(t *testing.T, c *cluster) {
 	if err := n.CheckLog(t.Context()); err == nil || !strings.Contains(err.Error(), "not repaired yet") {
 		t.Fatalf("got %v, want a repair that waits", err)
 	}
-	if got := n.IntegrityWarnings(); len(got) != 1 || got[0].Alert != kvdpb.AlertLogCorrupt {
-		t.Errorf("got %v, want %s", got, kvdpb.AlertLogCorrupt)
+
+	// The scrubber retries at once, so the repair may have finished by now.
+	n.logScrubber.lock <- struct{}{}
+	want := kvdpb.AlertLogCorrupt
+	if n.logScrubber.corruption() == nil {
+		want = kvdpb.AlertReplicaRepaired
 	}
+	if got := n.IntegrityWarnings(); len(got) != 1 || got[0].Alert != want {
+		t.Errorf("got %v, want %s", got, want)
+	}
+	<-n.logScrubber.lock
 	c.waitUntil(10*time.Second, func() error { return errors.Join(n.Err(), n.logScrubber.corruption()) })
 
 	c.crash("n1")
