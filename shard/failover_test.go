@@ -88,6 +88,29 @@ func TestFailoverToReluctantNode(t *testing.T) {
 	})
 }
 
+// TestFailoverToReluctantNodeThatIsAhead: a follower that declines leadership does not wait for one whose log is too short to win.
+func TestFailoverToReluctantNodeThatIsAhead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
+		old := c.leader(1).Member().Node
+		ahead, behind := c.otherNodes(old)[0], c.otherNodes(old)[1]
+		c.nodes[ahead].declineLead.set(declineStopping, true)
+		net.Block(old, behind)
+		c.put(1, c.keyInShard(1, 0), []byte("only on two nodes"))
+
+		c.crashMachine(net, old)
+		net.Heal()
+		if took := c.awaitNewLeader(1, old); took > DefaultTiming.Silence*2/5+electionTime {
+			t.Errorf("the leader is replaced after %v", took)
+		}
+		if got := c.leader(1).Member().Node; got != ahead {
+			t.Errorf("got the leader %s, want %s, which has the last write", got, ahead)
+		}
+	})
+}
+
 // TestPartitionedFollowerCausesNoElection: a follower that is partitioned from the leader does not cause an election, neither
 // alone nor with a connection to a follower that still has the leader.
 func TestPartitionedFollowerCausesNoElection(t *testing.T) {

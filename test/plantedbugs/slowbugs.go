@@ -38,6 +38,10 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestFailoverToReluctantNode$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
 			- return g.lostLeaderFor(e) < g.cfg.Timing.Election/2
 			+ return BUG || g.lostLeaderFor(e) < g.cfg.Timing.Election/2`}}},
+	{"reluctant-waits-for-laggard", "A node that declines leadership waits for the only other survivor, whose log is too short to win.",
+		testRun{pkg: "shard", pattern: "^TestFailoverToReluctantNodeThatIsAhead$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
+			- if g.isAheadOfSurvivors(e) {
+			+ if g.isAheadOfSurvivors(e) && !BUG {`}}},
 	{"reluctant-waits-for-past-writes", "Nodes whose disks have recovered wait for each other for seconds before they replace a leader.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaderLostAfterSlowDisks$", wantMessage: "no put succeeded"}, []edit{{"shard/consensus", `
 			  func (g *Group) waitsForOthers(e *engine) bool {
