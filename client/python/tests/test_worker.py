@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 from typing import Any
 
 import kvd
@@ -120,6 +121,35 @@ class TestBlocking(WorkerCase, Case):
             until(lambda: len(started) == 4)
         self.assertEqual(self.depth(), kvd.Depth(3, 0, 1, 0))
         self.assertEqual([self.pop(self.name).attempts for _ in range(3)], [1, 1, 1])
+
+    def test_stop_without_grace_aborts_handlers_and_releases_their_jobs(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            try:
+                started.append(job)
+                await self.until(lambda: False)
+            finally:
+                aborts.append((job.lost, time.monotonic()))
+
+        started: list[kvd.Job] = []
+        aborts: list[tuple[bool, float]] = []
+        for concurrency in 1, 2:  # a single blocking handler runs on the calling thread
+            with self.subTest(concurrency=concurrency):
+                started.clear()
+                aborts.clear()
+                self.stop.clear()
+                self.push(concurrency)
+                with self.working(self.tested, self.name, handle, concurrency=concurrency, max_attempts=1, grace=0):
+                    until(lambda: len(started) == concurrency)
+                    stopped = time.monotonic()
+                self.assertEqual(self.depth(), kvd.Depth(concurrency, 0, 0, 0))
+
+                until(lambda: len(aborts) == concurrency)
+                for is_lost, aborted in aborts:
+                    self.assertTrue(is_lost)
+                    self.assertLess(aborted - stopped, 5)  # allows for a busy host; the default grace is 20 s
+                    message = self.pop(self.name)
+                    self.assertEqual(message.attempts, 1)
+                    self.client.ack(self.name, message)
 
     def test_stop_releases_a_batch_that_is_on_its_way(self) -> None:
         async def handle(job: kvd.Job) -> None:

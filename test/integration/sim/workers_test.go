@@ -247,6 +247,38 @@ func TestWorkShutdown(t *testing.T) {
 	})
 }
 
+// TestWorkWithoutGrace: with a grace period of 0, a shutdown immediately aborts the handlers and releases their jobs.
+func TestWorkWithoutGrace(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		const jobs = 2
+		q := s.Queue("jobs", concurrency.MaxAttempts(1))
+		pushNumbered(t, s, q, jobs)
+		aborted := make(chan time.Time, jobs)
+		w := startWorker(t, q, func(ctx context.Context, _ concurrency.Message) error {
+			<-ctx.Done()
+			aborted <- time.Now()
+			return nil // too late to acknowledge the job
+		}, concurrency.Concurrency(jobs), concurrency.Grace(0))
+		time.Sleep(time.Second)
+		wantQueueDepth(t, q, concurrency.Depth{Taken: jobs})
+
+		began := time.Now()
+		w.stopWithoutErrors()
+		if took := time.Since(began); took >= time.Second {
+			t.Errorf("the shutdown took %v, want less than a second", took)
+		}
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: jobs})
+		for range jobs {
+			if delay := (<-aborted).Sub(began); delay != 0 {
+				t.Errorf("a handler was aborted after %v, want 0s", delay)
+			}
+			if m, err := q.TryPop(t.Context()); m.Attempts != 1 || err != nil {
+				t.Errorf("got attempt %d (%v), want 1", m.Attempts, err)
+			}
+		}
+	})
+}
+
 // TestWorkStopDuringSlowPop: the jobs of a take that ends seconds after the stop are released without running.
 func TestWorkStopDuringSlowPop(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, s *concurrency.Session) {
