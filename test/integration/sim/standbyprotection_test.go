@@ -18,7 +18,8 @@ import (
 // writeToStandby executes operations in a standby in the way that a mirror does, and so makes it differ from its source.
 func writeToStandby(t *testing.T, standby *client.Client, ops ...client.Op) {
 	t.Helper()
-	for { // the last write of a stopped mirror may still be in flight
+	const maxAttempts = 10 // the last writes of a stopped mirror may still be in flight
+	for range maxAttempts {
 		cursor, err := standby.Get(t.Context(), mirror.CursorKey)
 		noError(t, err)
 		res, err := standby.Txn(t.Context(), client.Txn{
@@ -30,6 +31,7 @@ func writeToStandby(t *testing.T, standby *client.Client, ops ...client.Op) {
 			return
 		}
 	}
+	t.Fatalf("the standby's cursor changed during %d writes, want a stopped mirror", maxAttempts)
 }
 
 // checkDeniesWrites returns an error for each kind of write to a key or a lease that a cluster does not deny.
