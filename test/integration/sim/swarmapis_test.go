@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -102,9 +103,30 @@ func (s *swarm) apiTimeout(kind apis.Kind) time.Duration {
 	return s.longCallTimeout()
 }
 
+// requestLog lists when each request of one client has ended, which shows where a slow workload has spent its time.
+type requestLog struct {
+	mu    sync.Mutex
+	lines []string
+}
+
+func (l *requestLog) add(at time.Duration, label string, outage error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.lines = append(l.lines, fmt.Sprintf("%v %.200s: %v", at, label, outage))
+}
+
+func (l *requestLog) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Join(l.lines, "\n")
+}
+
 // apiRecorder returns a function that records the requests of one client.
 func (s *swarm) apiRecorder(featureName, kindName string, number int) func(string, error) {
+	requests := new(requestLog)
+	s.files[fmt.Sprintf("requests-%s-%d", kindName, number)] = requests
 	return func(label string, outage error) {
+		requests.add(s.recorder.Elapsed(), label, outage)
 		if outage == nil {
 			s.active(featureName)
 		} else {
