@@ -249,7 +249,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 			return fmt.Errorf("%v: %w", r.drill, err)
 		}
 	}
-	r.faultCounts, err = schedule.Play(t.Context(), r.schedule, work.BurstOnFaults(x))
+	r.faultCounts, err = schedule.Play(t.Context(), r.schedule, work.BurstOnFaults(x.wrongClocks.Track(x)))
 	if err != nil {
 		return err
 	}

@@ -63,6 +63,7 @@ type faultTarget struct {
 	rng        *rand.Rand        // chooses what a power cut deletes
 	nodeStates []nodeState
 	targetOptions
+	wrongClocks          schedule.WrongClocks
 	operator             *operator.Operator
 	upgrades, downgrades int // upgrades and downgrades of nodes
 }

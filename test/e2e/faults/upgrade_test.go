@@ -27,8 +27,9 @@ func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 // startAPIs starts the workloads of all APIs.
 func (x *faultTarget) startAPIs() (finish func() error) {
 	cfg := apis.Config{
-		Pause:   time.Second,
-		Clients: [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
+		Pause:          time.Second,
+		HadWrongClocks: x.wrongClocks.SeveralSince,
+		Clients:        [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		},

@@ -66,6 +66,7 @@ type swarm struct {
 	schedule      schedule.Schedule
 	scheduleStart time.Duration
 	faultCounts   map[schedule.Fault]int
+	wrongClocks   schedule.WrongClocks
 	elapsed       time.Duration // virtual time, including the quiet end
 	clock         virtualClock
 }
@@ -239,7 +240,7 @@ func (s *swarm) playFaults() {
 		s.disturbers.run(work)
 	}
 
-	target := s.shared.registers.BurstOnFaults(faultTarget{s})
+	target := s.shared.registers.BurstOnFaults(s.wrongClocks.Track(faultTarget{s}))
 	if s.drill != nil {
 		s.playDrill(target)
 	}

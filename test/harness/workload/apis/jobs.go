@@ -12,6 +12,7 @@ import (
 const (
 	maxJobs        = 3
 	maxJobAttempts = 2
+	maxJobDelay    = 2 * time.Second
 	jobWait        = 2 * time.Second
 )
 
@@ -36,7 +37,7 @@ func playJobs(ctx context.Context, r *round, q jobQueue, prefix string) error {
 		if i > 0 && r.stopping.Load() {
 			break
 		}
-		order, delay := prefix+r.newValue(), time.Duration(r.rng.IntN(3))*time.Second
+		order, delay := prefix+r.newValue(), r.drawJobDelay()
 		notBefore[order] = time.Now().Add(delay)
 		err := r.retry(ctx, "submit "+order, func(ctx context.Context) error {
 			return q.submit(ctx, order, r.rng.IntN(concurrency.MaxPriority+1), delay)
@@ -78,6 +79,10 @@ func playJobs(ctx context.Context, r *round, q jobQueue, prefix string) error {
 	return nil
 }
 
+func (r *round) drawJobDelay() time.Duration {
+	return time.Duration(r.rng.IntN(int(maxJobDelay/time.Second)+1)) * time.Second
+}
+
 func (r *round) processJob(ctx context.Context, q jobQueue, notBefore map[string]time.Time) error {
 	m, err := fetch(ctx, r, "pop", q.pop)
 	if err != nil {
@@ -85,7 +90,11 @@ func (r *round) processJob(ctx context.Context, q jobQueue, notBefore map[string
 	}
 	order := string(m.Value)
 	due, known := notBefore[order]
-	if !known || time.Now().Before(due) || m.Attempts > maxJobAttempts {
+	isEarly := time.Now().Before(due)
+	if isEarly && r.HadWrongClocks != nil {
+		isEarly = !r.HadWrongClocks(due.Add(-maxJobDelay))
+	}
+	if !known || isEarly || m.Attempts > maxJobAttempts {
 		return fmt.Errorf("got job %q in attempt %d, want a submitted job within %d attempts, and not before %v", order, m.Attempts, maxJobAttempts, due)
 	}
 
@@ -94,7 +103,7 @@ func (r *round) processJob(ctx context.Context, q jobQueue, notBefore map[string
 		return r.retry(ctx, "complete "+order, complete)
 	}
 
-	sent, delay := time.Now(), time.Duration(r.rng.IntN(3))*time.Second
+	sent, delay := time.Now(), r.drawJobDelay()
 	if err := r.write(ctx, "nack "+order, func(ctx context.Context) error { return q.nack(ctx, m.ID, delay) }); err != nil {
 		return err
 	}
