@@ -111,6 +111,30 @@ func TestFailoverToReluctantNodeThatIsAhead(t *testing.T) {
 	})
 }
 
+// TestFailoverToRestartedLeader: in a group of two, a follower that declines leadership defers to the leader that it has lost.
+func TestFailoverToRestartedLeader(t *testing.T) {
+	inVirtualTimeOn(t, []string{"n1", "n2"}, func(t *testing.T, c *cluster, net *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		time.Sleep(minLeadershipDuration + 2*balanceInterval)
+		voters := c.leader(1).Group().VoterNodes()
+		reluctant, old := voters[0], voters[1] // the first voter wins a tie
+		c.nodes[reluctant].declineLead.set(declineStopping, true)
+		_ = c.nodes[reluctant].HandOverLeadership(t.Context()) // the next line checks the result
+		c.waitUntil(time.Minute, func() error { return c.checkLeader(1, old) })
+		time.Sleep(3 * time.Second)
+
+		c.crashMachine(net, old)
+		c.start(old)
+		if took := c.awaitNewLeader(1, ""); took > DefaultTiming.Silence+electionTime {
+			t.Errorf("the leader is replaced after %v", took)
+		}
+		if got := c.leader(1).Member().Node; got != old {
+			t.Errorf("got the leader %s, want %s, which does not decline leadership", got, old)
+		}
+	})
+}
+
 // TestPartitionedFollowerCausesNoElection: a follower that is partitioned from the leader does not cause an election, neither
 // alone nor with a connection to a follower that still has the leader.
 func TestPartitionedFollowerCausesNoElection(t *testing.T) {

@@ -42,6 +42,10 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestFailoverToReluctantNodeThatIsAhead$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
 			- if g.isAheadOfSurvivors(e) {
 			+ if g.isAheadOfSurvivors(e) && !BUG {`}}},
+	{"reluctant-ignores-restarted-leader", "In a group of two, a node that declines leadership does not defer to its restarted leader.",
+		testRun{pkg: "shard", pattern: "^TestFailoverToRestartedLeader$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
+			- isGone := id == string(leader) && len(voters) > 2
+			+ isGone := id == string(leader) && (len(voters) > 2 || BUG)`}}},
 	{"reluctant-waits-for-past-writes", "Nodes whose disks have recovered wait for each other for seconds before they replace a leader.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLeaderLostAfterSlowDisks$", wantMessage: "no put succeeded"}, []edit{{"shard/consensus", `
 			  func (g *Group) waitsForOthers(e *engine) bool {
