@@ -188,9 +188,26 @@ func (s *optionScene) writeElsewhere() {
 	for shardOf(key) == shardOf(s.dir+"a") {
 		key += "!"
 	}
-	time.Sleep(2 * time.Second)
-	s.otherRevision = must(s.cl.Put(s.ctx, key, nil)).Revision
-	time.Sleep(time.Second) // until all replicas have it
+
+	// A background entry, such as an expiry or a checkpoint of leases, can take the shard of "a" past the write.
+	const maxAttempts = 10
+	for range maxAttempts {
+		time.Sleep(2 * time.Second)
+		s.otherRevision = must(s.cl.Put(s.ctx, key, nil)).Revision
+		time.Sleep(time.Second) // until all replicas have it
+		if s.appliedRevision(s.dir+"a") < s.otherRevision {
+			return
+		}
+	}
+	panic("the shard of the scene is never idle")
+}
+
+// appliedRevision returns the highest revision that a replica of a key's shard has applied.
+func (s *optionScene) appliedRevision(key string) (highest uint64) {
+	for _, name := range s.cluster.Names() {
+		highest = max(highest, s.cluster.Node(name).Replica(key).GetRevision())
+	}
+	return highest
 }
 
 // selectReserved moves the selection to a range that reaches into the reserved keys, and has three of them.
