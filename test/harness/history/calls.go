@@ -145,7 +145,8 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 		if r.OnOutage != nil && matchesAny(err, outageErrors) && !errors.Is(err, ErrProvoked) {
 			r.OnOutage(fmt.Errorf("%s of %v at %v: %w", call, caller, now, err))
 		}
-		if c.unexplainedErr == nil && (!matchesAny(err, faultErrors) || errors.Is(err, client.ErrInternal)) {
+		isExplained := matchesAny(err, faultErrors) || (r.HasManualCompactions && errors.Is(err, errOvertaken))
+		if c.unexplainedErr == nil && (!isExplained || errors.Is(err, client.ErrInternal)) {
 			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, caller, now, err)
 		}
 	}

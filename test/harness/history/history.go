@@ -118,6 +118,8 @@ type Recorder struct {
 	OnServed func(work string)
 	// OnOutage, if not nil, is called for each request that got no service, unless its error is ErrProvoked.
 	OnOutage func(err error)
+	// HasManualCompactions is set if an operator discards history that running ranges still need. See RangeOf.
+	HasManualCompactions bool
 
 	start time.Time // set by Start, before anything is recorded
 
@@ -203,7 +205,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 		return err == nil, err
 
 	case Range:
-		for kv, err := range cl.Range(ctx, client.Prefix(op.Key)) {
+		for kv, err := range RangeOf(ctx, cl, client.Prefix(op.Key)) {
 			if err != nil {
 				return false, err
 			}

@@ -152,7 +152,7 @@ func readSnapshot(ctx context.Context, cl *client.Client, asRange bool, snapshot
 		client.AtRevision(snapshot.Revision),
 		client.Info(&info),
 	}
-	for kv, err := range cl.Range(ctx, opts...) {
+	for kv, err := range RangeOf(ctx, cl, opts...) {
 		if err != nil {
 			return read, err
 		}

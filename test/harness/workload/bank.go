@@ -159,7 +159,7 @@ func (w *Bank) readAccounts(ctx context.Context, cl *client.Client, rng *rand.Ra
 			source = "a snapshot"
 			opts = append(opts, client.Snapshot())
 		}
-		for kv, rangeErr := range cl.Range(ctx, opts...) {
+		for kv, rangeErr := range history.RangeOf(ctx, cl, opts...) {
 			err = rangeErr
 			if err != nil {
 				break

@@ -115,7 +115,7 @@ func (w *Rooms) readRoom(ctx context.Context, cl *client.Client, room string, sn
 		opts = append(opts, client.Snapshot())
 	}
 	var guests []string
-	for kv, err := range cl.Range(ctx, opts...) {
+	for kv, err := range history.RangeOf(ctx, cl, opts...) {
 		if err != nil {
 			return err
 		}

@@ -180,15 +180,11 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 		return versions, err
 	}
 
-	hasBegun := false
-	for kv, err := range cl.Range(ctx, opts...) {
-		if errors.Is(err, client.ErrCompacted) && hasBegun && c.swarm.has("compaction") {
-			return nil, nil // the operator has compacted the revision of a running range
-		}
+	for kv, err := range history.RangeOf(ctx, cl, opts...) {
 		if err != nil {
 			return nil, err
 		}
-		versions[kv.Key], hasBegun = kv.Version, true
+		versions[kv.Key] = kv.Version
 	}
 	return versions, nil
 }

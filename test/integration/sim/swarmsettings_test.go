@@ -104,7 +104,13 @@ var _ = registerFeatures(
 		})
 	}),
 	feature{name: "slot-moves", percent: 45, background: true, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
-	feature{name: "compaction", percent: 40, background: true, start: func(s *swarm) { s.disturb("compactor", s.compact) }},
+	feature{
+		name:       "compaction",
+		percent:    40,
+		background: true,
+		configure:  func(s *swarm) { s.recorder.HasManualCompactions = true },
+		start:      func(s *swarm) { s.disturb("compactor", s.compact) },
+	},
 	feature{
 		name:       "memory-pressure",
 		percent:    15,
