@@ -52,8 +52,8 @@ func (s *swarm) runBatchRounds(name string, steps func(r *batchRound) []func(con
 		defer session.Close(s.t.Context())
 		sender := s.newRetryingClient(name+"-http", number)
 		sender.isPaced = true
-		hasJobRecords, _ := cl.Internal().HasLevel(ctx, level.Jobs)
 		for i := 0; sleepFor(ctx, durationBelow(sender.rng, s.paced(time.Second))); i++ {
+			hasJobRecords, _ := cl.Internal().HasLevel(ctx, level.Jobs) // an upgrade may finish during the run
 			q := session.Queue(fmt.Sprint(name, number, "-", i), concurrency.Visibility(time.Hour))
 			r := &batchRound{retryingClient: sender, session: session, queue: q, hasJobRecords: hasJobRecords}
 			for _, step := range steps(r) {
