@@ -151,6 +151,17 @@ describe("worker", { concurrency: 4, timeout: 240_000 }, () => {
     assert.deepEqual([job.signal.reason.reason, (await client.pop(t.name))?.attempts], ["stopped", 1]);
   });
 
+  test("without a grace, a stop aborts a running job, which keeps its attempt", async (t) => {
+    await client.push(t.name, "running");
+    const handler = newManualHandler();
+    const worker = startWorker(t, client, handler.handle, { grace: 0, maxAttempts: 1 });
+    const { job } = await handler.started("running");
+    const began = performance.now();
+    await worker.stop();
+    assert.ok(performance.now() - began < 10_000); // allows for a busy host; the default grace is 20 s
+    assert.deepEqual([job.signal.reason.reason, (await client.pop(t.name))?.attempts], ["stopped", 1]);
+  });
+
   test("a handler that has settled its job is left alone", async (t) => {
     await client.push(t.name, "");
     let wasAborted: boolean | undefined;
