@@ -52,7 +52,7 @@ func startLeaseLimits(s *swarm) {
 		for ctx.Err() == nil {
 			tried := fillLeaseMemory(ctx, s, cl, number, fmt.Sprint(rng.Uint64()))
 			sleepFor(ctx, durationBelow(rng, 2*time.Second))
-			if err := releaseFillingLocks(s.deadline(recoverTimeout), cl, tried); errors.Is(err, client.ErrLeaseLimit) {
+			if err := releaseFillingLocks(s.deadline(recoverTimeout), s, cl, number, tried); errors.Is(err, client.ErrLeaseLimit) {
 				s.report(fmt.Errorf("a release was rejected: %w", err))
 			}
 
@@ -96,9 +96,15 @@ func fillLeaseMemory(ctx context.Context, s *swarm, cl *client.Client, number in
 	return tried
 }
 
-func releaseFillingLocks(ctx context.Context, cl *client.Client, count int) error {
+// releaseFillingLocks records each release, because on a slow network all of them together outlast quietTime.
+func releaseFillingLocks(ctx context.Context, s *swarm, cl *client.Client, number, count int) error {
 	for i := range count {
-		if _, err := cl.ForceReleaseLock(ctx, fillingLock(i), 0 /* token */); err != nil && !errors.Is(err, client.ErrNotHeld) {
+		_, err := cl.ForceReleaseLock(ctx, fillingLock(i), 0 /* token */)
+		if errors.Is(err, client.ErrNotHeld) {
+			err = nil
+		}
+		s.recorder.RecordCall(leaseLimits, number, history.CallPut, err)
+		if err != nil {
 			return err
 		}
 	}
