@@ -29,7 +29,10 @@ var _ = registerFeatures(
 		needs:   []string{"auth"},
 		// The small table has no space for the keys of other workloads, and with a short retention it never fills. A slot move
 		// can overflow it whatever the shares, by merging the records of two shards.
-		excludes:  []string{idempotencyKeys, keyedLocks, "short-dedupe", "slot-moves"},
+		excludes: []string{
+			idempotencyKeys, keyedLocks, httpRecipes, boundedCounters, settleBatches, pausedQueues, shop,
+			"short-dedupe", "slot-moves",
+		},
 		paths:     []string{pathKeyShare},
 		configure: func(s *swarm) { s.config.Retention.DedupeRecords = 2048 },
 		start:     startKeyFlood,

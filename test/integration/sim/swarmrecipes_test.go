@@ -20,7 +20,7 @@ const (
 var _ = registerFeatures(feature{
 	name:     httpRecipes,
 	percent:  10,
-	excludes: []string{keyFlood, "short-dedupe"},
+	excludes: []string{"short-dedupe"},
 	paths:    []string{pathLatchedCommit, pathEnsuredTTL, pathObservedHolder},
 	start:    startHTTPRecipes,
 })
