@@ -59,7 +59,7 @@ debian() { # ARCH DIR: a package of the binaries in DIR
 # Stages the manual, and the man pages and shell completions of each binary.
 documentation() {
 	local file binary
-	git ls-files README.md SECURITY.md CONTRIBUTING.md docs examples client/{python,typescript} ':!docs/*.go' ':!*_test.go' | while read -r file; do
+	git ls-files README.md CHANGELOG.md SECURITY.md CONTRIBUTING.md docs examples client/{python,typescript} ':!docs/*.go' ':!*_test.go' | while read -r file; do
 		install -D -m 644 "$file" "$stage/manual/$file"
 	done
 	go run ./internal/mangen "$version" docs/reference/kvd.md "$stage/kvd/man/man1"

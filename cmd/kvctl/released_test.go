@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/manual"
 )
 
-// TestReleasedManual: the commands, flags and command lines in the manual of 1.4 still parse.
+// TestReleasedManual: the commands, flags and command lines in the manual of 1.5 still parse.
 func TestReleasedManual(t *testing.T) {
 	rewrite := func(root *cobra.Command, args []string) []string {
 		for _, g := range program.Groups {

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/manual"
 )
 
-// TestReleasedManual: the commands, settings and command lines in the manual of 1.4 still parse.
+// TestReleasedManual: the commands, settings and command lines in the manual of 1.5 still parse.
 func TestReleasedManual(t *testing.T) {
 	logs := newLogWriter(io.Discard)
 	defer logs.Close()

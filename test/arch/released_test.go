@@ -53,7 +53,7 @@ var (
 )
 `
 
-// TestReleasedPrograms: the Go examples of 1.4, and the listings in its manual, still compile.
+// TestReleasedPrograms: the Go examples of 1.5, and the listings in its manual, still compile.
 func TestReleasedPrograms(t *testing.T) {
 	m := manual.Open(t)
 	programs := map[string][]*ast.File{}
@@ -114,7 +114,7 @@ var goNameRE = regexp.MustCompile(`^((?:(?:client|concurrency|server|embed|kvdte
 // foreignNames look like Go names in the manual, but belong to gRPC, Consul, systemd or package testing.
 var foreignNames = []string{"Batch", "RangeStream", "ModifyIndex", "LimitNOFILE", "TestMain"}
 
-// TestReleasedNames: the Go names in the text of 1.4's manual still exist.
+// TestReleasedNames: the Go names in the text of 1.5's manual still exist.
 func TestReleasedNames(t *testing.T) {
 	m := manual.Open(t)
 	imports := newImporter(t)
@@ -175,7 +175,7 @@ func membersOf(object types.Object) (names []string) {
 	return names
 }
 
-// TestReleasedReference: the HTTP routes with their parameters and fields, kvctl's JSON fields and the metrics of 1.4 are still
+// TestReleasedReference: the HTTP routes with their parameters and fields, kvctl's JSON fields and the metrics of 1.5 are still
 // in the reference. Other tests check that the reference matches the source.
 func TestReleasedReference(t *testing.T) {
 	m := manual.Open(t)

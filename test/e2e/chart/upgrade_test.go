@@ -13,7 +13,7 @@ import (
 )
 
 // releasedLevel is the feature level of the latest release.
-const releasedLevel = 8
+const releasedLevel = 9
 
 // testUpgradeOpenCluster: a release of the previous chart with default values upgrades under a load without credentials. It stays
 // open, also through a pod that is rebuilt.

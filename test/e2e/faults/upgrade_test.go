@@ -18,7 +18,7 @@ import (
 )
 
 // releasedLevel is the feature level of cluster.LatestRelease.
-const releasedLevel = 8
+const releasedLevel = 9
 
 func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 	return map[apis.API]string{apis.HTTP: n.HTTPAddr, apis.Etcd: n.EtcdAddr, apis.Consul: n.ConsulAddr, apis.ZooKeeper: n.ZooKeeperAddr}

@@ -196,7 +196,7 @@ func TestWipedNode(t *testing.T) {
 // finish". From then on, the cluster rejects nodes of that release.
 func TestUpgradeFinish(t *testing.T) {
 	t.Parallel()
-	const releasedLevel = 8
+	const releasedLevel = 9
 	released, newest := cluster.BuildLatest(t), fmt.Sprint(level.Newest)
 	c := cluster.New(t, cluster.Options{})
 	k := newKvctl(t, c.Endpoints()...)

@@ -20,7 +20,7 @@ import (
 )
 
 // Releases are the released commits, oldest first. The data of each must open; see docs/internals/formats.md.
-var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770", "c9a36acc"}
+var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770", "c9a36acc", "dce86e32"}
 
 // LatestRelease is the commit whose nodes and clients must work with the current ones.
 var LatestRelease = Releases[len(Releases)-1]

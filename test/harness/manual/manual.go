@@ -1,4 +1,4 @@
-// Package manual reads the user manual of 1.4 from git, so that tests can check that its programs and commands still work.
+// Package manual reads the user manual of 1.5 from git, so that tests can check that its programs and commands still work.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package manual
@@ -17,14 +17,14 @@ import (
 	"testing"
 )
 
-// commit is release 1.4.0.
-const commit = "c9a36acc"
+// commit is release 1.5.0.
+const commit = "dce86e32"
 
-// intendedBreaks has what the manual shows and no longer works, as Results names it. Each value is a phrase of the step on
-// the upgrades page that tells users what to do instead.
+// intendedBreaks has what the manual shows and no longer works, as Results names it. Each value is a phrase of the step in
+// the changelog that tells users what to do instead.
 var intendedBreaks = map[string]string{}
 
-// Manual has the README, the docs and the examples of 1.4.
+// Manual has the README, the docs and the examples of 1.5.
 type Manual struct {
 	t     testing.TB
 	root  string // the working tree
@@ -40,7 +40,7 @@ func Open(t testing.TB) *Manual {
 	}
 	root := filepath.Dir(strings.TrimSpace(string(out)))
 	if err := exec.CommandContext(t.Context(), "git", "-C", root, "cat-file", "-e", commit).Run(); err != nil {
-		t.Skipf("the manual of 1.4 needs a clone with commit %s: %v", commit, err)
+		t.Skipf("the manual of 1.5 needs a clone with commit %s: %v", commit, err)
 	}
 
 	out, err = exec.CommandContext(t.Context(), "git", "-C", root, "archive", "--format=zip", commit, "README.md", "docs", "examples").Output()
@@ -110,11 +110,11 @@ func unwrap(text string) string { return strings.Join(strings.Fields(text), " ")
 // Results maps each program, name or command line of the manual to why it no longer works, or to nil.
 type Results map[string]error
 
-// Report fails the test for each break that is not intended, or that has no step on the upgrades page.
+// Report fails the test for each break that is not intended, or that has no step in the changelog.
 func (m *Manual) Report(results Results) {
 	m.t.Helper()
-	const upgradesPage = "docs/operations/upgrades.md"
-	steps, err := os.ReadFile(filepath.Join(m.root, upgradesPage))
+	const changelog = "CHANGELOG.md"
+	steps, err := os.ReadFile(filepath.Join(m.root, changelog))
 	if err != nil {
 		m.t.Fatal(err)
 	}
@@ -128,11 +128,11 @@ func (m *Manual) Report(results Results) {
 		step, isIntended := intendedBreaks[item]
 		switch {
 		case err != nil && !isIntended:
-			m.t.Errorf("%q is in the manual of 1.4, and no longer works: %v", item, err)
+			m.t.Errorf("%q is in the manual of 1.5, and no longer works: %v", item, err)
 		case err == nil && isIntended:
 			m.t.Errorf("%q works: remove it from intendedBreaks", item)
 		case isIntended && (step == "" || !strings.Contains(unwrap(string(steps)), step)):
-			m.t.Errorf("%q no longer works, and %s lacks its step %q", item, upgradesPage, step)
+			m.t.Errorf("%q no longer works, and %s lacks its step %q", item, changelog, step)
 		}
 	}
 }
