@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -199,6 +200,7 @@ func (c Config) withDefaults() Config {
 	if c.CloseTimeout == 0 {
 		c.CloseTimeout = defaultCloseTimeout
 	}
+	c.Endpoints = slices.Clone(c.Endpoints)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

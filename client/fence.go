@@ -111,6 +111,7 @@ func (r opOptions) applyPut(o *writeOptions) {
 	o.Lease = r.writeOptions.Lease
 	o.TTL = r.writeOptions.TTL
 	o.KeepTTL = r.writeOptions.KeepTTL
+	o.allowsReserved = r.writeOptions.allowsReserved
 }
 
 func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }

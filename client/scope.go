@@ -17,6 +17,23 @@ import (
 // them, and a range, count, watch or delete otherwise excludes them unless it lies inside one reserved prefix.
 func IncludeReserved() SelectOption { return withScope(kvdpb.Scope_SCOPE_ALL_KEYS) }
 
+type allowReservedOption struct{}
+
+func (allowReservedOption) applyPut(o *writeOptions) { o.allowsReserved = true }
+
+// AllowReserved lets a put write a reserved key, which otherwise fails with ErrInvalid, because ranges would omit the key.
+//
+// Experimental: intended for queues, gateways, mirrors and restores. It may change or be removed in any release.
+func AllowReserved() PutOption { return allowReservedOption{} }
+
+func reservedKeyError(key string) error {
+	prefix, _, _ := reserved.Around([]byte(key))
+	return &explainedError{
+		Kind:    ErrInvalid,
+		Message: fmt.Sprintf("%q is reserved for kvd's own data, which lists omit: choose another key", abbreviate(string(prefix))),
+	}
+}
+
 // withScope gives a part of a selection the scope of the whole.
 func withScope(scope kvdpb.Scope) SelectOption {
 	return selectOption(func(o *rangeOptions) { o.scope = scope })

@@ -12,14 +12,15 @@ import (
 // This file contains the requests that let one cluster take over from another. The writes among them require the admin
 // permission.
 
-// OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
+// OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put. The key may be
+// reserved.
 //
 // If kv has a version and an expiry, the key gets the remaining time as its TTL instead of the lease, but at least
 // MinLeaseTTL. A renewal restores kv.Expiry.TTL if that is longer.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func OpCopy(kv KeyValue) Op {
-	op := OpPut(kv.Key, kv.Value)
+	op := OpPut(kv.Key, kv.Value, AllowReserved())
 	op.pb.Version = kv.Version
 	if kv.Expiry == nil || kv.Version == 0 {
 		op.pb.GetPut().Lease = kv.Lease

@@ -298,7 +298,7 @@ func (tx *Tx) Put(key string, value []byte, opts ...PutOption) error {
 	if err != nil {
 		return err
 	}
-	return tx.bufferWrite(key, OpPut(key, slices.Clone(value), opts...))
+	return tx.bufferWrite(key, OpPut(key, value, opts...))
 }
 
 // applyFences fences the transaction for each WithFence, and returns the other options.

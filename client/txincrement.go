@@ -108,7 +108,7 @@ func (tx *Tx) incrementOwnWrite(key string, write, increment Op) (Op, error) {
 		return Op{}, err
 	}
 
-	op := OpPut(key, counter.Format(sum))
+	op := OpPut(key, counter.Format(sum), AllowReserved()) // both writes have passed the check
 	put := op.pb.GetPut()
 	copyExpiry(put, earlier)
 	expires := put.Lease != 0 || put.TtlMs != 0

@@ -41,14 +41,14 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 	defer stop()
 
 	enter := []client.Op{
-		client.OpPut(b.key, enterID, client.WithLease(lease)),
+		client.OpPut(b.key, enterID, client.WithLease(lease), client.AllowReserved()),
 		client.OpCount(client.Prefix(b.groupPrefix())),
 		client.OpCount(client.Prefix(b.quietPrefix())),
 	}
 	othersHaveEntered := client.IfNoneNewer(math.MaxUint64, client.Prefix(b.groupPrefix())).Exactly(uint64(b.size - 1))
 	res, err := b.session.client.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfMissing(b.key), othersHaveEntered},
-		Then: []client.Op{enter[0], client.OpPut(b.signalKey(), []byte(b.fullSignal()), client.WithLease(lease))},
+		Then: []client.Op{enter[0], client.OpPut(b.signalKey(), []byte(b.fullSignal()), client.WithLease(lease), client.AllowReserved())},
 		Else: enter,
 	})
 	if err != nil {
@@ -63,7 +63,7 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 	if quiet.Count > group.Count {
 		// Make the other groups count events, because they do not see this one. Enter must not return the error of this write,
 		// which undoEnter would attribute to the participant's key.
-		_, _ = b.session.client.Put(ctx, b.signalKey(), nil /* value */, client.WithLease(lease))
+		_, _ = b.session.client.Put(ctx, b.signalKey(), nil /* value */, client.WithLease(lease), client.AllowReserved())
 	}
 	if group.Count >= uint64(b.size) {
 		return count, nil

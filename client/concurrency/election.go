@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -32,7 +33,7 @@ type Leadership struct{ *Held }
 func (e Election) Campaign(ctx context.Context, value []byte) (Leadership, error) {
 	req := e.mutex.request
 	if value != nil {
-		req.Value = value
+		req.Value = slices.Clone(value)
 	}
 	h, err := e.mutex.acquire(ctx, req)
 	if err != nil {

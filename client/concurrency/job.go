@@ -40,7 +40,7 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 		// Record the completion even if ctx is done by now. The fence ensures that the lock is still held.
 		ctx, stop := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer stop()
-		if _, err := s.client.Put(ctx, key, []byte(s.owner), client.WithFence(lock, token)); err != nil {
+		if _, err := s.client.Put(ctx, key, []byte(s.owner), client.WithFence(lock, token), client.AllowReserved()); err != nil {
 			return fmt.Errorf("once %q: the function ran, but its completion could not be recorded: %w", name, err)
 		}
 		return nil

@@ -32,7 +32,7 @@ func (q *Queue) PutJobTx(tx *client.Tx, name string, value []byte, opts ...PushO
 
 // PutJobOp is PutJob for a JobTxn.
 func (q *Queue) PutJobOp(name string, value []byte, opts ...PushOption) JobOp {
-	return JobOp{queue: q, action: putJob, name: name, value: value, opts: opts}
+	return JobOp{queue: q, action: putJob, name: name, value: slices.Clone(value), opts: slices.Clone(opts)}
 }
 
 // requireNextJobs rejects a put that the leaders of release 1.4 would never promote.

@@ -110,7 +110,7 @@ func (b jobBranch) get(key string) (queue.Entry, error) {
 func (b jobBranch) guessMissing(_ *Queue, key string) (queue.Entry, error) { return b.get(key) }
 
 func (b jobBranch) Put(key string, value []byte, opts ...client.PutOption) error {
-	b.writes[key] = jobWrite{op: client.OpPut(key, value, opts...), result: queue.Entry{Key: key, Value: value}}
+	b.writes[key] = jobWrite{op: opPutRecord(key, value, opts...), result: queue.Entry{Key: key, Value: value}}
 	return nil
 }
 

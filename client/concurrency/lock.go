@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -29,7 +30,10 @@ import (
 type LockOption func(*client.LockRequest)
 
 // Value sets data that others can read in the lock's state.
-func Value(value []byte) LockOption { return func(r *client.LockRequest) { r.Value = value } }
+func Value(value []byte) LockOption {
+	value = slices.Clone(value)
+	return func(r *client.LockRequest) { r.Value = value }
+}
 
 // Reentrant lets the same owner acquire the lock again. Each acquisition needs its own Unlock. If the owner is "", the
 // session is the owner. Upgrading a shared lock to an exclusive one would deadlock, and fails with ErrShared.

@@ -40,7 +40,7 @@ func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
 	// The messages share a bucket. Its name is no longer than a lease ID, with which the queue's keys are known to fit.
 	bucket := fmt.Sprintf("%012x", rand.Uint64()>>16)
 	timer := q.prefix.Key(queue.Timers, bucket)
-	txn := client.Txn{Then: []client.Op{client.OpPut(timer, nil /* value */, client.WithTTL(q.visibility+q.slack()))}}
+	txn := client.Txn{Then: []client.Op{opPutRecord(timer, nil /* value */, client.WithTTL(q.visibility+q.slack()))}}
 	d := deliveries{usableUntil: q.session.now().Add(q.slack())}
 	for i := range found {
 		m := &found[i]
@@ -53,7 +53,7 @@ func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
 		}
 
 		moved, _ := q.prefix.Deliver(m, bucket, q.maxAttempts)
-		txn.Then = append(txn.Then, client.OpDelete(m.Key), client.OpPut(moved.Key, moved.Value))
+		txn.Then = append(txn.Then, client.OpDelete(m.Key), opPutRecord(moved.Key, moved.Value))
 		if taken, _ := q.prefix.Parse(moved); taken.Bucket() != "" {
 			d.messages = append(d.messages, newMessage(taken.ID, taken.Attempts, taken.Payload))
 		}

@@ -3,6 +3,7 @@ package concurrency
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/queue"
@@ -31,6 +32,10 @@ type jobStore interface {
 
 // txStore is the jobStore of client.Transact.
 type txStore struct{ *client.Tx }
+
+func (s txStore) Put(key string, value []byte, opts ...client.PutOption) error {
+	return s.Tx.Put(key, value, append(slices.Clip(opts), client.AllowReserved())...)
+}
 
 func (s txStore) get(key string) (queue.Entry, error) { return entryOf(s.Get(key)) }
 

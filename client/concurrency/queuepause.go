@@ -20,7 +20,7 @@ func (q *Queue) Pause(ctx context.Context) error {
 	}
 
 	// The revision of the key tells when the pause began.
-	_, err := cl.Txn(ctx, client.Txn{If: []client.Compare{client.IfMissing(key)}, Then: []client.Op{client.OpPut(key, nil /* value */)}})
+	_, err := cl.Txn(ctx, client.Txn{If: []client.Compare{client.IfMissing(key)}, Then: []client.Op{opPutRecord(key, nil /* value */)}})
 	if err != nil {
 		return fmt.Errorf("pause queue %q: %w", q.name, err)
 	}

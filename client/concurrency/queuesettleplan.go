@@ -143,7 +143,7 @@ func (q *Queue) movePuts(d *delivery) (writes puts, isDead bool) {
 func (p *settlePlan) guard(c client.Compare) { p.txn.If = append(p.txn.If, client.Guard(c)) }
 
 func (p *settlePlan) put(key string, value []byte, opts ...client.PutOption) {
-	p.write(key, client.OpPut(key, value, opts...))
+	p.write(key, opPutRecord(key, value, opts...))
 }
 
 func (p *settlePlan) delete(key string) { p.write(key, client.OpDelete(key)) }

@@ -159,7 +159,7 @@ func RaiseCounter(ctx context.Context, c *client.Client, key string, value []byt
 
 		res, err := c.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfModRevision(key, client.Equal, current.ModRevision)},
-			Then: []client.Op{client.OpPut(key, value)},
+			Then: []client.Op{client.OpPut(key, value, client.AllowReserved())},
 		})
 		if err != nil || res.Succeeded {
 			return err == nil, err

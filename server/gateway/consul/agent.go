@@ -272,7 +272,7 @@ func (c *call) setMaintenance(path recordPath, enable bool, name, kind string) e
 	if err != nil {
 		return err
 	}
-	reg.pendingOps = []client.Op{client.OpPut(c.keyLayout.recordKey(path), encodeJSON(record))}
+	reg.pendingOps = []client.Op{client.OpPut(c.keyLayout.recordKey(path), encodeJSON(record), client.AllowReserved())}
 	if path.id != "" {
 		reg.conditions = []client.Compare{client.IfExists(c.keyLayout.recordKey(owner))}
 	}

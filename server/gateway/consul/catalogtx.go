@@ -177,7 +177,7 @@ func (t *catalogTx) put(p recordPath, v any) error {
 			return err
 		}
 	}
-	return t.tx.Put(key, value)
+	return t.tx.Put(key, value, client.AllowReserved())
 }
 
 func (t *catalogTx) delete(keys span) error {

@@ -170,7 +170,7 @@ func setStatus(
 	record.Output = output
 	t := client.Txn{
 		If:   []client.Compare{client.IfModRevision(key, client.Equal, stored.recordRevision)},
-		Then: []client.Op{client.OpPut(key, encodeJSON(record))},
+		Then: []client.Op{client.OpPut(key, encodeJSON(record), client.AllowReserved())},
 	}
 	attachesLease := expires && lease == 0
 	switch {
@@ -180,7 +180,7 @@ func setStatus(
 			return 0, err
 		}
 		lease = spare.id
-		t.Then = append(t.Then, client.OpPut(key+aliveSuffix, nil, client.WithLease(lease)))
+		t.Then = append(t.Then, client.OpPut(key+aliveSuffix, nil, client.WithLease(lease), client.AllowReserved()))
 	case !expires && stored.aliveLease != 0:
 		t.Then = append(t.Then, client.OpDelete(key+aliveSuffix))
 	}

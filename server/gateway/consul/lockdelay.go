@@ -74,7 +74,7 @@ func (c *call) moveLockDelays(tx *client.Tx, s *storedSession, delayKeys []strin
 		if err != nil {
 			return err
 		}
-		if err := tx.Put(delayKey, kv.Value, client.WithLease(lease)); err != nil {
+		if err := tx.Put(delayKey, kv.Value, client.WithLease(lease), client.AllowReserved()); err != nil {
 			return err
 		}
 

@@ -70,7 +70,7 @@ func (k *checkRunner) markDown(ctx context.Context, kvc *client.Client, path rec
 		Status:  probe.Critical,
 		Output:  "Agent not live or unreachable",
 	}}
-	res, err := kvc.Put(ctx, k.keyLayout.recordKey(path), encodeJSON(record))
+	res, err := kvc.Put(ctx, k.keyLayout.recordKey(path), encodeJSON(record), client.AllowReserved())
 	k.recordWrite(res.Revision)
 	return err
 }

@@ -50,7 +50,7 @@ func TestSwapChangesOnlyValueAndFlags(t *testing.T) {
 				g.put("kv/"+key+"?flags=7&release="+session, "")
 			},
 			"leased": func(key string) {
-				if _, err := native.Put(t.Context(), g.server.keyLayout.kvKey(key), nil, client.WithLease(lease)); err != nil {
+				if _, err := native.Put(t.Context(), g.server.keyLayout.kvKey(key), nil, client.WithLease(lease), client.AllowReserved()); err != nil {
 					t.Fatal(err)
 				}
 			},

@@ -43,7 +43,7 @@ func (c *call) newRegistration(p recordPath) (*registration, error) {
 
 // putService adds the service. As in Consul, it replaces a service with the same ID on the catalog node.
 func (r *registration) putService(s *service) {
-	write := client.OpPut(r.keyLayout.recordKey(r.path), encodeJSON(s))
+	write := client.OpPut(r.keyLayout.recordKey(r.path), encodeJSON(s), client.AllowReserved())
 	if r.dir != nil {
 		old, ok := r.dir.exactService(r.path)
 		r.addsRecords = !ok
@@ -96,7 +96,7 @@ func (r *registration) putCheck(record *checkRecord) error {
 		return err
 	}
 
-	write := client.OpPut(key, encodeJSON(record))
+	write := client.OpPut(key, encodeJSON(record), client.AllowReserved())
 	oldLacksLease := old != nil && old.aliveLease == 0
 	healthy := record.needsLease() && record.Status != probe.Critical
 	switch {
@@ -112,7 +112,7 @@ func (r *registration) putCheck(record *checkRecord) error {
 		if err != nil {
 			return err
 		}
-		r.pendingOps = append(r.pendingOps, client.OpPut(key+aliveSuffix, nil /* value */, client.WithLease(lease)))
+		r.pendingOps = append(r.pendingOps, client.OpPut(key+aliveSuffix, nil /* value */, client.WithLease(lease), client.AllowReserved()))
 	case old != nil && old.aliveLease != 0:
 		r.pendingOps = append(r.pendingOps, client.OpDelete(key+aliveSuffix))
 	}

@@ -39,7 +39,7 @@ func RestoreMetadata(ctx context.Context, c *client.Client, key string, restored
 		if current.Lease != 0 {
 			return nil
 		}
-		return tx.Put(key, MergeMetadata(restored, current.Value))
+		return tx.Put(key, MergeMetadata(restored, current.Value), client.AllowReserved())
 	})
 	return err
 }

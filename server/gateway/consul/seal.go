@@ -53,7 +53,7 @@ func (s *Server) readOrCreateSealSecret(ctx context.Context) ([]byte, error) {
 		_, _ = rand.Read(secret) // it never fails
 		_, err = kvc.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfMissing(kvdpb.ConsulSecretKey)},
-			Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, secret)},
+			Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, secret, client.AllowReserved())},
 		})
 		if err == nil {
 			res, err = kvc.GetWithInfo(ctx, kvdpb.ConsulSecretKey) // another node may have created it first

@@ -175,7 +175,7 @@ func (c *call) storeSession(s *storedSession) error {
 			return err
 		})
 	}
-	_, err := c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(s.lease))
+	_, err := c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(s.lease), client.AllowReserved())
 
 	if renewErr := renewal.Wait(); renewErr != nil && err == nil {
 		// "No cluster leader" would mean that nothing has changed, but the record exists.

@@ -343,11 +343,11 @@ func (k *txnKey) lock(op *kvOperation, old entry) (result *entry, rejection stri
 	}
 
 	key := k.keyLayout.kvKey(k.name)
-	if err := k.tx.Put(key+lockHolderSuffix, []byte(op.Session), client.WithLease(sess.lease)); err != nil {
+	if err := k.tx.Put(key+lockHolderSuffix, []byte(op.Session), client.WithLease(sess.lease), client.AllowReserved()); err != nil {
 		return nil, "", err
 	}
 	if sess.Delay != 0 {
-		if err := k.tx.Put(key+lockDelaySuffix, []byte(op.Session), client.WithLease(sess.Delay)); err != nil {
+		if err := k.tx.Put(key+lockDelaySuffix, []byte(op.Session), client.WithLease(sess.Delay), client.AllowReserved()); err != nil {
 			return nil, "", err
 		}
 	}
@@ -375,7 +375,7 @@ func (k *txnKey) unlock(op *kvOperation, old entry) (result *entry, rejection st
 
 // put writes the value with its flags and the lock that old describes. A plain put does not change the holder.
 func (k *txnKey) put(op *kvOperation, old entry) (*entry, error) {
-	var opts []client.PutOption
+	opts := []client.PutOption{client.AllowReserved()}
 	if k.lease != 0 {
 		opts = append(opts, client.WithLease(k.lease))
 	}
@@ -449,9 +449,9 @@ func (c *call) set(op *kvOperation) error {
 
 // PutOps returns the operations that put a new key of Consul's API with its flags.
 func PutOps(key string, value []byte, flags uint64) []client.Op {
-	ops := []client.Op{client.OpPut(key, value)}
+	ops := []client.Op{client.OpPut(key, value, client.AllowReserved())}
 	if flags != 0 {
-		ops = append(ops, client.OpPut(key+metadataSuffix, encodeJSON(keyMeta{Flags: flags})))
+		ops = append(ops, client.OpPut(key+metadataSuffix, encodeJSON(keyMeta{Flags: flags}), client.AllowReserved()))
 	}
 	return ops
 }

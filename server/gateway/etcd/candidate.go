@@ -59,8 +59,8 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 	key := fmt.Sprintf("%s/%x", s.keyspace.storedKey(name), lease)
 	res, err := c.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfMissing(key)},
-		Then: []client.Op{client.OpPut(key, value, client.WithLease(stored))},
-		Else: []client.Op{client.OpPut(key, value, client.WithLease(stored), client.WithPrev())},
+		Then: []client.Op{client.OpPut(key, value, client.WithLease(stored), client.AllowReserved())},
+		Else: []client.Op{client.OpPut(key, value, client.WithLease(stored), client.WithPrev(), client.AllowReserved())},
 	})
 	if err != nil {
 		s.leaveUnknown(ctx, c, name, key, err)

@@ -72,7 +72,7 @@ func (s *kvServer) Compact(ctx context.Context, req *etcdpb.CompactionRequest) (
 		}
 
 		compacted := strconv.AppendInt(nil, req.Revision, 10)
-		res, err := c.Put(ctx, s.keyspace.compactedKey(), compacted, client.IfRevision(revs.compactedRecordRevision))
+		res, err := c.Put(ctx, s.keyspace.compactedKey(), compacted, client.IfRevision(revs.compactedRecordRevision), client.AllowReserved())
 		if errors.Is(err, client.ErrConditionFailed) {
 			continue // lost a race with another compaction
 		}

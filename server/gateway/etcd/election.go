@@ -58,7 +58,7 @@ func (s *electionServer) proclaim(ctx context.Context, c *client.Client, self ca
 
 	res, err := c.Txn(ctx, client.Txn{
 		If:   []client.Compare{client.IfCreateRevision(self.key, client.Equal, self.createRevision)},
-		Then: []client.Op{client.OpPut(self.key, value, client.WithLease(lease))},
+		Then: []client.Op{client.OpPut(self.key, value, client.WithLease(lease), client.AllowReserved())},
 	})
 	if err == nil && !res.Succeeded {
 		return errNotElected

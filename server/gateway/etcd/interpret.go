@@ -170,7 +170,7 @@ func (t *interpreter) addWrites(tx *client.Tx) error {
 		if kv == nil {
 			err = tx.Delete(key)
 		} else {
-			err = tx.Put(key, kv.Value, client.WithLease(uint64(kv.Lease)))
+			err = tx.Put(key, kv.Value, client.WithLease(uint64(kv.Lease)), client.AllowReserved())
 		}
 		if err != nil {
 			return err

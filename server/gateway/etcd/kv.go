@@ -45,7 +45,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	opts := []client.PutOption{client.WithLease(lease)}
+	opts := []client.PutOption{client.WithLease(lease), client.AllowReserved()}
 	if req.PrevKv {
 		opts = append(opts, client.WithPrev())
 	}

@@ -63,8 +63,8 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 	chosen := s.keyspace.leaseRecordKey(chosenToStoredPrefix, uint64(id))
 	stored := s.keyspace.leaseRecordKey(storedToChosenPrefix, lease)
 	res, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfLease(chosen, client.Equal, 0)}, Then: []client.Op{
-		client.OpPut(chosen, strconv.AppendUint(nil, lease, 16), client.WithLease(lease)),
-		client.OpPut(stored, strconv.AppendUint(nil, uint64(id), 16), client.WithLease(lease)),
+		client.OpPut(chosen, strconv.AppendUint(nil, lease, 16), client.WithLease(lease), client.AllowReserved()),
+		client.OpPut(stored, strconv.AppendUint(nil, uint64(id), 16), client.WithLease(lease), client.AllowReserved()),
 	}})
 	if err == nil && !res.Succeeded {
 		err = errLeaseExists

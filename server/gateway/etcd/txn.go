@@ -276,7 +276,7 @@ func (f *flatTxn) convertPut(r *etcdpb.PutRequest) ([]client.Op, resultDecoder) 
 	if r.IgnoreValue || r.IgnoreLease {
 		return nil, nil
 	}
-	opts := []client.PutOption{client.WithLease(uint64(r.Lease))}
+	opts := []client.PutOption{client.WithLease(uint64(r.Lease)), client.AllowReserved()}
 	if r.PrevKv {
 		opts = append(opts, client.WithPrev())
 	}

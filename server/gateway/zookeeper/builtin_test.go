@@ -1,6 +1,7 @@
 package zookeeper
 
 import (
+	"github.com/kvd-io/kvd/client"
 	"slices"
 	"testing"
 )
@@ -35,7 +36,7 @@ func TestBuiltInZnodes(t *testing.T) {
 
 	check("in a new tree")
 	key := g.servers[0].prefix + nodeKey(configPath)
-	if _, err := kv.Put(t.Context(), key, encodeNode(&znode{acl: openACL, data: []byte("server.1=a:1:2;3"), version: 1})); err != nil {
+	if _, err := kv.Put(t.Context(), key, encodeNode(&znode{acl: openACL, data: []byte("server.1=a:1:2;3"), version: 1}), client.AllowReserved()); err != nil {
 		t.Fatal(err)
 	}
 	check("with a record")

@@ -191,9 +191,9 @@ func (o *overlay) toTxn() client.Txn {
 		case value == nil:
 			t.Then = append(t.Then, client.OpDelete(prefix+key))
 		case key == orderKey:
-			t.Then = append(t.Then, client.OpPut(prefix+key, append(value, o.order...)))
+			t.Then = append(t.Then, client.OpPut(prefix+key, append(value, o.order...), client.AllowReserved()))
 		default:
-			t.Then = append(t.Then, client.OpPut(prefix+key, value))
+			t.Then = append(t.Then, client.OpPut(prefix+key, value, client.AllowReserved()))
 		}
 	}
 

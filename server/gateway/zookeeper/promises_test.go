@@ -201,7 +201,7 @@ func TestRestoredSession(t *testing.T) {
 	const id = 7
 	lock := &znode{czxid: 1, mzxid: 1, acl: openACL, owner: id}
 	for key, value := range map[string][]byte{sessionKey(id): hashPassword(nil), nodeKey("/lock"): encodeNode(lock)} {
-		if _, err := kv.Put(t.Context(), g.servers[0].prefix+key, value); err != nil {
+		if _, err := kv.Put(t.Context(), g.servers[0].prefix+key, value, client.AllowReserved()); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -218,7 +218,7 @@ func TestStoredExclusiveKey(t *testing.T) {
 	g := startGateways(t, "", nil)
 	kv := g.newKvdClient()
 	key := g.servers[0].prefix + sessionKind + "exclusive"
-	if _, err := kv.Put(t.Context(), key, nil); err != nil {
+	if _, err := kv.Put(t.Context(), key, nil, client.AllowReserved()); err != nil {
 		t.Fatal(err)
 	}
 	for i := range g.servers {
@@ -403,7 +403,7 @@ func TestKeysWrittenWithoutProtocol(t *testing.T) {
 
 	kv, prefix := g.newKvdClient(), g.servers[0].prefix
 	for _, key := range []string{"", "n", "nx", "n//", "n/a/../b", "n\x00c", "n/a\x00c", "n/text", "n/no/parent", "s", "sx", "x", "amirror"} {
-		if _, err := kv.Put(t.Context(), prefix+key, []byte("text")); err != nil {
+		if _, err := kv.Put(t.Context(), prefix+key, []byte("text"), client.AllowReserved()); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -444,7 +444,7 @@ func TestMirroredRecord(t *testing.T) {
 	n.czxid -= 1 << zxidBatchIndexBits
 	n.mzxid = 1
 	n.version++
-	if _, err := kv.Put(t.Context(), key, encodeNode(n)); err != nil {
+	if _, err := kv.Put(t.Context(), key, encodeNode(n), client.AllowReserved()); err != nil {
 		t.Fatal(err)
 	}
 

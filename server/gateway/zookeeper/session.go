@@ -163,7 +163,7 @@ func (s *Server) renewHeld(held *renewedSession) bool {
 func (c *conn) resumeSession(ctx context.Context, s *renewedSession) error {
 	// Rewrite the key to fence off the old connection, whose writes all compare the key's revision.
 	res, err := c.tree.client.Put(ctx, s.record.Key, s.record.Value,
-		client.WithLease(c.server.leaseOf(s.id)), client.IfRevision(s.record.ModRevision))
+		client.WithLease(c.server.leaseOf(s.id)), client.IfRevision(s.record.ModRevision), client.AllowReserved())
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return nil
 	}
@@ -225,7 +225,7 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	password := make([]byte, passwordBytes)
 	_, _ = rand.Read(password) // it never fails
 	id := int64(lease & (1<<sessionIDBits - 1))
-	res, err := t.client.Put(ctx, t.server.prefix+sessionKey(id), hashPassword(password), client.WithLease(lease))
+	res, err := t.client.Put(ctx, t.server.prefix+sessionKey(id), hashPassword(password), client.WithLease(lease), client.AllowReserved())
 	if err != nil {
 		return nil, err
 	}

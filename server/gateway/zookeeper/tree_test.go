@@ -62,7 +62,7 @@ func TestImportKeepsContainers(t *testing.T) {
 		defer g.close()
 		kv := g.cluster.Connect("import", client.Config{})
 		put := func(key string, value []byte) {
-			if _, err := kv.Put(t.Context(), g.servers["n1"].prefix+key, value); err != nil {
+			if _, err := kv.Put(t.Context(), g.servers["n1"].prefix+key, value, client.AllowReserved()); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -46,7 +46,7 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 
 	var held string
 	changes := 0
-	last, err := cluster.Client().Put(t.Context(), "{consul/dc1}end", nil)
+	last, err := cluster.Client().Put(t.Context(), "{consul/dc1}end", nil, client.AllowReserved())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -36,7 +36,7 @@ func TestApplicationUser(t *testing.T) {
 	noError(t, err)
 	defer root.Close()
 	for _, key := range []string{"app/x", "payroll/x", "teams/shop/x", "teams/payroll/x", "{consul/dc1}kshop/a", "{consul/dc1}kb", "{consul/dc2}kb"} {
-		_, err := root.Put(ctx, key, []byte("value of "+key))
+		_, err := root.Put(ctx, key, []byte("value of "+key), client.AllowReserved())
 		noError(t, err)
 	}
 	session, err := concurrency.NewSession(root)

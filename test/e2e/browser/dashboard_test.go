@@ -111,7 +111,7 @@ func TestInvisibleCharacters(t *testing.T) {
 	const odd = "pay\u202eexe.txt\u200b\u2066\n\u3164"
 	const label = `pay‹U+202E›exe.txt‹U+200B›‹U+2066›`
 	for _, kv := range [][2]string{{odd + "/a", "old" + odd}, {odd + "/a", odd}, {"{consul/dc1}s" + odd + "/m1/" + odd + "/", "{}"}} {
-		_, err := c.Client().Put(ctx, kv[0], []byte(kv[1]))
+		_, err := c.Client().Put(ctx, kv[0], []byte(kv[1]), client.AllowReserved())
 		noError(t, err)
 	}
 	_, err := c.Client().AcquireLock(ctx, odd, client.LockRequest{TTL: time.Hour, Owner: odd})

@@ -32,7 +32,7 @@ func TestKeyspaces(t *testing.T) {
 		{"{consul/dc1}kflag\x00m", "{}"},
 		{"{zookeeper/default}n/app", strings.Repeat("\x00", 51) + "\x01\x00\x00\x00\x1f\x00\x00\x00\x05world\x00\x00\x00\x06anyone\x01hello"},
 	} {
-		_, err := c.Client().Put(t.Context(), kv[0], []byte(kv[1]))
+		_, err := c.Client().Put(t.Context(), kv[0], []byte(kv[1]), client.AllowReserved())
 		noError(t, err)
 	}
 
@@ -57,7 +57,7 @@ func TestKeyspaces(t *testing.T) {
 	page.awaitTrue(`document.querySelector("pre")?.innerText === "hello" && !document.querySelector("textarea")`)
 
 	for i := range 120 {
-		_, err := c.Client().Put(t.Context(), fmt.Sprintf("{etcd/team-%03d/1}ka", i), nil)
+		_, err := c.Client().Put(t.Context(), fmt.Sprintf("{etcd/team-%03d/1}ka", i), nil, client.AllowReserved())
 		noError(t, err)
 	}
 	page.click("All keys")

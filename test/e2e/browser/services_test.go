@@ -48,7 +48,7 @@ func TestConsulServices(t *testing.T) {
 	}
 	consul(http.MethodPut, "catalog/register", `{"Node":"db-host","Address":"192.0.2.7","Service":{"Service":"db","Port":5432},`+
 		`"Check":{"Name":"disk","Status":"warning","Output":"91% used"}}`)
-	_, err := c.Client().Put(t.Context(), "{consul/dc2}sjunk/m1/j/", []byte(`{"Tags":{"toString":1},"Address":[],"Port":"x"}`))
+	_, err := c.Client().Put(t.Context(), "{consul/dc2}sjunk/m1/j/", []byte(`{"Tags":{"toString":1},"Address":[],"Port":"x"}`), client.AllowReserved())
 	noError(t, err)
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/")
@@ -85,7 +85,7 @@ func TestLargeCatalog(t *testing.T) {
 		for first := 0; first < instances; first += 100 {
 			var txn client.Txn
 			for i := first; i < min(first+100, instances); i++ {
-				txn.Then = append(txn.Then, client.OpPut(fmt.Sprintf("{consul/dc1}s%s/m1/%04d/", service, i), []byte("{}")))
+				txn.Then = append(txn.Then, client.OpPut(fmt.Sprintf("{consul/dc1}s%s/m1/%04d/", service, i), []byte("{}"), client.AllowReserved()))
 			}
 			_, err := c.Client().Txn(t.Context(), txn)
 			noError(t, err)
@@ -130,7 +130,7 @@ func TestServicePermissions(t *testing.T) {
 	noError(t, err)
 	defer root.Close()
 	for _, service := range []string{"payroll", "web"} {
-		_, err := root.Put(ctx, "{consul/dc1}s"+service+"/m1/one/", []byte("{}"))
+		_, err := root.Put(ctx, "{consul/dc1}s"+service+"/m1/one/", []byte("{}"), client.AllowReserved())
 		noError(t, err)
 	}
 	_, err = root.Admin().SetAccessMode(ctx, client.AccessOn)

@@ -131,6 +131,7 @@ func requestedProgress() *client.ProgressRequester {
 // harmlessOptions are accepted without changing the result, because the result keeps their promise anyway.
 var harmlessOptions = map[string]string{
 	"Internal.Unplaced":            "only package concurrency passes it, in transactions; see TestTxnPushOrder",
+	"AllowReserved":                "only kvd's own writers pass it; see TestWritesRejectReservedKeys",
 	"NoCopy":                       "it only saves allocations",
 	"Tx.Put, WithPrev":             "the call has no result",
 	"Client.Get, Instant":          "the result has no revision",
@@ -235,33 +236,44 @@ func TestLockWithManyHolders(t *testing.T) {
 
 // TestEveryOptionIsListed: the tables have each option of the packages client and concurrency, and each call that takes options.
 func TestEveryOptionIsListed(t *testing.T) {
-	files := slices.Concat(must(filepath.Glob("../../../client/*.go")), must(filepath.Glob("../../../client/concurrency/*.go")))
 	isOption := func(f *ast.Field) bool { return strings.HasSuffix(types.ExprString(f.Type), "Option") }
 	found := 0
-	for _, path := range files {
-		for _, decl := range must(parser.ParseFile(token.NewFileSet(), path, nil, parser.ParseComments)).Decls {
-			fn, ok := decl.(*ast.FuncDecl)
-			if !ok || !fn.Name.IsExported() || strings.HasSuffix(path, "_test.go") || strings.Contains(fn.Doc.Text(), "Deprecated:") {
-				continue
-			}
-			name := fn.Name.Name
-			if fn.Recv != nil {
-				name = strings.TrimPrefix(types.ExprString(fn.Recv.List[0].Type), "*") + "." + name
-			}
+	for name, fn := range exportedFuncs() {
+		if strings.Contains(fn.Doc.Text(), "Deprecated:") {
+			continue
+		}
 
-			_, isListed := options[name]
-			if fn.Type.Results != nil && isOption(fn.Type.Results.List[0]) && !isListed && harmlessOptions[name] == "" {
-				t.Errorf("add the option %s to options", name)
-			}
-			if slices.ContainsFunc(fn.Type.Params.List, isOption) && ast.IsExported(name) {
-				found++
-				if _, ok := optionCalls[name]; !ok {
-					t.Errorf("add the call %s to optionCalls", name)
-				}
+		_, isListed := options[name]
+		if fn.Type.Results != nil && isOption(fn.Type.Results.List[0]) && !isListed && harmlessOptions[name] == "" {
+			t.Errorf("add the option %s to options", name)
+		}
+		if slices.ContainsFunc(fn.Type.Params.List, isOption) && ast.IsExported(name) {
+			found++
+			if _, ok := optionCalls[name]; !ok {
+				t.Errorf("add the call %s to optionCalls", name)
 			}
 		}
 	}
 	if found != len(optionCalls) {
 		t.Errorf("found %d calls with options, want the %d of optionCalls", found, len(optionCalls))
 	}
+}
+
+// exportedFuncs returns the functions and methods of the packages client and concurrency, by names such as "Client.Put".
+func exportedFuncs() map[string]*ast.FuncDecl {
+	funcs := make(map[string]*ast.FuncDecl)
+	for _, path := range slices.Concat(must(filepath.Glob("../../../client/*.go")), must(filepath.Glob("../../../client/concurrency/*.go"))) {
+		for _, decl := range must(parser.ParseFile(token.NewFileSet(), path, nil, parser.ParseComments)).Decls {
+			fn, ok := decl.(*ast.FuncDecl)
+			if !ok || !fn.Name.IsExported() || strings.HasSuffix(path, "_test.go") {
+				continue
+			}
+			name := fn.Name.Name
+			if fn.Recv != nil {
+				name = strings.TrimPrefix(types.ExprString(fn.Recv.List[0].Type), "*") + "." + name
+			}
+			funcs[name] = fn
+		}
+	}
+	return funcs
 }

@@ -214,7 +214,7 @@ func (s *optionScene) appliedRevision(key string) (highest uint64) {
 func (s *optionScene) selectReserved() {
 	s.selection = "once"
 	for _, key := range []string{"a", "b", "c"} {
-		must(s.cl.Put(s.ctx, "once/{job}/"+key, nil))
+		must(s.cl.Put(s.ctx, "once/{job}/"+key, nil, client.AllowReserved()))
 	}
 	s.watchedKey = "once/{job}/a"
 }

@@ -91,7 +91,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 			"queue/{q}/p/hello", "queue/{q}/p/12/hello", "queue/{q}/d/1",
 		}
 		for _, key := range unrelated {
-			if _, err := cl.Put(ctx, key, []byte("unrelated")); err != nil {
+			if _, err := cl.Put(ctx, key, []byte("unrelated"), client.AllowReserved()); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -188,7 +188,7 @@ func TestDepthIgnoresUnrelatedKeys(t *testing.T) {
 		q := s.PriorityQueue("q")
 
 		for _, key := range []string{"queue/{q}/r/hello", "queue/{q}/r/9x", "queue/{q}/p/hello", "queue/{q}/d/hello"} {
-			if _, err := s.Client().Put(t.Context(), key, nil); err != nil {
+			if _, err := s.Client().Put(t.Context(), key, nil, client.AllowReserved()); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -33,7 +33,7 @@ func TestQueueAfterRestore(t *testing.T) {
 				continue
 			}
 			leased++
-			if _, err := cl.Put(ctx, kv.Key, kv.Value); err != nil { // this detaches the key from its lease
+			if _, err := cl.Put(ctx, kv.Key, kv.Value, client.AllowReserved()); err != nil { // this detaches the key from its lease
 				t.Fatal(err)
 			}
 		}
@@ -58,7 +58,7 @@ func TestDelayedMessageWithoutTimer(t *testing.T) {
 
 		for name, lose := range map[string]func(key string) client.Op{
 			"missing":   func(key string) client.Op { return client.OpDelete(key) },
-			"permanent": func(key string) client.Op { return client.OpPut(key, nil) },
+			"permanent": func(key string) client.Op { return client.OpPut(key, nil, client.AllowReserved()) },
 		} {
 			pushed := time.Now()
 			if err := s.Queue(name).PushWith(ctx, []byte("later"), concurrency.PushDelay(delay)); err != nil {

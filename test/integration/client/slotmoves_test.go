@@ -118,7 +118,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			repeat(name, func(n int) error {
 				prefix := fmt.Sprintf(prefix, n)
 				for i := range 5 {
-					if _, err := cl.Put(ctx, prefix+strconv.Itoa(i), nil); err != nil {
+					if _, err := cl.Put(ctx, prefix+strconv.Itoa(i), nil, client.AllowReserved()); err != nil {
 						return ignoreIfDone(ctx, err)
 					}
 				}
@@ -133,7 +133,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 		for name, prefix := range map[string]string{"txn within a slot": "{t%d}/", "txn in all slots": "t/%d/"} {
 			repeat(name, func(n int) error {
 				prefix := fmt.Sprintf(prefix, n)
-				puts := []client.Op{client.OpPut(prefix+"a", nil), client.OpPut(prefix+"b", nil)}
+				puts := []client.Op{client.OpPut(prefix+"a", nil, client.AllowReserved()), client.OpPut(prefix+"b", nil, client.AllowReserved())}
 				if _, err := cl.Txn(ctx, client.Txn{Then: puts}); err != nil {
 					return ignoreIfDone(ctx, err)
 				}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
@@ -133,7 +134,7 @@ func TestDeregisterCritical(t *testing.T) {
 		a.put(t, "/agent/service/register", `{"Name":"`+name+`"}`)
 		status := map[string]string{"ill": "critical", "well": "passing"}[name]
 		record := fmt.Sprintf(`{"CheckID":%q,"Status":%q,"Type":"ttl","DeregisterAfter":1000000}`, name, status)
-		if _, err := c.Put(t.Context(), "{consul/dc1}s"+name+"/"+a.Name()+"/"+name+"/"+name, []byte(record)); err != nil {
+		if _, err := c.Put(t.Context(), "{consul/dc1}s"+name+"/"+a.Name()+"/"+name+"/"+name, []byte(record), client.AllowReserved()); err != nil {
 			t.Fatal(err)
 		}
 	}

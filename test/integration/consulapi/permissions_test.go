@@ -291,7 +291,7 @@ func TestChecksWithAuth(t *testing.T) {
 	}
 	other := strings.ReplaceAll(string(record.Value), "/up", "/other")
 	for id, text := range map[string]string{"2": other, "3": strings.Replace(other, `"User":"web"`, `"User":"root"`, 1)} {
-		if _, err := c.Put(t.Context(), key+id, []byte(text)); err != nil {
+		if _, err := c.Put(t.Context(), key+id, []byte(text), client.AllowReserved()); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -21,14 +21,15 @@ func TestRestoreWithLeased(t *testing.T) {
 
 	check := "{consul/dc1}sdead/" + a.Name() + "/dead/dead"
 	restored := client.Txn{Then: []client.Op{
-		client.OpPut(check, []byte(`{"CheckID":"dead","Status":"passing","Type":"ttl","TTL":1000000000,"DeregisterAfter":1000000}`)),
-		client.OpPut(check+"\x00t", nil),
+		client.OpPut(check, []byte(`{"CheckID":"dead","Status":"passing","Type":"ttl","TTL":1000000000,"DeregisterAfter":1000000}`),
+			client.AllowReserved()),
+		client.OpPut(check+"\x00t", nil, client.AllowReserved()),
 	}}
 	for kv, err := range c.Range(t.Context(), client.Prefix("{consul/dc1}")) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		restored.Then = append(restored.Then, client.OpPut(kv.Key, kv.Value))
+		restored.Then = append(restored.Then, client.OpPut(kv.Key, kv.Value, client.AllowReserved()))
 	}
 	if _, err := c.Txn(t.Context(), restored); err != nil {
 		t.Fatal(err)

@@ -349,7 +349,9 @@ func TestNoDistributedWrites(t *testing.T) {
 
 	const keyspaceKey = "{etcd/default/1}kx"
 	for name, op := range map[string]client.Op{
-		"put": client.OpPut(keyspaceKey, nil), "delete": client.OpDelete(keyspaceKey), "delete of a range": client.OpDeleteRange(client.Prefix("{etcd/default/1}k")),
+		"put":               client.OpPut(keyspaceKey, nil, client.AllowReserved()),
+		"delete":            client.OpDelete(keyspaceKey),
+		"delete of a range": client.OpDeleteRange(client.Prefix("{etcd/default/1}k")),
 	} {
 		if _, err := c.Txn(t.Context(), withOtherShards(op)); !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "etcd") {
 			t.Errorf("%s together with keys on other shards: %v", name, err)
@@ -359,7 +361,7 @@ func TestNoDistributedWrites(t *testing.T) {
 	if _, err := c.Txn(t.Context(), withOtherShards(client.OpGet(keyspaceKey))); err != nil {
 		t.Errorf("a read of the keyspace together with writes to other shards: %v", err)
 	}
-	if _, err := c.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut(keyspaceKey, nil)}}); err != nil {
+	if _, err := c.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut(keyspaceKey, nil, client.AllowReserved())}}); err != nil {
 		t.Errorf("a transaction on the keyspace's shard: %v", err)
 	}
 }

@@ -185,7 +185,7 @@ func TestRestoredLease(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		restored.Then = append(restored.Then, client.OpPut(kv.Key, kv.Value))
+		restored.Then = append(restored.Then, client.OpPut(kv.Key, kv.Value, client.AllowReserved()))
 	}
 	if _, err := c.Txn(ctx, restored); err != nil || len(restored.Then) == 0 {
 		t.Fatalf("restore %d keys: %v", len(restored.Then), err)

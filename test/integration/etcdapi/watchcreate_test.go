@@ -110,7 +110,7 @@ func TestWatchCompacted(t *testing.T) {
 	second := n.put(t, "k", "2")
 	cl := n.Client(t)
 	compactedKey := "{etcd/" + etcd.DefaultKeyspace + "/1}afloor"
-	if _, err := cl.Put(t.Context(), compactedKey, strconv.AppendInt(nil, second, 10)); err != nil {
+	if _, err := cl.Put(t.Context(), compactedKey, strconv.AppendInt(nil, second, 10), client.AllowReserved()); err != nil {
 		t.Fatal(err)
 	}
 

@@ -24,7 +24,7 @@ func put(t *testing.T, cl *client.Client, key, value string) uint64 {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), recoverTimeout)
 	defer cancel()
-	res, err := cl.Put(ctx, key, []byte(value))
+	res, err := cl.Put(ctx, key, []byte(value), client.AllowReserved())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -91,7 +91,7 @@ func TestFullDisksNativeKeys(t *testing.T) {
 			"a move":                            {client.OpDelete("{a}moved"), client.OpPut("{a}MOVED", []byte("some value"))},
 			"a put with the delete of no key":   {client.OpDelete("{a}missing"), client.OpPut("{a}new", nil)},
 			"a put with the delete of less":     {client.OpDelete("{a}moved"), client.OpPut("{a}new", make([]byte, 100))},
-			"a long value in a session's place": {client.OpPut("{zookeeper/default}s1", make([]byte, 100), client.WithLease(lock.Lease))},
+			"a long value in a session's place": {client.OpPut("{zookeeper/default}s1", make([]byte, 100), client.WithLease(lock.Lease), client.AllowReserved())},
 		} {
 			_, err := cl.Txn(timeoutContext(t, time.Second), client.Txn{Then: ops})
 			checkRejectedAsFull(t, name, err)
@@ -405,7 +405,7 @@ const sessionKeysBytes = 10 * 1020
 func putSessionKeys(ctx context.Context, cl *client.Client, lease uint64, first int) error {
 	var sessions []client.Op
 	for i := range 10 {
-		sessions = append(sessions, client.OpPut(fmt.Sprintf("{zookeeper/default}s%01000d", first+i), nil, client.WithLease(lease)))
+		sessions = append(sessions, client.OpPut(fmt.Sprintf("{zookeeper/default}s%01000d", first+i), nil, client.WithLease(lease), client.AllowReserved()))
 	}
 	_, err := cl.Txn(ctx, client.Txn{Then: sessions})
 	return err

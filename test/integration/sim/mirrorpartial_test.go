@@ -29,7 +29,7 @@ func (m *runningMirror) stopWithinTxn(to *client.Client, prefix string) (revisio
 	const keys = 16
 	var txn client.Txn
 	for i := range keys {
-		txn.Then = append(txn.Then, client.OpPut(fmt.Sprint(prefix, i), make([]byte, client.MaxTxnBytes/keys-1024)))
+		txn.Then = append(txn.Then, client.OpPut(fmt.Sprint(prefix, i), make([]byte, client.MaxTxnBytes/keys-1024), client.AllowReserved()))
 	}
 	ctx := timeoutContext(m.t, recoverTimeout)
 	res, err := m.source.Txn(ctx, txn)

@@ -260,9 +260,9 @@ func pushJobAsReleased(ctx context.Context, cl *client.Client, name, value strin
 	res, err := cl.Txn(ctx, client.Txn{
 		If: []client.Compare{client.IfMissing(prefix.LocationKey("job"))},
 		Then: []client.Op{
-			client.OpPut(key, queue.Encode(0, []byte(value))),
-			client.OpPut(prefix.LocationKey("job"), prefix.Location(key)),
-			client.OpPut(prefix.NameKey(position), []byte("job")),
+			client.OpPut(key, queue.Encode(0, []byte(value)), client.AllowReserved()),
+			client.OpPut(prefix.LocationKey("job"), prefix.Location(key), client.AllowReserved()),
+			client.OpPut(prefix.NameKey(position), []byte("job"), client.AllowReserved()),
 		},
 	})
 	return res.Succeeded, err
@@ -422,7 +422,7 @@ func TestNextJobPermissions(t *testing.T) {
 		record, message := prefix.NextKeys("job")
 		denied := []error{errorOf(producer.Queue("jobs").PutJob(ctx, "job", nil)), errorOf(producer.Queue("jobs").GetJob(ctx, "job"))}
 		for _, key := range []string{record, message} {
-			denied = append(denied, errorOf(producer.Client().Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(key, nil)}})))
+			denied = append(denied, errorOf(producer.Client().Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(key, nil, client.AllowReserved())}})))
 		}
 
 		l.put("next", concurrency.JobTaken)

@@ -35,9 +35,11 @@ func storeDeadLetters(t *testing.T, cl *client.Client, queueName string, n int, 
 		}
 		id := queue.Position(0, 5, sequence)
 		ids = append(ids, id)
-		ops = append(ops, client.OpPut(prefix.Key(queue.Dead, id), queue.Encode(1, payload)), client.OpPut(prefix.Key(queue.Reasons, id), []byte("why")))
+		ops = append(ops,
+			client.OpPut(prefix.Key(queue.Dead, id), queue.Encode(1, payload), client.AllowReserved()),
+			client.OpPut(prefix.Key(queue.Reasons, id), []byte("why"), client.AllowReserved()))
 		if name != nil {
-			ops = append(ops, client.OpPut(prefix.NameKey(id), []byte(name(i))))
+			ops = append(ops, client.OpPut(prefix.NameKey(id), []byte(name(i)), client.AllowReserved()))
 		}
 	}
 	for batch := range slices.Chunk(ops, min(3000, 4<<20/(len(payload)+1))) {

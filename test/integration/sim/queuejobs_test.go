@@ -152,8 +152,8 @@ func TestJobDelaysWithSlowClock(t *testing.T) {
 		for i := range 600 {
 			bucket := fmt.Sprintf("%016x%08x", time.Now().Add(-time.Minute).UnixNano(), i)
 			pushes = append(pushes,
-				client.OpPut(fmt.Sprintf("%s%s/9%026x.0", messages, bucket, i), []byte("\x01\x00later")),
-				client.OpPut(timers+bucket, nil, client.WithTTL(time.Hour)))
+				client.OpPut(fmt.Sprintf("%s%s/9%026x.0", messages, bucket, i), []byte("\x01\x00later"), client.AllowReserved()),
+				client.OpPut(timers+bucket, nil, client.WithTTL(time.Hour), client.AllowReserved()))
 		}
 		_, err := cl.Txn(t.Context(), client.Txn{Then: pushes})
 		noError(t, err)

@@ -54,7 +54,7 @@ func storeBacklog(t *testing.T, cl *client.Client, name string, revision uint64,
 	var txn client.Txn
 	for i := range uint64(n) {
 		key := queue.PrefixOf(name).Key(queue.Waiting, queue.Position(0, revision, 1000+i))
-		txn.Then = append(txn.Then, client.OpPut(key, queue.Encode(0, nil)))
+		txn.Then = append(txn.Then, client.OpPut(key, queue.Encode(0, nil), client.AllowReserved()))
 	}
 	_, err := cl.Txn(t.Context(), txn)
 	noError(t, err)

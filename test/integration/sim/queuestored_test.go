@@ -34,7 +34,7 @@ func (s *storedQueue) position() string {
 }
 
 func (s *storedQueue) put(part, rest string, value []byte, opts ...client.PutOption) {
-	noError(s.t, errorOf(s.client.Put(s.t.Context(), s.prefix.Key(part, rest), value, opts...)))
+	noError(s.t, errorOf(s.client.Put(s.t.Context(), s.prefix.Key(part, rest), value, append(opts, client.AllowReserved())...)))
 }
 
 func (s *storedQueue) addWaiting(value string) {

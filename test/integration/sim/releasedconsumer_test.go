@@ -78,7 +78,7 @@ func (c releasedConsumer) Ack(ctx context.Context, id string) error {
 // Renew restarts the timer, and blanks its value.
 func (c releasedConsumer) Renew(ctx context.Context, id string) error {
 	timer, _ := c.prefix.OwnTimer(id)
-	return c.ifTaken(ctx, id, client.OpPut(timer, nil /* value */, client.WithTTL(c.visibility)))
+	return c.ifTaken(ctx, id, client.OpPut(timer, nil /* value */, client.WithTTL(c.visibility), client.AllowReserved()))
 }
 
 func (c releasedConsumer) ifTaken(ctx context.Context, id string, op client.Op) error {
@@ -110,15 +110,15 @@ func (c releasedConsumer) Fail(ctx context.Context, id string, delay time.Durati
 		case c.maxAttempts > 0 && attempts >= c.maxAttempts:
 			key = c.prefix.Key(queue.Dead, position)
 			if reason != "" {
-				err = tx.Put(c.prefix.Key(queue.Reasons, position), []byte(reason))
+				err = tx.Put(c.prefix.Key(queue.Reasons, position), []byte(reason), client.AllowReserved())
 			}
 		case delay > 0:
 			now := time.Now()
 			bucket := queue.DelayedBucket(now.Add(delay), rand.Uint32(), queue.AfterDelay)
 			key = c.prefix.Key(queue.Taken, bucket+"/"+queue.WithRevision(position, revision.FromTime(now))+".0")
-			err = tx.Put(c.prefix.Key(queue.Timers, bucket), nil /* value */, client.WithTTL(max(delay, client.MinLeaseTTL)))
+			err = tx.Put(c.prefix.Key(queue.Timers, bucket), nil /* value */, client.WithTTL(max(delay, client.MinLeaseTTL)), client.AllowReserved())
 		}
-		return errors.Join(err, c.deleteTaken(tx, id, key), tx.Put(key, queue.Encode(attempts, payload)))
+		return errors.Join(err, c.deleteTaken(tx, id, key), tx.Put(key, queue.Encode(attempts, payload), client.AllowReserved()))
 	})
 	return err
 }
@@ -130,7 +130,7 @@ func (c releasedConsumer) Release(ctx context.Context, id string) error {
 		if err != nil {
 			return err
 		}
-		return errors.Join(c.deleteTaken(tx, id, key), tx.Put(key, queue.Encode(max(attempts-1, 0), payload)))
+		return errors.Join(c.deleteTaken(tx, id, key), tx.Put(key, queue.Encode(max(attempts-1, 0), payload), client.AllowReserved()))
 	})
 	return err
 }
@@ -150,7 +150,7 @@ func (c releasedConsumer) getTaken(tx *client.Tx, id string) (attempts int, payl
 func (c releasedConsumer) deleteTaken(tx *client.Tx, id, movedTo string) error {
 	records, err := c.nameRecords(tx.Get, id)
 	if len(records) > 0 && movedTo != "" && !strings.HasPrefix(movedTo, c.prefix.Key(queue.Dead, "")) {
-		err = tx.Put(records[0], c.prefix.Location(movedTo))
+		err = tx.Put(records[0], c.prefix.Location(movedTo), client.AllowReserved())
 		records = nil
 	}
 

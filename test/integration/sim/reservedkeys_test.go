@@ -169,7 +169,7 @@ func TestReservedKeysInTxnWithDelete(t *testing.T) {
 		putMixedKeys(t, cl)
 		res, err := cl.Txn(t.Context(), client.Txn{Then: []client.Op{
 			client.OpDeleteRange(client.Prefix("q")),
-			client.OpPut("queue/{mail}/x/3", nil),
+			client.OpPut("queue/{mail}/x/3", nil, client.AllowReserved()),
 			client.OpCount(client.Prefix("q")),
 			client.OpCount(client.Prefix("q"), client.IncludeReserved()),
 			client.OpRange(client.Prefix("queue/{mail}/")),
@@ -181,7 +181,7 @@ func TestReservedKeysInTxnWithDelete(t *testing.T) {
 		}
 
 		_, err = cl.Txn(t.Context(), client.Txn{Then: []client.Op{
-			client.OpDeleteRange(client.Prefix("q")), client.OpPut("queue/{mail}/x/4", nil), client.OpPut("queued-at", nil),
+			client.OpDeleteRange(client.Prefix("q")), client.OpPut("queue/{mail}/x/4", nil, client.AllowReserved()), client.OpPut("queued-at", nil),
 		}})
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("a put of a deleted key: got %v, want ErrInvalid", err)

@@ -61,7 +61,7 @@ func TestRestoreKeepsShortLeases(t *testing.T) {
 			for _, key := range []string{
 				"service/" + ttl.String(), "election/" + name, queue.PrefixOf("jobs").Key(queue.Timers, name), "barrier/{b}/" + name + "-owner",
 			} {
-				noError(t, errorOf(cl.Put(ctx, key, nil, client.WithLease(lease))))
+				noError(t, errorOf(cl.Put(ctx, key, nil, client.WithLease(lease), client.AllowReserved())))
 			}
 		}
 		base := backUp(t, cl, store)

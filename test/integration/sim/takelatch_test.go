@@ -68,7 +68,7 @@ func TestTakeAmongTxns(t *testing.T) {
 					if access == "compare" {
 						txn.If = []client.Compare{client.IfExists(message)}
 					} else {
-						txn.Then = append(txn.Then, client.OpPut(message, queue.Encode(0, nil)))
+						txn.Then = append(txn.Then, client.OpPut(message, queue.Encode(0, nil), client.AllowReserved()))
 					}
 					_, err := cl.Txn(f.ctx, txn)
 					return err

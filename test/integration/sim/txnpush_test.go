@@ -89,7 +89,7 @@ func pushAsReleased(ctx context.Context, cl *client.Client, q *concurrency.Queue
 	ops := []client.Op{client.OpPut(otherKey, nil)}
 	for i, value := range values {
 		position := queue.Position(0, read.Revision, uint64(queue.MaxBatch+i))
-		ops = append(ops, client.OpPut(prefix.Key(queue.Waiting, position), queue.Encode(0, []byte(value))))
+		ops = append(ops, client.OpPut(prefix.Key(queue.Waiting, position), queue.Encode(0, []byte(value)), client.AllowReserved()))
 	}
 	return errorOf(cl.Txn(ctx, client.Txn{Then: ops}))
 }

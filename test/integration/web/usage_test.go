@@ -3,21 +3,32 @@ package web
 import (
 	"fmt"
 	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
 // TestUsage: small directories have exact counts and sizes, large ones have an estimated size, and internal ones are marked.
 func TestUsage(t *testing.T) {
-	addr := startNode(t, nil)
+	node := testnode.Open(t, testnode.Config(t))
+	addr := node.HTTPAddr()
+	c, err := client.New(client.Config{Endpoints: node.ClientAddrs()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+
 	values := map[string]string{"a": "12", "a/": "", "a/b/c": "123", "ab": "", "once/mine": "", "queue/{q}/m": "1", "z/1": "1"}
 	for i := range 6 {
 		values[fmt.Sprint("big/", i)] = strings.Repeat("x", 1_000_000)
 	}
 	for key, value := range values {
-		call(t, http.MethodPut, addr, "/v1/keys?key="+url.QueryEscape(key), value).wantStatus(t, http.StatusOK)
+		if _, err := c.Put(t.Context(), key, []byte(value), client.AllowReserved()); err != nil {
+			t.Fatal(err)
+		}
 	}
 
 	type usage struct {

@@ -37,7 +37,7 @@ func TestUndoRestoreKeepsOtherWrites(t *testing.T) {
 		source, spare := clients[0], clients[1]
 
 		for _, key := range []string{"a", "b", "overwritten", "{consul/dc1}kx", "{zookeeper/z}n/x"} {
-			written(source.Put(ctx, key, nil))
+			written(source.Put(ctx, key, nil, client.AllowReserved()))
 		}
 		written(source.Put(ctx, "ttl", nil, client.WithTTL(time.Hour)))
 		shared := client.WithLease(must[uint64](t)(source.Grant(ctx, 2*time.Hour)))

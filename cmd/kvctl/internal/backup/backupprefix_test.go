@@ -130,7 +130,7 @@ func TestBulkWritesSpareReservedKeys(t *testing.T) {
 			wantKeys(fmt.Sprintf("a restore with %+v", test.flags), test.want...)
 		}
 
-		must[client.PutResult](t)(c.Put(t.Context(), job, nil))
+		must[client.PutResult](t)(c.Put(t.Context(), job, nil, client.AllowReserved()))
 		captureOutput(t, app, func() error {
 			return restorePrefix(t.Context(), app, c, &prefixFlags{prefix: "q", withDeletes: true, overwrite: true}, 1, "", backupOf("q"))
 		})

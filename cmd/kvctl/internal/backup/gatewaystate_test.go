@@ -71,7 +71,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 				opts = nil
 			}
 			if test.before != "" {
-				if _, err := c.Put(ctx, test.key, []byte(test.before), opts...); err != nil {
+				if _, err := c.Put(ctx, test.key, []byte(test.before), append(opts, client.AllowReserved())...); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -127,7 +127,7 @@ func TestPrefixRestoresConsulKey(t *testing.T) {
 				if suffix == holder || suffix == delay {
 					opts = append(opts, client.WithTTL(time.Hour))
 				}
-				if _, err := c.Put(t.Context(), key+suffix, []byte(value), opts...); err != nil {
+				if _, err := c.Put(t.Context(), key+suffix, []byte(value), append(opts, client.AllowReserved())...); err != nil {
 					t.Fatal(err)
 				}
 			}

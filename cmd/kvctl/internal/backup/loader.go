@@ -204,7 +204,7 @@ func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 	case isConsulKV(entry.Key) && entry.Expires.IsZero() && !l.flags.createOnly:
 		res, err := l.client.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfLease(entry.Key, client.Equal, 0)},
-			Then: []client.Op{client.OpPut(entry.Key, entry.Value)},
+			Then: []client.Op{client.OpPut(entry.Key, entry.Value, client.AllowReserved())},
 		})
 		if err == nil && !res.Succeeded {
 			err = client.ErrConditionFailed
@@ -212,7 +212,7 @@ func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 		return err
 	}
 
-	var opts []client.PutOption
+	opts := []client.PutOption{client.AllowReserved()} // the import has checked which keys it may write
 	if !entry.Expires.IsZero() {
 		ttl := min(max(time.Until(entry.Expires), client.MinLeaseTTL), client.MaxLeaseTTL)
 		opts = append(opts, client.WithTTL(ttl))
