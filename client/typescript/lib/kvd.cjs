@@ -68,6 +68,19 @@ function decodeFields(data) {
     if (typeof number === "string")
         record.number = narrowed(BigInt(number));
 }
+/** Makes the use of a result that kvd could not return an error. `results[0]?.get?.kv` would look like a missing key. */
+function guardMissingResults(txn) {
+    for (const result of txn.results ?? []) {
+        if (!result.error)
+            continue;
+        const get = () => {
+            throw new KvdError("answer_lost", `the operation was executed, but its result is missing: ${result.error}`);
+        };
+        for (const kind of ["get", "put", "delete", "range", "increment"])
+            Object.defineProperty(result, kind, { get });
+    }
+    return txn;
+}
 /** Some responses have a payload in one form only. This adds the others that a message has. */
 function completePayload(record) {
     if (record.value)
@@ -166,6 +179,18 @@ function responseError(status, body, retryAfter) {
 const UNIT_MS = { ns: 1e-6, us: 1e-3, µs: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5, d: 864e5 };
 const DURATION_PART = /(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d)/gy;
 const MAX_REASON_BYTES = 1024;
+/**
+ * The options that restrict what a call writes, or choose the data that it reads. One that is undefined usually comes
+ * from `?.` or a misspelled property, and the call would succeed without its restriction.
+ */
+const GUARDS = new Set("ifRevision ifExists compares fences lease lock min max prefix contains revision asOf after since until".split(" "));
+/** Their counterparts in a query. */
+const GUARD_PARAMS = new Set("fence lease lock min max name key prefix start end contains revision as-of since until".split(" "));
+/** The only fields of an operation in which undefined means the default. */
+const OPTIONAL_FIELDS = new Set("ttl keep_ttl ensure_ttl prev limit reverse keys_only count_only priority delay at replace running".split(" "));
+function missingGuard(name) {
+    return new TypeError(`${name} is undefined: pass a value, or omit it if the call must not depend on it`);
+}
 function invalid(name, value, expected) {
     return new TypeError(`${name} is ${(0, node_util_1.inspect)(value, { depth: 0, maxStringLength: 40 })}: must be ${expected}`);
 }
@@ -205,6 +230,11 @@ function toName(name, value) {
         throw new URIError(`${name} is not valid Unicode: it has an unpaired surrogate`);
     return value;
 }
+function toNonEmpty(name, value) {
+    if (value === "")
+        throw invalid(name, value, "non-empty");
+    return toName(name, value);
+}
 /** Like toName, but also accepts the string of a key that is not UTF-8. */
 function toKey(name, value) {
     const isEscaped = typeof value === "string" && !isWellFormed(value) && keyText(keyBytes(value)) === value;
@@ -231,6 +261,10 @@ function toInteger(name, value) {
     }
     return BigInt(value);
 }
+/** Only an omitted amount is 1. An undefined one is a missing value. */
+function amountOf(args) {
+    return toInteger("the amount", args.length === 0 ? 1 : args[0]);
+}
 function isInt64(integer) {
     return BigInt.asIntN(64, integer) === integer;
 }
@@ -244,18 +278,24 @@ function toTime(name, value) {
 }
 /** No age is as large as a revision. */
 const MIN_REVISION = 1e14;
+/** As an age in seconds, this would be 31 years. */
+const MIN_UNIX_TIME = 1e9;
 function toPointInTime(name, value) {
     if (node_util_1.types.isDate(value))
         return toTime(name, value);
     if (typeof value === "string" && /^(now$|\d{4}-)/.test(value))
         return value;
+    if (typeof value !== "string" && typeof value !== "number")
+        throw invalid(name, value, "a point in time");
     const isRevision = Number.isSafeInteger(Number(value)) && Number(value) >= MIN_REVISION;
-    return isRevision ? String(value) : toDuration(name, value);
+    if (isRevision)
+        return String(value);
+    if (Number(value) >= MIN_UNIX_TIME)
+        throw invalid(name, value, "a Date, an age or a revision, but not a Unix time");
+    return toDuration(name, value);
 }
 function toJobName(value) {
-    if (value === "")
-        throw invalid("the job's name", value, "non-empty");
-    return toName("the job's name", value);
+    return toNonEmpty("the job's name", value);
 }
 /** Returns the whole characters of a reason that a dead letter can keep. */
 function toReason(reason = "") {
@@ -288,10 +328,13 @@ function checkFunction(name, value) {
     if (typeof value !== "function")
         throw invalid(name, value, "a function");
 }
-function toFences(fences) {
+function toFences(fences = []) {
     if (!Array.isArray(fences))
         throw invalid("fences", fences, "an array of locks");
-    return fences.map((f) => ({ lock: toName("a fence's lock", f?.lock), token: toCount("a fence's token", f.token) }));
+    return Array.from(fences, toFence);
+}
+function toFence(fence) {
+    return { lock: toNonEmpty("a fence's lock", fence?.lock), token: toCount("a fence's token", fence?.token) };
 }
 /** The query parameter and the conversion of each option that has one. */
 const PARAMETERS = {
@@ -305,9 +348,9 @@ const PARAMETERS = {
     initial: ["initial", toFlag],
     keepTtl: ["keep_ttl", toFlag],
     keysOnly: ["keys_only", toFlag],
-    lease: ["lease", toName],
+    lease: ["lease", toNonEmpty],
     limit: ["limit", toCount],
-    lock: ["lock", toName],
+    lock: ["lock", toNonEmpty],
     max: ["max", toDecimal],
     maxAttempts: ["max_attempts", toCount],
     min: ["min", toDecimal],
@@ -329,7 +372,7 @@ const PARAMETERS = {
 function isPlainObject(value) {
     return Object.prototype.toString.call(value) === "[object Object]";
 }
-/** Rejects unknown options: a misspelled `ttl` would otherwise make a key permanent. */
+/** Rejects the options that would be dropped: a misspelled `ttl` would otherwise make a key permanent. */
 function checkOptions(options, allowed) {
     if (!isPlainObject(options))
         throw invalid("options", options, "an object");
@@ -337,6 +380,25 @@ function checkOptions(options, allowed) {
         if (!allowed.includes(name))
             throw new TypeError(`unknown option ${(0, node_util_1.inspect)(name)}: use ${allowed.join(", ")}`);
     }
+    for (const name of allowed) {
+        if (!(name in options))
+            continue;
+        const value = Reflect.get(options, name);
+        if (value === null)
+            throw invalid(name, value, "a value, or omitted");
+        if (value === undefined && GUARDS.has(name))
+            throw missingGuard(name);
+    }
+}
+/** Checks options that are read later, when the caller may have changed its object. A spread would miss getters. */
+function copyOptions(options, allowed) {
+    checkOptions(options, allowed);
+    const given = allowed.filter((name) => name in options);
+    return Object.fromEntries(given.map((name) => [name, Reflect.get(options, name)]));
+}
+/** Like copyOptions, and it also allows the options that every call has. */
+function copyCallOptions(options, ...allowed) {
+    return copyOptions(options, [...allowed, "timeout", "signal"]);
 }
 /** Rejects options after a method's last parameter. It ignores other values, such as the index that `map` passes. */
 function rejectExtraOptions(method, extra) {
@@ -369,13 +431,65 @@ function convertOptions(options, allowed) {
 }
 /** Expands an argument that is either the options, or the value of the most common one. */
 function toOptions(argument, name) {
+    if (argument === undefined)
+        return {};
     return typeof argument === "object" && argument !== null ? argument : { [name]: argument };
+}
+/** Returns a copy of the certificates, because an agent reads them for each new connection. */
+function toTls(tls) {
+    checkOptions(tls, ["ca", "cert", "key"]);
+    // Without a CA, Node.js would trust the public ones.
+    if ("ca" in tls && tls.ca === undefined)
+        throw missingGuard("tls.ca");
+    const copy = (name, pem) => {
+        if (pem === undefined)
+            return undefined;
+        if (Array.isArray(pem) && pem.length > 0)
+            return pem.map((item) => copy(name, item));
+        const isPem = (typeof pem === "string" || node_util_1.types.isUint8Array(pem)) && pem.length > 0;
+        if (!isPem)
+            throw invalid(`tls.${name}`, pem, "the contents of a PEM file");
+        return toBuffer(pem);
+    };
+    return { ca: copy("ca", tls.ca), cert: copy("cert", tls.cert), key: copy("key", tls.key) };
+}
+/** Returns the parameters of `Client.request`, together with those in the query of its route. */
+function toQuery(route, query, params) {
+    if (!isPlainObject(params))
+        throw invalid("the query", params, "an object");
+    const all = {};
+    for (const [name, value] of new URLSearchParams(query)) {
+        if (name !== "fence" && name in all)
+            throw invalid("the route", route, `without a second ${name}`);
+        all[name] = name === "fence" ? [...(all.fence ?? []), value] : value;
+    }
+    for (const [name, value] of Object.entries(params)) {
+        if (value === undefined && GUARD_PARAMS.has(name))
+            throw missingGuard(name);
+        if (value === undefined)
+            continue;
+        if (name in all)
+            throw invalid("the route", route, `without ${name}, which the parameters also have`);
+        all[name] = toQueryValue(name, value);
+    }
+    return all;
+}
+function toQueryValue(name, value) {
+    const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
+    if (isDuration && value !== "none")
+        return toDuration(name, value);
+    if (["add", "min", "max"].includes(name))
+        return toDecimal(name, value);
+    if (Array.isArray(value))
+        return Array.from(value, (item) => toKey(name, item));
+    if (["string", "bigint", "boolean"].includes(typeof value) || Number.isFinite(value))
+        return value;
+    throw invalid(name, value, "a string, a number, a boolean or an array of strings");
 }
 function rangeParams(range, allowed = ["start", "end"]) {
     if (typeof range !== "object")
         return { prefix: toKey("the prefix", range) };
-    checkOptions(range, allowed);
-    return Object.fromEntries(Object.entries(range).map(([name, value]) => [name, toKey(name, value)]));
+    return Object.fromEntries(Object.entries(copyOptions(range, allowed)).map(([name, key]) => [name, toKey(name, key)]));
 }
 /** An empty or undefined variable would select every key, or every key on one side. */
 function checkDeletedRange(fields) {
@@ -385,9 +499,10 @@ function checkDeletedRange(fields) {
     }
 }
 function conditionHeaders({ ifRevision, ifExists = false }) {
+    const mustExist = toFlag("ifExists", ifExists);
     if (ifRevision === undefined)
-        return toFlag("ifExists", ifExists) ? { "If-Match": "*" } : {};
-    if (ifExists)
+        return mustExist ? { "If-Match": "*" } : {};
+    if (mustExist)
         throw new TypeError("ifRevision and ifExists are mutually exclusive");
     return toCount("ifRevision", ifRevision) === 0 ? { "If-None-Match": "*" } : { "If-Match": `"${ifRevision}"` };
 }
@@ -401,18 +516,27 @@ function toRoute(...segments) {
     });
     return `/v1/${escaped.join("/")}`;
 }
-/** Returns the body of a request for many messages. */
+/** Reports whether a selection is exactly `{ all: true }`. */
 function isAll(selection) {
-    return JSON.stringify(selection) === '{"all":true}';
+    return isPlainObject(selection) && Object.keys(selection).join() === "all" && Reflect.get(selection, "all") === true;
 }
 function encodeTxn(then, { compares, otherwise, fences }) {
-    if (!Array.isArray(then))
-        throw invalid("the list of operations", then, "an array");
-    const txn = { if: compares, then, else: otherwise, fences: fences && toFences(fences) };
+    checkObjects("the list of operations", then);
+    if (otherwise !== undefined)
+        checkObjects("otherwise", otherwise);
+    if (compares !== undefined)
+        checkObjects("compares", compares);
+    const txn = definedFields({ if: compares, then, else: otherwise, fences: toFences(fences) });
     // JSON.stringify has no way to write a bigint, so amounts and bounds lose their quotes afterwards.
     return Buffer.from(JSON.stringify(txn, encodeTxnField).replace(/"(add|min|max)":"(-?\d+)"/g, '"$1":$2'));
 }
+function checkObjects(name, list) {
+    if (!Array.isArray(list) || !Array.from(list).every(isPlainObject))
+        throw invalid(name, list, "an array of objects");
+}
 function encodeTxnField(name, field) {
+    if (field === undefined && !OPTIONAL_FIELDS.has(name))
+        throw missingGuard(name);
     if (field === undefined)
         return field;
     if (["ttl", "ensure_ttl", "delay"].includes(name))
@@ -427,30 +551,50 @@ function encodeTxnField(name, field) {
         throw invalid(name, field, "a string");
     if (typeof field === "number")
         return toCount(name, field);
-    if (typeof field !== "object" || field === null || Array.isArray(field))
+    if (typeof field === "string" || typeof field === "boolean")
         return field;
-    const encoded = { ...field };
+    if (Array.isArray(field) && ["if", "then", "else", "fences"].includes(name))
+        return field;
+    // JSON would omit a function, and lose the contents of a promise or a map.
+    if (!isPlainObject(field))
+        throw invalid(name, field, "a string, a number, a boolean or an object");
+    return encodeTxnObject(name, field);
+}
+function encodeTxnObject(name, object) {
+    const encoded = { ...object };
     if (name === "delete")
         checkDeletedRange(encoded);
+    // Only a comparison may name the absence of a lease.
+    if (name === "put" && encoded.lease === "")
+        throw invalid("lease", encoded.lease, "non-empty");
     for (const names of [
         ["value", "text", "value_base64"],
         ["key", "key_base64"],
     ]) {
-        const isAmbiguous = names.filter((name) => encoded[name] !== undefined).length > 1;
-        if (isAmbiguous)
+        const given = names.filter((name) => encoded[name] !== undefined);
+        if (given.length > 1)
             throw new TypeError(`${names.join(", ")} are mutually exclusive`);
+        // A result has no text if its value is not UTF-8, so an unused form may be undefined.
+        if (given.length === 1)
+            for (const name of names)
+                if (name !== given[0])
+                    delete encoded[name];
     }
     if (encoded.at !== undefined && typeof encoded.at !== "string")
         encoded.at = toTime("at", encoded.at);
-    if ("value" in field) {
-        encoded.value = undefined;
-        encoded.value_base64 = toBuffer(field.value).toString("base64");
+    if ("value" in encoded) {
+        encoded.value_base64 = toBuffer(encoded.value).toString("base64");
+        delete encoded.value;
     }
     if (typeof encoded.key === "string" && !isWellFormed(encoded.key)) {
         encoded.key_base64 = keyBytes(toKey("key", encoded.key)).toString("base64");
-        encoded.key = undefined;
+        delete encoded.key;
     }
     return encoded;
+}
+/** Returns the fields that have a value, for the operations that the client builds itself. */
+function definedFields(fields) {
+    return Object.fromEntries(Object.entries(fields).filter(([, value]) => value !== undefined));
 }
 // Runs the functions of an application to their end. A function that has returned may not have done its work yet.
 function checkCallback(name, fn) {
@@ -460,17 +604,23 @@ function checkCallback(name, fn) {
 }
 /** Reports whether a function's awaited result needs completeWork. */
 function hasWork(result) {
-    return itemsOf(result).some((item) => isPromise(item) || isGenerator(item));
+    return itemsOf(result).some((item) => isPromise(item) || isGenerator(item) || isOutcome(item));
 }
-/** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
+/**
+ * Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. It throws a
+ * Snooze or GiveUp that the function has returned, as a handler in Go would.
+ */
 async function completeWork(result) {
     const items = itemsOf(result);
     // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
-    const outcomes = await Promise.allSettled(items.map((item) => (isPromise(item) ? Promise.resolve(item).then(completeWork) : undefined)));
-    for (const outcome of outcomes) {
-        if (outcome.status === "rejected")
-            throw outcome.reason;
+    const settled = await Promise.allSettled(items.map((item) => (isPromise(item) ? Promise.resolve(item).then(completeWork) : undefined)));
+    for (const promise of settled) {
+        if (promise.status === "rejected")
+            throw promise.reason;
     }
+    const outcome = items.find(isOutcome);
+    if (outcome)
+        throw outcome;
     if (items.some(isGenerator))
         throw new TypeError("the function has returned a generator without running it");
 }
@@ -483,6 +633,9 @@ function itemsOf(result) {
                 items.add(inner);
     }
     return [...items];
+}
+function isOutcome(value) {
+    return value instanceof Snooze || value instanceof GiveUp;
 }
 /** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */
 function isPromise(value) {
@@ -620,7 +773,7 @@ function onAbort(signal, action) {
         signal?.addEventListener("abort", listener, { once: true });
     return () => signal?.removeEventListener("abort", listener);
 }
-// Keeps a client with several endpoints on one cluster. Two clusters would grant the same lock twice.
+// Keeps a client on one cluster. Two clusters would grant the same lock twice.
 const CLUSTER_HEADER = "kvd-cluster";
 /** How much longer than the first endpoint the others may take to report their cluster. */
 const OTHER_ENDPOINTS_WAIT_MS = 500;
@@ -634,7 +787,19 @@ class Membership {
         this.#members = members;
     }
     isVerified(node) {
-        return this.#verified.has(node) || this.#members().length === 1;
+        return this.#verified.has(node);
+    }
+    /** A proxy may withhold the ID from `identify`, but pass it in other responses. */
+    recordResponse(node, id) {
+        if (id && this.isVerified(node))
+            this.cluster ??= id;
+    }
+    /** A single endpoint could be a load balancer, so nothing tells a replaced cluster from a second one. */
+    checkSoleEndpoint(node) {
+        if (this.#members().length > 1)
+            return;
+        throw new NotSentError("mixed_clusters", `${node.host} has led to cluster ${this.cluster}, and now leads to another: put only the nodes of one cluster ` +
+            "behind that address, or create a new client if the cluster was replaced");
     }
     /** After a failure, another process may have taken the node's address. */
     doubt(node) {
@@ -658,7 +823,7 @@ class Membership {
                 throw new NotSentError("unavailable", "the other endpoints have not responded yet", true);
             if (this.cluster === undefined)
                 this.#choose(responses);
-            else
+            else if (others.length > 0)
                 this.#followReplacement([...responses.values()]);
         }
         for (const [member, id] of responses) {
@@ -668,6 +833,7 @@ class Membership {
                 this.doubt(member);
         }
         if (cluster && cluster !== this.cluster) {
+            this.checkSoleEndpoint(node);
             throw new NotSentError("unavailable", `${node.host} belongs to cluster ${cluster}, not ${this.cluster}`, true);
         }
     }
@@ -799,6 +965,7 @@ class Endpoint {
         }
         const response = await this.#request(attempt, scope);
         const status = response.statusCode ?? 0;
+        this.#membership.recordResponse(this, response.headers[CLUSTER_HEADER]);
         if (status < 300)
             return response;
         // The whole cluster may have been replaced.
@@ -808,6 +975,8 @@ class Endpoint {
             this.#membership.doubt(this);
         // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
         const error = await readError(response);
+        if (status === 421 && error instanceof NotSentError)
+            this.#membership.checkSoleEndpoint(this);
         attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
         throw error;
     }
@@ -1085,21 +1254,20 @@ class Cluster {
     #onOutage;
     constructor(urls, options) {
         checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage", "allowTokenInClear"]);
-        const { token, tls, allowTokenInClear = false, timeout, randomize = true } = options;
-        if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
+        const { token = "", tls, allowTokenInClear = false, timeout, randomize = true } = options;
+        if (!Array.isArray(urls) || urls.length === 0 || !Array.from(urls).every((url) => /^https?:\/\//.test(url))) {
             throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
         }
-        const bearer = token?.trim() ?? "";
-        if (!/^[ -~]*$/.test(bearer))
+        const bearer = typeof token === "string" ? token.trim() : undefined;
+        if (bearer === undefined || !/^[ -~]*$/.test(bearer))
             throw new TypeError("the token must be one line of ASCII text");
-        if (typeof allowTokenInClear !== "boolean")
-            throw new TypeError("allowTokenInClear must be true or false");
-        if (tls)
-            checkOptions(tls, ["ca", "cert", "key"]);
+        toFlag("allowTokenInClear", allowTokenInClear);
+        toFlag("randomize", randomize);
+        const certificates = tls === undefined ? undefined : toTls(tls);
         if (tls && urls.some((url) => url.startsWith("http:")))
             throw new TypeError("tls requires https:// endpoints");
         const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
-        const agent = tls && new https.Agent({ ...tls, keepAlive: true, timeout: IDLE_CONNECTION_MS });
+        const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
         const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
         const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
         this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));
@@ -1499,8 +1667,8 @@ class Claim {
         return -Infinity;
     }
 }
-async function holdLock(cluster, name, options, work) {
-    toParams(options, "ttl", "wait", "owner", "shared");
+async function holdLock(cluster, name, given, work) {
+    const options = copyCallOptions(given, "ttl", "wait", "owner", "shared");
     checkCallback("the last argument of hold", work);
     const requested = performance.now();
     const lock = await acquireLock(cluster, name, options);
@@ -1562,10 +1730,10 @@ async function releaseClaim(cluster, lock, claim, { timeout }) {
     }
     return leftMs > 0;
 }
-// What a handler can throw, and the reason that its job then keeps.
+// What a handler can throw or return, and the reason that its job then keeps.
 /** kvd rejects a settle with a longer delay, which would end the worker. */
 const MAX_DELAY_MS = 10 * 365 * 24 * 3600 * 1000;
-/** Throw it from a handler to run the job again after a delay, without using up an attempt. */
+/** Throw or return it from a handler to run the job again after a delay, without using up an attempt. */
 class Snooze extends Error {
     name = "Snooze";
     delay;
@@ -1575,11 +1743,15 @@ class Snooze extends Error {
     }
 }
 exports.Snooze = Snooze;
-/** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */
+/** Throw or return it from a handler to make the job a dead letter now. It takes the arguments of Error. */
 class GiveUp extends Error {
     name = "GiveUp";
 }
 exports.GiveUp = GiveUp;
+/** It also recognizes the errors of another realm, such as Node's own under Jest. */
+function isError(value) {
+    return value instanceof Error || node_util_1.types.isNativeError(value);
+}
 /** Describes an error and all that it wraps, outermost first, as far as a job can keep that. */
 function describeFailure(thrown) {
     let reason = "";
@@ -1591,9 +1763,8 @@ function describeFailure(thrown) {
             reason += "; caused by ";
         // A handler can throw any value, even one whose getters or conversion to a string throw.
         try {
-            const isError = error instanceof Error || node_util_1.types.isNativeError(error);
-            reason += isError || typeof error === "string" ? String(error) : (0, node_util_1.inspect)(error);
-            if (isError)
+            reason += isError(error) || typeof error === "string" ? String(error) : (0, node_util_1.inspect)(error);
+            if (isError(error))
                 for (const inner of wrappedBy(error))
                     errors.add(inner);
         }
@@ -2076,6 +2247,8 @@ class QueueWorker {
         let failure;
         try {
             const result = await this.#handler(taken.job);
+            if (isError(result))
+                throw result;
             if (hasWork(result))
                 await completeWork(result);
         }
@@ -2163,36 +2336,43 @@ class QueueWorker {
         this.#stop.abort();
     }
 }
+const INITIAL_KEYS = "its initial keys";
+const ALL_CHANGES = "the changes up to until";
 /**
  * Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next().
  * It calls start immediately, but reports all errors through the generator.
  */
 function stoppable(options, start) {
+    const { timeout = Infinity, signal } = options ?? {};
     const stop = new AbortController();
     const newScope = () => {
-        const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
+        const caller = new Scope(toMs("timeout", timeout), signal);
         const scope = new Scope(0, stop.signal, caller.leftMs);
         return { scope, ignoreCaller: onAbort(caller.signal, () => stop.abort()) };
     };
-    const limited = (step) => {
-        const { scope, ignoreCaller } = newScope();
-        return step(scope).finally(ignoreCaller);
+    const limits = {
+        run(step) {
+            const { scope, ignoreCaller } = newScope();
+            return step(scope).finally(ignoreCaller);
+        },
+        owed: new Set(),
     };
     let stream;
+    let rejection;
     try {
-        stream = start(limited);
+        stream = start(limits);
     }
     catch (error) {
-        stream = () => {
-            throw error;
-        };
+        rejection = error;
     }
     async function* run() {
+        if (!stream)
+            throw rejection;
         const { scope, ignoreCaller } = newScope();
         try {
             for await (const item of stream(scope)) {
                 if (scope.isOver)
-                    return;
+                    break;
                 yield item;
             }
         }
@@ -2203,27 +2383,39 @@ function stoppable(options, start) {
         finally {
             ignoreCaller();
         }
+        if (limits.owed.size === 0)
+            return;
+        signal?.throwIfAborted();
+        const missing = [...limits.owed].join(" and ");
+        throw new KvdError("unavailable", `the watch has timed out before delivering ${missing}: extend its timeout`, true);
     }
     const generator = run();
     const finish = generator.return.bind(generator);
     generator.return = (value) => {
+        limits.owed.clear();
         stop.abort();
         return finish(value);
     };
     return generator;
 }
 /** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
-function startWatch(cluster, selection, options, limited) {
+function startWatch(cluster, selection, options, limits) {
+    const { owed } = limits;
+    if (options.initial)
+        owed.add(INITIAL_KEYS);
+    if (options.until)
+        owed.add(ALL_CHANGES);
     const params = { ...selection, ...options };
-    if (options.initial || options.revision || options.since)
-        return (scope) => streamRevisions(cluster, params, scope);
-    const start = limited((scope) => readStart(cluster, selection, scope));
+    const hasPosition = options.initial || options.revision || options.since;
+    if (hasPosition)
+        return (scope) => streamRevisions(cluster, params, owed, scope);
+    const start = limits.run((scope) => readStart(cluster, selection, scope));
     cluster.delayRequestsUntil(start);
     return async function* (scope) {
         const revision = await start;
         scope.wasSent = true;
         if (revision !== undefined)
-            yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, scope);
+            yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, owed, scope);
     };
 }
 /**
@@ -2243,7 +2435,7 @@ async function readStart(cluster, { key, ...range }, scope) {
         return undefined;
     }
 }
-async function* streamRevisions(cluster, params, scope) {
+async function* streamRevisions(cluster, params, owed, scope) {
     const outage = cluster.newOutageReporter();
     const onNoneReady = (error) => outage.recordNoneReady(error);
     const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
@@ -2263,7 +2455,7 @@ async function* streamRevisions(cluster, params, scope) {
                 if (event === "error")
                     break; // a permanent one recurs as a status
                 if (event === "end")
-                    return;
+                    return owed.clear();
                 if (event === "put" || event === "delete")
                     pending.push(parseResponse(data));
                 if (!id)
@@ -2278,6 +2470,7 @@ async function* streamRevisions(cluster, params, scope) {
                 wasServed = true;
                 if (group.initial || group.changes.length > 0)
                     yield group;
+                owed.delete(INITIAL_KEYS);
             }
         }
         catch (error) {
@@ -2406,6 +2599,50 @@ function toJobInfo(stored) {
     if (job.next)
         completePayload(job.next);
     return job;
+}
+async function readLockState(cluster, name, scope) {
+    const call = { method: "GET", route: toRoute("locks", name) };
+    let { more, ...state } = await cluster.send(call, scope);
+    while (more) {
+        const page = await cluster.send({ ...call, params: { after: state.queue.at(-1)?.token } }, scope);
+        state.queue.push(...page.queue);
+        more = page.more;
+    }
+    return state;
+}
+/** Returns the held locks, each with its holders. */
+async function readLocks(cluster, scope) {
+    const { locks } = await cluster.send({ method: "GET", route: "/v1/locks" }, scope);
+    return Promise.all(locks.map(async (listed) => {
+        if (!listed.more)
+            return listed;
+        const state = await readLockState(cluster, listed.lock, scope);
+        return { ...state, queue: state.queue.filter(({ held }) => held) };
+    }));
+}
+async function readLeaseState(cluster, lease, scope) {
+    const call = { method: "GET", route: toRoute("leases", lease) };
+    let page = await cluster.send(call, scope);
+    const pages = [page];
+    while (page.more) {
+        const token = page.next_token;
+        if (!token)
+            throw new KvdError("truncated", `the node lists only a part of lease ${lease}: upgrade it`);
+        page = await cluster.send({ ...call, params: { token } }, scope);
+        pages.push(page);
+    }
+    if (pages.length === 1)
+        return page;
+    for (const field of ["keys", "locks"]) {
+        // A page has the exact bytes only if one of its names is not UTF-8.
+        const exact = `${field}_base64`;
+        const encode = (name) => Buffer.from(name).toString("base64");
+        if (pages.some((part) => part[exact])) {
+            page[exact] = pages.flatMap((part) => part[exact] ?? part[field]?.map(encode) ?? []);
+        }
+        page[field] = pages.flatMap((part) => part[field] ?? []);
+    }
+    return page;
 }
 // Reads a range within a transaction.
 const MAX_PAGE_KEYS = 10_000;
@@ -2572,7 +2809,7 @@ function newIncrement(key, add, options, result) {
     const max = options.max === undefined ? undefined : toInteger("max", options.max);
     if ((min ?? INT64_MIN) > (max ?? INT64_MAX))
         throw invalid("min", options.min, `at most max, which is ${max}`);
-    return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0n }] };
+    return { ...params, key, add, min, max, sums: [{ result, added: 0n }] };
 }
 /** The bounds of the result hold exactly if those of both increments do. */
 function mergeIncrements(first, later) {
@@ -2613,7 +2850,7 @@ function setSum({ sums }, sum) {
         result.set(narrowed(sum - added));
 }
 function incrementOp({ key, add, min, max, ttl, ensure_ttl }) {
-    return { increment: { key, add, min, max, ttl, ensure_ttl } };
+    return { increment: definedFields({ key, add, min, max, ttl, ensure_ttl }) };
 }
 function quoted({ key }) {
     return JSON.stringify(key);
@@ -2911,8 +3148,9 @@ class TransactionRun {
         rejectExtraOptions("tx.jobStates", extra);
         return Promise.all(toJobs(jobs).map((job) => this.#stateBefore(this.#queueOps.length, job)));
     }
-    put(name, value, options = {}) {
+    put(name, value, given = {}) {
         this.#requireActive();
+        const options = copyOptions(given, ["ttl", "keepTtl", "lease"]);
         const key = toKey("the key", name);
         if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
             throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
@@ -2929,11 +3167,12 @@ class TransactionRun {
         rejectExtraOptions("tx.delete", extra);
         this.#writes.set(toKey("the key", key), undefined);
     }
-    increment(name, add = 1, options = {}) {
+    increment(name, ...args) {
         this.#requireActive();
+        const [, options = {}] = args;
         const key = toKey("the key", name);
         const sum = new SumResult(this, this.#awaits);
-        this.#bufferIncrement(newIncrement(key, add, options, sum));
+        this.#bufferIncrement(newIncrement(key, amountOf(args), options, sum));
         return sum;
     }
     #bufferIncrement(increment) {
@@ -2989,15 +3228,16 @@ class TransactionRun {
         rejectExtraOptions("tx.ack", extra);
         requireNotLost(message);
         const queue = queueOf(named, message);
-        this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
+        const id = toName("the message's ID", message.id);
+        this.#queueOps.push({ ack: { queue: toName("the queue", queue), id } });
         this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
-        this.acks.push({ queue, message });
+        this.acks.push({ queue, id, message });
     }
     get ops() {
         const writes = [...this.#writes].map(([key, put]) => {
             if (!put)
                 return { delete: { key } };
-            return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
+            return { put: definedFields({ key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease }) };
         });
         return [...writes, ...this.#sentIncrements.map(incrementOp), ...this.#queueOps];
     }
@@ -3082,7 +3322,7 @@ function ttlConflict(key) {
 async function runTransaction(cluster, fn, options) {
     checkCallback("the first argument of transact", fn);
     toParams(options, "fences");
-    const { fences = [] } = options;
+    const fences = toFences(options.fences);
     const scope = cluster.scope(options);
     scope.signal?.throwIfAborted();
     let latch;
@@ -3135,7 +3375,7 @@ async function runTransaction(cluster, fn, options) {
 /** Renews the messages of each queue together. */
 async function requireTaken(cluster, acks, scope) {
     const renew = async (queue) => {
-        const jobs = acks.filter((ack) => ack.queue === queue).map(({ message }) => ({ id: message.id, outcome: "renew" }));
+        const jobs = acks.filter((ack) => ack.queue === queue).map(({ id }) => ({ id, outcome: "renew" }));
         while (jobs.length > 0) {
             const body = Buffer.from(JSON.stringify({ jobs: jobs.splice(0, MAX_BATCH) }));
             const call = { ...batchCall(queue, "settle"), body, isRepeatable: true, isRenewal: true };
@@ -3275,8 +3515,8 @@ class Client {
     /** Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else undefined. */
     async compareAndSwap(key, value, revision, ttlOrOptions, ...extra) {
         rejectExtraOptions("compareAndSwap", extra);
-        const options = toOptions(ttlOrOptions, "ttl");
-        toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
+        const given = toOptions(ttlOrOptions, "ttl");
+        const options = copyCallOptions(given, "ttl", "keepTtl", "lease", "fences", "prev");
         const ifRevision = toCount("the revision", revision);
         return this.put(key, value, { ...options, ifRevision }).catch(ignoring("condition_failed"));
     }
@@ -3296,23 +3536,26 @@ class Client {
             throw invalid("the range", range, "a prefix, bounds or { all: true }");
         return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
     }
-    /** Adds to a counter, which starts at 0. */
-    async increment(key, add = 1, options = {}) {
+    /** Adds to a counter, which starts at 0. The default amount is 1. */
+    async increment(key, ...args) {
+        const [, options = {}] = args;
         const params = toParams(options, "min", "max", "ttl", "ensureTtl", "fences");
-        return this.#write("POST", key, { add: toDecimal("the amount", add), ...params }, options);
+        return this.#write("POST", key, { add: amountOf(args), ...params }, options);
     }
     /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
     async txn(then, options = {}) {
         toParams(options, "compares", "otherwise", "fences");
-        return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
+        const call = { method: "POST", route: "/v1/txn", body: encodeTxn(then, options) };
+        return guardMissingResults(await this.#send(call, options));
     }
     transact(fn, options = {}) {
         return runTransaction(this.#cluster, fn, options);
     }
     /**
      * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
-     * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
+     * at its timeout, or when its signal aborts, but fails if it then still owes the `initial` keys or has not reached
+     * `until`. A number as the second argument is the option `after`. With neither `after` nor `initial`, it starts at
+     * this call, and later requests of this client wait for that.
      */
     watch(range, afterOrOptions, ...extra) {
         return this.#watch("watch", range, toOptions(afterOrOptions, "after"), extra, changesOf);
@@ -3339,7 +3582,8 @@ class Client {
         await this.#call("DELETE", ["leases", lease], options);
     }
     async leaseState(lease, options = {}) {
-        return this.#call("GET", ["leases", lease], options);
+        toParams(options);
+        return readLeaseState(this.#cluster, lease, this.#cluster.scope(options));
     }
     async lock(name, ttl, wait, ...extra) {
         rejectExtraOptions("lock", [wait, ...extra]);
@@ -3360,16 +3604,17 @@ class Client {
         return holdLock(this.#cluster, name, ...args);
     }
     async lockState(name, options = {}) {
-        return this.#call("GET", ["locks", name], options);
+        toParams(options);
+        return readLockState(this.#cluster, name, this.#cluster.scope(options));
     }
     /** Returns all held locks. */
     async locks(options = {}) {
-        const page = await this.#call("GET", ["locks"], options);
-        return page.locks;
+        toParams(options);
+        return readLocks(this.#cluster, this.#cluster.scope(options));
     }
     /** Returns the first holder of a lock, or undefined if it has none. */
     async leader(name, options = {}) {
-        return firstHolder(await this.lockState(name, options));
+        return firstHolder(await this.#call("GET", ["locks", name], options));
     }
     /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
     observe(name, options = {}) {
@@ -3421,7 +3666,8 @@ class Client {
     }
     /**
      * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
-     * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+     * acknowledged. If it throws or returns an error, the message is retried. The worker runs until its signal aborts,
+     * or until a permanent error.
      */
     async work(queue, handler, options = {}) {
         await new QueueWorker(this.#cluster, queue, handler, options).run();
@@ -3506,23 +3752,7 @@ class Client {
         const [path = "", query] = toName("the route", route).split(/\?(.*)/s);
         if (route.includes("#"))
             throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
-        const all = {};
-        for (const [name, value] of new URLSearchParams(query)) {
-            if (name !== "fence" && name in all)
-                throw invalid("the route", route, `without a second ${name}`);
-            all[name] = name === "fence" ? [...(all.fence ?? []), value] : value;
-        }
-        for (const [name, value] of Object.entries(params)) {
-            const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
-            if (value === undefined)
-                continue;
-            if (name in all)
-                throw invalid("the route", route, `without ${name}, which the parameters also have`);
-            if (["add", "min", "max"].includes(name))
-                all[name] = toDecimal(name, value);
-            else
-                all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
-        }
+        const all = toQuery(route, query, params);
         const call = {
             method: toName("the method", method).toUpperCase(),
             route: `/v1/${path.replace(/[^!-~]+/g, encodeURIComponent)}`,
@@ -3537,11 +3767,11 @@ class Client {
         return isScan ? this.#cluster.scan(call, scope) : this.#cluster.send(call, scope);
     }
     #watch(method, range, options, extra, convert) {
-        return stoppable(options, (limited) => {
+        return stoppable(options, (limits) => {
             rejectExtraOptions(method, extra);
             const selection = rangeParams(range, ["key", "start", "end"]);
             const params = toParams(options, "after", "since", "until", "initial", "prev");
-            const stream = startWatch(this.#cluster, selection, params, limited);
+            const stream = startWatch(this.#cluster, selection, params, limits);
             return (scope) => convert(stream(scope));
         });
     }

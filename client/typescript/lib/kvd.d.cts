@@ -159,14 +159,12 @@ export type Lease = {
     lease: string;
     ttl_s: number;
 };
-/** With `more`, `keys` is incomplete, because a shard has over 10,000 of them. */
 export type LeaseState = {
     lease: string;
     ttl_s?: number;
     left_s: number;
     keys?: string[];
     locks?: string[];
-    more?: boolean;
 };
 export type Fence = {
     lock: string;
@@ -188,13 +186,11 @@ export type Ticket = {
     value: Uint8Array;
     text?: string;
 };
-/** With `more`, `queue` has only the first 1,000 tickets. */
 export type LockState = {
     lock: string;
     queue: Ticket[];
     waiting: number;
     delayed?: boolean;
-    more?: boolean;
 };
 /** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
 export type HoldOptions = CallOptions & {
@@ -330,7 +326,7 @@ export type NackOptions = CallOptions & {
     reason?: string;
 };
 export type WorkOptions = {
-    /** Stops the worker once its running jobs have ended. A handler that gives up early must throw. */
+    /** Stops the worker once its running jobs have ended. A handler that gives up early must fail. */
     signal?: AbortSignal;
     /** How many handlers run at a time. The default is 1. */
     concurrency?: number;
@@ -493,6 +489,7 @@ export type TxnResult = {
             push_id?: string;
             has_next?: boolean;
         };
+        /** Why the result is missing. Reading it then throws "answer_lost". */
         error?: string;
     }[];
 };
@@ -562,13 +559,13 @@ export declare function bytes(record: {
     value_base64?: string;
 }): ReturnType<Uint8Array["slice"]>;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
-/** Throw it from a handler to run the job again after a delay, without using up an attempt. */
+/** Throw or return it from a handler to run the job again after a delay, without using up an attempt. */
 export declare class Snooze extends Error {
     name: string;
     readonly delay: string;
     constructor(delay: Duration);
 }
-/** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */
+/** Throw or return it from a handler to make the job a dead letter now. It takes the arguments of Error. */
 export declare class GiveUp extends Error {
     name: string;
 }
@@ -605,8 +602,8 @@ export declare class Client {
     deleteRange(range: KeyRange | {
         all: true;
     }, options?: CallOptions): Promise<Deleted>;
-    /** Adds to a counter, which starts at 0. */
-    increment(key: string, add?: Integer, options?: IncrementOptions): Promise<{
+    /** Adds to a counter, which starts at 0. The default amount is 1. */
+    increment(key: string, ...args: [add?: Integer, options?: IncrementOptions]): Promise<{
         number: Integer;
     }>;
     /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
@@ -616,8 +613,9 @@ export declare class Client {
     transact<T>(fn: TransactionBody<T>, options?: FenceOptions): Promise<T>;
     /**
      * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-     * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
-     * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
+     * at its timeout, or when its signal aborts, but fails if it then still owes the `initial` keys or has not reached
+     * `until`. A number as the second argument is the option `after`. With neither `after` nor `initial`, it starts at
+     * this call, and later requests of this client wait for that.
      */
     watch(range: KeyRange | {
         key: string;
@@ -675,7 +673,8 @@ export declare class Client {
     jobState(queue: string, name: string, options?: CallOptions): Promise<JobState>;
     /**
      * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
-     * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+     * acknowledged. If it throws or returns an error, the message is retried. The worker runs until its signal aborts,
+     * or until a permanent error.
      */
     work(queue: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;
     /** Returns undefined after the wait. A message is delivered again after its visibility timeout, by default 30 s. */

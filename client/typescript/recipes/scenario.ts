@@ -100,7 +100,9 @@ async function merge(job: Job): Promise<void> {
 
 async function ask(number: number): Promise<string> {
   const id = `${NAME}${number}`;
-  const result = await awaitResult(client, id, id, 5);
+  const result = await awaitResult(client, id, id, 5).catch((error) => {
+    if (!hasReason(error, "unavailable")) throw error;
+  });
   return result === undefined ? "unanswered" : `answered ${id} ${result}`;
 }
 

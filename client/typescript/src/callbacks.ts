@@ -3,6 +3,7 @@
 import { types } from "node:util";
 import { checkFunction, invalid } from "./arguments.js";
 import { CommitResult, PushResult } from "./deferred.js";
+import { GiveUp, Snooze } from "./failures.js";
 
 export function checkCallback(name: string, fn: unknown): void {
   checkFunction(name, fn);
@@ -11,19 +12,25 @@ export function checkCallback(name: string, fn: unknown): void {
 
 /** Reports whether a function's awaited result needs completeWork. */
 export function hasWork(result: unknown): boolean {
-  return itemsOf(result).some((item) => isPromise(item) || isGenerator(item));
+  return itemsOf(result).some((item) => isPromise(item) || isGenerator(item) || isOutcome(item));
 }
 
-/** Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. */
+/**
+ * Waits for the work in a function's awaited result, such as the promises from `items.map(async ...)`. It throws a
+ * Snooze or GiveUp that the function has returned, as a handler in Go would.
+ */
 export async function completeWork(result: unknown): Promise<void> {
   const items = itemsOf(result);
   // Even after a failure it waits for the rest, which would otherwise overlap with a retry.
-  const outcomes = await Promise.allSettled(
+  const settled = await Promise.allSettled(
     items.map((item) => (isPromise(item) ? Promise.resolve(item).then(completeWork) : undefined)),
   );
-  for (const outcome of outcomes) {
-    if (outcome.status === "rejected") throw outcome.reason;
+  for (const promise of settled) {
+    if (promise.status === "rejected") throw promise.reason;
   }
+
+  const outcome = items.find(isOutcome);
+  if (outcome) throw outcome;
   if (items.some(isGenerator)) throw new TypeError("the function has returned a generator without running it");
 }
 
@@ -34,6 +41,10 @@ function itemsOf(result: unknown): unknown[] {
     if (Array.isArray(item)) for (const inner of item) items.add(inner);
   }
   return [...items];
+}
+
+function isOutcome(value: unknown): boolean {
+  return value instanceof Snooze || value instanceof GiveUp;
 }
 
 /** It also recognizes the promises of libraries. Some, such as database queries, only run once they are awaited. */

@@ -1,6 +1,8 @@
 import {
+  amountOf,
   checkDeletedRange,
   conditionHeaders,
+  copyCallOptions,
   encodeTxn,
   invalid,
   isAll,
@@ -8,7 +10,6 @@ import {
   rejectExtraOptions,
   toBuffer,
   toCount,
-  toDecimal,
   toDuration,
   toJobName,
   toKey,
@@ -16,6 +17,7 @@ import {
   toName,
   toOptions,
   toParams,
+  toQuery,
   toReason,
   toRoute,
 } from "./arguments.js";
@@ -24,6 +26,8 @@ import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork } from "./hold.js";
 import { type Page, readJob, readKey, readKeys, readPages, readRange, toJobInfo } from "./reads.js";
+import { guardMissingResults } from "./responses.js";
+import { readLeaseState, readLockState, readLocks } from "./states.js";
 import { changesOf, firstHolder, startWatch, stoppable, streamLeaders } from "./streams.js";
 import { beginAck, settledMessages } from "./taken.js";
 import { runTransaction } from "./transact.js";
@@ -165,8 +169,8 @@ export class Client {
     ...extra: never[]
   ): Promise<Written | undefined> {
     rejectExtraOptions("compareAndSwap", extra);
-    const options = toOptions<SwapOptions>(ttlOrOptions, "ttl");
-    toParams(options, "ttl", "keepTtl", "lease", "fences", "prev");
+    const given = toOptions<SwapOptions>(ttlOrOptions, "ttl");
+    const options = copyCallOptions(given, "ttl", "keepTtl", "lease", "fences", "prev");
     const ifRevision = toCount("the revision", revision);
     return this.put(key, value, { ...options, ifRevision }).catch(ignoring("condition_failed"));
   }
@@ -189,16 +193,18 @@ export class Client {
     return this.#sendBulk({ method: "DELETE", route: "/v1/keys", params }, options);
   }
 
-  /** Adds to a counter, which starts at 0. */
-  async increment(key: string, add: Integer = 1, options: IncrementOptions = {}): Promise<{ number: Integer }> {
+  /** Adds to a counter, which starts at 0. The default amount is 1. */
+  async increment(key: string, ...args: [add?: Integer, options?: IncrementOptions]): Promise<{ number: Integer }> {
+    const [, options = {}] = args;
     const params = toParams(options, "min", "max", "ttl", "ensureTtl", "fences");
-    return this.#write("POST", key, { add: toDecimal("the amount", add), ...params }, options);
+    return this.#write("POST", key, { add: amountOf(args), ...params }, options);
   }
 
   /** Executes `then` atomically if all `compares` hold, and else `otherwise`. */
   async txn(then: Op[], options: TxnOptions = {}): Promise<TxnResult> {
     toParams(options, "compares", "otherwise", "fences");
-    return this.#send({ method: "POST", route: "/v1/txn", body: encodeTxn(then, options) }, options);
+    const call = { method: "POST", route: "/v1/txn", body: encodeTxn(then, options) };
+    return guardMissingResults(await this.#send<TxnResult>(call, options));
   }
 
   /** Runs fn as a serializable transaction. It runs again after a conflict, so it must have no other effects. */
@@ -213,8 +219,9 @@ export class Client {
 
   /**
    * Yields every change once, in order. Once connected, it retries until a permanent error. It ends without an error
-   * at its timeout, or when its signal aborts. A number as the second argument is the option `after`. With neither
-   * `after` nor `initial`, it starts at this call, and later requests of this client wait for that.
+   * at its timeout, or when its signal aborts, but fails if it then still owes the `initial` keys or has not reached
+   * `until`. A number as the second argument is the option `after`. With neither `after` nor `initial`, it starts at
+   * this call, and later requests of this client wait for that.
    */
   watch(
     range: KeyRange | { key: string },
@@ -257,7 +264,8 @@ export class Client {
   }
 
   async leaseState(lease: string, options: CallOptions = {}): Promise<LeaseState> {
-    return this.#call("GET", ["leases", lease], options);
+    toParams(options);
+    return readLeaseState(this.#cluster, lease, this.#cluster.scope(options));
   }
 
   /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
@@ -290,18 +298,19 @@ export class Client {
   }
 
   async lockState(name: string, options: CallOptions = {}): Promise<LockState> {
-    return this.#call("GET", ["locks", name], options);
+    toParams(options);
+    return readLockState(this.#cluster, name, this.#cluster.scope(options));
   }
 
   /** Returns all held locks. */
   async locks(options: CallOptions = {}): Promise<LockState[]> {
-    const page: { locks: LockState[] } = await this.#call("GET", ["locks"], options);
-    return page.locks;
+    toParams(options);
+    return readLocks(this.#cluster, this.#cluster.scope(options));
   }
 
   /** Returns the first holder of a lock, or undefined if it has none. */
   async leader(name: string, options: CallOptions = {}): Promise<Ticket | undefined> {
-    return firstHolder(await this.lockState(name, options));
+    return firstHolder(await this.#call("GET", ["locks", name], options));
   }
 
   /** Yields the result of `leader`, now and when it changes. It can skip a brief term, and ends like `watch`. */
@@ -363,7 +372,8 @@ export class Client {
 
   /**
    * Runs a handler for up to `concurrency` messages at a time, and renews them meanwhile. If it returns, its message is
-   * acknowledged, and if it throws, retried. The worker runs until its signal aborts, or until a permanent error.
+   * acknowledged. If it throws or returns an error, the message is retried. The worker runs until its signal aborts,
+   * or until a permanent error.
    */
   async work(queue: string, handler: (job: Job) => unknown, options: WorkOptions = {}): Promise<void> {
     await new QueueWorker(this.#cluster, queue, handler, options).run();
@@ -483,18 +493,7 @@ export class Client {
     toParams(options);
     const [path = "", query] = toName("the route", route).split(/\?(.*)/s);
     if (route.includes("#")) throw invalid("the route", route, 'percent-encoded, with "%23" for "#"');
-    const all: Params = {};
-    for (const [name, value] of new URLSearchParams(query)) {
-      if (name !== "fence" && name in all) throw invalid("the route", route, `without a second ${name}`);
-      all[name] = name === "fence" ? [...((all.fence as string[]) ?? []), value] : value;
-    }
-    for (const [name, value] of Object.entries(params)) {
-      const isDuration = ["ttl", "ensure_ttl", "delay", "visibility", "timeout"].includes(name);
-      if (value === undefined) continue;
-      if (name in all) throw invalid("the route", route, `without ${name}, which the parameters also have`);
-      if (["add", "min", "max"].includes(name)) all[name] = toDecimal(name, value);
-      else all[name] = isDuration && value !== "none" ? toDuration(name, value) : value;
-    }
+    const all = toQuery(route, query, params);
 
     const call = {
       method: toName("the method", method).toUpperCase(),
@@ -516,11 +515,11 @@ export class Client {
     extra: unknown[],
     convert: (revisions: AsyncGenerator<Revision>) => AsyncGenerator<T>,
   ): AsyncGenerator<T> {
-    return stoppable(options, (limited) => {
+    return stoppable(options, (limits) => {
       rejectExtraOptions(method, extra);
       const selection = rangeParams(range, ["key", "start", "end"]);
       const params = toParams(options, "after", "since", "until", "initial", "prev");
-      const stream = startWatch(this.#cluster, selection, params, limited);
+      const stream = startWatch(this.#cluster, selection, params, limits);
       return (scope) => convert(stream(scope));
     });
   }

@@ -1,6 +1,6 @@
 import { randomInt } from "node:crypto";
 import * as https from "node:https";
-import { checkFunction, checkOptions, formatMs, toMs } from "./arguments.js";
+import { checkFunction, checkOptions, formatMs, toFlag, toMs, toTls } from "./arguments.js";
 import { ATTEMPT_TIMEOUT_MS, type Attempt, Endpoint, IDLE_CONNECTION_MS } from "./endpoint.js";
 import {
   AbandonedError,
@@ -51,18 +51,20 @@ export class Cluster {
 
   constructor(urls: string[], options: ClientOptions) {
     checkOptions(options, ["token", "tls", "timeout", "randomize", "onOutage", "allowTokenInClear"]);
-    const { token, tls, allowTokenInClear = false, timeout, randomize = true } = options;
-    if (!Array.isArray(urls) || urls.length === 0 || !urls.every((url) => /^https?:\/\//.test(url))) {
+    const { token = "", tls, allowTokenInClear = false, timeout, randomize = true } = options;
+    if (!Array.isArray(urls) || urls.length === 0 || !Array.from(urls).every((url) => /^https?:\/\//.test(url))) {
       throw new TypeError('endpoints must be URLs in an array, such as ["http://127.0.0.1:7402"]');
     }
-    const bearer = token?.trim() ?? "";
-    if (!/^[ -~]*$/.test(bearer)) throw new TypeError("the token must be one line of ASCII text");
-    if (typeof allowTokenInClear !== "boolean") throw new TypeError("allowTokenInClear must be true or false");
-    if (tls) checkOptions(tls, ["ca", "cert", "key"]);
+    const bearer = typeof token === "string" ? token.trim() : undefined;
+    if (bearer === undefined || !/^[ -~]*$/.test(bearer))
+      throw new TypeError("the token must be one line of ASCII text");
+    toFlag("allowTokenInClear", allowTokenInClear);
+    toFlag("randomize", randomize);
+    const certificates = tls === undefined ? undefined : toTls(tls);
     if (tls && urls.some((url) => url.startsWith("http:"))) throw new TypeError("tls requires https:// endpoints");
 
     const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
-    const agent = tls && new https.Agent({ ...(tls as object), keepAlive: true, timeout: IDLE_CONNECTION_MS });
+    const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
     const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
     const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
     this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));

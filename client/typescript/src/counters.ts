@@ -1,6 +1,6 @@
 // The increments of a transaction. It may write each key only once, so several increments of a key become one.
 
-import { invalid, isInt64, toInteger, toTxParams } from "./arguments.js";
+import { definedFields, invalid, isInt64, toInteger, toTxParams } from "./arguments.js";
 import type { SumResult } from "./deferred.js";
 import { KvdError } from "./errors.js";
 import { narrowed } from "./responses.js";
@@ -22,18 +22,13 @@ export type Increment = {
 const INT64_MIN = -(2n ** 63n);
 const INT64_MAX = 2n ** 63n - 1n;
 
-export function newIncrement(
-  key: string,
-  add: number | bigint,
-  options: TxIncrementOptions,
-  result: SumResult,
-): Increment {
+export function newIncrement(key: string, add: bigint, options: TxIncrementOptions, result: SumResult): Increment {
   const params = toTxParams(options, "min", "max", "ttl", "ensureTtl");
   if (params.ttl && params.ensure_ttl) throw new TypeError("ttl and ensureTtl are mutually exclusive");
   const min = options.min === undefined ? undefined : toInteger("min", options.min);
   const max = options.max === undefined ? undefined : toInteger("max", options.max);
   if ((min ?? INT64_MIN) > (max ?? INT64_MAX)) throw invalid("min", options.min, `at most max, which is ${max}`);
-  return { ...params, key, add: toInteger("the amount", add), min, max, sums: [{ result, added: 0n }] };
+  return { ...params, key, add, min, max, sums: [{ result, added: 0n }] };
 }
 
 /** The bounds of the result hold exactly if those of both increments do. */
@@ -76,7 +71,7 @@ export function setSum({ sums }: Increment, sum: bigint): void {
 }
 
 export function incrementOp({ key, add, min, max, ttl, ensure_ttl }: Increment): Op {
-  return { increment: { key, add, min, max, ttl, ensure_ttl } };
+  return { increment: definedFields({ key, add, min, max, ttl, ensure_ttl }) };
 }
 
 function quoted({ key }: Increment): string {

@@ -122,6 +122,7 @@ export class Endpoint {
 
     const response = await this.#request(attempt, scope);
     const status = response.statusCode ?? 0;
+    this.#membership.recordResponse(this, response.headers[CLUSTER_HEADER] as ClusterId);
     if (status < 300) return response;
     // The whole cluster may have been replaced.
     if (status === 421) this.#membership.doubtAll();
@@ -129,6 +130,7 @@ export class Endpoint {
 
     // Without a Content-Length, only invalid JSON reveals a truncated error, which then has the reason "http".
     const error = await readError(response);
+    if (status === 421 && error instanceof NotSentError) this.#membership.checkSoleEndpoint(this);
     attempt.onResponse?.(status, error.reason === "http" ? undefined : nextKeyOf(response));
     throw error;
   }

@@ -1,4 +1,4 @@
-// What a handler can throw, and the reason that its job then keeps.
+// What a handler can throw or return, and the reason that its job then keeps.
 
 import { inspect, types } from "node:util";
 import { formatMs, MAX_REASON_BYTES, toMs, toReason } from "./arguments.js";
@@ -7,7 +7,7 @@ import type { Duration } from "./types.js";
 /** kvd rejects a settle with a longer delay, which would end the worker. */
 const MAX_DELAY_MS = 10 * 365 * 24 * 3600 * 1000;
 
-/** Throw it from a handler to run the job again after a delay, without using up an attempt. */
+/** Throw or return it from a handler to run the job again after a delay, without using up an attempt. */
 export class Snooze extends Error {
   override name = "Snooze";
   readonly delay: string;
@@ -18,9 +18,14 @@ export class Snooze extends Error {
   }
 }
 
-/** Throw it from a handler to make the job a dead letter now. It takes the arguments of Error. */
+/** Throw or return it from a handler to make the job a dead letter now. It takes the arguments of Error. */
 export class GiveUp extends Error {
   override name = "GiveUp";
+}
+
+/** It also recognizes the errors of another realm, such as Node's own under Jest. */
+export function isError(value: unknown): value is Error {
+  return value instanceof Error || types.isNativeError(value);
 }
 
 /** Describes an error and all that it wraps, outermost first, as far as a job can keep that. */
@@ -32,9 +37,8 @@ export function describeFailure(thrown: unknown): string {
     if (error !== thrown) reason += "; caused by ";
     // A handler can throw any value, even one whose getters or conversion to a string throw.
     try {
-      const isError = error instanceof Error || types.isNativeError(error);
-      reason += isError || typeof error === "string" ? String(error) : inspect(error);
-      if (isError) for (const inner of wrappedBy(error)) errors.add(inner);
+      reason += isError(error) || typeof error === "string" ? String(error) : inspect(error);
+      if (isError(error)) for (const inner of wrappedBy(error)) errors.add(inner);
     } catch {
       reason += "the handler threw a value that cannot be printed";
     }

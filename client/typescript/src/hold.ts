@@ -1,4 +1,4 @@
-import { toMs, toParams, toRoute } from "./arguments.js";
+import { copyCallOptions, toMs, toRoute } from "./arguments.js";
 import { checkCallback, completeWork } from "./callbacks.js";
 import { Claim } from "./claim.js";
 import type { Cluster } from "./cluster.js";
@@ -9,13 +9,8 @@ import { acquireLock, CLEANUP_TIMEOUT_MS, DEFAULT_LOCK_TTL, unlockCall } from ".
 
 export type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
 
-export async function holdLock<T>(
-  cluster: Cluster,
-  name: string,
-  options: HoldOptions,
-  work: LockedWork<T>,
-): Promise<T> {
-  toParams(options, "ttl", "wait", "owner", "shared");
+export async function holdLock<T>(cluster: Cluster, name: string, given: HoldOptions, work: LockedWork<T>): Promise<T> {
+  const options = copyCallOptions(given, "ttl", "wait", "owner", "shared");
   checkCallback("the last argument of hold", work);
   const requested = performance.now();
   const lock = await acquireLock(cluster, name, options);

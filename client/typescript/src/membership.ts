@@ -1,4 +1,4 @@
-// Keeps a client with several endpoints on one cluster. Two clusters would grant the same lock twice.
+// Keeps a client on one cluster. Two clusters would grant the same lock twice.
 
 import { NotSentError } from "./errors.js";
 import { Scope } from "./scope.js";
@@ -24,7 +24,22 @@ export class Membership {
   }
 
   isVerified(node: Member): boolean {
-    return this.#verified.has(node) || this.#members().length === 1;
+    return this.#verified.has(node);
+  }
+
+  /** A proxy may withhold the ID from `identify`, but pass it in other responses. */
+  recordResponse(node: Member, id: ClusterId): void {
+    if (id && this.isVerified(node)) this.cluster ??= id;
+  }
+
+  /** A single endpoint could be a load balancer, so nothing tells a replaced cluster from a second one. */
+  checkSoleEndpoint(node: Member): void {
+    if (this.#members().length > 1) return;
+    throw new NotSentError(
+      "mixed_clusters",
+      `${node.host} has led to cluster ${this.cluster}, and now leads to another: put only the nodes of one cluster ` +
+        "behind that address, or create a new client if the cluster was replaced",
+    );
   }
 
   /** After a failure, another process may have taken the node's address. */
@@ -50,7 +65,7 @@ export class Membership {
       await Promise.allSettled(others.map(async (other) => responses.set(other, await other.identify(limited))));
       if (scope.isOver) throw new NotSentError("unavailable", "the other endpoints have not responded yet", true);
       if (this.cluster === undefined) this.#choose(responses);
-      else this.#followReplacement([...responses.values()]);
+      else if (others.length > 0) this.#followReplacement([...responses.values()]);
     }
 
     for (const [member, id] of responses) {
@@ -58,6 +73,7 @@ export class Membership {
       else this.doubt(member);
     }
     if (cluster && cluster !== this.cluster) {
+      this.checkSoleEndpoint(node);
       throw new NotSentError("unavailable", `${node.host} belongs to cluster ${cluster}, not ${this.cluster}`, true);
     }
   }

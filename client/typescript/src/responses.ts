@@ -1,6 +1,8 @@
 // Converts the JSON of the HTTP API to results.
 
+import { KvdError } from "./errors.js";
 import { keyText } from "./keys.js";
+import type { TxnResult } from "./types.js";
 
 // JSON.parse would round these. Within a string, the quotes would be escaped, so it matches only the field of a sum.
 const LONG_SUM = /"number":\s*(-?\d{16,})/g;
@@ -26,6 +28,18 @@ function decodeFields(data: unknown): void {
   if (typeof key_base64 === "string") record.key ??= keyText(Buffer.from(key_base64, "base64"));
   if (typeof value_base64 === "string") record.value = Buffer.from(value_base64, "base64");
   if (typeof number === "string") record.number = narrowed(BigInt(number));
+}
+
+/** Makes the use of a result that kvd could not return an error. `results[0]?.get?.kv` would look like a missing key. */
+export function guardMissingResults(txn: TxnResult): TxnResult {
+  for (const result of txn.results ?? []) {
+    if (!result.error) continue;
+    const get = () => {
+      throw new KvdError("answer_lost", `the operation was executed, but its result is missing: ${result.error}`);
+    };
+    for (const kind of ["get", "put", "delete", "range", "increment"]) Object.defineProperty(result, kind, { get });
+  }
+  return txn;
 }
 
 /** Some responses have a payload in one form only. This adds the others that a message has. */

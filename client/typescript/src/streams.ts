@@ -3,45 +3,56 @@
 import { toMs } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { chunks } from "./endpoint.js";
-import { isRetryable, type KvdError, NetworkError, NotSentError } from "./errors.js";
+import { isRetryable, KvdError, NetworkError, NotSentError } from "./errors.js";
 import { parseResponse } from "./responses.js";
 import { onAbort, Scope } from "./scope.js";
 import type { CallOptions, Change, Listing, LockState, Params, Revision, Ticket } from "./types.js";
 
 type Stream<T> = (scope: Scope) => AsyncGenerator<T>;
-/** Runs a step of a stream within its timeout and signal. */
-type Limited = <R>(step: (scope: Scope) => Promise<R>) => Promise<R>;
+type StreamLimits = {
+  /** Runs a step of the stream within its timeout and signal. */
+  run<R>(step: (scope: Scope) => Promise<R>): Promise<R>;
+  /** What the stream has yet to deliver. Until that is nothing, its timeout and its signal are errors. */
+  owed: Set<string>;
+};
+
+const INITIAL_KEYS = "its initial keys";
+const ALL_CHANGES = "the changes up to until";
 
 /**
  * Makes a generator end at a timeout, an abort or return(). The last would otherwise queue behind a pending next().
  * It calls start immediately, but reports all errors through the generator.
  */
-export function stoppable<T>(options: CallOptions, start: (limited: Limited) => Stream<T>): AsyncGenerator<T> {
+export function stoppable<T>(options: CallOptions, start: (limits: StreamLimits) => Stream<T>): AsyncGenerator<T> {
+  const { timeout = Infinity, signal } = options ?? {};
   const stop = new AbortController();
   const newScope = () => {
-    const caller = new Scope(toMs("timeout", options.timeout ?? Infinity), options.signal);
+    const caller = new Scope(toMs("timeout", timeout), signal);
     const scope = new Scope(0, stop.signal, caller.leftMs);
     return { scope, ignoreCaller: onAbort(caller.signal, () => stop.abort()) };
   };
-  const limited: Limited = (step) => {
-    const { scope, ignoreCaller } = newScope();
-    return step(scope).finally(ignoreCaller);
+  const limits: StreamLimits = {
+    run(step) {
+      const { scope, ignoreCaller } = newScope();
+      return step(scope).finally(ignoreCaller);
+    },
+    owed: new Set(),
   };
 
-  let stream: Stream<T>;
+  let stream: Stream<T> | undefined;
+  let rejection: unknown;
   try {
-    stream = start(limited);
+    stream = start(limits);
   } catch (error) {
-    stream = () => {
-      throw error;
-    };
+    rejection = error;
   }
 
   async function* run(): AsyncGenerator<T> {
+    if (!stream) throw rejection;
     const { scope, ignoreCaller } = newScope();
     try {
       for await (const item of stream(scope)) {
-        if (scope.isOver) return;
+        if (scope.isOver) break;
         yield item;
       }
     } catch (error) {
@@ -49,11 +60,17 @@ export function stoppable<T>(options: CallOptions, start: (limited: Limited) => 
     } finally {
       ignoreCaller();
     }
+
+    if (limits.owed.size === 0) return;
+    signal?.throwIfAborted();
+    const missing = [...limits.owed].join(" and ");
+    throw new KvdError("unavailable", `the watch has timed out before delivering ${missing}: extend its timeout`, true);
   }
 
   const generator = run();
   const finish = generator.return.bind(generator);
   generator.return = (value) => {
+    limits.owed.clear();
     stop.abort();
     return finish(value);
   };
@@ -61,16 +78,26 @@ export function stoppable<T>(options: CallOptions, start: (limited: Limited) => 
 }
 
 /** Without a position in its options, a watch starts at the current revision, and later requests wait for that. */
-export function startWatch(cluster: Cluster, selection: Params, options: Params, limited: Limited): Stream<Revision> {
-  const params = { ...selection, ...options };
-  if (options.initial || options.revision || options.since) return (scope) => streamRevisions(cluster, params, scope);
+export function startWatch(
+  cluster: Cluster,
+  selection: Params,
+  options: Params,
+  limits: StreamLimits,
+): Stream<Revision> {
+  const { owed } = limits;
+  if (options.initial) owed.add(INITIAL_KEYS);
+  if (options.until) owed.add(ALL_CHANGES);
 
-  const start = limited((scope) => readStart(cluster, selection, scope));
+  const params = { ...selection, ...options };
+  const hasPosition = options.initial || options.revision || options.since;
+  if (hasPosition) return (scope) => streamRevisions(cluster, params, owed, scope);
+
+  const start = limits.run((scope) => readStart(cluster, selection, scope));
   cluster.delayRequestsUntil(start);
   return async function* (scope) {
     const revision = await start;
     scope.wasSent = true;
-    if (revision !== undefined) yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, scope);
+    if (revision !== undefined) yield* streamRevisions(cluster, { ...params, revision: revision + 1 }, owed, scope);
   };
 }
 
@@ -90,7 +117,12 @@ async function readStart(cluster: Cluster, { key, ...range }: Params, scope: Sco
   }
 }
 
-async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope): AsyncGenerator<Revision> {
+async function* streamRevisions(
+  cluster: Cluster,
+  params: Params,
+  owed: Set<string>,
+  scope: Scope,
+): AsyncGenerator<Revision> {
   const outage = cluster.newOutageReporter();
   const onNoneReady = (error: KvdError) => outage.recordNoneReady(error);
   const attempt = { method: "GET", route: "/v1/watch", params, onNoneReady };
@@ -109,7 +141,7 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
       const pending: Change[] = [];
       for await (const { id, event, data } of serverSentEvents(chunks(response))) {
         if (event === "error") break; // a permanent one recurs as a status
-        if (event === "end") return;
+        if (event === "end") return owed.clear();
         if (event === "put" || event === "delete") pending.push(parseResponse(data));
         if (!id) continue;
 
@@ -121,6 +153,7 @@ async function* streamRevisions(cluster: Cluster, params: Params, scope: Scope):
         attempt.params = { ...attempt.params, initial: undefined, since: undefined, revision: group.revision + 1 };
         wasServed = true;
         if (group.initial || group.changes.length > 0) yield group;
+        owed.delete(INITIAL_KEYS);
       }
     } catch (error) {
       if (!isRetryable(error)) throw error;

@@ -1,6 +1,6 @@
 // Optimistic transactions. After a conflict, a latch gives the next run its turn on the keys.
 
-import { encodeTxn, formatMs, toParams, toRoute } from "./arguments.js";
+import { encodeTxn, formatMs, toFences, toParams, toRoute } from "./arguments.js";
 import { checkCallback } from "./callbacks.js";
 import { type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
 import { hasReason, isRetryable, KvdError } from "./errors.js";
@@ -13,7 +13,7 @@ import { batchCall, MAX_BATCH } from "./waits.js";
 export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>, options: FenceOptions): Promise<T> {
   checkCallback("the first argument of transact", fn);
   toParams(options, "fences");
-  const { fences = [] } = options;
+  const fences = toFences(options.fences);
   const scope = cluster.scope(options);
   scope.signal?.throwIfAborted();
 
@@ -67,7 +67,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
 /** Renews the messages of each queue together. */
 async function requireTaken(cluster: Cluster, acks: TransactionRun["acks"], scope: Scope): Promise<void> {
   const renew = async (queue: string) => {
-    const jobs = acks.filter((ack) => ack.queue === queue).map(({ message }) => ({ id: message.id, outcome: "renew" }));
+    const jobs = acks.filter((ack) => ack.queue === queue).map(({ id }) => ({ id, outcome: "renew" }));
     while (jobs.length > 0) {
       const body = Buffer.from(JSON.stringify({ jobs: jobs.splice(0, MAX_BATCH) }));
       const call = { ...batchCall(queue, "settle"), body, isRepeatable: true, isRenewal: true };

@@ -1,5 +1,16 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { rangeParams, rejectExtraOptions, toBuffer, toKey, toKeys, toName, toTxParams } from "./arguments.js";
+import {
+  amountOf,
+  copyOptions,
+  definedFields,
+  rangeParams,
+  rejectExtraOptions,
+  toBuffer,
+  toKey,
+  toKeys,
+  toName,
+  toTxParams,
+} from "./arguments.js";
 import { completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import {
@@ -64,7 +75,7 @@ const OPERATIONS = [
 /** One run of a transaction's function. Each read adds a comparison that its result is still current. */
 export class TransactionRun implements Transaction {
   readonly compares: Compare[] = [];
-  readonly acks: { queue: string; message: Delivered }[] = [];
+  readonly acks: { queue: string; id: string; message: Delivered }[] = [];
   hasEnded = false;
   isCommitted = false;
   readonly #cluster: Cluster;
@@ -216,8 +227,9 @@ export class TransactionRun implements Transaction {
     return Promise.all(toJobs(jobs).map((job) => this.#stateBefore(this.#queueOps.length, job)));
   }
 
-  put(name: string, value: Value, options: Expiry = {}): void {
+  put(name: string, value: Value, given: Expiry = {}): void {
     this.#requireActive();
+    const options = copyOptions(given, ["ttl", "keepTtl", "lease"]);
     const key = toKey("the key", name);
     if (Object.values(toTxParams(options, "ttl", "keepTtl", "lease")).filter(Boolean).length > 1) {
       throw new TypeError("ttl, keepTtl and lease are mutually exclusive");
@@ -236,11 +248,12 @@ export class TransactionRun implements Transaction {
     this.#writes.set(toKey("the key", key), undefined);
   }
 
-  increment(name: string, add: Integer = 1, options: TxIncrementOptions = {}): Deferred<Integer> {
+  increment(name: string, ...args: [add?: Integer, options?: TxIncrementOptions]): Deferred<Integer> {
     this.#requireActive();
+    const [, options = {}] = args;
     const key = toKey("the key", name);
     const sum = new SumResult(this, this.#awaits);
-    this.#bufferIncrement(newIncrement(key, add, options, sum));
+    this.#bufferIncrement(newIncrement(key, amountOf(args), options, sum));
     return sum;
   }
 
@@ -303,15 +316,16 @@ export class TransactionRun implements Transaction {
     rejectExtraOptions("tx.ack", extra);
     requireNotLost(message);
     const queue = queueOf(named, message);
-    this.#queueOps.push({ ack: { queue: toName("the queue", queue), id: toName("the message's ID", message.id) } });
+    const id = toName("the message's ID", message.id);
+    this.#queueOps.push({ ack: { queue: toName("the queue", queue), id } });
     this.#jobs.noteAck(this.#queueOps.length - 1, queue, message);
-    this.acks.push({ queue, message });
+    this.acks.push({ queue, id, message });
   }
 
   get ops(): Op[] {
     const writes = [...this.#writes].map(([key, put]): Op => {
       if (!put) return { delete: { key } };
-      return { put: { key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease } };
+      return { put: definedFields({ key, value: put.value, ttl: put.ttl, keep_ttl: put.keepTtl, lease: put.lease }) };
     });
     return [...writes, ...this.#sentIncrements.map(incrementOp), ...this.#queueOps];
   }

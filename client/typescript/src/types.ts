@@ -90,14 +90,12 @@ export type WatchOptions = CallOptions & {
 };
 
 export type Lease = { lease: string; ttl_s: number };
-/** With `more`, `keys` is incomplete, because a shard has over 10,000 of them. */
 export type LeaseState = {
   lease: string;
   ttl_s?: number;
   left_s: number;
   keys?: string[];
   locks?: string[];
-  more?: boolean;
 };
 export type Fence = { lock: string; token: number; lease?: string };
 export type Lock = { lock: string; token: number; lease: string };
@@ -111,8 +109,7 @@ export type Ticket = {
   value: Uint8Array;
   text?: string;
 };
-/** With `more`, `queue` has only the first 1,000 tickets. */
-export type LockState = { lock: string; queue: Ticket[]; waiting: number; delayed?: boolean; more?: boolean };
+export type LockState = { lock: string; queue: Ticket[]; waiting: number; delayed?: boolean };
 /** The defaults are a TTL of 30 s, no wait, and "HOST:PID" as the owner. `wait` can be Infinity. */
 export type HoldOptions = CallOptions & { ttl?: Duration; wait?: Duration; owner?: string; shared?: boolean };
 export type LockOptions = HoldOptions & { lease?: string };
@@ -198,7 +195,7 @@ export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration;
 /** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number; reason?: string };
 export type WorkOptions = {
-  /** Stops the worker once its running jobs have ended. A handler that gives up early must throw. */
+  /** Stops the worker once its running jobs have ended. A handler that gives up early must fail. */
   signal?: AbortSignal;
   /** How many handlers run at a time. The default is 1. */
   concurrency?: number;
@@ -252,6 +249,7 @@ export type TxnResult = {
     cancel?: { canceled: boolean; found: JobState };
     put_job?: { found: JobState };
     job_state?: { state: JobState; push_id?: string; has_next?: boolean };
+    /** Why the result is missing. Reading it then throws "answer_lost". */
     error?: string;
   }[];
 };

@@ -5,7 +5,7 @@ import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
 import { hasReason, KvdError } from "./errors.js";
-import { describeFailure, GiveUp, Snooze } from "./failures.js";
+import { describeFailure, GiveUp, isError, Snooze } from "./failures.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import { isTransient, type Outcome, Settler, WORKER_RETRY_MS } from "./settler.js";
@@ -192,6 +192,7 @@ export class QueueWorker {
     let failure: { error: unknown } | undefined;
     try {
       const result = await this.#handler(taken.job);
+      if (isError(result)) throw result;
       if (hasWork(result)) await completeWork(result);
     } catch (error) {
       failure = { error };

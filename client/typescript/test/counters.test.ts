@@ -26,9 +26,10 @@ function model(initial: number, steps: Step[]): { value: number; seen?: number[]
 async function runSteps(tx: Transaction, key: string, steps: Step[]): Promise<{ value: Integer }[]> {
   const seen = [];
   for (const { method, number, min, max } of steps) {
+    const bounds = { ...(min !== undefined && { min }), ...(max !== undefined && { max }) };
     if (method === "put") tx.put(key, `${number}\n`);
     if (method === "delete") tx.delete(key);
-    if (method === "increment") seen.push(tx.increment(key, number, { min, max }));
+    if (method === "increment") seen.push(tx.increment(key, number, bounds));
     if (method === "get") seen.push({ value: Number((await tx.get(key))?.text) });
     if (method === "list") seen.push({ value: Number((await tx.list(key))[0]?.text) });
   }

@@ -1,8 +1,9 @@
 // A client stays on one cluster, and sends no token in the clear to another host.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import http from "node:http";
-import { Socket } from "node:net";
+import { type AddressInfo, Socket } from "node:net";
 import { type TestContext, test } from "node:test";
 import { Client } from "kvd";
 import { fails, startMock } from "./helpers.js";
@@ -12,7 +13,7 @@ async function startNode(t: TestContext, cluster: string, checksHeader = true) {
   const node = await startMock(t, ({ headers }, res) => {
     const isForOther = checksHeader && (headers["kvd-cluster"] ?? node.cluster) !== node.cluster;
     if (isForOther) res.writeHead(421).end('{"error": {"reason": "other_cluster"}}');
-    else res.end(JSON.stringify({ key: node.url, value: "" }));
+    else res.end(JSON.stringify({ key: node.url }));
   });
   node.cluster = cluster;
   return node;
@@ -69,11 +70,39 @@ test("only a whole new cluster replaces the old one", async (t) => {
   assert.ok(await servedBy(client));
 });
 
+test("a client with one endpoint stays with its first cluster", async (t) => {
+  const node = await startNode(t, "a");
+  const client = connect(node);
+  assert.equal(await servedBy(client), node.url);
+  node.cluster = "b";
+  for (let i = 0; i < 3; i++) await fails(client.get("k"), "mixed_clusters");
+  await fails(client.put("k", ""), "mixed_clusters");
+  assert.equal(await servedBy(connect(node)), node.url);
+  node.cluster = "a";
+  assert.equal(await servedBy(client), node.url);
+});
+
+test("the first response pins the cluster if a proxy denies /livez", async (t) => {
+  const expected: unknown[] = [];
+  const server = http.createServer(({ url, headers }, res) => {
+    if (url === "/livez") return void res.writeHead(404).end();
+    expected.push(headers["kvd-cluster"]);
+    res.writeHead(200, { "Kvd-Cluster": "a" }).end("{}");
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+
+  const client = connect({ url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` });
+  await client.get("k");
+  await client.get("k");
+  assert.deepEqual(expected, [undefined, "a"]);
+});
+
 test("another host gets a token only if that is allowed", async (t) => {
   const tokens: unknown[] = [];
   const { url } = await startMock(t, ({ headers }, res) => {
     tokens.push(headers.authorization);
-    res.end('{"value": ""}');
+    res.end("{}");
   });
   const { connect } = Socket.prototype;
   t.mock.method(Socket.prototype, "connect", function (this: Socket, ...args: Parameters<typeof connect>) {

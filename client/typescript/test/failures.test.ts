@@ -106,7 +106,11 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
     await new Client([hung.url, healthy.url], { randomize: false, onOutage }).pop("q", Infinity);
     assert.equal(onOutage.mock.callCount(), 0);
 
-    const program = startProgram(t, [hung.url], 'await c.watch("k").next();');
+    const silent = createServer((socket) => socket.resume().on("error", () => {})).listen(0, "127.0.0.1");
+    t.after(() => silent.close());
+    await once(silent, "listening");
+    const url = `http://127.0.0.1:${(silent.address() as AddressInfo).port}`;
+    const program = startProgram(t, [url], 'await c.watch("k").next();');
     await until(() =>
       /^kvd: unavailable: no node is available, still retrying: .*timed out.*HTTP port/.test(program.stderr),
     );
@@ -205,7 +209,7 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
       const [serve] = node.server.listeners("request");
       let requests = 0;
       const dropFirst = (req: IncomingMessage, res: ServerResponse) => {
-        if (req.url === "/readyz" || req.url === KEYS_PATH || requests++ > 0) serve?.(req, res);
+        if (["/readyz", "/livez", KEYS_PATH].includes(req.url ?? "") || requests++ > 0) serve?.(req, res);
       };
       node.server.removeAllListeners("request").on("request", dropFirst).on("checkContinue", dropFirst);
       await call(inOrder(node));

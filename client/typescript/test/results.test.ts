@@ -3,7 +3,16 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, type JobState, type Transaction, type WatchOptions } from "kvd";
+import {
+  Client,
+  GiveUp,
+  type JobState,
+  type LockState,
+  type MessageState,
+  Snooze,
+  type Transaction,
+  type WatchOptions,
+} from "kvd";
 import { client, fails, startMock, startProxy, text, until } from "./helpers.js";
 
 const BINARY = Buffer.of(0xff, 0, 0x68);
@@ -169,6 +178,30 @@ describe("functions", { concurrency: 4, timeout: 240_000 }, () => {
     }
   });
 
+  test("a handler that returns an outcome or an error has thrown it", async ({ name }) => {
+    const results: Record<string, () => unknown> = {
+      snooze: () => new Snooze("1h"),
+      "async snooze": async () => new Snooze("1h"),
+      "snooze in an array": () => [Promise.resolve(new Snooze("1h"))],
+      "snooze in a transaction": () => client.transact((tx) => [tx.put(name, ""), new Snooze("1h")]),
+      "give up": () => new GiveUp("gone"),
+      error: () => new RangeError("failed"),
+    };
+    for (const kind of Object.keys(results)) await client.push(name, kind);
+    const stop = new AbortController();
+    const options = { backoff: "1h", signal: stop.signal, onError() {} };
+    const worker = client.work(name, (job) => results[job.text ?? ""]?.(), options);
+    await until(() => client.depth(name).then(({ waiting, taken }) => waiting + taken === 0));
+    stop.abort();
+    await worker;
+
+    const reasons = async (state: MessageState) =>
+      (await client.messages(name, state)).messages.map(({ reason }) => reason ?? "").sort();
+    assert.deepEqual(await reasons("delayed"), ["", "", "", "", "RangeError: failed"]);
+    assert.deepEqual(await reasons("dead"), ["GiveUp: gone"]);
+    assert.equal(await text(name), undefined);
+  });
+
   test("unfinished work fails a transaction and a hold", async ({ name }) => {
     for (const [fn, error] of UNFINISHED) {
       const commit = client.transact((tx) => {
@@ -268,6 +301,68 @@ describe("results", { concurrency: 4, timeout: 240_000 }, () => {
     });
     assert.equal((await new Client([node.url]).watch("k", { since: 1, until: "now" }).next()).done, true);
     assert.deepEqual(queries, ["1000ms,,now", ",6,9"]);
+  });
+
+  test("a watch fails if it ends before its initial keys or until", async (t) => {
+    const put = 'event: put\ndata: {"key": "k"}\n\n';
+    const node = await startMock(t, (_, res, { searchParams }) => {
+      res.write(searchParams.get("prefix") === "whole" ? `${put}id: 5\n${put}` : put);
+    });
+    const c = new Client([node.url], { onOutage() {} });
+    const timedOut = (owed: string) => ({ reason: "unavailable", message: new RegExp(`timed out before .*${owed}`) });
+    for (const method of ["watch", "watchRevisions"] as const) {
+      await assert.rejects(c[method]("part", { initial: true, timeout: 0.2 }).next(), timedOut("initial keys"));
+      await assert.rejects(c[method]("part", { after: 1, until: "now", timeout: 0.2 }).next(), timedOut("until"));
+      await assert.rejects(c[method]("part", { until: "now", timeout: 0.2 }).next(), timedOut("until"));
+      const signal = AbortSignal.timeout(200);
+      await assert.rejects(c[method]("part", { initial: true, signal }).next(), { name: "TimeoutError" });
+
+      // The caller itself leaves the loop.
+      const left = c[method]("part", { initial: true });
+      const pending = left.next();
+      await left.return(undefined);
+      assert.ok((await pending).done);
+    }
+
+    // What counts is how many keys the caller has got, and not how many have arrived.
+    for (const taken of [1, 2]) {
+      const stop = new AbortController();
+      const watch = c.watch("whole", { initial: true, signal: stop.signal });
+      for (let i = 0; i < taken; i++) await watch.next();
+      stop.abort();
+      if (taken === 1) await assert.rejects(watch.next(), { name: "AbortError" });
+      else assert.ok((await watch.next()).done);
+    }
+  });
+
+  test("the state of a lock or lease is complete", async (t) => {
+    const node = await startMock(t, (_, res, { pathname, searchParams }) => {
+      const page = Number(searchParams.get("after") ?? searchParams.get("token"));
+      const more = page < 2;
+      const lock = { lock: "l", queue: [{ token: page + 1, held: more }], more };
+      const next_token = more && pathname !== "/v1/leases/old" ? String(page + 1) : undefined;
+      const lease = { keys: [`k${page}`], ...(page === 1 && { keys_base64: ["/w=="] }), more, next_token };
+      if (pathname === "/v1/locks") res.end(JSON.stringify({ locks: [lock] }));
+      else res.end(JSON.stringify(pathname === "/v1/locks/l" ? lock : lease));
+    });
+    const c = new Client([node.url]);
+    const tokens = (state?: LockState) => state?.queue.map(({ token }) => token);
+    assert.deepEqual(tokens(await c.lockState("l")), [1, 2, 3]);
+    assert.deepEqual(tokens((await c.locks())[0]), [1, 2]);
+    const lease = await c.leaseState("1");
+    assert.deepEqual(lease.keys, ["k0", "k1", "k2"]);
+    assert.deepEqual(Reflect.get(lease, "keys_base64"), ["azA=", "/w==", "azI="]);
+    await fails(c.leaseState("old"), "truncated");
+  });
+
+  test("a result that a txn has left out does not pass for a missing key", async ({ name }) => {
+    const keys = [...Array(10).keys()].map((n) => name + n);
+    for (const key of keys) await client.put(key, Buffer.alloc(1 << 20));
+    const { results } = await client.txn(keys.map((key) => ({ get: { key } })));
+    const omitted = results.find(({ error }) => error) ?? assert.fail("the response has all results");
+    assert.throws(() => omitted.get?.kv, { reason: "answer_lost" });
+    assert.ok(results.find(({ error }) => !error)?.get?.kv);
+    await client.deleteRange(name);
   });
 
   test("a watch that cannot start delays requests only until it ends", async (t) => {
