@@ -119,9 +119,9 @@ type Config struct {
 	// operation and lease operation. It runs before the operation returns, so it must be fast.
 	Trace func(context.Context, Trace)
 
-	// Logger, if not nil, logs cluster map changes and unreachable nodes. Watches, lock waits and queue consumers outlast an
-	// outage without an error, so only the log shows it: once no node has been reachable for four times AttemptTimeout, there
-	// is a warning for each cause, which is repeated hourly.
+	// Logger logs cluster map changes and unreachable nodes. If it is nil, only the warnings are logged, to slog.Default.
+	// Watches, lock waits and queue consumers outlast an outage without an error, so only the log shows it: once no node has
+	// been reachable for four times AttemptTimeout, there is a warning for each cause, which is repeated hourly.
 	Logger *slog.Logger
 }
 
@@ -202,7 +202,7 @@ func (c Config) withDefaults() Config {
 	}
 	c.Endpoints = slices.Clone(c.Endpoints)
 	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
+		c.Logger = slog.New(defaultLogHandler{})
 	}
 	return c
 }

@@ -1,7 +1,9 @@
 package client_test
 
 import (
+	"cmp"
 	"context"
+	"log/slog"
 	"net"
 	"testing"
 	"testing/synctest"
@@ -38,6 +40,7 @@ func connect(t *testing.T, c *sim.Cluster, cfg client.Config, endpoints ...strin
 	if cfg.Dial == nil {
 		cfg.Dial = c.Net.Host(clientHost).Dial
 	}
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 
 	cl, err := client.New(cfg)
 	if err != nil {

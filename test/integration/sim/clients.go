@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"log/slog"
 	"net"
 	"net/http"
 	"slices"
@@ -39,6 +40,7 @@ func (c *Cluster) clientConfig(host string, cfg client.Config) client.Config {
 		cfg.TLS = c.ClientTLS()
 	}
 	cfg.Token = cmp.Or(cfg.Token, c.Token)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	if c.cfg.ConfigureClient != nil {
 		c.cfg.ConfigureClient(host, &cfg)
 	}
