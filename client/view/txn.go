@@ -2,6 +2,7 @@ package view
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -45,7 +46,7 @@ type Keys struct {
 type Compare struct {
 	Key            *string   `json:"key"             yaml:"key"`
 	KeyBase64      *string   `json:"key_base64"      yaml:"key_base64"`
-	Op             string    `json:"op"              yaml:"op"`
+	Op             *string   `json:"op"              yaml:"op"`
 	Value          *string   `json:"value"           yaml:"value"`
 	Text           *string   `json:"text"            yaml:"text"`
 	ValueBase64    *string   `json:"value_base64"    yaml:"value_base64"`
@@ -256,7 +257,6 @@ func (s *Keys) toSelectOptions() (opts []client.SelectOption) {
 var errNoKeys = errors.New(`no keys are selected: use prefix, or start and end; "prefix": "" selects all keys`)
 
 var relations = map[string]client.Relation{
-	"":   client.Equal,
 	"=":  client.Equal,
 	"!=": client.NotEqual,
 	"<":  client.Less,
@@ -267,9 +267,10 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 	if c.Job != nil {
 		return out, c.checkJob()
 	}
-	relation, ok := relations[c.Op]
+	op := *cmp.Or(c.Op, new("="))
+	relation, ok := relations[op]
 	if !ok {
-		return out, fmt.Errorf("op %q: must be =, !=, < or >", c.Op)
+		return out, fmt.Errorf("op %q: must be =, !=, < or >", op)
 	}
 	if c.NoneNewer != nil {
 		return c.compareRange()
@@ -351,7 +352,7 @@ func (c *Compare) compareRange() (out client.Compare, err error) {
 	switch {
 	case len(keys) == 0:
 		return out, errNoKeys
-	case c.Op != "", hasKey, hasValue, hasMetadata:
+	case c.Op != nil, hasKey, hasValue, hasMetadata:
 		return out, errors.New("none_newer can only be combined with prefix, start, end and count")
 	}
 

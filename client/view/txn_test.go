@@ -66,6 +66,28 @@ func TestParseTxnWrongTypes(t *testing.T) {
 	}
 }
 
+// TestYAMLNumberInOrderedCompare: < and > compare bytes, so they reject a value that looks as if they compared numbers.
+func TestYAMLNumberInOrderedCompare(t *testing.T) {
+	for compare, isValid := range map[string]bool{
+		"op: '>', value: 10":                 false,
+		"op: <, text: 1.5":                   false,
+		"key_base64: &n 10, op: <, text: *n": false,
+		"op: '>', value: '10'":               true,
+		"op: '>', value: a":                  true,
+		"op: '!=', value: 10":                true,
+		"value: 10":                          true,
+		"op: '>', version: 10":               true,
+	} {
+		_, err := ParseTxn([]byte("if: [{key: a, " + compare + "}]"))
+		if isValid && err != nil {
+			t.Errorf("%s: got %v, want no error", compare, err)
+		}
+		if !isValid && !strings.Contains(fmt.Sprint(err), "byte by byte") {
+			t.Errorf("%s: got %v, want an error about byte order", compare, err)
+		}
+	}
+}
+
 // TestEmptyFields: an unset variable in a transaction is an error, and never selects more keys or drops a bound.
 func TestEmptyFields(t *testing.T) {
 	for text, want := range map[string]string{
@@ -79,6 +101,7 @@ func TestEmptyFields(t *testing.T) {
 		`{"then":[{"increment":{"key":"a","add":1,"min":null}}]}`:   `line 1: "min" is null`,
 		`{"then":[{"get":{"key":"a"}},null]}`:                       `null in a list`,
 		`{"if":null,"then":[{"get":{"key":"null"}}],"else":null}`:   ``,
+		`{"if":[{"key":"a","op":"","text":"1"}]}`:                   `op "": must be`,
 		`{"then":[{"delete":{"prefix":""}}]}`:                       `prefix of a delete is empty`,
 		`{"else":[{"delete":{"start":"","end":"b"}}]}`:              `start of a delete is empty`,
 		`{"then":[{"delete":{"start":"a","end":""}}]}`:              `end of a delete is empty`,

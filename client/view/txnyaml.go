@@ -32,7 +32,35 @@ func decodeYAML(data []byte, into *Txn) error {
 	if err := yaml.Unmarshal(data, &document); err != nil {
 		return err
 	}
-	return rejectYAMLNulls(&document)
+	if err := rejectYAMLNulls(&document); err != nil {
+		return err
+	}
+	return rejectOrderedNumbers(&document)
+}
+
+// rejectOrderedNumbers rejects a number as the value of a compare with < or >. The library converts it to a string, and in byte
+// order, "9" is greater than "10".
+func rejectOrderedNumbers(document *yaml.Node) error {
+	var txn struct {
+		If []struct {
+			Op          string
+			Value, Text yaml.Node
+		}
+	}
+	if err := document.Decode(&txn); err != nil {
+		return err
+	}
+
+	for _, c := range txn.If {
+		for _, node := range []yaml.Node{c.Value, c.Text} {
+			isNumber := node.ShortTag() == "!!int" || node.ShortTag() == "!!float"
+			if isNumber && (c.Op == "<" || c.Op == ">") {
+				return fmt.Errorf("line %d has a number, but %s compares values byte by byte: quote it if that is intended, "+
+					"or use the min or max of an increment", node.Line, c.Op)
+			}
+		}
+	}
+	return nil
 }
 
 // rejectYAMLNulls rejects fields and list items without a value, which the library treats as absent. An unset shell variable

@@ -229,6 +229,7 @@ func TestWrongTransaction(t *testing.T) {
 		"the transaction is empty":           {yaml: "\n"},
 		"cannot parse the transaction":       {yaml: `- 5`},
 		"line 1: invalid comparison":         {lines: "mod(\"a\" > 7\n"},
+		"byte by byte":                       {lines: "value(a) > 10\n"},
 		"not a number":                       {lines: "mod(a) > x\n"},
 		"line 3: invalid operation":          {lines: "\n\nput a\n"},
 		"missing closing quote":              {lines: "\nput \"a 1\n"},

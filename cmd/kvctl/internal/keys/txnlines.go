@@ -130,7 +130,7 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	rest = strings.TrimSpace(rest)
 	for _, op := range []string{"!=", "=", "<", ">"} {
 		if after, ok := strings.CutPrefix(rest, op); ok {
-			compare.Op = op
+			compare.Op = &op
 			rest = strings.TrimSpace(after)
 			break
 		}
@@ -139,7 +139,7 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	if err != nil {
 		return compare, err
 	}
-	if compare.Op == "" || strings.TrimSpace(trailing) != "" || rest == "" {
+	if compare.Op == nil || strings.TrimSpace(trailing) != "" || rest == "" {
 		return compare, errCompareForm
 	}
 
@@ -156,6 +156,10 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	switch strings.TrimSpace(target) {
 	case "value", "val":
 		compare.Value = &want
+		_, numberErr := strconv.ParseFloat(rest, 64)
+		if numberErr == nil && (*compare.Op == "<" || *compare.Op == ">") {
+			err = fmt.Errorf("%s is a number, but %s compares values byte by byte: quote it if that is intended", rest, *compare.Op)
+		}
 	case "version", "ver":
 		err = parseNumber(&compare.Version)
 	case "create", "c":
