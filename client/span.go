@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"cmp"
+	"fmt"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/reserved"
@@ -18,6 +19,8 @@ type span struct {
 	// scope is set if the interval that the caller has selected may contain reserved keys, and is not inside a reserved prefix. It
 	// carries over to any part of that interval.
 	scope kvdpb.Scope
+	// tagPrefix is the selected prefix, if the scope would exclude the keys that it is aimed at.
+	tagPrefix string
 }
 
 func (s span) empty() bool {
@@ -66,6 +69,9 @@ func (o *rangeOptions) span() span {
 	if o.scope == kvdpb.Scope_SCOPE_USER_KEYS || reserved.Hidden(s.start, s.end) {
 		s.scope = cmp.Or(o.scope, kvdpb.Scope_SCOPE_USER_KEYS)
 	}
+	if s.scope == kvdpb.Scope_SCOPE_USER_KEYS && reserved.IsTagPrefix(o.prefix) {
+		s.tagPrefix = o.prefix
+	}
 	return s
 }
 
@@ -83,6 +89,9 @@ func checkSpan(s span) error {
 		return tooLargeError(ErrKeyTooLarge, len(s.start), MaxKeySize)
 	case len(s.end) > MaxKeySize+1:
 		return tooLargeError(ErrKeyTooLarge, len(s.end), MaxKeySize)
+	case s.tagPrefix != "":
+		return &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("the prefix %q would omit the reserved keys under it: "+
+			"append a slash, or include them with --internal in kvctl or IncludeReserved in Go", abbreviate(s.tagPrefix))}
 	}
 	return nil
 }

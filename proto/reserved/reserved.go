@@ -14,6 +14,7 @@ package reserved
 
 import (
 	"bytes"
+	"strings"
 
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -59,6 +60,12 @@ func Around(key []byte) (start, end []byte, ok bool) {
 func Is(key []byte) bool {
 	_, n := find(key)
 	return n > 0
+}
+
+// IsTagPrefix reports whether a prefix ends with the tag of a reserved prefix, as queue/{shop} does. A permission or a quota on it
+// is aimed at the reserved keys with that tag, all of which a range would exclude.
+func IsTagPrefix(prefix string) bool {
+	return strings.HasSuffix(prefix, "}") && !Is([]byte(prefix)) && Is([]byte(prefix+"/"))
 }
 
 // find returns the area of a key and the length of its shortest reserved prefix, which is 0 if it has none.

@@ -63,3 +63,30 @@ func TestStoredReservedKey(t *testing.T) {
 		}
 	})
 }
+
+// TestTagPrefix: no call selects only a part of the keys under a prefix that is aimed at the queues with a tag.
+func TestTagPrefix(t *testing.T) {
+	runWithOneClient(t, func(t *testing.T, _ *sim.Cluster, cl *client.Client) {
+		ctx := t.Context()
+		for _, text := range []string{"queue/{acme}", "queue/eu/{acme}", "once/{acme}", "barrier/{acme}"} {
+			must(cl.Put(ctx, text+"/x", nil, client.AllowReserved()))
+			prefix := client.Prefix(text)
+			for name, err := range map[string]error{
+				"Range":      firstError(cl.Range(ctx, prefix)),
+				"RangePage":  errorOf(cl.RangePage(ctx, prefix)),
+				"Count":      errorOf(cl.Count(ctx, prefix)),
+				"Watch":      firstError(cl.Watch(ctx, prefix, client.Initial())),
+				"DeleteKeys": errorOf(cl.DeleteKeys(ctx, prefix)),
+				"OpRange":    errorOf(cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpRange(prefix)}})),
+				"Tx.Range":   errorOf(cl.Transact(ctx, func(tx *client.Tx) error { return firstError(tx.Range(prefix)) })),
+			} {
+				if !errors.Is(err, client.ErrInvalid) {
+					t.Errorf("%s of %s: got %v, want ErrInvalid", name, text, err)
+				}
+			}
+			if got := must(cl.DeleteKeys(ctx, prefix, client.IncludeReserved())).Deleted; got != 1 {
+				t.Errorf("%s with IncludeReserved: deleted %d keys, want 1", text, got)
+			}
+		}
+	})
+}

@@ -154,8 +154,8 @@ func TestBulkWritesSpareReservedKeys(t *testing.T) {
 		}
 		wantKeys("an import", all[0])
 		importWith(importFlags{internal: true})
-		for prefix, want := range map[string]int{"": 4, "queue/": 3, "q": 1} {
-			flags := &exportFlags{prefix: prefix, format: keyfile.JSONLines}
+		for prefix, want := range map[string]int{"": 4, "queue/": 1, "q": 1, "queue/{shop}/": 2} {
+			flags := &exportFlags{prefix: prefix, format: keyfile.JSONLines, internal: prefix == ""}
 			if got, _ := captureOutput(t, app, func() error { return export(t.Context(), app, c, "-", flags) }); strings.Count(got, "\n") != want {
 				t.Errorf("exported %q from the prefix %q, want %d keys", got, prefix, want)
 			}

@@ -7,7 +7,6 @@ import (
 	"io"
 	"os"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -17,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
-	"github.com/kvd-io/kvd/proto/reserved"
 )
 
 type exportFlags struct {
@@ -25,6 +23,7 @@ type exportFlags struct {
 	prefix     string
 	format     string
 	withLeased bool
+	internal   bool
 }
 
 // exportResult is the result of an export in JSON output.
@@ -60,6 +59,9 @@ func newExport(a *cli.App) *cobra.Command {
 			if f.format != "" && !slices.Contains([]string{keyfile.JSONLines, keyfile.CSV}, f.format) {
 				return cli.Usagef("invalid --format %q: must be %s or %s", f.format, keyfile.JSONLines, keyfile.CSV)
 			}
+			if !cmd.Flags().Changed("internal") {
+				f.internal = f.prefix == ""
+			}
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
 				return export(ctx, a, c, args[0], &f)
 			})
@@ -68,6 +70,7 @@ func newExport(a *cli.App) *cobra.Command {
 
 	f.AddFlags(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
+	cmd.Flags().BoolVar(&f.internal, "internal", false, "include queues and other reserved keys (the default without --prefix)")
 	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
 	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, except for the keys of locks and elections")
 	return cmd
@@ -114,9 +117,7 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 		ttls.leases = follow.Leases{} // only leaders list leases
 	}
 	var info client.RangeInfo
-	namesArea := func(area reserved.Area) bool { return strings.HasPrefix(f.prefix, string(area.Start)) }
-	withReserved := f.prefix == "" || slices.ContainsFunc(reserved.Areas, namesArea)
-	opts := append(selection(f.prefix, withReserved), client.Info(&info))
+	opts := append(selection(f.prefix, f.internal), client.Info(&info))
 	for _, o := range f.Options() {
 		opts = append(opts, o)
 	}

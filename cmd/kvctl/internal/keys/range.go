@@ -25,6 +25,7 @@ type rangeFlags struct {
 	keysOnly   bool
 	countOnly  bool
 	snapshot   bool
+	internal   bool
 	token      string
 }
 
@@ -63,6 +64,7 @@ func newRange(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&f.reverse, "reverse", false, "return keys in descending order")
 	cmd.Flags().BoolVar(&f.keysOnly, "keys-only", false, "print keys without their values")
 	cmd.Flags().BoolVar(&f.countOnly, "count-only", false, "print only the number of keys")
+	cmd.Flags().BoolVar(&f.internal, internalFlag, false, "include queues and other reserved keys")
 	cmd.Flags().BoolVar(&f.snapshot, "snapshot", false, "read from a consistent snapshot that may be slightly stale")
 	cmd.Flags().StringVar(&f.token, "token", "", "continuation `token` from the previous page; use the same flags as for that page")
 	return cmd
@@ -116,6 +118,9 @@ func (f *rangeFlags) options() []client.RangeOption {
 	}
 	if f.end != "" {
 		opts = append(opts, client.To(f.space.storedKey(f.end)))
+	}
+	if f.internal {
+		opts = append(opts, client.IncludeReserved())
 	}
 
 	if f.reverse {
