@@ -4,10 +4,13 @@ import base64
 import math
 import operator
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any, Union
 from urllib.parse import quote, urlencode
+
+from ._runtime import _T
 
 Json = Mapping[str, Any]
 Value = Union[bytes, bytearray, memoryview, str]  # a str is stored as UTF-8
@@ -17,11 +20,54 @@ _UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h":
 _NUMBER = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
 _DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
 
+_MIN_UNIX_TIME = 10**9  # in 2001; as an age, it would be over 30 years
 _MIN_REVISION = 10**14
 _DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
 _INTEGER_PARAMS = ("add", "min", "max", "revision", "limit", "priority", "max_attempts")
 # In a transaction, None omits these, as it does for the options of the same names.
-_OPTIONAL_FIELDS = ("ttl", "ensure_ttl", "lease", "min", "max", "limit", "priority", "delay", "at")
+_OPTIONAL_FIELDS = ("ttl", "ensure_ttl", "limit", "priority", "delay", "at")
+# The parameters that restrict a write.
+_GUARD_PARAMS = ("fence", "lease", "min", "max", "key", "prefix", "start", "end", "token")
+
+
+class _Omitted:
+    def __repr__(self) -> str:
+        return "<omitted>"
+
+
+_OMITTED: Any = _Omitted()  # the default of a guard
+
+
+def _guard(name: str, value: Any, convert: Callable[[str, Any], _T]) -> _T | None:
+    """Converts an option that restricts a call, or returns None if it is omitted.
+
+    None itself is rejected, or "revision=kv and kv.mod_revision" would be an unconditional write for a missing key.
+    """
+    if value is None:
+        raise _missing_guard(name)
+    return None if value is _OMITTED else convert(name, value)
+
+
+def _missing_guard(name: str) -> TypeError:
+    return TypeError(f"{name} is None: pass a value, or omit it if the call needs no such restriction")
+
+
+def _optional(name: str, value: Any, convert: Callable[[str, Any], _T]) -> _T | None:
+    return None if value is None else convert(name, value)
+
+
+def _flag(name: str, value: bool) -> bool | None:
+    """Returns None instead of False, which omits a parameter."""
+    if not isinstance(value, bool):
+        raise TypeError(f"{name} is {value!r:.64}: must be True or False")
+    return value or None
+
+
+def _items(name: str, items: Iterable[_T]) -> list[_T]:
+    """Returns a copy. A string or a dict is iterable too, and an empty one would pass for an empty list."""
+    if isinstance(items, (str, bytes, bytearray, Mapping)) or not isinstance(items, Iterable):
+        raise TypeError(f"{name} must be a list, not {type(items).__name__}")
+    return list(items)
 
 
 def _seconds(name: str, duration: Duration) -> float:
@@ -55,6 +101,8 @@ def _point_in_time(name: str, point: datetime | Duration | None) -> str | None:
     if point is None or (isinstance(point, str) and re.match(r"now$|\d{4}-", point)):
         return point
     number = _seconds(name, point)
+    if _MIN_UNIX_TIME <= number < _MIN_REVISION and re.fullmatch(_NUMBER, str(point)):
+        raise ValueError(f"{name} is {point!r}, which is neither an age nor a revision: pass a Unix time as a datetime")
     return str(int(number)) if _MIN_REVISION <= number < math.inf else _duration_text(name, point)
 
 
@@ -70,7 +118,8 @@ def _delivery(priority: int | None, delay: Duration | None, at: datetime | None)
     """Returns the options that all pushes have."""
     if delay is not None and at is not None:
         raise ValueError("delay and at are mutually exclusive")
-    return _without_none({"priority": priority, "delay": delay, "at": None if at is None else _due_time(at)})
+    due = None if at is None else _due_time(at)
+    return _without_none({"priority": _optional("priority", priority, _integer), "delay": delay, "at": due})
 
 
 def _without_none(fields: Json) -> dict[str, Any]:
@@ -78,10 +127,10 @@ def _without_none(fields: Json) -> dict[str, Any]:
 
 
 def _integer(name: str, number: Any) -> int:
-    try:
-        return int(number if isinstance(number, str) else operator.index(number))
-    except (TypeError, ValueError):
-        raise TypeError(f"{name} is {number!r}: must be an integer") from None
+    if not isinstance(number, bool):
+        with suppress(TypeError, ValueError):
+            return int(number if isinstance(number, str) else operator.index(number))
+    raise TypeError(f"{name} is {number!r}: must be an integer")
 
 
 def _text(name: str, text: str) -> str:
@@ -91,10 +140,29 @@ def _text(name: str, text: str) -> str:
     return text
 
 
+def _nonempty(name: str, text: str) -> str:
+    if not _text(name, text):
+        raise ValueError(f"{name} must not be empty")
+    return text
+
+
 def _job_name(name: str) -> str:
-    if not _text("name", name):
-        raise ValueError("the name of a job must not be empty")
-    return name
+    return _nonempty("the name of a job", name)
+
+
+def _fence(lock: Any) -> Json:
+    """Returns a copy of the name and the token of a lock."""
+    if not isinstance(lock, Mapping) or not {"lock", "token"} <= lock.keys():
+        raise TypeError(f"got {lock!r:.64}: must be a lock, such as held.lock or the result of lock()")
+    return {"lock": _nonempty("the name of a lock", lock["lock"]), "token": _integer("token", lock["token"])}
+
+
+def _fences(fences: Iterable[Json]) -> list[Json]:
+    return [_fence(lock) for lock in _items("fences", fences)]
+
+
+def _fence_params(fences: Iterable[Json]) -> list[str]:
+    return ["{lock}={token}".format_map(fence) for fence in _fences(fences)]
 
 
 def _key_bytes(name: str, key: str) -> bytes:
@@ -112,29 +180,13 @@ def _canonical_key(key: str) -> str:
 
 
 def _distinct_keys(keys: Iterable[str]) -> list[str]:
-    if isinstance(keys, (str, bytes)):
-        raise TypeError(f"keys must be a list of keys, not one {type(keys).__name__}")
-    return list(dict.fromkeys(map(_canonical_key, keys)))
-
-
-class _Base64(str):
-    """The field value in the JSON of a response. Written back, it stores the bytes that it encodes."""
-
-
-def _mark_base64(data: Any) -> Any:
-    if isinstance(data, list):
-        return [_mark_base64(item) for item in data]
-    if not isinstance(data, dict):
-        return data
-    marked = {name: _mark_base64(field) for name, field in data.items()}
-    if "value" in data and "value_base64" in data:
-        marked["value"] = _Base64(data["value"])
-    return marked
+    """A dict stands for its keys."""
+    listed = _items("keys", keys.keys() if isinstance(keys, Mapping) else keys)
+    return list(dict.fromkeys(map(_canonical_key, listed)))
 
 
 def _bytes(value: Value) -> bytes:
-    if isinstance(value, _Base64):
-        return base64.b64decode(value)
+    """Returns a copy, so that the caller can reuse its buffer."""
     if isinstance(value, str):
         return value.encode()
     if not isinstance(value, (bytes, bytearray, memoryview)):
@@ -143,8 +195,8 @@ def _bytes(value: Value) -> bytes:
 
 
 def _path(*segments: str) -> str:
-    if not all(_text("a name or ID", segment) for segment in segments):
-        raise ValueError("a name or ID must not be empty")
+    for segment in segments:
+        _nonempty("a name or ID", segment)
     # Unescaped, "." and ".." would be relative paths.
     return "/".join("%2E" * len(s) if s in (".", "..") else quote(s, safe="") for s in segments)
 
@@ -162,8 +214,14 @@ def _query(params: Json) -> str:
 def _check_deleted_range(fields: Json) -> None:
     """An empty variable would select every key, or every key on one side."""
     for name in "prefix", "start", "end":
-        if name in fields and not _text(name, fields[name]):
-            raise ValueError(f"the {name} of a delete must not be empty")
+        if name in fields:
+            _nonempty(f"the {name} of a delete", fields[name])
+
+
+def _check_raw_write(params: Json) -> None:
+    for name in _GUARD_PARAMS:
+        if name in params and params[name] is None:
+            raise _missing_guard(name)
 
 
 def _txn_item(item: Json) -> Json:
@@ -181,13 +239,15 @@ def _txn_item(item: Json) -> Json:
     for name, value in item.items():
         if value is None and name in _OPTIONAL_FIELDS:
             continue
-        if isinstance(value, Mapping):
-            converted[name] = _txn_item(value)
-        elif name in _DURATION_PARAMS and value is not None:
+        if value is None:
+            raise _missing_guard(name)
+        if name in _DURATION_PARAMS:
             converted[name] = _duration_text(name, value)
+        elif isinstance(value, Mapping):
+            converted[name] = _txn_item(value)
         elif isinstance(value, datetime):
             converted[name] = _due_time(value)
-        elif name in ("value", "text") and value is not None:
+        elif name in ("value", "text"):
             converted["value_base64"] = base64.b64encode(_bytes(value)).decode()
         elif name == "key" and _is_binary(value):
             converted["key_base64"] = base64.b64encode(_key_bytes(name, value)).decode()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import kvd as _settings
-from ._arguments import Json, _path
+from ._arguments import Json, _flag, _path
 from ._claims import _RENEWAL_TIMEOUT
 from ._errors import _TRANSIENT, Error
 from ._nodes import _log, _OutageLog
@@ -33,7 +33,7 @@ class _Batches:
         self._queue = queue
         self.source = queue  # where jobs are settled; a pop of dead letters names their companion queue
         self._pop_path = _path("queues", queue, "batch", "pop")
-        self._pop_params = {"visibility": visibility, "max_attempts": max_attempts, "dead": dead or None}
+        self._pop_params = {"visibility": visibility, "max_attempts": max_attempts, "dead": _flag("dead", dead)}
         self._worker = f"{socket.gethostname()}:{os.getpid()}"
         self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self.end_pops = _Flag()

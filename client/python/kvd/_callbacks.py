@@ -8,6 +8,7 @@ from multiprocessing.pool import AsyncResult
 from typing import Any
 
 from ._deferred import Deferred
+from ._outcomes import GiveUp, Snooze
 
 _NEEDS_ASYNC_CLIENT = "Client needs a plain function: use AsyncClient for async functions"
 _COLLECTIONS = (list, tuple, set, dict, ValuesView)
@@ -26,6 +27,31 @@ def _to_completion(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], 
         return await _complete(fn(argument), is_async)
 
     return call
+
+
+def _to_handler(fn: Callable[[Any], Any], is_async: bool) -> Callable[[Any], Awaitable[None]]:
+    """Like _to_completion, but raises an outcome that fn has returned, as a handler does in Go."""
+    complete = _to_completion(fn, is_async)
+
+    async def handle(job: Any) -> None:
+        result = await complete(job)
+        if isinstance(result, Exception):
+            raise result
+        if result is not None:
+            _raise_outcome(result)
+
+    return handle
+
+
+def _raise_outcome(result: Any) -> None:
+    """Looks into collections, and into the futures that _complete has waited for."""
+    for item in _flatten(result):
+        if isinstance(item, (Snooze, GiveUp)) or item is Snooze or item is GiveUp:
+            raise item
+        if isinstance(item, (Future, asyncio.Future)):
+            _raise_outcome(item.result())
+        elif isinstance(item, AsyncResult):
+            _raise_outcome(item.get())
 
 
 async def _complete(result: Any, is_async: bool) -> Any:

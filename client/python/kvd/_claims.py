@@ -110,6 +110,8 @@ def _copied_job(fields: dict[str, Any], lost: bool) -> Job:
 
 def _queue_of(queue: str, message: Message) -> str:
     """Returns the queue in which a delivery is settled."""
+    if not isinstance(message, Message):
+        raise TypeError(f"message must be a Message from pop or a Job, not {type(message).__name__}")
     return message._queues[1] if isinstance(message, Job) and queue == message._queues[0] else queue
 
 

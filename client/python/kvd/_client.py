@@ -10,7 +10,7 @@ from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamS
 from ._aiohttp import _AsyncRuntime
 from ._arguments import Duration
 from ._blocking import _BlockingRuntime
-from ._callbacks import _to_completion
+from ._callbacks import _to_completion, _to_handler
 from ._claims import AsyncHeldLock, HeldLock, Job
 from ._keys import _KeyCalls
 from ._locks import _DEFAULT_TTL, _LockCalls
@@ -84,7 +84,7 @@ class AsyncClient(_AllCalls):
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
-        call = _to_completion(handler, is_async=True)
+        call = _to_handler(handler, is_async=True)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _TaskRunner(transport.runtime)
         worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)
@@ -189,10 +189,10 @@ class Client:
         returned, and any future that it returns has succeeded. After an exception, or when the handler exceeds the
         timeout, the message returns after a backoff that doubles with each attempt, or becomes a dead letter after
         max_attempts. Once stop is set, the handlers have the grace to finish, and work returns. A handler that gives
-        up early must raise an exception. With dead, it works on the queue's dead letters instead.
+        up early must raise or return an exception. With dead, it works on the queue's dead letters instead.
         """
         transport = self._calls._transport.with_options(cancel=stop)
-        call = _to_completion(handler, is_async=False)
+        call = _to_handler(handler, is_async=False)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _ThreadRunner(uses_caller=concurrency == 1)
         worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)

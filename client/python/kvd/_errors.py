@@ -42,6 +42,10 @@ class _NotSent(Error):
     """An attempt that failed before a node could read the request."""
 
 
+class _Misdirected(_NotSent):
+    """An attempt that has reached a node of another cluster, or one that has not joined yet."""
+
+
 class _TimedOut(Error):
     """An attempt that has run out of time."""
 
@@ -116,7 +120,7 @@ def _parse_error(status: int, body: bytes) -> Error:
         dismissal.since = error["revision"]
         return dismissal
     if status == 421 and reason == "other_cluster":
-        return _NotSent("unavailable", message, True)
+        return _Misdirected("unavailable", message, True)
     if status in (*_THROTTLED, 502, 503, 504):
         return Error(reason, message, True)
     if reason == "http" or status in (401, 403, 500, 507):

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, cast
 
-from ._arguments import Duration, Json, Value, _bytes, _check_deleted_range, _integer, _mark_base64, _path
-from ._arguments import _distinct_keys, _point_in_time, _text, _txn_item, _without_none
+from ._arguments import _OMITTED, Duration, Json, Value, _bytes, _check_deleted_range, _check_raw_write, _distinct_keys
+from ._arguments import _duration_text, _fence_params, _fences, _flag, _guard, _integer, _items, _nonempty, _optional
+from ._arguments import _path, _point_in_time, _text, _txn_item, _without_none
 from ._errors import Error
 from ._request import _Request
-from ._results import KeyValue, Lease, Listing, Lock, Page, TxnResult, _Change, _key_of, _key_value, _previous
+from ._results import KeyValue, Lease, Listing, Lock, Page, TxnResult, _Change, _key_of, _key_value, _names, _previous
 from ._transport import _Transport
 
 _MAX_PAGE = 10_000
@@ -23,11 +24,13 @@ class _Calls:
 
     async def request(self, /, method: str, path: str, body: Value | None = None, **params: Any) -> Json:
         """Sends any request of the HTTP API, with the usual retries. The path is relative to /v1/."""
-        if re.search(r"^/|[?#]|[^!-~]", path):
+        method = _nonempty("method", method).upper()
+        if re.search(r"^/|[?#]|[^!-~]", _nonempty("path", path)):
             raise ValueError(f"invalid path {path!r}: omit /v1/, percent-encode names, and pass parameters as keywords")
+        if method != "GET":
+            _check_raw_write(params)
         transport = self._transport.with_options(params.get("timeout") or None)
-        response = await transport.call(method.upper(), path, None if body is None else _bytes(body), **params)
-        return cast(Json, _mark_base64(response))
+        return await transport.call(method, path, None if body is None else _bytes(body), **params)
 
     async def _pages(
         self, path: str, items: str, limit: int | None, *, page_size: int | None = None, is_slow: bool = False,
@@ -35,6 +38,7 @@ class _Calls:
     ) -> tuple[list[Json], Json]:
         """Returns up to limit items, and the last page with the revision of the first."""
         limit = _limit(limit)
+        _optional("token", params["token"], _text)
         transport = self._transport.within(self._transport.timeout)
         found: list[Json] = []
         revision = None
@@ -120,19 +124,20 @@ class _KeyCalls(_Calls):
     ) -> Listing:
         """Returns the keys with a prefix, or from start to before end, in order and from one snapshot."""
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
-        kvs, last = await self._pages("keys", "kvs", limit, token=token, reverse=reverse, keys_only=keys_only, **params)
+        params |= {"reverse": _flag("reverse", reverse), "keys_only": _flag("keys_only", keys_only)}
+        kvs, last = await self._pages("keys", "kvs", limit, token=token, **params)
         return Listing([_key_value(kv) for kv in kvs], last["revision"], last.get("next_token"))
 
     async def put(
         self, key: str, value: Value, ttl: Duration | None = None, *,
-        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+        keep_ttl: bool = False, lease: str = _OMITTED, fences: Sequence[Lock] = (),
     ) -> int:
         """Returns the revision of the write. Without ttl, keep_ttl or lease, the key becomes permanent."""
         return int((await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences)))["revision"])
 
     async def replace(
         self, key: str, value: Value, ttl: Duration | None = None, *,
-        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+        keep_ttl: bool = False, lease: str = _OMITTED, fences: Sequence[Lock] = (),
     ) -> int | None:
         """Writes a key only if it exists. Returns the new revision, or else None."""
         request = _put(key, value, ttl, keep_ttl, lease, fences)
@@ -141,7 +146,7 @@ class _KeyCalls(_Calls):
 
     async def compare_and_swap(
         self, key: str, value: Value, revision: int, ttl: Duration | None = None, *,
-        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+        keep_ttl: bool = False, lease: str = _OMITTED, fences: Sequence[Lock] = (),
     ) -> int | None:
         """Writes a key only if it has this revision, where 0 means absent. Returns the new revision, or else None."""
         request = _if_revision(_put(key, value, ttl, keep_ttl, lease, fences), _integer("revision", revision))
@@ -149,12 +154,12 @@ class _KeyCalls(_Calls):
 
     async def get_and_put(
         self, key: str, value: Value, ttl: Duration | None = None, *,
-        keep_ttl: bool = False, lease: str | None = None, fences: Sequence[Lock] = (),
+        keep_ttl: bool = False, lease: str = _OMITTED, fences: Sequence[Lock] = (),
     ) -> KeyValue | None:
         """Writes a key, and returns the version that it has replaced."""
         return _previous(await self._transport.send(_put(key, value, ttl, keep_ttl, lease, fences, prev=True)))
 
-    async def set_ttl(self, key: str, ttl: Duration | None, *, revision: int | None = None) -> int | None:
+    async def set_ttl(self, key: str, ttl: Duration | None, *, revision: int = _OMITTED) -> int | None:
         """Restarts the TTL, or removes it if ttl is None. Returns the new revision, or None if the key is missing.
 
         If the key has another revision than the given one, it fails with "condition_failed".
@@ -162,7 +167,7 @@ class _KeyCalls(_Calls):
         request = _Request("PATCH", "keys", key=_text("key", key), ttl="none" if ttl is None else ttl)
         return _revision_of(await self._transport.send_unless("not_found", _if_revision(request, revision)))
 
-    async def delete(self, key: str, *, revision: int | None = None, fences: Sequence[Lock] = ()) -> bool:
+    async def delete(self, key: str, *, revision: int = _OMITTED, fences: Sequence[Lock] = ()) -> bool:
         """Returns whether the key was deleted. If a revision is given, the key must have it."""
         request = _Request("DELETE", "keys", key=_text("key", key), fence=_fence_params(fences))
         result = await self._transport.send_unless("condition_failed", _if_revision(request, revision))
@@ -174,10 +179,11 @@ class _KeyCalls(_Calls):
         return _previous(await self._transport.send(request))
 
     async def delete_range(
-        self, prefix: str | None = None, *, start: str | None = None, end: str | None = None, all_keys: bool = False
+        self, prefix: str = _OMITTED, *, start: str = _OMITTED, end: str = _OMITTED, all_keys: bool = False
     ) -> int:
         """Returns the number of deleted keys."""
-        span = _without_none({"prefix": prefix, "start": start, "end": end})
+        given = {"prefix": prefix, "start": start, "end": end}
+        span = _without_none({name: _guard(name, text, _text) for name, text in given.items()})
         _check_deleted_range(span)
         if all_keys is not (not span):
             raise ValueError("pass either a prefix, start or end, or all_keys=True")
@@ -185,7 +191,7 @@ class _KeyCalls(_Calls):
         return int((await self._transport.send(request))["deleted"])
 
     async def increment(
-        self, key: str, delta: int = 1, *, min: int | None = None, max: int | None = None,
+        self, key: str, delta: int = 1, *, min: int = _OMITTED, max: int = _OMITTED,
         ttl: Duration | None = None, ensure_ttl: Duration | None = None, fences: Sequence[Lock] = (),
     ) -> int:
         """Returns the sum. ttl applies only to a new key, and ensure_ttl to any key that would never expire.
@@ -193,7 +199,8 @@ class _KeyCalls(_Calls):
         If the sum would be below min or above max, it fails with "out_of_bounds" and writes nothing.
         """
         params = {"add": _integer("delta", delta), "ttl": ttl, "ensure_ttl": ensure_ttl, "fence": _fence_params(fences)}
-        request = _Request("POST", "keys", key=_text("key", key), min=min, max=max, **params)
+        bounds = {"min": _guard("min", min, _integer), "max": _guard("max", max, _integer)}
+        request = _Request("POST", "keys", key=_text("key", key), **bounds, **params)
         return int((await self._transport.send(request))["number"])
 
     async def txn(
@@ -201,12 +208,12 @@ class _KeyCalls(_Calls):
         otherwise: Sequence[Json] = (),
     ) -> TxnResult:
         """Executes one transaction in the format of the HTTP API. Values may be bytes, and durations of any type."""
-        response = await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise))
-        return cast(TxnResult, _mark_base64(response))
+        return cast(TxnResult, await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
 
     async def grant_lease(self, ttl: Duration, *, lock: str | None = None) -> str:
         """Returns the ID of a lease, which you must renew. To hold a lock, it must be granted for that lock."""
-        return str((await self._transport.call("POST", "leases", ttl=ttl, lock=lock))["lease"])
+        request = _Request("POST", "leases", ttl=_duration_text("ttl", ttl), lock=_optional("lock", lock, _nonempty))
+        return str((await self._transport.send(request))["lease"])
 
     async def renew_lease(self, lease: str) -> None:
         """Restarts the TTL of a lease, or fails with "lease_not_found"."""
@@ -218,11 +225,20 @@ class _KeyCalls(_Calls):
 
     async def get_lease(self, lease: str) -> Lease | None:
         """Returns None if the lease has expired or was revoked."""
-        found = await self._transport.send_unless("lease_not_found", _Request("GET", _path("leases", lease)))
-        if not found:
-            return None
-        keys, locks = found.get("keys") or [], found.get("locks") or []
-        return Lease(found.get("ttl_s", 0), found["left_s"], keys, locks, found.get("more", False))
+        path = _path("leases", lease)
+        transport = self._transport.within(self._transport.timeout)
+        keys: list[str] = []
+        locks: list[str] = []
+        token = None
+        while page := await transport.send_unless("lease_not_found", _Request("GET", path, token=token)):
+            keys += _names(page, "keys")
+            locks += _names(page, "locks")
+            if not page.get("more"):
+                return Lease(page.get("ttl_s", 0), page["left_s"], keys, locks)
+            token = page.get("next_token")
+            if not token:
+                raise Error("truncated", f"the node lists only {len(keys)} keys of lease {lease}: upgrade it")
+        return None
 
 
 def _check_size(count: int, items: str) -> None:
@@ -238,37 +254,34 @@ def _limit(limit: int | None) -> int | None:
 
 
 def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict[str, Any]:
-    return {"prefix": _text("prefix", prefix) or None, "start": start, "end": end}
+    bounds = {"start": _optional("start", start, _text), "end": _optional("end", end, _text)}
+    return {"prefix": _text("prefix", prefix) or None, **bounds}
 
 
 def _snapshot(revision: int | None, as_of: datetime | Duration | None, stale: bool) -> dict[str, Any]:
-    return {"revision": revision, "as-of": _point_in_time("as_of", as_of), "stale": stale or None}
-
-
-def _fences(fences: Sequence[Lock]) -> list[Json]:
-    try:
-        return [{"lock": fence["lock"], "token": fence["token"]} for fence in fences]
-    except (TypeError, KeyError):
-        raise TypeError("fences must be a list of locks, such as [held.lock]") from None
-
-
-def _fence_params(fences: Sequence[Lock]) -> list[str]:
-    return ["{lock}={token}".format_map(fence) for fence in _fences(fences)]
+    return {"revision": revision, "as-of": _point_in_time("as_of", as_of), "stale": _flag("stale", stale)}
 
 
 def _put(
-    key: str, value: Value, ttl: Duration | None, keep_ttl: bool, lease: str | None, fences: Sequence[Lock],
+    key: str, value: Value, ttl: Duration | None, keep_ttl: bool, lease: str, fences: Sequence[Lock],
     prev: bool | None = None,
 ) -> _Request:
-    params = {"ttl": ttl, "keep_ttl": keep_ttl or None, "lease": lease, "fence": _fence_params(fences), "prev": prev}
+    params = {**_expiry(ttl, keep_ttl, lease), "fence": _fence_params(fences), "prev": prev}
     return _Request("PUT", "keys", _bytes(value), key=_text("key", key), **params)
 
 
-def _if_revision(request: _Request, revision: int | None) -> _Request:
-    if revision == 0:
+def _expiry(ttl: Duration | None, keep_ttl: bool, lease: str) -> dict[str, Any]:
+    """Returns the options of a put that are set."""
+    options = {"ttl": ttl, "keep_ttl": _flag("keep_ttl", keep_ttl), "lease": _guard("lease", lease, _nonempty)}
+    return _without_none(options)
+
+
+def _if_revision(request: _Request, revision: int) -> _Request:
+    expected = _guard("revision", revision, _integer)
+    if expected == 0:
         request.headers["If-None-Match"] = "*"
-    elif revision is not None:
-        request.headers["If-Match"] = f'"{_integer("revision", revision)}"'
+    elif expected is not None:
+        request.headers["If-Match"] = f'"{expected}"'
     return request
 
 
@@ -277,7 +290,12 @@ def _revision_of(result: Json | None) -> int | None:
 
 
 def _txn_body(
-    then: Sequence[Json], compares: Sequence[Json], fences: Sequence[Lock], otherwise: Sequence[Json] = ()
+    then: Sequence[Json], compares: Sequence[Json], fences: Sequence[Json], otherwise: Sequence[Json] = ()
 ) -> bytes:
-    parts = {"if": compares, "then": then, "else": otherwise, "fences": _fences(fences)}
+    parts = {
+        "if": _items("compares", compares),
+        "then": _items("then", then),
+        "else": _items("otherwise", otherwise),
+        "fences": _fences(fences),
+    }
     return json.dumps({name: [_txn_item(item) for item in items] for name, items in parts.items()}).encode()

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar, cast
 
-from ._arguments import Duration, Json, _path, _seconds
+from ._arguments import _OMITTED, Duration, Json, _fence, _flag, _guard, _nonempty, _optional, _path, _seconds, _text
 from ._claims import _RENEWAL_TIMEOUT, _Held, _renewing
 from ._errors import _TRANSIENT, Error, _NotSent
 from ._keys import _Calls
@@ -26,22 +26,24 @@ _DEFAULT_TTL = 30  # seconds
 class _LockCalls(_Calls):
     async def lock(
         self, name: str, ttl: Duration | None = None, wait: Duration = 0, *,
-        owner: str | None = None, shared: bool = False, lease: str | None = None,
+        owner: str | None = None, shared: bool = False, lease: str = _OMITTED,
     ) -> Lock:
         """Fails with "locked" if the wait ends first. The lock is lost unless it is renewed within its TTL (30 s).
 
         Others see the owner, which defaults to HOST:PID. Waits with the same lease and owner count as one contender,
         so with a lease there is no default.
         """
-        if ttl is not None and lease is not None:
+        own_lease = _guard("lease", lease, _nonempty)
+        if ttl is not None and own_lease:
             raise ValueError("pass either a ttl or a lease")
-        if ttl is None and lease is None:
+        if ttl is None and not own_lease:
             ttl = _DEFAULT_TTL
-        if owner is None and lease is None:
+        if _optional("owner", owner, _text) is None and not own_lease:
             owner = f"{socket.gethostname()}:{os.getpid()}"
+        params = {"ttl": ttl, "lease": own_lease, "owner": owner, "shared": _flag("shared", shared)}
 
         def acquire(wait: float) -> _Request:
-            return _Request("POST", _path("locks", name), ttl=ttl, lease=lease, owner=owner, shared=shared, wait=wait)
+            return _Request("POST", _path("locks", name), wait=wait, **params)
 
         # A new request joins the end of the queue, so each one waits as long as kvd allows, over several attempts.
         transport = self._transport.reporting(f"lock {name!r}")
@@ -140,11 +142,13 @@ async def _is_released(lock: Lock, transport: _Transport) -> bool:
 
 
 def _lock_renewal(lock: Lock) -> _Request:
+    _fence(lock)
     return _Request("POST", _path("leases", lock["lease"])).renewal()
 
 
 def _unlock(lock: Json) -> _Request:
-    return _Request("DELETE", _path("locks", lock["lock"]), token=lock["token"])
+    fence = _fence(lock)
+    return _Request("DELETE", _path("locks", fence["lock"]), token=fence["token"])
 
 
 def _first_holder(contenders: Sequence[Contender]) -> Contender | None:

@@ -1,4 +1,4 @@
-"""Keeps a client with several endpoints on one cluster. Two clusters would grant the same lock twice."""
+"""Keeps a client on one cluster. Two clusters would grant the same lock twice."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -21,11 +21,15 @@ class _Membership:
         self.cluster: str | None = None
 
     def is_verified(self, node: int) -> bool:
-        return node in self._verified or len(self._addresses) == 1
+        return node in self._verified
 
     def doubt(self, node: int) -> None:
-        """After a failure, another process may have taken the node's address."""
-        self._verified.discard(node)
+        """After a failure, another process may have taken the node's address.
+
+        A lone endpoint is spared the probe, because there is no other to choose, and each request names the cluster.
+        """
+        if len(self._addresses) > 1:
+            self._verified.discard(node)
 
     def doubt_all(self) -> None:
         self._verified.clear()
@@ -45,6 +49,12 @@ class _Membership:
         elif clusters and self.cluster not in clusters.values():
             # A restore replaces a cluster at the same addresses. A minority may merely have inherited some of them.
             successor, count = Counter(clusters.values()).most_common(1)[0]
+            if len(self._addresses) == 1:  # it may be a load balancer, behind which both clusters take turns
+                raise _Refused(
+                    "mixed_clusters",
+                    f"{self._addresses[0]} has led to cluster {self.cluster}, and now leads to {successor}: put only "
+                    "one cluster behind an address, or create a new client if the cluster was replaced",
+                )
             if count > len(self._addresses) / 2:
                 self.doubt_all()
                 self.cluster = successor

@@ -4,10 +4,11 @@ import logging
 import random
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+from ._arguments import _flag
 from ._errors import Error
 from ._idempotency import _KeyStack
 from ._membership import _Membership
@@ -22,6 +23,8 @@ class _Nodes:
         self, endpoints: Sequence[str], token: str, tls: ssl.SSLContext | None, randomize: bool,
         allow_token_in_clear: bool,
     ) -> None:
+        if isinstance(endpoints, Iterator):  # the runtime reads them too
+            raise TypeError(f"endpoints must be a list, not {type(endpoints).__name__}")
         urls = [urlsplit(endpoint) for endpoint in endpoints]
         if not urls or any(url.scheme not in ("http", "https") or not url.hostname or url.port == 0 for url in urls):
             raise ValueError("endpoints must be URLs in a list, such as ['http://127.0.0.1:7402']")
@@ -33,15 +36,16 @@ class _Nodes:
                 raise ValueError(f"the endpoint at {url.hostname} has a path or query: pass only scheme, host and port")
             if tls is not None and url.scheme == "http":
                 raise ValueError(f"tls is set, but the endpoint at {url.hostname} is not encrypted: use https://")
+        if not isinstance(token, str):
+            raise TypeError(f"token must be a str, not {type(token).__name__}: omit it to send none")
         token = token.strip()
         if not re.fullmatch("[ -~]*", token):
             raise ValueError("the token must be one line of ASCII text")
-        if not isinstance(allow_token_in_clear, bool):
-            raise TypeError("allow_token_in_clear must be True or False")
+        _flag("allow_token_in_clear", allow_token_in_clear)
 
         self.addresses = [url.netloc for url in urls]
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        self.current = random.SystemRandom().randrange(len(urls)) if randomize else 0
+        self.current = random.SystemRandom().randrange(len(urls)) if _flag("randomize", randomize) else 0
         self.requires_loopback = [
             url.scheme == "http" and bool(token or url.password) and not allow_token_in_clear for url in urls
         ]

@@ -12,7 +12,7 @@ _MAX_DELAY = 10 * 365 * 24 * 3600  # seconds; kvd rejects a settle with a longer
 
 
 class Snooze(Exception):
-    """A handler raises it to run its job again after the delay, without using up an attempt."""
+    """A handler raises or returns it to run its job again after the delay, without using up an attempt."""
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(delay)
@@ -20,7 +20,7 @@ class Snooze(Exception):
 
 
 class GiveUp(Exception):
-    """A handler raises it to make its job a dead letter, however many attempts are left."""
+    """A handler raises or returns it to make its job a dead letter, however many attempts are left."""
 
 
 class _RetryPolicy:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Literal, cast
 
-from ._arguments import Duration, Json, Value, _bytes, _delivery, _job_name, _path, _text
+from ._arguments import Duration, Json, Value, _bytes, _delivery, _flag, _items, _job_name, _path, _text
 from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._errors import Error
 from ._keys import _Calls
@@ -57,7 +57,7 @@ class _QueueCalls(_Calls):
     async def cancel_job(self, queue: str, name: str, *, running: bool = False) -> bool:
         """Deletes a named job. Returns False if there is none, or if a worker has it and running is not set."""
         path = _path("queues", queue, "cancel")
-        result = await self._transport.call("POST", path, name=_job_name(name), running=running or None)
+        result = await self._transport.call("POST", path, name=_job_name(name), running=_flag("running", running))
         return bool(result["canceled"])
 
     async def get_job(self, queue: str, name: str) -> JobInfo | None:
@@ -118,12 +118,13 @@ class _QueueCalls(_Calls):
 
     async def cancel_message(self, queue: str, push_id: str, *, running: bool = False) -> bool:
         """Returns whether the message still existed. Unless running is set, a taken one fails with "in_flight"."""
-        request = _Request("POST", _path("queues", queue, push_id, "cancel"), running=running or None).slow()
+        request = _Request("POST", _path("queues", queue, push_id, "cancel"), running=_flag("running", running)).slow()
         return bool(await self._transport.send_unless("not_found", request))
 
     async def cancel_messages(self, queue: str, ids: Iterable[str | Message], *, running: bool = False) -> CancelResult:
         """Deletes messages, given as such, by ID or by push ID. Unless running is set, it leaves the taken ones."""
-        results = await self._bulk(_path("queues", queue, "cancel"), _id_batches(ids), running=running or None)
+        path = _path("queues", queue, "cancel")
+        results = await self._bulk(path, _id_batches(ids), running=_flag("running", running))
         return CancelResult(sum(result["canceled"] for result in results), _joined(results, "in_flight"))
 
     async def _bulk(self, path: str, bodies: Sequence[Json], **params: object) -> list[Json]:
@@ -202,9 +203,7 @@ def _id_of(message: Message | str) -> str:
 
 
 def _id_batches(ids: Iterable[str | Message]) -> list[Json]:
-    if isinstance(ids, (str, bytes)):
-        raise TypeError(f"ids must be a list, not one {type(ids).__name__}")
-    texts = [_id_of(item) for item in ids]
+    texts = [_id_of(item) for item in _items("ids", ids)]
     return [{"ids": texts[i:i + _MAX_IDS]} for i in range(0, len(texts), _MAX_IDS)]
 
 

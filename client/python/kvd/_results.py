@@ -1,9 +1,9 @@
 """The results of calls. All durations are in seconds."""
 
 import base64
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypedDict, cast
+from typing import Any, Literal, TypedDict, cast, overload
 
 from ._arguments import Json, _key_text
 from ._runtime import _T
@@ -47,10 +47,27 @@ class Revision:
 
 
 @dataclass(frozen=True)
-class Listing:
+class Listing(Sequence[KeyValue]):
+    """The keys of one snapshot, in order."""
+
     kvs: list[KeyValue]
     revision: int  # pass it to watch to get every later change
     next_token: str | None = None  # set if a limit has left out keys
+
+    def __len__(self) -> int:
+        return len(self.kvs)
+
+    def __iter__(self) -> Iterator[KeyValue]:
+        return iter(self.kvs)
+
+    @overload
+    def __getitem__(self, index: int) -> KeyValue: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[KeyValue]: ...
+
+    def __getitem__(self, index: int | slice) -> KeyValue | list[KeyValue]:
+        return self.kvs[index]
 
 
 class Page(list[_T]):
@@ -148,7 +165,7 @@ class Lease:
     expires_in: float
     keys: list[str]
     locks: list[str]
-    more: bool = False  # keys is incomplete, because a shard has over 10,000 of them
+    more: bool = False  # always False, because the lists are complete
 
 
 @dataclass(frozen=True)
@@ -178,8 +195,17 @@ def _key_of(data: Json) -> str:
     return data.get("key") or _key_text(base64.b64decode(data["key_base64"]))
 
 
+def _names(data: Json, field: str) -> list[str]:
+    """A response has the exact names in a second field if one of them is not UTF-8."""
+    exact = [_key_text(base64.b64decode(name)) for name in data.get(field + "_base64") or ()]
+    return exact or list(data.get(field) or ())
+
+
 def _value_of(data: Json) -> bytes:
-    return base64.b64decode(data.get("value", ""))
+    """A response has a value as text, in base64, or as both."""
+    if isinstance(data.get("text"), str):
+        return cast(bytes, data["text"].encode())
+    return base64.b64decode(data.get("value_base64") or "")
 
 
 def _key_value(data: Json) -> KeyValue:
@@ -207,15 +233,8 @@ def _message(data: Json) -> Message:
 
 def _message_fields(data: Json) -> dict[str, Any]:
     fields = {key: data[key] for key in _MESSAGE_FIELDS if key in data}
-    fields["value"] = _payload(data)
+    fields["value"] = _value_of(data)
     return fields
-
-
-def _payload(data: Json) -> bytes:
-    """The value of a job is in one of three fields."""
-    if isinstance(data.get("text"), str):
-        return cast(bytes, data["text"].encode())
-    return base64.b64decode(data.get("value_base64") or data.get("value") or "")
 
 
 def _job_info(data: Json) -> JobInfo:
@@ -223,14 +242,14 @@ def _job_info(data: Json) -> JobInfo:
     return JobInfo(
         state=data["state"],
         push_id=data.get("push_id", ""),
-        value=_payload(data),
+        value=_value_of(data),
         attempts=data.get("attempts", 0),
         priority=data.get("priority", 0),
         since=data.get("since"),
         due=data.get("due"),
         worker=data.get("worker"),
         reason=data.get("reason"),
-        next=NextJob(_payload(following), following.get("priority", 0), following.get("due")) if following else None,
+        next=NextJob(_value_of(following), following.get("priority", 0), following.get("due")) if following else None,
     )
 
 

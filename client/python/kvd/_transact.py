@@ -5,10 +5,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from ._arguments import Json, _path
+from ._arguments import Json, _fences, _path
 from ._batches import _MAX_BATCH
 from ._errors import Error, _Dismissed, _NotSent
-from ._keys import _fences, _txn_body
+from ._keys import _txn_body
 from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _T
@@ -17,9 +17,9 @@ from ._transport import _Transport
 
 
 async def _transact(
-    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Lock], is_async: bool
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], locks: Sequence[Lock], is_async: bool
 ) -> _T:
-    _fences(fences)
+    fences = _fences(locks)
     transport = transport.within(transport.call_timeout)
     latch, conflicts = None, 0
     while True:
@@ -81,7 +81,7 @@ async def _run_attempt(
 
 
 async def _commit(
-    transport: _Transport, ops: Sequence[Json], compares: Sequence[Json], fences: Sequence[Lock], latch: str | None
+    transport: _Transport, ops: Sequence[Json], compares: Sequence[Json], fences: Sequence[Json], latch: str | None
 ) -> list[Json] | None:
     """Returns the results of the operations, or None if a comparison has failed. It releases the latch."""
     if ops or fences or len(compares) > 1:

@@ -9,13 +9,13 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from ._arguments import Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _integer
-from ._arguments import _key_bytes, _seconds, _text, _txn_item, _without_none
+from ._arguments import _OMITTED, Duration, Json, Value, _bytes, _canonical_key, _delivery, _distinct_keys, _flag
+from ._arguments import _guard, _integer, _key_bytes, _nonempty, _seconds, _txn_item, _without_none
 from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._counters import _Increment
 from ._deferred import Deferred
 from ._errors import Error
-from ._keys import _KeyCalls, _check_size, _limit
+from ._keys import _KeyCalls, _check_size, _expiry, _limit
 from ._ranges import _KeyRange
 from ._results import JobInfo, JobState, KeyValue, Message
 from ._runtime import _T, _run
@@ -236,18 +236,18 @@ class _Writes:
 
     @_operation
     def put(
-        self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str | None = None
+        self, key: str, value: Value, ttl: Duration | None = None, *, keep_ttl: bool = False, lease: str = _OMITTED
     ) -> None:
         """Writes a key at the commit."""
-        key = _canonical_key(key)
-        put = {"key": key, "value": _bytes(value), "ttl": ttl, "keep_ttl": keep_ttl, "lease": lease}
+        key, data = _canonical_key(key), _bytes(value)
+        expiry = _expiry(ttl, keep_ttl, lease)
         with self._state.active() as state:
             if keep_ttl and key in state.increments and state.increments[key].expiry:
                 raise _ttl_conflict(key)
-            if keep_ttl and ttl is None and lease is None and key in state.writes:
+            if expiry == {"keep_ttl": True} and key in state.writes:
                 # Only the last write of a key is sent, so it inherits the TTL that it is meant to keep.
-                put |= {"keep_ttl": None, **state.written_expiry(key)}
-            state.write(key, {"put": _without_none(put)}, KeyValue(key, _bytes(value), 0))
+                expiry = state.written_expiry(key)
+            state.write(key, {"put": {"key": key, "value": data, **expiry}}, KeyValue(key, data, 0))
 
     @_operation
     def delete(self, key: str) -> None:
@@ -258,7 +258,7 @@ class _Writes:
 
     @_operation
     def increment(
-        self, key: str, delta: int = 1, *, min: int | None = None, max: int | None = None,
+        self, key: str, delta: int = 1, *, min: int = _OMITTED, max: int = _OMITTED,
         ttl: Duration | None = None, ensure_ttl: Duration | None = None,
     ) -> Deferred[int]:
         """Adds to a counter at the commit, without reading it. See Client.increment."""
@@ -269,8 +269,8 @@ class _Writes:
         increment = _Increment(
             key=_canonical_key(key),
             delta=_integer("delta", delta),
-            floor=None if min is None else _integer("min", min),
-            ceiling=None if max is None else _integer("max", max),
+            floor=_guard("min", min, _integer),
+            ceiling=_guard("max", max, _integer),
             expiry={name: _seconds(name, duration) for name, duration in expiry.items()},
             sums=[(total, 0)],
         )
@@ -288,7 +288,7 @@ class _Writes:
         priority: int | None = None, delay: Duration | None = None, at: datetime | None = None,
     ) -> None:
         """Enqueues a message at the commit."""
-        push = {"queue": _text("queue", queue), "value": _bytes(value), **_delivery(priority, delay, at)}
+        push = {"queue": _nonempty("queue", queue), "value": _bytes(value), **_delivery(priority, delay, at)}
         with self._state.active() as state:
             state.queue_ops.append(_txn_item({"push": push}))
 
@@ -329,7 +329,7 @@ class _Writes:
         """Acknowledges a message at the commit, which fails with "not_taken" if another consumer has received it."""
         with self._state.active() as state:
             _require_not_lost(message)
-            queue = _queue_of(_text("queue", queue), message)
+            queue = _queue_of(_nonempty("queue", queue), message)
             state.queue_ops.append({"ack": {"queue": queue, "id": message.id}})
             state.jobs.note_ack(len(state.queue_ops) - 1, queue, message)
             state.acks.append((queue, message))
@@ -365,9 +365,7 @@ class AsyncTransaction(_Writes):
     def cancel_job(self, queue: str, name: str, *, running: bool = False) -> Coroutine[Any, Any, bool]:
         """See Transaction.cancel_job."""
         job = _checked_job(queue, name)
-        if not isinstance(running, bool):
-            raise TypeError(f"running must be a bool, not {type(running).__name__}")
-        index = self._state.add_job_op(job, "cancel", {"running": True} if running else {})
+        index = self._state.add_job_op(job, "cancel", _without_none({"running": _flag("running", running)}))
         return self._state.read(lambda: self._state.will_cancel(index, job, running))
 
     @_operation
@@ -377,6 +375,8 @@ class AsyncTransaction(_Writes):
     ) -> Coroutine[Any, Any, Sequence[KeyValue]]:
         """See Transaction.list."""
         keys, limit = _KeyRange.of(prefix, start, end), _limit(limit)
+        _flag("reverse", reverse)
+        _flag("keys_only", keys_only)
         return self._state.read(lambda: self._state.scan(keys, limit, reverse, keys_only))
 
 

@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import kvd as _settings
 from ._arguments import Duration, Json, _seconds
-from ._errors import _THROTTLED, _TRANSIENT, Error, _canceled, _Inconclusive, _NotSent, _response_error, _Silent
-from ._errors import _TimedOut
+from ._errors import _THROTTLED, _TRANSIENT, Error, _canceled, _Inconclusive, _Misdirected, _NotSent
+from ._errors import _response_error, _Silent, _TimedOut
 from ._membership import _CLUSTER_HEADER
 from ._nodes import _Nodes, _OutageLog
 from ._probes import _probed, _Prober, _Waiter
@@ -147,7 +147,9 @@ class _Transport:
                 attempted.slow()
             if not self.canceled:
                 node = self.nodes.fail_over(node)
-            if isinstance(failure, _NotSent):
+            if isinstance(failure, _Misdirected):
+                unreachable = 0  # the next attempt finds out which cluster the address leads to
+            elif isinstance(failure, _NotSent):
                 unreachable += 1
             else:
                 unreachable = 0

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from ._arguments import Json, _job_name, _path, _text
+from ._arguments import Json, _items, _job_name, _nonempty, _path
 from ._keys import _check_size, _txn_body
 from ._queues import _found_job
 from ._request import _Request
@@ -15,11 +15,11 @@ _JobName = tuple[str, str]  # a queue and a name
 
 
 def _checked_job(queue: str, name: str) -> _JobName:
-    return _text("queue", queue), _job_name(name)
+    return _nonempty("queue", queue), _job_name(name)
 
 
 def _checked_jobs(jobs: Iterable[_JobName]) -> list[_JobName]:
-    pairs = list(jobs)
+    pairs = _items("jobs", jobs)
     if not all(isinstance(pair, (tuple, list)) and len(pair) == 2 for pair in pairs):
         raise TypeError('jobs must be a list of pairs, such as [("queue", "name")]')
     _check_size(len(pairs), "jobs")

@@ -6,7 +6,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from datetime import datetime
 
-from ._arguments import Duration, Json, _integer, _key_bytes, _point_in_time, _seconds
+from ._arguments import _OMITTED, Duration, Json, _flag, _guard, _integer, _key_bytes, _nonempty, _optional
+from ._arguments import _point_in_time, _seconds
 from ._errors import Error, _NotSent
 from ._keys import _Calls, _span
 from ._request import _Request
@@ -19,7 +20,7 @@ from ._watchstart import _WatchStart
 class _WatchCalls(_Calls):
     def watch(
         self, prefix: str = "", after: int | None = None, *,
-        key: str | None = None, start: str | None = None, end: str | None = None,
+        key: str = _OMITTED, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
         since: datetime | Duration | None = None, until: datetime | Duration | None = None,
     ) -> AsyncGenerator[_Change, None]:
@@ -31,30 +32,33 @@ class _WatchCalls(_Calls):
 
     def watch_revisions(
         self, prefix: str = "", after: int | None = None, *,
-        key: str | None = None, start: str | None = None, end: str | None = None,
+        key: str = _OMITTED, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
         since: datetime | Duration | None = None, until: datetime | Duration | None = None,
     ) -> AsyncGenerator[Revision, None]:
         """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
 
         With initial, the first item has all existing keys, even if there are none. Without initial, after and since,
-        it starts at this call. The iteration ends at until, after wait, or when the call is canceled. since and until
-        are inclusive, and are a revision, a timestamp, an age or "now".
+        it starts at this call. The iteration ends at until, after wait, or when the call is canceled. It fails instead
+        if it has not delivered the initial keys or reached until by then. since and until are inclusive, and are a
+        revision, a timestamp, an age or "now".
         """
-        starts = bool(initial) + (after is not None) + (since is not None)
+        starts = bool(_flag("initial", initial)) + (after is not None) + (since is not None)
         if starts > 1:
             raise ValueError("after, since and initial are mutually exclusive")
-        if after is not None and _integer("after", after) < 0:
+        after = _optional("after", after, _integer)
+        if after is not None and after < 0:
             raise ValueError(f"after is {after}: must be zero or more")
         seconds = _seconds("wait", wait)
-        transport = self._transport.reporting(f"watch of {key or start or prefix!r}")
+        only = _guard("key", key, _nonempty)
+        transport = self._transport.reporting(f"watch of {only or start or prefix!r}")
         span = _span(prefix, start, end)
-        params = span | {"key": key, "prev": prev}
+        params = span | {"key": only, "prev": _flag("prev", prev)}
         params |= {"since": _point_in_time("since", since), "until": _point_in_time("until", until)}
         if starts:
             return _stream(transport, seconds, params, after, initial, has_connected=False)
 
-        selection = span if key is None else {"start": key, "end": _key_bytes("key", key) + b"\0"}
+        selection = span if only is None else {"start": only, "end": _key_bytes("key", only) + b"\0"}
         beginning = _WatchStart(transport.within(seconds), selection)
         finish = transport.runtime.begin(beginning.wait)
         beginning.delay_later_requests()
@@ -78,6 +82,8 @@ async def _stream_from(
         async with aclosing(_stream(transport, wait, params, after, initial=False, has_connected=True)) as revisions:
             async for revision in revisions:
                 yield revision
+    elif params["until"]:
+        raise _incomplete(transport, "until")
 
 
 async def _stream(
@@ -103,17 +109,36 @@ async def _stream(
                         yield Revision(revision, changes, initial)
                     initial = False
                     if transport.done:
-                        return
-        except _NotSent:
-            if not has_connected and attempts == len(transport.nodes.addresses):
+                        break
+        except _NotSent as error:
+            if not error.retryable or (not has_connected and attempts == len(transport.nodes.addresses)):
                 raise
         except Error as error:
             has_connected = True
             if not error.retryable:
                 raise
             failure = error
+        else:
+            if transport.done:
+                break
         node = transport.nodes.fail_over(node)
         await transport.back_off(2, failure)
+
+    if initial:
+        raise _incomplete(transport, "the end of its initial keys")
+    if params["until"] and not _has_reached(after, params["until"]):
+        raise _incomplete(transport, "until")
+
+
+def _has_reached(after: int | None, until: str) -> bool:
+    """A node has converted until to a revision, unless the watch has never connected."""
+    return after is not None and until.isdigit() and after >= int(until)
+
+
+def _incomplete(transport: _Transport, goal: str) -> Error:
+    if transport.canceled:
+        return Error("canceled", f"the watch was canceled before it reached {goal}")
+    return Error("unavailable", f"the watch has timed out before it reached {goal}: pass a longer wait")
 
 
 async def _revisions(read: _Read) -> AsyncGenerator[tuple[int | None, list[_Change]], None]:

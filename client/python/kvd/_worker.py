@@ -70,7 +70,7 @@ class _Worker:
         self._retries = retries
         self._timeout = math.inf if timeout is None else _seconds("timeout", timeout)
         self._grace = _seconds("grace", grace)
-        if not isinstance(concurrency, int):
+        if isinstance(concurrency, bool) or not isinstance(concurrency, int):
             raise TypeError(f"concurrency is {concurrency!r}: must be an integer")
         if concurrency < 1:
             raise ValueError(f"concurrency is {concurrency}: must be at least 1")

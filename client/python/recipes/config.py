@@ -17,6 +17,6 @@ def watch_config(client: kvd.Client, stop: threading.Event, apply: Callable[[dic
                         del settings[kv.key]
                 apply(dict(settings))
         except kvd.Error as error:
-            if error.reason not in ("compacted", "unavailable"):
+            if error.reason not in ("compacted", "unavailable", "canceled"):
                 raise
             stop.wait(1)

@@ -6,7 +6,10 @@ import kvd
 
 
 def await_result(client: kvd.Client, task_id: str, task: str, wait: float) -> str | None:
-    """Pushes a job unless it exists or has finished. Returns its result, or None if it has none after wait."""
+    """Pushes a job unless it exists or has finished. Returns its result, or None if it has none after wait.
+
+    It fails with "unavailable" if it could not even read the key in that time.
+    """
     key = f"app/results/{task_id}"
 
     def push(tx: kvd.Transaction) -> None:

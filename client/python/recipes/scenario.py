@@ -125,7 +125,12 @@ def merge(job: kvd.Job) -> None:
 
 def ask() -> str:
     task = f"{NAME}{next(numbers)}"
-    result = await_result(client, task, task, wait=5)
+    try:
+        result = await_result(client, task, task, wait=5)
+    except kvd.Error as error:
+        if error.reason != "unavailable":
+            raise
+        result = None
     return "unanswered" if result is None else f"answered {task} {result}"
 
 

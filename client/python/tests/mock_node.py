@@ -116,6 +116,12 @@ class MockCase(unittest.TestCase):
         result = method(*args)
         return asyncio.run(result) if inspect.iscoroutine(result) else result
 
+    def collect(self, items: Any) -> list[Any]:
+        async def collect_async() -> list[Any]:
+            return [item async for item in items]
+
+        return asyncio.run(collect_async()) if inspect.isasyncgen(items) else list(items)
+
     def assert_fails(self, reason: str, method: Callable[..., Any], *args: Any) -> None:
         with self.assertRaises(kvd.Error) as raised:
             self.call(method, *args)

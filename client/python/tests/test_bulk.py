@@ -46,7 +46,7 @@ class TestGetMany(BulkCase):
             self.proxied.get_many(keys)
         with self.assert_fails("invalid"):
             self.proxied.transact(lambda tx: tx.get_many(keys))
-        self.assertRaisesRegex(TypeError, "list of keys", self.proxied.get_many, "key")
+        self.assertRaisesRegex(TypeError, "keys must be a list", self.proxied.get_many, "key")
         self.assertEqual(self.take_requests(), [])
 
     def test_values_exceed_a_response(self) -> None:
@@ -84,7 +84,7 @@ class TestSnapshot(MockCase):
     def test_keys_that_change_between_responses_are_read_at_the_first_revision(self) -> None:
         def version(key: str, revision: int) -> kvd.Json:
             fields = {"mod_revision": revision, "create_revision": 1, "version": 1, "lease": ""}
-            return {"key": key, "value": base64.b64encode(b"v").decode(), **fields}
+            return {"key": key, "value_base64": base64.b64encode(b"v").decode(), **fields}
 
         def serve(request: Request) -> Response:
             if request.path == "keys":

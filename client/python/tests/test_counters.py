@@ -28,6 +28,10 @@ def model(value: int | None, steps: list[Step]) -> tuple[int | None, list[int | 
     return value, seen
 
 
+def bounds(floor: int | None, ceiling: int | None) -> dict[str, Any]:
+    return {name: bound for name, bound in (("min", floor), ("max", ceiling)) if bound is not None}
+
+
 class TestCounters(Case):
     def test_bounds(self) -> None:
         for key in self.name, self.name + "\udcff":
@@ -42,7 +46,7 @@ class TestCounters(Case):
     def test_error_has_the_callers_bounds(self) -> None:
         def run(tx: kvd.Transaction) -> None:
             for delta, floor, ceiling in steps:
-                tx.increment(self.name, delta, min=floor, max=ceiling)
+                tx.increment(self.name, delta, **bounds(floor, ceiling))
             if reads:
                 tx.get(self.name)
 
@@ -94,7 +98,7 @@ class TestCounters(Case):
                 elif method == "delete":
                     tx.delete(self.name)
                 elif method == "increment":
-                    seen.append(tx.increment(self.name, number, min=floor, max=ceiling))
+                    seen.append(tx.increment(self.name, number, **bounds(floor, ceiling)))
                 else:
                     seen.append(tx.get(self.name) if method == "get" else next(iter(tx.list(self.name)), None))
             return seen

@@ -9,7 +9,7 @@ from unittest import mock
 import kvd
 from mock_node import MockCase, MockNode, Request, Response, failure
 
-FOUND = Response({"key": "k", "value": "", "mod_revision": 1, "create_revision": 1, "version": 1, "lease": "0"})
+FOUND = Response({"key": "k", "text": "", "mod_revision": 1, "create_revision": 1, "version": 1, "lease": "0"})
 
 
 class TestClusters(MockCase):
@@ -75,6 +75,25 @@ class TestClusters(MockCase):
         self.assertIs(self.get(client), c)
         c.join("new")
         self.get(client)
+
+    def test_one_endpoint_keeps_its_first_cluster(self) -> None:
+        node = self.node("first")
+        client = self.connect(node)
+        self.get(client)
+        node.join("second")
+        self.assert_fails("mixed_clusters", client.get, "k")
+        self.assert_fails("mixed_clusters", client.put, "k", "")
+        self.assert_fails("mixed_clusters", self.collect, client.watch("k", 1))
+        self.assertEqual(self.served, [])
+        node.join("first")
+        self.get(client)
+
+    def test_one_endpoint_outlasts_a_node_that_has_not_joined(self) -> None:
+        responses = [FOUND, failure(421, "other_cluster"), FOUND]
+        node = MockNode(self, lambda _: responses.pop(0))
+        node.join("a")
+        client = self.connect(node)
+        self.assertEqual([self.call(client.get, "k").key for _ in range(2)], ["k", "k"])
 
     def test_a_hung_endpoint_delays_only_the_first_call(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as hung:

@@ -107,6 +107,26 @@ class TestBlocking(Case):
         for index, (_, error) in enumerate(cases):
             self.assertIn(error, reasons.get(index) or "the job was acknowledged", index)
 
+    def test_returned_outcome_counts_as_raised(self) -> None:
+        handlers: dict[str, Callable[[], object]] = {
+            "snooze": lambda: kvd.Snooze(600),
+            "snooze in a future": lambda: self.threads.submit(kvd.Snooze, 600),
+            "snooze in a list": lambda: [None, self.pool.apply_async(kvd.Snooze, [600])],
+            "give up": lambda: kvd.GiveUp("gone"),
+            "give up as a class": lambda: kvd.GiveUp,
+            "error": lambda: KeyError("k"),
+        }
+        for name in handlers:
+            self.client.push(self.name, name)
+
+        def is_done() -> bool:
+            depth = self.client.depth(self.name)
+            return depth.waiting + depth.taken == 0
+
+        self.work_until(lambda job: handlers[job.text](), is_done)
+        self.assertCountEqual([m.text for m in self.client.messages(self.name, "delayed")], [*handlers][:3])
+        self.assertCountEqual([m.text for m in self.client.messages(self.name, "dead")], [*handlers][3:])
+
     def test_job_is_kept_until_its_future_is_done(self) -> None:
         def count_taken() -> None:
             time.sleep(0.5)

@@ -18,7 +18,7 @@ from unittest import mock
 import kvd
 from mock_node import KEYS, MockCase, MockNode, Request, Response, failure
 
-RESULT = {"revision": 1, "number": 1, "lock": "l", "token": 1, "lease": "1", "id": "1", "value": "", "attempts": 1}
+RESULT = {"revision": 1, "number": 1, "lock": "l", "token": 1, "lease": "1", "id": "1", "text": "", "attempts": 1}
 INVALID = failure(422, "idempotency_key_invalid")
 Step = Response | None | Callable[[], Response | None]
 

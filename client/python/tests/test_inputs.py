@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import ssl
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timezone
 from functools import partial
@@ -48,6 +48,18 @@ OVERRIDES[("work", "timeout")] = 1e-9
 # It shows only at a stop, which test_worker covers.
 TESTED_ELSEWHERE = [("work", "grace")]
 
+# The only parameters that take None. It must never remove a restriction from a write.
+TAKE_NONE = {
+    "ttl", "ensure_ttl", "limit", "token", "as_of", "after", "since", "until", "owner", "priority", "delay", "at",
+    "visibility", "max_attempts", "max_backoff", "timeout", "stop", "cancel", "body", "grant_lease lock",
+    *(f"{read} revision" for read in ("get", "list", "count")),
+    *(f"{read} {bound}" for read in ("list", "count", "watch", "watch_revisions") for bound in ("start", "end")),
+}
+# The only parameters that take "". For a read, an empty prefix or bound leaves the range open.
+TAKE_EMPTY = {"value", "body", "reason", "owner", "token", "prefix", "start", "end"}
+# Those that are sent as they are, and that a node rejects if they are empty.
+NODE_CHECKS = {"key", "contains"}
+
 
 class TestOptions(MockCase):
     def serve(self, request: Request) -> Response:
@@ -69,6 +81,17 @@ class TestOptions(MockCase):
         super().setUp()
         self.node = MockNode(self, self.serve)
         self.client = self.connect(self.node)
+
+    def parameters(self, target: type) -> Iterator[tuple[str, dict[str, Any], list[inspect.Parameter]]]:
+        """Yields each public method with valid arguments, and its parameters."""
+        for method in [name for name in dir(target) if name[0] != "_"]:
+            _, *parameters = inspect.signature(getattr(target, method)).parameters.values()
+            parameters = [p for p in parameters if p.kind != p.VAR_KEYWORD]
+            arguments = {p.name: REQUIRED[p.name] for p in parameters if p.default is p.empty}
+            arguments |= BASELINES.get(method, {})
+            if "fn" in arguments:
+                arguments["fn"] = self.adapt(arguments["fn"])
+            yield method, arguments, parameters
 
     def observe(self, invoke: Callable[..., Any], arguments: dict[str, Any]) -> object:
         """Returns the requests of a call, without the times that vary, or None if it has rejected its arguments."""
@@ -108,13 +131,8 @@ class TestOptions(MockCase):
             asyncio.run(finish_async())
 
     def check_options(self, target: type, invoker: Callable[[str], Callable[..., Any]]) -> None:
-        for method in [name for name in dir(target) if name[0] != "_"]:
-            _, *parameters = inspect.signature(getattr(target, method)).parameters.values()
-            parameters = [p for p in parameters if p.kind != p.VAR_KEYWORD]
-            arguments = {p.name: REQUIRED[p.name] for p in parameters if p.default is p.empty}
-            arguments |= BASELINES.get(method, {})
-            if "fn" in arguments:
-                arguments["fn"] = self.adapt(arguments["fn"])
+        for method, arguments, parameters in self.parameters(target):
+            self.check_bad_values(method, invoker(method), arguments, parameters)
             baseline = self.observe(invoker(method), arguments)
             self.assertIsNotNone(baseline, method)
 
@@ -125,6 +143,32 @@ class TestOptions(MockCase):
                     self.assertIn(option, OPTIONS, "a new option needs a value in this test")
                     value = OVERRIDES.get((method, option), OPTIONS[option])
                     self.assertNotEqual(self.observe(invoker(method), arguments | {option: value}), baseline)
+
+    def check_bad_values(
+        self, method: str, invoke: Callable[..., Any], arguments: dict[str, Any], parameters: list[inspect.Parameter]
+    ) -> None:
+        """Values that are missing, empty or of the wrong type fail before any request."""
+        for parameter in parameters:
+            names = {parameter.name, f"{method} {parameter.name}"}
+            valid = (OPTIONS | arguments).get(parameter.name)
+            values: list[object] = [object(), "false" if isinstance(valid, bool) else False]
+            if not isinstance(valid, list):
+                values.append([])
+            if parameter.name != "keys":  # a dict stands for its keys
+                values.append({})
+            if isinstance(valid, (str, bool, list)) and parameter.name != "revision":
+                values.append(0)
+            if not names & TAKE_NONE or (method, parameter.name) in (("hold", "ttl"), ("grant_lease", "ttl")):
+                values.append(None)
+            if not names & (TAKE_EMPTY | NODE_CHECKS) or method == "delete_range":
+                values.append("")
+
+            for value in values:
+                with self.subTest(method=method, parameter=parameter.name, value=value):
+                    self.node.requests.clear()
+                    with self.assertRaises((TypeError, ValueError)):
+                        self.finish(invoke(**arguments | {parameter.name: value}))
+                    self.assertEqual(self.node.requests, [])
 
     def adapt(self, fn: Callable[[Any], Any]) -> Any:
         async def adapted(tx: Any) -> Any:
@@ -152,6 +196,9 @@ class TestOptions(MockCase):
         baseline = observe()
         for name, value in options.items():
             self.assertNotEqual(observe(**{name: value}), baseline, name)
+        for name in "token", "randomize", "allow_token_in_clear":
+            for bad in None, 0, list[str]():
+                self.assertRaisesRegex(TypeError, name, observe, **{name: bad})
 
     def test_options_of_a_transaction(self) -> None:
         def invoker(method: str) -> Callable[..., Any]:
@@ -168,6 +215,22 @@ class TestOptions(MockCase):
         self.assertRaises(TypeError, self.call, self.client.txn, [{"delete": {"start": "a", "end": None}}])
         self.assertRaises(ValueError, self.call, self.client.delete_range)
         self.assertEqual(self.node.requests, [])
+
+    def test_guards_in_raw_requests_reject_none(self) -> None:
+        for name in "fence", "lease", "min", "max", "end":
+            self.assertRaisesRegex(TypeError, name, self.call, lambda: self.client.request("PUT", "k", **{name: None}))
+        for name in "lease", "min", "max":
+            self.assertRaisesRegex(TypeError, name, self.call, self.client.txn, [{"put": {"key": "k", name: None}}])
+        for name in "mod_revision", "version", "value", "count":
+            self.assertRaisesRegex(TypeError, name, self.call, self.client.txn, [], [{"key": "k", name: None}])
+        for fence in None, {"lock": "l"}, {"lock": "l", "token": None}, {"lock": None, "token": 1}:
+            self.assertRaises(TypeError, self.call, lambda: self.client.put("k", "", fences=[fence]))
+            self.assertRaises(TypeError, self.call, self.client.unlock, fence)
+        self.assertEqual(self.node.requests, [])
+
+    def test_unix_time_is_no_age(self) -> None:
+        for point in 1.8e9, 1_800_000_000, "1800000000", 1_800_000_000_000:
+            self.assertRaisesRegex(ValueError, "Unix time", self.call, lambda: self.client.get("k", as_of=point))
 
     def test_two_forms_of_a_field_are_rejected(self) -> None:
         for fields in {"text": "b"}, {"value_base64": "Yg=="}, {"key_base64": "Yg=="}:

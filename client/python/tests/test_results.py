@@ -1,7 +1,6 @@
 """A result is the truth, or an error."""
 
 import asyncio
-import base64
 import json
 from collections.abc import Callable
 from contextlib import suppress
@@ -74,14 +73,30 @@ class TestRejections(Case):
 
 
 class TestValues(Case):
-    def test_value_in_json_stores_the_same_bytes(self) -> None:
-        self.client.put(self.name, b"\xffhello")
-        in_txn = self.client.txn([{"get": {"key": self.name}}])["results"][0]["get"]["kv"]
-        for kv in in_txn, self.client.request("GET", "keys", key=self.name):
-            self.client.put(self.name + "a", kv["value"])
-            self.client.txn([{"put": {"key": self.name + "b", "value": kv["value"], "ttl": None}}])
-            copies = [self.value(self.name + "a"), self.value(self.name + "b"), base64.b64decode(kv["value"])]
-            self.assertEqual(copies, [b"\xffhello"] * 3)
+    def test_no_call_keeps_a_buffer(self) -> None:
+        def write(tx: kvd.Transaction) -> None:
+            buffer = bytearray(b"a")
+            tx.put(self.name, buffer)
+            tx.push(self.name, memoryview(buffer))
+            for push in tx.push_job, tx.put_job, tx.replace_job:
+                push(self.name, push.__name__, buffer)
+            buffer[:] = b"changed"  # a resize also fails while a view is kept
+            self.assertEqual(getattr(tx.get(self.name), "value"), b"a")
+
+        self.client.transact(write)
+        self.assertEqual([self.value(self.name), *(m.value for m in self.client.messages(self.name))], [b"a"] * 5)
+
+    def test_transaction_keeps_its_fences(self) -> None:
+        def write(tx: kvd.Transaction) -> None:
+            tx.put(self.name, "")
+            fences.clear()
+
+        fences = [self.client.lock(self.name)]
+        self.client.unlock(fences[0])
+        once: Any = iter(list(fences))
+        for given in fences, once:
+            with self.assert_fails("fenced"):
+                self.client.transact(write, fences=given)
 
 
 class TestLists(Case):
@@ -101,6 +116,19 @@ class TestLists(Case):
             first = call(limit=2)
             rest = call(token=first.next_token)
             self.assertEqual(([*first, *rest], len(rest), rest.next_token), ([*call()], 1, None))
+
+    def test_listing_is_a_sequence(self) -> None:
+        self.assertFalse(self.client.list(self.name))
+        a, b = [kvd.KeyValue(self.name + s, b"", self.client.put(self.name + s, "")) for s in "ab"]
+        listing = self.client.list(self.name)
+        self.assertEqual((len(listing), [*listing], listing[-1], listing[:1], a in listing), (2, [a, b], b, [a], True))
+
+    def test_lease_has_all_its_keys(self) -> None:
+        lease = self.client.grant_lease(600)
+        keys = [f"{{{self.name}}}/{i:05}" for i in range(10_001)] + [f"{{{self.name}}}/\udcff"]
+        for i in range(0, len(keys), 2000):
+            self.client.txn([{"put": {"key": key, "text": "", "lease": lease}} for key in keys[i:i + 2000]])
+        self.assertEqual(getattr(self.client.get_lease(lease), "keys"), keys)
 
     def test_revision_has_the_name_of_the_other_clients(self) -> None:
         revision = self.client.put(self.name, "")
@@ -143,7 +171,8 @@ class TestMocked(MockCase):
         for sign in signs:
             client = self.connect(MockNode(self, lambda _: Response({"queue": [holder], "left_s": 1, **sign})))
             self.assert_fails("truncated", client.contenders, "l")
-            self.assertEqual((client.leader("l").token, client.get_lease("1").more), (1, "more" in sign))
+            self.assertEqual(client.leader("l").token, 1)
+        self.assert_fails("truncated", self.connect(MockNode(self, lambda _: Response({"more": True}))).get_lease, "1")
 
     def test_unrecorded_rejection_of_a_retry_is_not_final(self) -> None:
         for reason in "over_quota", "lease_limit":

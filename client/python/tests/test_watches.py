@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 import kvd
+from mock_node import MockCase, MockNode, Request, Response
 from support import PROXY, Case
 
 
@@ -147,3 +149,45 @@ class TestRevisions(Case):
         self.proxy.cuts = [b'/user"']
         self.assertEqual(asyncio.run(watch()), [(True, ["0", "0"]), (False, ["1", "1"])])
         self.assertEqual(self.proxy.cuts, [])
+
+
+class TestIncomplete(MockCase):
+    """A watch that ends early fails if it owes its caller the initial keys, or the changes up to until."""
+
+    def client(self, *ids: int | None) -> Any:
+        """Its node sends a change for each ID, and then nothing more. None is a part of a revision."""
+        kv = {"type": "put", "key": "k", "mod_revision": 1, "create_revision": 1, "version": 1, "lease": ""}
+        events = [f"event: put\ndata: {json.dumps(kv)}\n" + (f"id: {i}\n\n" if i else "\n") for i in ids]
+        responses = [Response("".join(events).encode(), headers={"Watch-Until": "9"})]
+
+        def serve(request: Request) -> Response | None:
+            response = responses.pop() if responses and request.path == "watch" else None
+            if response and "until" not in request.params:
+                response.headers.clear()
+            if not response:
+                self.stop.set()
+            return response
+
+        self.stop = threading.Event()
+        return self.connect(MockNode(self, serve))
+
+    def test_time_limit(self) -> None:
+        cases: list[kvd.Json] = [{"initial": True}, {"since": 60, "until": "now"}, {"until": "now"}]
+        for options in cases:
+            for wait in 0, 0.3:
+                with self.subTest(options=options, wait=wait):
+                    self.assert_fails("unavailable", self.collect, self.client(None).watch(wait=wait, **options))
+
+    def test_cancellation(self) -> None:
+        def watch(*ids: int | None, **options: Any) -> list[Any]:
+            return self.collect(self.client(*ids).with_options(cancel=self.stop).watch(**options))
+
+        self.assert_fails("canceled", lambda: watch(None, initial=True))
+        self.assert_fails("canceled", lambda: watch(8, after=1, until="now"))
+        self.assertEqual(len(watch(None, 8, initial=True)), 2)
+        self.assertEqual(len(watch(8, 9, after=1, until="now")), 2)
+        self.assertEqual(len(watch(8, None, after=1)), 1)
+
+
+class TestAsyncIncomplete(TestIncomplete):
+    new_client = kvd.AsyncClient

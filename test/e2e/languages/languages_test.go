@@ -172,6 +172,9 @@ await new Client(process.argv.slice(1), { onOutage() {} }).pop("jobs", 60).catch
 		t.Run(command[0], func(t *testing.T) {
 			var isRetry atomic.Bool
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/livez" {
+					return
+				}
 				if r.URL.Path == "/v1/idempotency-keys" {
 					_, _ = io.WriteString(w, `{"key":"issued"}`)
 					return
