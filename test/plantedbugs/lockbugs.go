@@ -8,12 +8,22 @@ var lockBugs = []bug{
 			+ if !BUG { h.session.dropSharedLease(h.shared) }`}}},
 	{"job-outlives-lock", "After a signal, kvctl releases its lock while the children of its command still run.",
 		jobSignalTest, []edit{{"cmd/kvctl/internal/cli", `
-			- if j.wasSignaled(err) {
-			+ if j.wasSignaled(err) && !BUG {`}}},
+			- j.tree.signalOtherGroups(j.lastSignal)
+			+ j.tree.signalOtherGroups(j.lastSignal); if BUG { return nil }`}}},
+	{"failed-job-leaves-children", "kvctl releases the lock or job of a failed command whose children still run.",
+		testRun{pkg: "cmd/kvctl/internal/cli", pattern: "^TestFailureTerminatesDescendants$", wantMessage: "released while the worker"},
+		[]edit{{"cmd/kvctl/internal/cli", `
+			- j.terminate(j.grace, fmt.Errorf("the command has failed: %w", err))
+			+ if !BUG { j.terminate(j.grace, fmt.Errorf("the command has failed: %w", err)) }`}}},
+	{"job-runs-while-suspended", "After Ctrl-Z, a command under timeout(1) keeps running, although kvctl renews nothing.",
+		testRun{pkg: "cmd/kvctl/internal/cli", pattern: "^TestSuspension$", wantMessage: "the worker's suspension"},
+		[]edit{{"cmd/kvctl/internal/cli", `
+			- if slices.ContainsFunc(suspended, p.is) {
+			+ if slices.ContainsFunc(suspended, p.is) || BUG {`}}},
 	{"job-orphans-lost", "kvctl loses track of a process whose parent has exited.",
 		jobSignalTest, []edit{{"cmd/kvctl/internal/cli", `
-			- setSubreaper(1)
-			+ if !BUG { setSubreaper(1) }`}}},
+			- adoptOrphans(true)
+			+ adoptOrphans(!BUG)`}}},
 	{"http-lost-grant-replayed", "A retry with an idempotency key reports a lock that has been released.",
 		narrowSwarm("keyed-locks,no-faults", "a released grant was replayed"), []edit{{"server/gateway/web", `
 			- if err := c.confirmGrant(ticket); err != nil {

@@ -2,6 +2,8 @@ package process
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -70,9 +72,44 @@ func TestQueueWork(t *testing.T) {
 		const script = `timeout 600 sh -c 'trap "echo terminated; exit" TERM; sleep 600 & wait' & trap '' TERM; sleep 600`
 		worker := k.start(t, "queue", "work", "limit", "--time-limit", "3s", "--max-attempts", "1", "--", "sh", "-c", script)
 		wantEqual(t, "output", worker.readLine(t), "terminated")
+		eventually(t, func() bool { return list(t, "limit", "dead") != "" })
 		worker.signal(t, syscall.SIGTERM)
 		wantEqual(t, "status", worker.awaitEnd(t).status, 0)
 		wantEqual(t, "dead letters", list(t, "limit", "dead"), "hangs 1 the job exceeded its time limit of 3s;")
+	})
+
+	// Each attempt leaves a process that ignores SIGTERM, and reports whether that of the previous attempt is still there.
+	for name, end := range map[string]string{"failure": "exit 1", "timeout": "wait"} {
+		t.Run("no overlap after a "+name, func(t *testing.T) {
+			push(t, name, filepath.Join(t.TempDir(), "pid"))
+			script := `trap '' TERM; f=$KVD_QUEUE_VALUE; kill -0 "$(cat "$f")" && s=overlap; sleep 600 & echo $! >"$f"; echo "${s-alone}"; ` + end
+			worker := k.start(t, "queue", "work", name, "--concurrency", "2", "--time-limit", "5s", "--backoff", "0", "--max-attempts", "2",
+				"--grace", "0", "--", "sh", "-c", script)
+			wantEqual(t, "first attempt", worker.readLine(t), "alone")
+			wantEqual(t, "second attempt", worker.readLine(t), "alone")
+			worker.signal(t, syscall.SIGQUIT)
+			wantEqual(t, "status", worker.awaitEnd(t).status, 0)
+		})
+	}
+
+	t.Run("command that cannot start", func(t *testing.T) {
+		push(t, "broken", "a")
+		script := filepath.Join(t.TempDir(), "crlf.sh")
+		if err := os.WriteFile(script, []byte("#!/bin/sh\r\ncat\r\n"), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		for _, consumer := range []string{"work", "pop"} {
+			k.run(t, "queue", consumer, "broken", "--max-attempts", "1", "--", script).wantStatus(t, statusFailed, "crlf.sh", "interpreter")
+			wantEqual(t, "waiting jobs after "+consumer, list(t, "broken", "waiting"), "a 0 <nil>;")
+		}
+	})
+
+	t.Run("value that does not fit", func(t *testing.T) {
+		k.runWithStdin(t, strings.NewReader("a\x00b"), "queue", "push", "binary", "-").wantStatus(t, statusOK)
+		const reason = "KVD_QUEUE_VALUE is unset because it would contain a NUL byte, and the command did not read its stdin"
+		k.run(t, "queue", "pop", "binary", "--backoff", "0", "--", "true").wantStatus(t, statusFailed, reason)
+		k.start(t, "queue", "work", "binary", "--max-attempts", "2", "--", "true")
+		eventually(t, func() bool { return strings.Contains(list(t, "binary", "dead"), " 2 "+reason) })
 	})
 
 	// Two commands run at a time. After the signal, one finishes within the grace, and the other is terminated.

@@ -219,7 +219,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, restore restoreFunc) 
 
 // startNode starts a node that also exits if this process is killed. stop terminates it.
 func startNode(node *exec.Cmd) (stop func(), err error) {
-	cli.NewProcessTree(node, true /* ownGroup */)
+	node.SysProcAttr = cli.BackgroundAttributes()
 	started := make(chan error)
 	exited := make(chan struct{})
 	go func() {

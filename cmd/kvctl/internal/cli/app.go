@@ -8,6 +8,7 @@ import (
 	"io"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -57,7 +58,7 @@ type App struct {
 	Stdout *bufio.Writer
 	Stderr io.Writer
 	Env    map[string]string
-	// RawStdout and RawStderr are for RunWhile. They are unbuffered and do not escape control characters.
+	// RawStdout and RawStderr are for subprocesses. They are unbuffered and do not escape control characters.
 	RawStdout, RawStderr io.Writer
 	// Terminal reports whether stdout is a terminal.
 	Terminal bool
@@ -73,6 +74,9 @@ type App struct {
 
 	streamCtx  context.Context //nolint:containedctx // ends blocked reads and writes
 	endStreams context.CancelCauseFunc
+
+	supervisorOnce sync.Once
+	supervisor     *supervisor // nil until the first subprocess
 }
 
 // Run executes kvctl with the arguments and environment, and returns its exit status.
@@ -105,6 +109,10 @@ func (a *App) run(ctx context.Context, args []string) int {
 	root.SetErr(a.Stderr)
 
 	cmd, err := root.ExecuteContextC(ctx)
+	if a.supervisor != nil {
+		a.supervisor.close()
+	}
+
 	// Flush before the error is printed, so that partial results come before the message.
 	if flushErr := a.Stdout.Flush(); flushErr != nil && err == nil {
 		err = fmt.Errorf("write output: %w", flushErr)

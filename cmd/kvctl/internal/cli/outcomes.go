@@ -81,7 +81,8 @@ var errorOutcomes = []Outcome{
 		Status:  ExitNotFound,
 		Advice:  "its keys were deleted: grant a new lease with 'kvctl lease grant'",
 	},
-	{Matches: IsErrorType[*startError], Advice: "check that the command exists and is executable"},
+	{Matches: IsErrorType[*StartError], Advice: "check that the command exists and is executable"},
+	{Matches: MatchesAny(errInputUnread), Advice: "read the value from stdin, or discard it with 'cat >/dev/null'"},
 	{
 		Matches: MatchesAny(client.ErrTooManyKeys),
 		Advice:  "nothing was changed: split the transaction, or use 'kvctl del --prefix P', which is not atomic",

@@ -2,10 +2,14 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/notify"
 )
 
 // raiseTimeout bounds the wait for a signal that kvctl has sent to itself, which another thread may handle.
@@ -50,5 +54,26 @@ func raiseInterrupt() {
 	}
 	if err := self.Signal(os.Interrupt); err == nil {
 		time.Sleep(raiseTimeout)
+	}
+}
+
+// WithoutIgnoredSignals filters out the signals that were ignored when kvctl started, for example by nohup.
+func WithoutIgnoredSignals(signals ...os.Signal) []os.Signal {
+	return slices.DeleteFunc(signals, signal.Ignored)
+}
+
+// DelayCancellation returns a context that follows ctx, but delays cancellation by a signal for a grace period. The
+// subprocess receives the signal too, and can use that time to clean up.
+func DelayCancellation(ctx context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
+	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() {
+		if errors.Is(ctx.Err(), context.Canceled) {
+			_ = notify.Pause(delayed, grace)
+		}
+		cancel()
+	})
+	return delayed, func() {
+		stop()
+		cancel()
 	}
 }

@@ -1,10 +1,13 @@
 package cli
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
+	"maps"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -15,21 +18,136 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-
-	"github.com/kvd-io/kvd/internal/notify"
 )
+
+// pipeCloseDelay bounds the wait for a stream that is not a file, if a background process holds its pipe open.
+const pipeCloseDelay = 100 * time.Millisecond
+
+// Subprocess is a user's command, which kvctl runs under a lock, or for a job or an event.
+type Subprocess struct {
+	Args []string
+	Env  []string
+	// Input, if not nil, replaces kvctl's stdin.
+	Input *bytes.Reader
+	// InputVariables repeat parts of Input in the environment. If one does not fit there, the command has to read its stdin.
+	InputVariables map[string]string
+	// CopyStderr, if not nil, also receives the command's stderr, which is then a pipe.
+	CopyStderr io.Writer
+	// Detached gives the command a session of its own, where it has no terminal and gets none of kvctl's signals. Only
+	// detached commands may run concurrently, because the orphans of others cannot be told apart.
+	Detached bool
+	// Grace is the time between SIGTERM and SIGKILL.
+	Grace time.Duration
+}
+
+// RunSubprocess runs a command, and owns the processes that it starts:
+//
+//   - When holding is done, it terminates them and returns the cause of holding.
+//   - If the command fails, it terminates those that remain. After a success, they were left in the background on purpose.
+//   - It forwards kvctl's signals, unless the command is detached, and then waits for all of them. A shell exits immediately,
+//     while the program that it has started may still be working.
+//   - They are suspended whenever kvctl is.
+//
+// It names on stderr any process that it cannot stop. ctx is the context that a signal cancels. Once it is done, only a
+// detached command still starts.
+func (a *App) RunSubprocess(ctx, holding context.Context, s Subprocess) error {
+	j := &job{terminal: hasTerminal(), grace: s.Grace, stderr: Interruptible(a, a.RawStderr)}
+	if !s.Detached {
+		j.signals = make(chan os.Signal, 1)
+		signal.Notify(j.signals, WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT)...)
+		defer signal.Stop(j.signals)
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+	}
+	if holding.Err() != nil {
+		return context.Cause(holding)
+	}
+	supervisor := a.supervise()
+
+	cmd := exec.Command(s.Args[0], s.Args[1:]...) //nolint:gosec,noctx // the job ends the user's command gracefully
+	var omitted error
+	cmd.Env, omitted = s.environment()
+	cmd.Stdin = Underlying(a.Stdin)
+	cmd.Stdout = Underlying(a.RawStdout)
+	cmd.Stderr = a.RawStderr
+	cmd.WaitDelay = pipeCloseDelay
+
+	if s.Input != nil {
+		input, err := openInputPipe(s.Input)
+		if err != nil {
+			return &StartError{err}
+		}
+		defer input.close()
+		cmd.Stdin = input.reader
+		j.checkSuccess = func() error {
+			if omitted != nil && input.isUnread() {
+				return fmt.Errorf("%w, and %w", omitted, errInputUnread)
+			}
+			return nil
+		}
+	}
+	if s.CopyStderr != nil {
+		output, err := openOutputPipe(&supervisor.outputs, s.CopyStderr, a.RawStderr)
+		if err != nil {
+			return &StartError{err}
+		}
+		defer output.flush(ctx)
+		cmd.Stderr = output.writer
+	}
+
+	runtime.LockOSThread() // Pdeathsig kills the subprocess when the thread that started it exits
+	defer runtime.UnlockOSThread()
+	tree, err := startTree(cmd, s.placement(j.terminal))
+	if err != nil {
+		return newStartError(cmd, err)
+	}
+	defer tree.forget()
+
+	j.tree = tree
+	return j.await(holding)
+}
+
+// placement says which process group and session a subprocess starts in.
+type placement int
 
 const (
-	// ExitCheckInterval is the polling interval while waiting for a process tree to exit.
-	ExitCheckInterval = 10 * time.Millisecond
-	// pipeCloseDelay is how long kvctl keeps reading an exited subprocess's output if a background process still holds the
-	// pipe open.
-	pipeCloseDelay = 100 * time.Millisecond
-	// signalDelay is how much later than its subprocess kvctl may see a signal that was sent to both.
-	signalDelay = 100 * time.Millisecond
-	// waitNoticeDelay is how long kvctl waits silently for the descendants of a subprocess that has exited.
-	waitNoticeDelay = time.Second
+	inKvctlGroup placement = iota
+	inOwnGroup
+	inOwnSession
 )
+
+// placement prefers a group of its own, in which one signal reaches all descendants. But only the foreground group may read a
+// terminal. And without Pdeathsig, the command has to stay in kvctl's group to be killed with it.
+func (s *Subprocess) placement(onTerminal bool) placement {
+	switch {
+	case s.Detached:
+		return inOwnSession
+	case onTerminal || runtime.GOOS != "linux":
+		return inKvctlGroup
+	}
+	return inOwnGroup
+}
+
+// BackgroundAttributes makes a helper process of kvctl miss Ctrl-C, and die with the thread that starts it, where that is possible.
+func BackgroundAttributes() *syscall.SysProcAttr { return inOwnGroup.attributes() }
+
+// errInputUnread fails a command that cannot have seen its input.
+var errInputUnread = errors.New("the command did not read its stdin")
+
+// environment returns the command's environment. omitted says why it lacks one of the InputVariables.
+func (s *Subprocess) environment() (env []string, omitted error) {
+	env = slices.Clip(s.Env)
+	for _, name := range slices.Sorted(maps.Keys(s.InputVariables)) {
+		value := s.InputVariables[name]
+		if err := checkVariable(value); err != nil {
+			omitted = fmt.Errorf("%s is unset because %w", name, err)
+			continue
+		}
+		env = append(env, name+"="+value)
+	}
+	return env, omitted
+}
 
 // SplitCommand splits args into kvctl's own arguments and the command after "--". It fails if the command cannot be
 // executed, so that the user sees the mistake immediately, not only when a lock is granted or a change arrives.
@@ -42,7 +160,7 @@ func SplitCommand(cmd *cobra.Command, args []string) (kvctlArgs, command []strin
 		return nil, nil, Usagef("missing command after --")
 	}
 	if _, err := exec.LookPath(args[dash]); err != nil {
-		return nil, nil, &startError{err}
+		return nil, nil, &StartError{err}
 	}
 	return args[:dash], args[dash:], nil
 }
@@ -51,174 +169,47 @@ func SplitCommand(cmd *cobra.Command, args []string) (kvctlArgs, command []strin
 // 2 MiB in total.
 const maxVariableBytes = 64 << 10
 
-// AppendVariable adds a variable to an environment, unless it is too long or has a zero byte.
+// checkVariable returns the reason why a value does not fit into the environment.
+func checkVariable(value string) error {
+	switch {
+	case len(value) > maxVariableBytes:
+		return fmt.Errorf("its %d bytes exceed the limit of %d", len(value), maxVariableBytes)
+	case strings.Contains(value, "\x00"):
+		return errors.New("it would contain a NUL byte")
+	}
+	return nil
+}
+
+// AppendVariable adds a variable to an environment, unless it is too long or has a NUL byte.
 func AppendVariable(env []string, name, value string) []string {
-	if len(value) > maxVariableBytes || strings.Contains(value, "\x00") {
+	if checkVariable(value) != nil {
 		return env
 	}
 	return append(env, name+"="+value)
 }
 
-// startError reports that a subprocess could not be started.
-type startError struct{ err error }
+// StartError reports that a subprocess could not be started.
+type StartError struct{ err error }
 
-func (e *startError) Error() string { return e.err.Error() }
-func (e *startError) Unwrap() error { return e.err }
+func (e *StartError) Error() string { return e.err.Error() }
+func (e *StartError) Unwrap() error { return e.err }
+
+// newStartError explains the errors of execve(2) that seem to contradict an existing, executable file.
+func newStartError(cmd *exec.Cmd, err error) error {
+	_, statErr := os.Stat(cmd.Path)
+	switch {
+	case errors.Is(err, syscall.ENOEXEC):
+		err = fmt.Errorf("%w: a script needs a first line such as #!/bin/sh", err)
+	case errors.Is(err, fs.ErrNotExist) && statErr == nil:
+		err = fmt.Errorf("%w: the file exists, but its interpreter does not (check its #! line, also for a CRLF line ending)", err)
+	}
+	return &StartError{err}
+}
 
 // statusError carries a subprocess's exit status, which becomes kvctl's own. kvctl prints no message for it.
 type statusError struct{ status int }
 
 func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
-
-// RunWhile runs a subprocess, unless ctx is done, and forwards signals to it and its descendants. After a signal, it also
-// waits for the descendants, because a shell exits immediately while the program that it has started may still be working.
-// When holding is done, all of them receive SIGTERM, and SIGKILL after grace.
-//
-// The caller must not run other subprocesses meanwhile, because RunWhile reaps every child of this process.
-func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) error {
-	cmd.Stdin = Underlying(cmd.Stdin)
-	cmd.Stdout = Underlying(cmd.Stdout)
-
-	signals := make(chan os.Signal, 1)
-	signal.Notify(signals, WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT)...)
-	defer signal.Stop(signals)
-	if ctx.Err() != nil {
-		return ctx.Err()
-	}
-
-	j := &job{terminal: hasTerminal(), signals: signals, grace: grace}
-	j.tree = NewProcessTree(cmd, !j.terminal /* ownGroup */)
-	cmd.WaitDelay = pipeCloseDelay
-	runtime.LockOSThread() // Pdeathsig kills the subprocess when the thread that started it exits
-	defer runtime.UnlockOSThread()
-	untrack, err := j.tree.start()
-	if err != nil {
-		return &startError{err}
-	}
-	defer untrack()
-
-	exited := make(chan error, 1)
-	go func() { exited <- waitForExit(cmd) }()
-	for {
-		select {
-		case err := <-exited:
-			if j.wasSignaled(err) {
-				j.awaitDescendants(holding, cmd.Stderr)
-			}
-			return toStatusError(err)
-		case s := <-signals:
-			j.forward(s)
-		case <-holding.Done():
-			j.terminate()
-			return toStatusError(<-exited)
-		}
-	}
-}
-
-// job is the state of one call of RunWhile.
-type job struct {
-	tree       *ProcessTree
-	terminal   bool
-	signals    <-chan os.Signal
-	lastSignal syscall.Signal // 0 until kvctl has received one
-	grace      time.Duration
-}
-
-// forward passes on a signal that kvctl has received. A terminal has already sent Ctrl-C to its foreground process group.
-func (j *job) forward(s os.Signal) {
-	j.lastSignal = s.(syscall.Signal)
-	if s == os.Interrupt && j.terminal {
-		j.tree.interruptBackground()
-		return
-	}
-	j.tree.signal(j.lastSignal)
-}
-
-// wasSignaled reports whether a signal may have cut the subprocess short, given the result of its exit. Otherwise it has left
-// its remaining descendants in the background on purpose.
-func (j *job) wasSignaled(exitErr error) bool {
-	if _, killed := fatalSignal(exitErr); killed || j.lastSignal != 0 {
-		return true
-	}
-	if len(j.tree.running()) == 0 {
-		return false
-	}
-
-	// A terminal or a service manager signals all processes, and the subprocess can exit before kvctl has seen the signal.
-	select {
-	case s := <-j.signals:
-		j.forward(s)
-		return true
-	case <-time.After(signalDelay):
-		return false
-	}
-}
-
-// awaitDescendants waits for the processes that the subprocess has left behind. If that takes long, it says so on stderr,
-// and from then on SIGINT kills them. An earlier signal may be a duplicate, so it is only forwarded.
-func (j *job) awaitDescendants(holding context.Context, stderr io.Writer) {
-	if j.lastSignal != 0 {
-		j.tree.signalOtherGroups(j.lastSignal)
-	}
-
-	notice := time.After(waitNoticeDelay)
-	interruptKills := false
-	for pids := j.tree.running(); len(pids) > 0; pids = j.tree.running() {
-		select {
-		case <-time.After(ExitCheckInterval):
-		case <-notice:
-			fmt.Fprintf(stderr, "kvctl: waiting for the command's remaining processes %v - press Ctrl-C to kill them\n", pids)
-			interruptKills = true
-		case s := <-j.signals:
-			if s == os.Interrupt && interruptKills {
-				s = syscall.SIGKILL
-			}
-			j.forward(s)
-		case <-holding.Done():
-			j.terminate()
-			return
-		}
-	}
-}
-
-// terminate sends SIGTERM to the job, and SIGKILL to what is left of it after the grace period.
-func (j *job) terminate() {
-	j.tree.signal(syscall.SIGTERM)
-	deadline := time.Now().Add(j.grace)
-	for time.Now().Before(deadline) && len(j.tree.running()) > 0 {
-		time.Sleep(ExitCheckInterval)
-	}
-	j.tree.signal(syscall.SIGKILL)
-}
-
-// waitForExit waits for the subprocess, but not for background processes that hold its pipes open.
-func waitForExit(cmd *exec.Cmd) error {
-	if err := cmd.Wait(); !errors.Is(err, exec.ErrWaitDelay) {
-		return err
-	}
-	return nil
-}
-
-// WithoutIgnoredSignals filters out the signals that were ignored when kvctl started, for example by nohup.
-func WithoutIgnoredSignals(signals ...os.Signal) []os.Signal {
-	return slices.DeleteFunc(signals, signal.Ignored)
-}
-
-// DelayCancellation returns a context that follows ctx, but delays cancellation by a signal for a grace period. The
-// subprocess receives the signal too, and can use that time to clean up.
-func DelayCancellation(ctx context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
-	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	stop := context.AfterFunc(ctx, func() {
-		if errors.Is(ctx.Err(), context.Canceled) {
-			_ = notify.Pause(delayed, grace)
-		}
-		cancel()
-	})
-	return delayed, func() {
-		stop()
-		cancel()
-	}
-}
 
 // hasTerminal reports whether this process has a controlling terminal.
 func hasTerminal() bool {
@@ -233,24 +224,17 @@ func hasTerminal() bool {
 // signalStatusOffset follows the shell convention that a process killed by signal N exits with status 128+N.
 const signalStatusOffset = 128
 
-// toStatusError converts an *exec.ExitError to a *statusError, and returns other errors unchanged.
+// toStatusError converts the result of cmd.Wait. An *exec.ExitError becomes a *statusError.
 func toStatusError(err error) error {
-	var exit *exec.ExitError
-	if !errors.As(err, &exit) {
+	if errors.Is(err, exec.ErrWaitDelay) {
+		return nil
+	}
+	exit, ok := errors.AsType[*exec.ExitError](err)
+	if !ok {
 		return err
 	}
-	if s, killed := fatalSignal(err); killed {
-		return &statusError{signalStatusOffset + int(s)}
+	if status, ok := exit.Sys().(syscall.WaitStatus); ok && status.Signaled() {
+		return &statusError{signalStatusOffset + int(status.Signal())}
 	}
 	return &statusError{exit.ExitCode()}
-}
-
-// fatalSignal returns the signal that has killed a subprocess, given the result of its exit.
-func fatalSignal(exitErr error) (s syscall.Signal, killed bool) {
-	exit, ok := errors.AsType[*exec.ExitError](exitErr)
-	if !ok {
-		return 0, false
-	}
-	status, ok := exit.Sys().(syscall.WaitStatus)
-	return status.Signal(), ok && status.Signaled()
 }

@@ -28,7 +28,7 @@ const jobScriptVariable = "KVCTL_TEST_JOB"
 func TestJobRunner(t *testing.T) {
 	script := os.Getenv(jobScriptVariable)
 	if script == "" {
-		err := RunWhile(t.Context(), t.Context(), exec.Command("sh", "-c", "exit 7"), time.Second)
+		err := newTestApp(t, os.Stderr).RunSubprocess(t.Context(), t.Context(), shellCommand("exit 7"))
 		if status, ok := errors.AsType[*statusError](err); !ok || status.status != 7 {
 			t.Errorf("got %v, want exit status 7", err)
 		}
@@ -44,9 +44,7 @@ func TestJobRunner(t *testing.T) {
 		lose()
 	}()
 
-	cmd := exec.Command("sh", "-c", script)
-	cmd.Stderr = os.Stderr
-	err := RunWhile(t.Context(), holding, cmd, 100*time.Millisecond)
+	err := newTestApp(t, os.Stderr).RunSubprocess(t.Context(), holding, shellCommand(script))
 	if err := os.WriteFile("released", fmt.Append(nil, err), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -77,9 +75,16 @@ type testJob struct {
 // startJob runs a script, and waits until it has started worker.sh. The runner replaces a shell that has a child already.
 func startJob(t *testing.T, script string, onTerminal bool) *testJob {
 	t.Helper()
+	return launchJob(t, `(while [ -e worker.sh ]; do sleep 0.1; done) & exec `+runnerCommand, script, onTerminal)
+}
+
+const runnerCommand = `env --default-signal=INT,TSTP "$0" -test.run '^TestJobRunner$' >output 2>&1`
+
+// launchJob is startJob with a script of its own, launch, that starts runnerCommand.
+func launchJob(t *testing.T, launch, script string, onTerminal bool) *testJob {
+	t.Helper()
 	j := &testJob{T: t, dir: t.TempDir()}
 	j.write("worker.sh", workerScript)
-	const launch = `(while [ -e worker.sh ]; do sleep 0.1; done) & exec env --default-signal=INT "$0" -test.run '^TestJobRunner$' >output 2>&1`
 	self, err := os.Executable()
 	j.check(err)
 	j.runner = exec.CommandContext(t.Context(), "sh", "-c", launch, self)
@@ -140,8 +145,7 @@ func (j *testJob) await(name, text string) {
 // send signals the runner. On a terminal, SIGINT is typed.
 func (j *testJob) send(s syscall.Signal) {
 	if s == syscall.SIGINT && j.keyboard != nil {
-		_, err := j.keyboard.WriteString("\x03")
-		j.check(err)
+		j.press("\x03")
 		return
 	}
 	j.check(j.runner.Process.Signal(s))
@@ -156,9 +160,21 @@ func (j *testJob) wantWaiting() {
 	}
 }
 
+// workerState returns the worker's state as ps(1) shows it, or "" if it does not exist.
+func (j *testJob) workerState() string {
+	stat, _ := os.ReadFile("/proc/" + strings.TrimSpace(j.read("worker")) + "/stat")
+	_, state, _ := strings.Cut(string(stat), ") ")
+	return state[:min(len(state), 1)]
+}
+
 func (j *testJob) workerRuns() bool {
-	stat, err := os.ReadFile("/proc/" + strings.TrimSpace(j.read("worker")) + "/stat")
-	return err == nil && !strings.Contains(string(stat), ") Z ")
+	state := j.workerState()
+	return state != "" && state != "Z"
+}
+
+func (j *testJob) press(keys string) {
+	_, err := j.keyboard.WriteString(keys)
+	j.check(err)
 }
 
 // TestSignalWaitsForDescendants: after a signal, the lock is held until the last process of the job has exited.
@@ -239,26 +255,110 @@ func TestKillAfterGrace(t *testing.T) {
 	cmd := exec.Command("sh", "-c", "trap '' TERM; echo began; read line")
 	_, stdinErr := cmd.StdinPipe()
 	stdout, stdoutErr := cmd.StdoutPipe()
-	j := &job{tree: NewProcessTree(cmd, false /* ownGroup */), grace: grace}
-	untrack, err := j.tree.start()
+	tree, err := startTree(cmd, inKvctlGroup)
 	if err := errors.Join(stdinErr, stdoutErr, err); err != nil {
 		t.Fatal(err)
 	}
-	defer untrack()
+	defer tree.forget()
 	if _, err := stdout.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
 
+	stuck := time.After(time.Minute)
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
-		j.terminate()
+		go func() {
+			// Dying takes real time. Virtual time stands still during this wait, whose channel is outside the bubble.
+			time.Sleep(grace + ExitCheckInterval/2)
+			select {
+			case <-tree.exited:
+			case <-stuck:
+				t.Errorf("the job was not killed after %v", grace)
+			}
+		}()
+		j := &job{tree: tree, stderr: t.Output()}
+		j.terminate(grace, context.Canceled)
 		if took := time.Since(began); took < grace || took > grace+ExitCheckInterval {
 			t.Errorf("the job was killed after %v, want %v", took, grace)
 		}
+		time.Sleep(ExitCheckInterval) // for the goroutine
 	})
-	if s, _ := fatalSignal(cmd.Wait()); s != syscall.SIGKILL {
-		t.Errorf("the job has ended with %v, want SIGKILL", cmd.ProcessState)
+	if got := fmt.Sprint(tree.exitErr); got != "exit status 137" {
+		t.Errorf("the job has ended with %v, want SIGKILL", got)
 	}
+}
+
+// TestFailureTerminatesDescendants: what a failed command has left running is gone before the lock is released.
+func TestFailureTerminatesDescendants(t *testing.T) {
+	const awaitWorker = "until [ -s worker ]; do sleep 0.05; done; "
+	for name, c := range map[string]struct{ script, want string }{
+		"failed":              {"sh worker.sh & " + awaitWorker + "exit 3", "exit status 3"},
+		"killed":              {"sh worker.sh & " + awaitWorker + "kill -9 $$", "exit status 137"},
+		"other process group": {"timeout 1h sh worker.sh & " + awaitWorker + "exit 3", "exit status 3"},
+		"other session":       {"(setsid sh worker.sh; true) & " + awaitWorker + "exit 3", "exit status 3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			j := startJob(t, c.script, false /* onTerminal */)
+			j.await("released", c.want)
+			if j.workerRuns() {
+				t.Error("the lock was released while the worker was running")
+			}
+		})
+	}
+}
+
+// TestSuspension: Ctrl-Z also suspends the processes that the terminal does not reach, and fg resumes them.
+func TestSuspension(t *testing.T) {
+	const launch = "set -m; " + runnerCommand + "; echo yes >suspended; read line; fg"
+	for _, script := range []string{"sh worker.sh", "timeout 1h sh worker.sh", "setsid -w sh worker.sh", "trap '' TSTP; sh worker.sh"} {
+		t.Run(script, func(t *testing.T) {
+			t.Parallel()
+			j := launchJob(t, launch, script+"; true", true /* onTerminal */)
+			j.press("\x1a")
+			j.await("suspended", "yes")
+			j.eventually("the worker's suspension", j.workerIsSuspended)
+
+			j.write("finish", "")
+			j.press("\n")
+			j.await("released", "<nil>")
+		})
+	}
+}
+
+// workerIsSuspended also accepts a shell that is blocked in vfork(2) on a suspended child.
+func (j *testJob) workerIsSuspended() bool {
+	worker, _ := strconv.Atoi(strings.TrimSpace(j.read("worker")))
+	isHalted := func(p process) bool { return p.halted }
+	state := j.workerState()
+	return state == "T" || (state == "D" && slices.ContainsFunc(readProcesses(childrenOf(worker)), isHalted))
+}
+
+// TestNoSuspensionWithoutShell: Ctrl-Z does nothing if kvctl leads the terminal's session, because nothing could resume it.
+func TestNoSuspensionWithoutShell(t *testing.T) {
+	j := startJob(t, "sh worker.sh", true /* onTerminal */)
+	j.press("\x1a")
+	j.send(syscall.SIGINT)
+	j.await("signals", "INT")
+	j.write("finish", "")
+	j.eventually("the release", func() bool { return j.read("released") != "" })
+}
+
+// TestUnstoppableProcessIsReported: kvctl names a process that it may not signal, as under sudo, and does not wait for it.
+func TestUnstoppableProcessIsReported(t *testing.T) {
+	const withoutKill = "setpriv --bounding-set -kill --inh-caps -kill "
+	if err := exec.Command("sh", "-c", withoutKill+"setpriv --reuid 65534 true").Run(); err != nil {
+		t.Skipf("needs root and setpriv(1): %v", err)
+	}
+	const script = "exec setpriv --reuid 65534 sh -c 'echo $$ >&3; exec sleep 600' 3>worker"
+	j := launchJob(t, "exec "+withoutKill+runnerCommand, script, false /* onTerminal */)
+	worker, err := strconv.Atoi(strings.TrimSpace(j.read("worker")))
+	j.check(err)
+	defer func() { j.check(syscall.Kill(worker, syscall.SIGKILL)) }()
+
+	j.write("lost", "")
+	j.await("output", fmt.Sprintf("cannot stop the command's processes %d (", worker))
+	j.await("released", "context canceled")
 }
 
 // TestBackgroundProcessesSurvive: kvctl neither awaits nor kills a daemon, or what a job leaves behind without a signal.

@@ -16,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/internal/shell"
 )
 
 type electFlags struct {
@@ -25,32 +24,44 @@ type electFlags struct {
 	isCandidate bool // campaign for the leadership with value
 	observe     bool
 	ttl         time.Duration
+	command     []string
 }
 
 func newElect(a *cli.App) *cobra.Command {
 	var f electFlags
 	cmd := &cobra.Command{
-		Use:   "elect NAME VALUE | elect NAME --observe",
+		Use:   "elect NAME VALUE [-- COMMAND ARGS...] | elect NAME --observe",
 		Short: "Campaign in or observe a leader election",
 		Long: "Campaign in election NAME, publishing VALUE to observers. Once elected, the command prints a fencing token and\n" +
 			"remains leader until interrupted. It exits with status 1 if leadership is lost.\n\n" +
+			"If COMMAND is given, kvctl runs it as the leader instead, then resigns and exits with its exit status. COMMAND runs\n" +
+			"exactly as under 'kvctl lock'.\n\n" +
 			"With --observe, print the current leader and every leader change until interrupted. Each line contains the\n" +
 			"tab-separated token, owner and value, or \"nobody\" if there is no leader. They are quoted as in 'kvctl range'.\n" +
 			"With -o json, each line is an object, and its leader field is null if there is no leader. Pass both VALUE and\n" +
 			"--observe to campaign and observe at the same time.\n\n" +
 			"An election is a lock with a value. Use 'kvctl lock show NAME' to list the leader and candidates, and 'kvctl lock\n" +
 			"release NAME --force' to evict the leader. Writes with --fence NAME=TOKEN are rejected once leadership is lost.",
-		Example:           "  kvctl elect scheduler 10.0.0.7:80\n  kvctl elect scheduler --observe -o json",
+		Example:           "  kvctl elect scheduler 10.0.0.7:80\n  kvctl elect scheduler 10.0.0.7:80 -- ./scheduler\n  kvctl elect scheduler --observe -o json",
 		ValidArgsFunction: completeLocks(a),
 		Args: cli.UsageArgs(func(cmd *cobra.Command, args []string) error {
-			if followedByCommand(cmd, args) {
-				return fmt.Errorf("elect does not run commands: use `%s -- COMMAND` to run one while holding the lock",
-					"kvctl lock --name "+shell.Quote(args[0]))
+			if !followedByCommand(cmd, args) {
+				return cli.CheckKeyAndValueArgs(cmd, args)
 			}
-			return cli.CheckKeyAndValueArgs(cmd, args)
+			if cmd.ArgsLenAtDash() != 2 {
+				return errors.New("a command needs one NAME and one VALUE: kvctl elect NAME VALUE -- COMMAND")
+			}
+			return nil
 		}),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			a.RunsUntilInterrupted = true
+			if followedByCommand(cmd, args) {
+				var err error
+				args, f.command, err = cli.SplitCommand(cmd, args)
+				if err != nil {
+					return err
+				}
+			}
+			a.RunsUntilInterrupted = len(f.command) == 0
 			f.name = args[0]
 			f.isCandidate = len(args) > 1
 			if f.isCandidate {
@@ -62,6 +73,8 @@ func newElect(a *cli.App) *cobra.Command {
 				return cli.Usagef("specify a VALUE to campaign with, or use --observe")
 			case !f.isCandidate && cmd.Flags().Changed("ttl"):
 				return cli.Usagef("--ttl requires a VALUE to campaign with")
+			case f.observe && len(f.command) > 0:
+				return cli.Usagef("--observe cannot be used with COMMAND")
 			case f.observe && a.Output == cli.OutputTable:
 				return cli.Usagef("--observe does not support table output: use -o text or json")
 			}
@@ -121,7 +134,7 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 	return errors.Join(<-campaignErr, err)
 }
 
-// lead campaigns until it wins, calls elected, and then holds leadership until ctx is done.
+// lead campaigns until it wins, and runs the command. Without one, it calls elected and holds leadership until ctx is done.
 func (f *electFlags) lead(ctx context.Context, a *cli.App, c *client.Client, elected func(token uint64) error) error {
 	whileLeader := func(ctx context.Context, token uint64) error {
 		if err := elected(token); err != nil {
@@ -138,7 +151,12 @@ func (f *electFlags) lead(ctx context.Context, a *cli.App, c *client.Client, ele
 		request: func(ctx context.Context, s *concurrency.Session) (concurrency.Leadership, error) {
 			return s.Election(f.name).Campaign(ctx, []byte(f.value))
 		},
-		hold: func(leadership concurrency.Leadership) error { return leadership.Do(ctx, whileLeader) },
+		hold: func(leadership concurrency.Leadership) error {
+			if len(f.command) > 0 {
+				return runLocked(ctx, a, leadership.Held, f.command, f.ttl)
+			}
+			return leadership.Do(ctx, whileLeader)
+		},
 	}
 	return w.run(ctx)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/exec"
 	"strconv"
 	"strings"
 	"time"
@@ -38,7 +37,8 @@ func newLock(a *cli.App) *cobra.Command {
 			"renewed within --ttl. In that case, COMMAND receives SIGTERM, followed by SIGKILL after 5% of --ttl, and kvctl exits\n" +
 			"with status 1.\n\n" +
 			"Signals are forwarded to COMMAND and the processes that it has started, and the lock is then held until all of\n" +
-			"them have exited. If kvctl itself is killed with SIGKILL, these processes can outlive the lock.\n\n" +
+			"them have exited. Ctrl-Z suspends them with kvctl. If COMMAND fails, those that remain are terminated before the\n" +
+			"lock is released. If kvctl itself is killed with SIGKILL, these processes can outlive the lock.\n\n" +
 			"A stalled COMMAND can wake up and keep writing after another process has acquired the lock. To guard against this,\n" +
 			"pass the fencing token with every write. The following write is rejected once the lock is lost:\n\n" +
 			"  kvctl put KEY VALUE --fence $KVD_LOCK_NAME=$KVD_LOCK_TOKEN\n\n" +
@@ -98,7 +98,7 @@ func (f *lockFlags) check(cmd *cobra.Command, args []string) error {
 // holdLock runs the command, or else holds the lock until ctx is done.
 func holdLock(ctx context.Context, a *cli.App, held *concurrency.Held, f *lockFlags) error {
 	if len(f.command) > 0 {
-		return runLocked(ctx, a, held, f)
+		return runLocked(ctx, a, held, f.command, f.ttl)
 	}
 
 	return held.Do(ctx, func(ctx context.Context, token uint64) error {
@@ -198,15 +198,11 @@ const graceDivisor = 20
 
 // runLocked runs the command while the lock is held, and releases the lock afterwards. Interrupts are forwarded to the
 // command, which decides when to exit.
-func runLocked(ctx context.Context, a *cli.App, held *concurrency.Held, f *lockFlags) error {
+func runLocked(ctx context.Context, a *cli.App, held *concurrency.Held, command []string, ttl time.Duration) error {
 	var runErr error
 	err := held.Do(context.WithoutCancel(ctx), func(lockCtx context.Context, token uint64) error {
-		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
-		cmd.Env = append(a.SubprocessEnv("KVD_LOCK_"), "KVD_LOCK_NAME="+f.name, "KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10))
-		cmd.Stdin = a.Stdin
-		cmd.Stdout = a.RawStdout
-		cmd.Stderr = a.RawStderr
-		runErr = cli.RunWhile(ctx, lockCtx, cmd, f.ttl/graceDivisor)
+		env := append(a.SubprocessEnv("KVD_LOCK_"), "KVD_LOCK_NAME="+held.Name(), "KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10))
+		runErr = a.RunSubprocess(ctx, lockCtx, cli.Subprocess{Args: command, Env: env, Grace: ttl / graceDivisor})
 		return nil
 	})
 

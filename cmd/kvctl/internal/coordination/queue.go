@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strconv"
 	"strings"
 	"time"
@@ -130,17 +129,21 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 
 	var runErr error
 	err := q.Do(doCtx, m, func(deliveryCtx context.Context) error {
-		cmd := f.commandFor(a, &m)
+		command := f.commandFor(a, &m)
 		var stderr outputTail
 		if f.maxAttempts > 0 && m.Attempts >= f.maxAttempts { // a pipe hides the terminal, so it is used only if needed
-			cmd.Stderr = io.MultiWriter(&stderr, a.RawStderr)
+			command.CopyStderr = &stderr
 		}
 
-		runErr = cli.RunWhile(ctx, deliveryCtx, cmd, f.visibility/graceDivisor)
-		if runErr == nil && deliveryCtx.Err() != nil { // many commands exit with status 0 when they are terminated
-			runErr = fmt.Errorf("terminated the command, because the message could not be renewed: %w", context.Cause(deliveryCtx))
+		runErr = a.RunSubprocess(ctx, deliveryCtx, command)
+		if runErr == nil {
+			return nil
 		}
-		if runErr != nil && notify.Pause(ctx, shutdownSignalDelay) != nil {
+		if errors.Is(runErr, context.Cause(deliveryCtx)) {
+			runErr = fmt.Errorf("terminated the command, because the message could not be renewed: %w", runErr)
+		}
+		// As in a shutdown, a command that cannot start is not the message's fault.
+		if cli.IsErrorType[*cli.StartError](runErr) || notify.Pause(ctx, shutdownSignalDelay) != nil {
 			reportShutdown()
 		}
 		return stderr.explain(runErr)

@@ -3,9 +3,9 @@ package coordination
 import (
 	"bytes"
 	"fmt"
-	"os/exec"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,7 +19,9 @@ import (
 // commandInputHelp describes commandFor.
 const commandInputHelp = "COMMAND receives the message on stdin. Its environment has KVD_QUEUE_NAME, KVD_QUEUE_ID, KVD_QUEUE_PUSH_ID, KVD_QUEUE_ATTEMPTS,\n" +
 	"KVD_QUEUE_PRIORITY, KVD_QUEUE_JOB (the job's name, or empty), KVD_QUEUE_REASON (its last error, or empty) and KVD_QUEUE_VALUE.\n" +
-	"A variable is omitted if it is too large or contains NUL bytes."
+	"A variable is unset if it exceeds 64 KiB or contains a NUL byte. Without KVD_QUEUE_VALUE, COMMAND fails unless it reads its stdin.\n\n" +
+	"If COMMAND fails, the processes that it has left running are terminated before the message is requeued. If it cannot be started,\n" +
+	"kvctl releases the message without using up an attempt, and exits with status 1."
 
 // shutdownSignalDelay is how long kvctl waits for a signal after the command has failed. A terminal or a service manager signals
 // both processes, and the command can exit first.
@@ -79,31 +81,40 @@ func (f *consumerFlags) options() []concurrency.QueueOption {
 }
 
 // commandFor returns the subprocess that processes a message.
-func (f *consumerFlags) commandFor(a *cli.App, m *concurrency.Message) *exec.Cmd {
-	cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // the caller ends it gracefully
-	cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"),
+func (f *consumerFlags) commandFor(a *cli.App, m *concurrency.Message) cli.Subprocess {
+	env := append(a.SubprocessEnv("KVD_QUEUE_"),
 		"KVD_QUEUE_ID="+m.ID,
 		"KVD_QUEUE_PUSH_ID="+m.PushID(),
 		"KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts),
 		"KVD_QUEUE_PRIORITY="+strconv.Itoa(m.Priority))
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_NAME", f.name)
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_JOB", m.Name)
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_REASON", m.Reason)
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
+	env = cli.AppendVariable(env, "KVD_QUEUE_NAME", f.name)
+	env = cli.AppendVariable(env, "KVD_QUEUE_JOB", m.Name)
+	env = cli.AppendVariable(env, "KVD_QUEUE_REASON", m.Reason)
 
-	cmd.Stdin = bytes.NewReader(m.Value)
-	cmd.Stdout = a.RawStdout
-	cmd.Stderr = a.RawStderr
-	return cmd
+	return cli.Subprocess{
+		Args:           f.command,
+		Env:            env,
+		Input:          bytes.NewReader(m.Value),
+		InputVariables: map[string]string{"KVD_QUEUE_VALUE": string(m.Value)},
+		Grace:          f.killGrace(),
+	}
 }
+
+// killGrace is the time between SIGTERM and SIGKILL.
+func (f *consumerFlags) killGrace() time.Duration { return f.visibility / graceDivisor }
 
 // maxTailBytes leaves space for an exit status in a reason.
 const maxTailBytes = concurrency.MaxReasonSize - 32
 
-// outputTail keeps the end of a command's output.
-type outputTail struct{ data []byte }
+// outputTail keeps the end of a command's output. It is safe for concurrent use, because background processes can still write.
+type outputTail struct {
+	mu   sync.Mutex
+	data []byte
+}
 
 func (t *outputTail) Write(p []byte) (int, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	t.data = append(t.data, p...)
 	t.data = t.data[max(len(t.data)-maxTailBytes, 0):]
 	return len(p), nil
@@ -111,6 +122,8 @@ func (t *outputTail) Write(p []byte) (int, error) {
 
 // explain adds the output to the command's error, which may be nil.
 func (t *outputTail) explain(err error) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	text := strings.TrimSpace(strings.ToValidUTF8(string(t.data), "?"))
 	if err == nil || text == "" {
 		return err

@@ -3,9 +3,11 @@ package coordination
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
-	"io"
+	"os/signal"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -22,6 +24,8 @@ const (
 )
 
 const defaultSnooze = 30 * time.Second
+
+var errGraceOver = errors.New("the worker is stopping, and --grace is over")
 
 type workFlags struct {
 	consumerFlags
@@ -45,7 +49,8 @@ func newQueueWork(a *cli.App) *cobra.Command {
 			"  other  it is retried after --backoff; the status and the end of COMMAND's stderr are the reason\n\n" +
 			commandInputHelp + "\n\n" +
 			"COMMAND has no terminal, and must leave the ack to kvctl. It and its descendants receive SIGTERM if it exceeds --time-limit,\n" +
-			"or if the job is canceled or cannot be renewed. SIGKILL follows after a twentieth of --visibility.\n\n" +
+			"or if the job is canceled or cannot be renewed. SIGKILL follows after a twentieth of --visibility. Ctrl-Z suspends them\n" +
+			"with kvctl.\n\n" +
 			"After SIGTERM or SIGINT, kvctl takes no more jobs, and terminates the commands that do not finish within --grace. Their jobs,\n" +
 			"and those that fail meanwhile, do not use up an attempt. kvctl then exits with status 0. It outlasts outages.",
 		Example: "  kvctl queue work jobs -- ./resize.sh\n  kvctl queue work jobs --concurrency 8 --max-attempts 5 --time-limit 10m -- ./resize.sh",
@@ -83,14 +88,35 @@ func (f *workFlags) check(cmd *cobra.Command, args []string) error {
 	return f.consumerFlags.check(cmd, args)
 }
 
+// work returns nil after a signal, and otherwise the error that has stopped the worker.
 func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) error {
+	// By default, SIGQUIT would kill kvctl and leave the commands' processes running.
+	ctx, stopSignals := signal.NotifyContext(ctx, syscall.SIGQUIT)
+	defer stopSignals()
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+
+	// Work would settle a job at the end of --grace or --time-limit, while its processes are still exiting. So kvctl applies both
+	// itself, and the job stays hidden until they are gone.
+	graceCtx, endGrace := cli.DelayCancellation(ctx, f.grace)
+	defer endGrace()
+	workGrace := f.grace + f.killGrace() + cli.KillTimeout
+
 	// Work does not wait for aborted handlers, but kvctl must not exit before they have terminated their commands.
 	var running sync.RWMutex
 	defer running.Lock()
 	handle := func(jobCtx context.Context, m concurrency.Message) error {
 		running.RLock()
 		defer running.RUnlock()
-		return f.runJob(ctx, jobCtx, a, &m)
+		jobCtx, abort := context.WithCancelCause(jobCtx)
+		defer abort(nil)
+		defer context.AfterFunc(graceCtx, func() { abort(errGraceOver) })()
+
+		err := f.runJob(ctx, jobCtx, a, &m)
+		if cli.IsErrorType[*cli.StartError](err) {
+			stop(err) // every job would fail, and Work releases those that fail in a shutdown
+		}
+		return err
 	}
 
 	var reporting sync.Mutex
@@ -101,23 +127,37 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) 
 		}
 		reporting.Lock()
 		defer reporting.Unlock()
-		fmt.Fprintln(a.Stderr, "kvctl:", cli.OneLine(text))
+		if _, err := fmt.Fprintln(a.Stderr, "kvctl:", cli.OneLine(text)); errors.Is(err, syscall.EPIPE) {
+			stop(err)
+		}
 	}
 
-	return q.Work(ctx, handle,
-		concurrency.Concurrency(f.concurrency), concurrency.Timeout(f.timeLimit), concurrency.Grace(f.grace), concurrency.OnError(report))
+	err := q.Work(ctx, handle, concurrency.Concurrency(f.concurrency), concurrency.Grace(workGrace), concurrency.OnError(report))
+	if cause := context.Cause(ctx); cli.IsErrorType[*cli.StartError](cause) || errors.Is(cause, syscall.EPIPE) {
+		return cause
+	}
+	return err
 }
 
 // runJob runs the command for a job. ctx ends with a signal, and jobCtx when the job is aborted.
 func (f *workFlags) runJob(ctx, jobCtx context.Context, a *cli.App, m *concurrency.Message) error {
-	var stderr outputTail
-	cmd := f.commandFor(a, m)
-	cmd.Stderr = io.MultiWriter(&stderr, a.RawStderr)
-	err := stderr.explain(cli.RunIsolated(jobCtx, cmd, f.visibility/graceDivisor))
+	if f.timeLimit > 0 {
+		var cancel context.CancelFunc
+		jobCtx, cancel = context.WithTimeoutCause(jobCtx, f.timeLimit, fmt.Errorf("%w of %v", concurrency.ErrTimeLimit, f.timeLimit))
+		defer cancel()
+	}
 
-	switch cmd.ProcessState.ExitCode() {
-	case 0:
-		return nil
+	var stderr outputTail
+	command := f.commandFor(a, m)
+	command.CopyStderr = &stderr
+	command.Detached = true
+	err := a.RunSubprocess(ctx, jobCtx, command)
+	if err == nil || errors.Is(err, context.Cause(jobCtx)) {
+		return err
+	}
+
+	err = stderr.explain(err)
+	switch a.Program.ExitStatus(err) {
 	case exitSnooze:
 		return concurrency.Snooze(f.snooze)
 	case exitGiveUp:

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -52,7 +51,8 @@ func newWatch(a *cli.App) *cobra.Command {
 			"time, which may be in the future. \"--until now\" covers every write that was acknowledged before the command.\n\n" +
 			"If COMMAND is given, it is run sequentially, once per event. It receives the event as JSON on stdin, with\n" +
 			"KVD_WATCH_TYPE, KVD_WATCH_REVISION, KVD_WATCH_KEY and KVD_WATCH_VALUE set in its environment. The key and value\n" +
-			"variables are omitted if they are too long or contain NUL bytes. The watch stops if COMMAND fails.",
+			"variables are unset if they exceed 64 KiB or contain a NUL byte, and COMMAND then fails unless it reads its stdin.\n" +
+			"The watch stops if COMMAND fails.",
 		Example: "  kvctl watch --prefix 'services/{web}/' --initial\n  kvctl watch config --from-revision 773259273240576 -o json\n" +
 			"  kvctl watch --prefix catalog/ --since 5m --until now --times\n  kvctl watch config -- systemctl reload app",
 		ValidArgsFunction: f.space.completeKeys(a),
@@ -356,18 +356,18 @@ func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, event wat
 		return err
 	}
 
-	cmd := exec.Command(w.flags.command[0], w.flags.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 	revision := strconv.FormatUint(e.KV.ModRevision, 10)
-	cmd.Env = append(w.SubprocessEnv("KVD_WATCH_"), "KVD_WATCH_TYPE="+event.Type, "KVD_WATCH_REVISION="+revision)
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_WATCH_KEY", e.KV.Key)
-	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_WATCH_VALUE", string(e.KV.Value))
-	cmd.Stdin = bytes.NewReader(append(input, '\n'))
-	cmd.Stdout = w.RawStdout
-	cmd.Stderr = w.RawStderr
+	command := cli.Subprocess{
+		Args:           w.flags.command,
+		Env:            append(w.SubprocessEnv("KVD_WATCH_"), "KVD_WATCH_TYPE="+event.Type, "KVD_WATCH_REVISION="+revision),
+		Input:          bytes.NewReader(append(input, '\n')),
+		InputVariables: map[string]string{"KVD_WATCH_KEY": e.KV.Key, "KVD_WATCH_VALUE": string(e.KV.Value)},
+		Grace:          handlerGrace,
+	}
 
 	runCtx, cancel := cli.DelayCancellation(ctx, handlerGrace)
 	defer cancel()
-	if err := cli.RunWhile(ctx, runCtx, cmd, handlerGrace); err != nil {
+	if err := w.RunSubprocess(ctx, runCtx, command); err != nil {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
