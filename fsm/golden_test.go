@@ -171,6 +171,11 @@ func goldenEntries() map[string]*logpb.Entry {
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: withdrawal}}),
 	)}}
 
+	eviction := &logpb.LockRelease{Force: true, ForceEndsLeases: true}
+	entries["lock-eviction"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
+		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: eviction}}),
+	)}}
+
 	fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, Then: part.Then, Slot: &home}
 	entries["txn-fenced"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 3, Op: &logpb.Command_Txn{Txn: fenced}})}}
 

@@ -75,10 +75,11 @@ func (g *generator) lock() *logpb.Command {
 	switch g.rng.IntN(8) {
 	case 0, 1:
 		op.Op = &logpb.LockOp_Release{Release: &logpb.LockRelease{
-			Token:         g.recentToken(),
-			Force:         g.rng.IntN(4) == 0,
-			AllIfWaiting:  g.rng.IntN(4) == 0,
-			KeepIfGranted: g.rng.IntN(8) == 0,
+			Token:           g.recentToken(),
+			Force:           g.rng.IntN(4) == 0,
+			AllIfWaiting:    g.rng.IntN(4) == 0,
+			KeepIfGranted:   g.rng.IntN(8) == 0,
+			ForceEndsLeases: g.rng.IntN(4) != 0,
 		}}
 	case 2:
 		op.Op = &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: g.recentToken(), Value: []byte("new")}}

@@ -423,17 +423,42 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) error {
 	return nil
 }
 
-// releaseLock releases a lock, and ends the lease that was granted together with it. A forced release does not end the
-// lease: its client still renews it, and would believe that it has expired.
+// releaseLock releases a lock, and ends the lease that was granted together with it.
 func (r *applier) releaseLock(name string, op *logpb.LockRelease, o *Outcome) (found bool) {
+	if op.Force {
+		return r.forceReleaseLock(name, op, o)
+	}
+
 	ticketLease := r.fsm.locks.LeaseGrantedWithTicket(name, op.Token)
 	found, released := r.fsm.locks.Release(name, op)
 	o.DeletedCount = uint32(released)
 
 	// The ticket can outlive a release, because a lease may hold the same lock several times.
-	keepLease := op.Force || r.fsm.locks.LeaseGrantedWithTicket(name, op.Token) != 0
+	keepLease := r.fsm.locks.LeaseGrantedWithTicket(name, op.Token) != 0
 	if ticketLease != 0 && !keepLease && !r.holdsFencedLock(ticketLease) {
 		r.endLease(ticketLease, false /* expired */)
+	}
+	return found
+}
+
+// forceReleaseLock evicts one ticket, or all holders. It ends the leases that were granted with them, so that their renewals
+// fail. It spares a lease that has other tickets, because their locks would be granted again before their holder could notice.
+func (r *applier) forceReleaseLock(name string, op *logpb.LockRelease, o *Outcome) (found bool) {
+	locks := r.fsm.locks
+	var leases []uint64
+	if op.Token == 0 {
+		leases = locks.LeasesGrantedWithHolders(name)
+	} else if lease := locks.LeaseGrantedWithTicket(name, op.Token); lease != 0 {
+		leases = append(leases, lease)
+	}
+
+	found, released := locks.Release(name, op)
+	o.DeletedCount = uint32(released)
+
+	for _, lease := range leases {
+		if op.ForceEndsLeases && len(locks.NamesOfLease(lease)) == 0 {
+			r.endLease(lease, false /* expired */)
+		}
 	}
 	return found
 }

@@ -5,10 +5,11 @@ import (
 
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // TestLockWithOwnLease: if a lock was acquired with a TTL, its lease ends when the lock is released, even after a
-// restart. It does not end if the release is forced.
+// restart. It does not end with the forced release of an entry below feature level 10.
 func TestLockWithOwnLease(t *testing.T) {
 	m := newMachine(t)
 	do := func(op *logpb.LockOp) Outcome {
@@ -79,6 +80,44 @@ func TestLockWithOwnLease(t *testing.T) {
 		}
 		leases(left...)
 	}
+}
+
+// TestForcedReleaseEndsOwnLeases: a forced release ends the leases that were granted with the evicted tickets. It spares the
+// leases that were granted separately, and those that have another lock.
+func TestForcedReleaseEndsOwnLeases(t *testing.T) {
+	m := newMachine(t)
+	acquire := func(name string, op *logpb.LockAcquire) Outcome {
+		return m.applyGroup(group(0, lockCommand(name, &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: op}})))[0]
+	}
+	evict := func(token uint64) {
+		release := &logpb.LockRelease{Token: token, Force: true, ForceEndsLeases: true}
+		m.applyGroup(group(0, lockCommand("{l}", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: release}})))
+	}
+	wantLive := func(what string, lease uint64, want bool) {
+		t.Helper()
+		if got := m.fsm.Leases().IsLive(lease); got != want {
+			t.Errorf("the lease of %s is live: got %t, want %t", what, got, want)
+		}
+	}
+
+	grant := &logpb.LeaseGrant{Slot: uint32(slot.Of([]byte("{l}"))), TtlMs: 1000}
+	separate := m.applyGroup(group(0, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: grant}})))[0].Lease
+	acquire("{l}", &logpb.LockAcquire{Lease: separate, Shared: true})
+	first := acquire("{l}", &logpb.LockAcquire{TtlMs: 1000, Shared: true})
+	second := acquire("{l}", &logpb.LockAcquire{TtlMs: 1000, Shared: true})
+	busy := acquire("{l}", &logpb.LockAcquire{TtlMs: 1000, Shared: true})
+	acquire("{l}/other", &logpb.LockAcquire{Lease: busy.Lease})
+	waiter := acquire("{l}", &logpb.LockAcquire{TtlMs: 1000})
+
+	evict(0)
+	wantLive("the first holder", first.Lease, false)
+	wantLive("the second holder", second.Lease, false)
+	wantLive("a holder that has brought it", separate, true)
+	wantLive("a holder with another lock", busy.Lease, true)
+	wantLive("the successor", waiter.Lease, true)
+
+	evict(waiter.Token)
+	wantLive("the successor, after its eviction by token", waiter.Lease, false)
 }
 
 // TestLockUpdatesAreBounded: updates cannot grow tickets beyond their memory limit, except in entries of earlier releases.

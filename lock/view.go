@@ -62,6 +62,33 @@ func (l *Locks) LeaseGrantedWithTicket(name string, token uint64) uint64 {
 	return 0
 }
 
+// LeasesGrantedWithHolders returns the leases that were granted with the tickets that hold a lock. Safe for concurrent use.
+func (l *Locks) LeasesGrantedWithHolders(name string) (leases []uint64) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	q, ok := l.queuesByName.Get(name)
+	if !ok {
+		return nil
+	}
+	for _, t := range q.tickets[:q.holderCount] {
+		if t.pb.Acquire.TtlMs != 0 {
+			leases = append(leases, t.pb.Acquire.Lease)
+		}
+	}
+	return leases
+}
+
+// TicketStatusOfLease is TicketStatus for a ticket that must belong to a lease. Safe for concurrent use.
+func (l *Locks) TicketStatusOfLease(name string, token, lease uint64) (held, waits bool) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	t := l.ticket(name, token)
+	if t == nil || t.pb.Acquire.Lease != lease {
+		return false, false
+	}
+	return t.pb.Granted, !t.pb.Granted
+}
+
 // LeaseOfTicket returns the lease of the ticket with the given token, or 0 if there is no such ticket. Safe for concurrent
 // use.
 func (l *Locks) LeaseOfTicket(name string, token uint64) uint64 {

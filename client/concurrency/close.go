@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -116,9 +115,15 @@ func (s *Session) shutDown() {
 // revokeAll stops renewing all leases and revokes them. It returns the first error.
 func (s *Session) revokeAll() error {
 	s.mu.Lock()
-	leases := slices.Collect(maps.Keys(s.renewedLeases))
-	clear(s.renewedLeases)
+	var leases []uint64
+	for r := range s.renewals {
+		leases = append(leases, r.lease)
+	}
+	clear(s.renewals)
 	s.mu.Unlock()
+
+	slices.Sort(leases)
+	leases = slices.Compact(leases)
 	if len(leases) == 0 {
 		return nil
 	}

@@ -209,9 +209,7 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 	}
 
 	held := m.newHeld(grant.Token, grant.Lease, shared)
-	if held.lease != 0 {
-		err = s.keepRenewed(ctx, held.lease, requestedAt, held.lossSignal)
-	}
+	err = s.keepRenewed(ctx, held.lease, requestedAt, held)
 	if err == nil && !grant.Granted {
 		err = s.client.AwaitLock(ctx, m.name, grant.Token)
 	}
@@ -260,8 +258,8 @@ func (s *Session) settleLock(ctx context.Context, unknown *client.OutcomeUnknown
 	return settled, err
 }
 
-// forcedReleaseDelay is how long Held.Do waits before it starts to watch for a forced release. Most functions have
-// returned by then, which saves a call.
+// forcedReleaseDelay is how long Held.Do waits before it starts to watch for a forced release, of which it would otherwise
+// learn only from the next renewal. Most functions have returned by then, which saves a call.
 const forcedReleaseDelay = 100 * time.Millisecond
 
 // Held is a lock that was acquired. It is safe for concurrent use.
@@ -269,11 +267,11 @@ type Held struct {
 	session *Session
 	name    string
 	token   uint64
-	lease   uint64       // the lock's dedicated lease, or 0
+	lease   uint64       // dedicated or shared; 0 if only Settle has revealed the grant
 	shared  *sharedLease // the lease of a reentrant lock, or nil
 	owner   string       // owner of a reentrant lock, or empty
 
-	lossSignal *lossSignal // nil if the lock has no lease of its own
+	lossSignal *lossSignal
 
 	releaseSemaphore chan struct{}               // cancelable mutex that guards the fields below; see endOnce
 	released         bool                        // the lock is not held any more
@@ -284,26 +282,26 @@ type Held struct {
 
 func (m *Mutex) newHeld(token, lease uint64, shared *sharedLease) *Held {
 	s := m.session
-	h := &Held{
+	if shared != nil {
+		lease = shared.id
+	}
+	return &Held{
 		session:          s,
 		name:             m.name,
 		shared:           shared,
 		token:            token,
 		lease:            lease,
+		lossSignal:       s.getLossSignal(),
 		releaseSemaphore: make(chan struct{}, 1),
 	}
-	if lease != 0 {
-		h.lossSignal = s.getLossSignal()
-	}
-	return h
 }
 
 // lossSignal reports the loss of a single lock or of the session. Callers may keep waiting on it after Unlock, until the
 // session ends, so it cannot be discarded. The session reuses it for its next lock, to avoid accumulating one signal per
 // lock ever held.
 type lossSignal struct {
-	lost   <-chan struct{}
-	report context.CancelFunc // closes lost
+	ctx    context.Context //nolint:containedctx // done when the lock is lost
+	cancel context.CancelCauseFunc
 }
 
 // getLossSignal returns a signal from the free list, or a new one.
@@ -316,8 +314,8 @@ func (s *Session) getLossSignal() *lossSignal {
 		return l
 	}
 
-	ctx, cancel := context.WithCancel(s.ctx)
-	return &lossSignal{ctx.Done(), cancel}
+	ctx, cancel := context.WithCancelCause(s.ctx)
+	return &lossSignal{ctx, cancel}
 }
 
 // freeLossSignal makes the signal of an unlocked lock available to other locks.
@@ -338,14 +336,11 @@ func (h *Held) Token() uint64 { return h.token }
 func (h *Held) Fence() client.Fence { return client.Fence{Lock: h.name, Token: h.token} }
 
 // Lost returns a channel that is closed when the session, and therefore the lock, is lost or closed. If another client
-// releases the lock with its token, the channel is closed at the next lease renewal. A forced release does not close
-// it, but cancels the context of Do.
-func (h *Held) Lost() <-chan struct{} {
-	if h.lossSignal == nil {
-		return h.session.Done()
-	}
-	return h.lossSignal.lost
-}
+// releases the lock, by force or with its token, the channel is closed by the next renewal, within a third of the TTL.
+func (h *Held) Lost() <-chan struct{} { return h.lossSignal.ctx.Done() }
+
+// reportLoss closes Lost, and cancels the context of Do.
+func (h *Held) reportLoss() { h.lossSignal.cancel(fmt.Errorf("lock %q: %w", h.name, ErrLockLost)) }
 
 // Unlock releases the lock. Errors: ErrLockLost if it was already lost, and any error from client.ReleaseLock. If it
 // fails, the session continues to retry in the background, and Unlock may be called again. After a successful Unlock,
@@ -404,20 +399,17 @@ func (h *Held) recordEnd(err error) {
 	h.session.dropAcquisition(h)
 	h.session.dropSharedLease(h.shared)
 
-	if h.lossSignal == nil {
-		return
-	}
 	if err == nil {
 		h.session.freeLossSignal(h.lossSignal)
 	} else {
-		h.lossSignal.report()
+		h.reportLoss()
 	}
 }
 
 // tryRelease makes one attempt to release the lock.
 func (h *Held) tryRelease(ctx context.Context) error {
 	s := h.session
-	s.stopRenewing(h.lease)
+	s.stopRenewing(h.lease, h)
 	if h.unknownRelease != nil {
 		settled, err := s.settleLock(ctx, h.unknownRelease, h.shared != nil)
 		if err != nil || settled.Executed {
@@ -428,15 +420,6 @@ func (h *Held) tryRelease(ctx context.Context) error {
 
 	err := s.client.ReleaseLock(ctx, h.name, h.token)
 	errors.As(err, &h.unknownRelease) // the next attempt settles an unknown outcome
-	// A forced release leaves the lock's lease behind.
-	if errors.Is(err, client.ErrNotHeld) && h.lease != 0 {
-		select {
-		case <-h.Lost():
-			// The lease is gone or will expire. After a restore, its ID may identify another client's lease.
-		default:
-			_ = s.revokeLease(ctx, h.lease) // if this fails, the lease expires
-		}
-	}
 	return err
 }
 
@@ -454,8 +437,10 @@ func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64
 	defer end()
 	fnCtx, cancel := context.WithCancelCause(fnCtx)
 	defer cancel(nil)
+	fnCtx, stop := endingWith(fnCtx, h.lossSignal.ctx)
+	defer stop()
 
-	// Cancel fn if the lock is forcibly released.
+	// Cancel fn as soon as the lock is forcibly released.
 	var watching sync.WaitGroup
 	watchCtx, unwatch := context.WithCancel(fnCtx)
 	watching.Go(func() {
@@ -463,6 +448,7 @@ func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64
 			return
 		}
 		if err := s.client.AwaitLockEnd(watchCtx, h.name, h.token); err == nil {
+			s.reportEviction(h)
 			cancel(fmt.Errorf("lock %q: %w", h.name, ErrLockLost))
 		}
 	})

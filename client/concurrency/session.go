@@ -93,19 +93,20 @@ type Session struct {
 
 	mu              sync.Mutex              // guards the fields below
 	sharedLeases    map[uint16]*sharedLease // leases not bound to one lock, by slot or keyLeaseSlot
-	renewedLeases   map[uint64]renewedLease // by id
+	renewals        map[renewal]time.Time   // the conservative expiry time of each, on the clock of Session.now
 	freeLossSignals []*lossSignal           // reusable signals of unlocked locks; see lossSignal
-	renewLoopIdle   bool                    // renewLoop has found renewedLeases empty, and waits for wake
+	renewLoopIdle   bool                    // renewLoop has found renewals empty, and waits for wake
 	lost            bool                    // see isLost
 
 	participants map[string]participant          // participants of double barriers, by key
 	acquisitions map[lockOwner]*acquisitionCount // reentrant locks
 }
 
-// renewedLease is a lease that the session renews.
-type renewedLease struct {
-	validUntil time.Time   // conservative expiry time, on the clock of Session.now
-	lock       *lossSignal // signal of the lock that owns the lease; nil for shared leases
+// renewal is a lease that the session renews, either for itself or for a lock. A renewal for a lock names its token, and so
+// fails after an eviction. A shared lease has a renewal of its own, and one for each of its reentrant locks.
+type renewal struct {
+	lease uint64
+	lock  *Held // nil if the session is lost with the lease
 }
 
 // defaultOwner is cached, because the HTTP gateway opens a session for each request to a queue.
@@ -118,17 +119,17 @@ var defaultOwner = sync.OnceValue(func() string {
 // client.ErrInvalid for an invalid TTL.
 func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	s := &Session{
-		client:        c,
-		ttl:           DefaultTTL,
-		wake:          make(chan struct{}, 1),
-		calls:         newGate(),
-		releases:      newGate(),
-		closing:       make(chan struct{}),
-		closed:        make(chan struct{}),
-		sharedLeases:  make(map[uint16]*sharedLease),
-		renewedLeases: make(map[uint64]renewedLease),
-		participants:  make(map[string]participant),
-		acquisitions:  make(map[lockOwner]*acquisitionCount),
+		client:       c,
+		ttl:          DefaultTTL,
+		wake:         make(chan struct{}, 1),
+		calls:        newGate(),
+		releases:     newGate(),
+		closing:      make(chan struct{}),
+		closed:       make(chan struct{}),
+		sharedLeases: make(map[uint16]*sharedLease),
+		renewals:     make(map[renewal]time.Time),
+		participants: make(map[string]participant),
+		acquisitions: make(map[lockOwner]*acquisitionCount),
 	}
 	for _, opt := range opts {
 		opt(s)
@@ -172,9 +173,9 @@ func (s *Session) Lease(ctx context.Context) (uint64, error) {
 	return lease.id, nil
 }
 
-// keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases. The caller has
-// entered s.calls.
-func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.Time, lock *lossSignal) error {
+// keepRenewed makes the session renew a lease that was requested at requestedAt. lock may be nil. The caller has entered
+// s.calls.
+func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.Time, lock *Held) error {
 	if s.now().Sub(requestedAt) > s.ttl/renewalsPerTTL { // the lease may expire soon
 		requestedAt = s.now()
 		if _, err := s.client.KeepAlive(ctx, id); err != nil {
@@ -184,7 +185,7 @@ func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.T
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.renewedLeases[id] = renewedLease{s.validUntil(requestedAt), lock}
+	s.renewals[renewal{id, lock}] = s.validUntil(requestedAt)
 	s.renewOnce.Do(func() { s.renewing.Go(s.renewLoop) })
 	if s.renewLoopIdle {
 		notify.Wake(s.wake)
@@ -192,11 +193,23 @@ func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.T
 	return nil
 }
 
-// stopRenewing stops renewing a lease.
-func (s *Session) stopRenewing(id uint64) {
+// stopRenewing undoes keepRenewed.
+func (s *Session) stopRenewing(id uint64, lock *Held) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	delete(s.renewedLeases, id)
+	delete(s.renewals, renewal{id, lock})
+}
+
+// reportEviction reports that another client has released a lock. It does nothing once the holder has begun to release it,
+// because the lock's signal may then belong to another lock.
+func (s *Session) reportEviction(lock *Held) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r := renewal{lock.lease, lock}
+	if _, kept := s.renewals[r]; kept {
+		delete(s.renewals, r)
+		lock.reportLoss()
+	}
 }
 
 // now reads a clock that, like the cluster's and unlike Go's, keeps running while the host is suspended. The suspended
@@ -222,14 +235,14 @@ func (s *Session) validUntil(sent time.Time) time.Time {
 
 // collectLeasesOrMarkIdle returns all leases to renew, and the earliest of their expiry times. If there are none, it marks
 // the renew loop as idle, so that keepRenewed wakes it.
-func (s *Session) collectLeasesOrMarkIdle() (leases []uint64, validUntil time.Time) {
+func (s *Session) collectLeasesOrMarkIdle() (leases []renewal, validUntil time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	leases = make([]uint64, 0, len(s.renewedLeases))
-	for id, lease := range s.renewedLeases { // the order does not matter
-		leases = append(leases, id)
-		if validUntil.IsZero() || lease.validUntil.Before(validUntil) {
-			validUntil = lease.validUntil
+	leases = make([]renewal, 0, len(s.renewals))
+	for r, expiry := range s.renewals { // the order does not matter
+		leases = append(leases, r)
+		if validUntil.IsZero() || expiry.Before(validUntil) {
+			validUntil = expiry
 		}
 	}
 	s.renewLoopIdle = len(leases) == 0
@@ -293,12 +306,12 @@ func (s *Session) renewLoop() {
 // renewAll renews leases in parallel. timeLeft is the time until the first of them expires: the client retries by itself,
 // and an earlier timeout would only discard slow responses. renewAll returns ErrLeaseNotFound if the session is lost with
 // one of the leases, or else any other error.
-func (s *Session) renewAll(leases []uint64, timeLeft time.Duration) error {
+func (s *Session) renewAll(leases []renewal, timeLeft time.Duration) error {
 	ctx, cancel := context.WithTimeout(s.background, timeLeft)
 	defer cancel()
 
 	var renewErr error
-	errs := forEachLease(leases, func(id uint64) error { return s.renew(ctx, id) })
+	errs := forEachLease(leases, func(r renewal) error { return s.renew(ctx, r) })
 	for _, err := range errs {
 		if err != nil && !errors.Is(renewErr, client.ErrLeaseNotFound) {
 			renewErr = err
@@ -308,29 +321,34 @@ func (s *Session) renewAll(leases []uint64, timeLeft time.Duration) error {
 }
 
 // renew renews one lease. It returns ErrLeaseNotFound only if the session is lost with the lease.
-func (s *Session) renew(ctx context.Context, id uint64) error {
+func (s *Session) renew(ctx context.Context, r renewal) (err error) {
 	sent := s.now()
-	_, err := s.client.KeepAlive(ctx, id)
+	if r.lock == nil {
+		_, err = s.client.KeepAlive(ctx, r.lease)
+	} else {
+		_, err = s.client.RenewLock(ctx, r.lock.name, r.lock.token, r.lease)
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	lease, kept := s.renewedLeases[id]
+	validUntil, kept := s.renewals[r]
+	isGone := errors.Is(err, client.ErrNotHeld) || errors.Is(err, client.ErrLeaseNotFound)
 	switch {
 	case !kept: // the lease was released with its lock
 		return nil
 	case err == nil:
-		s.renewedLeases[id] = renewedLease{s.validUntil(sent), lease.lock}
-	case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil):
-		// The lease has not expired. Another client has released the lock by its token, which also revokes the lease.
-		delete(s.renewedLeases, id)
-		lease.lock.report()
+		s.renewals[r] = s.validUntil(sent)
+	case isGone && r.lock != nil && !s.pollExpired(validUntil):
+		// The lease has not expired, so another client has released the lock, which also revokes a dedicated lease.
+		delete(s.renewals, r)
+		r.lock.reportLoss()
 		return nil
 	}
 	return err
 }
 
 // forEachLease calls fn for each lease, at most maxConcurrentLeaseCalls at a time, and returns the results.
-func forEachLease(leases []uint64, fn func(id uint64) error) []error {
+func forEachLease[Lease any](leases []Lease, fn func(Lease) error) []error {
 	errs := make([]error, len(leases))
 	var next atomic.Int64
 	var workers sync.WaitGroup

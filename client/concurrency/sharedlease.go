@@ -89,7 +89,7 @@ func (s *Session) dropSharedLease(lease *sharedLease) {
 	}
 
 	delete(s.sharedLeases, lease.slot)
-	delete(s.renewedLeases, lease.id)
+	delete(s.renewals, renewal{lease: lease.id})
 	s.cleanUp(func(ctx context.Context) error {
 		_ = s.revokeLease(ctx, lease.id) // if this fails, the lease expires
 		return nil

@@ -93,7 +93,7 @@ func TestSuspendedWhileIdle(t *testing.T) {
 		if err := s.keepRenewed(t.Context(), 1, s.now(), nil); err != nil {
 			t.Fatal(err)
 		}
-		defer s.stopRenewing(1)
+		defer s.stopRenewing(1, nil)
 
 		synctest.Wait()
 		if err := s.Err(); err != nil {

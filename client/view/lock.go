@@ -84,9 +84,10 @@ type ReleaseResponse struct {
 	Released int `json:"released"`
 }
 
-// LockResponse is a lock that was acquired.
+// LockResponse is a lock that was acquired, or a place in its queue.
 type LockResponse struct {
-	Lock  string `json:"lock"`
-	Token uint64 `json:"token"`
-	Lease string `json:"lease"` // must be renewed to keep the lock
+	Lock    string `json:"lock"`
+	Token   uint64 `json:"token"`
+	Lease   string `json:"lease"`             // must be renewed to keep the lock
+	Waiting bool   `json:"waiting,omitempty"` // the lock is not held yet
 }

@@ -92,4 +92,12 @@ var leaseBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestSessionLost$"}, []edit{{"client/concurrency", `
 			+ if BUG { return sent.Add(4 * s.ttl) }
 			  return sent.Add(s.ttl - s.ttl/marginFraction)`}}},
+	{"renewal-misses-eviction", "The renewal of a lock succeeds after its holder was evicted.",
+		narrowSwarm("evictions,no-faults", "was not told of its eviction"), []edit{{"server/internal/grpcapi", `
+			- isEvicted = !held && !waits
+			+ isEvicted = !held && !waits && !BUG`}}},
+	{"eviction-keeps-lease", "A forced release leaves the lease that came with the lock, so its renewals succeed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestEvictedRenewalFails$", wantMessage: "want status 404"}, []edit{{"fsm", `
+			- if op.ForceEndsLeases && len(locks.NamesOfLease(lease)) == 0 {
+			+ if op.ForceEndsLeases && len(locks.NamesOfLease(lease)) == 0 && !BUG {`}}},
 }

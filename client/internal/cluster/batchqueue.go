@@ -201,8 +201,9 @@ type message struct {
 	header     kvdpb.Header
 	writes     []*kvdpb.WriteOp
 	gets       []*kvdpb.GetOp
-	keepAlives []uint64 // leases to renew
-	readEnds   []int    // end offset in req.Reads of each call's reads
+	keepAlives []uint64       // leases to renew
+	tickets    []*kvdpb.Fence // one for each of keepAlives
+	readEnds   []int          // end offset in req.Reads of each call's reads
 }
 
 // hasWrites reports whether the calls are writes. A message never mixes writes with other calls.
@@ -214,10 +215,13 @@ func (m *message) free() {
 	clear(m.calls)
 	clear(m.writes)
 	clear(m.gets)
+	clear(m.tickets)
 	m.calls = m.calls[:0]
 	m.writes = m.writes[:0]
 	m.gets = m.gets[:0]
 	m.keepAlives = m.keepAlives[:0]
+	m.tickets = m.tickets[:0]
+	m.req.KeepAliveLocks = nil
 	m.req.Reads = nil
 	m.readEnds = m.readEnds[:0]
 
@@ -256,6 +260,9 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 	m.req.Gets = m.gets
 	m.req.Stale = q.kind == queueStaleGets
 	m.req.KeepAlive = m.keepAlives
+	if slices.ContainsFunc(m.tickets, func(t *kvdpb.Fence) bool { return t.Token != 0 }) {
+		m.req.KeepAliveLocks = m.tickets
+	}
 	m.req.Wait = q.kind.hasCallsBlockedByTxn()
 	return m
 }
@@ -267,6 +274,7 @@ func (q *batchQueue) formReads(m *message) {
 		switch cl.kind {
 		case opKeepAlive:
 			m.keepAlives = append(m.keepAlives, cl.lease)
+			m.tickets = append(m.tickets, &cl.ticket)
 		case opReads:
 			for _, read := range cl.reads {
 				m.req.Reads = append(m.req.Reads, read.Request)

@@ -80,6 +80,7 @@ type call struct {
 	get         kvdpb.GetOp
 	ifRevision  uint64
 	lease       uint64       // opKeepAlive only
+	ticket      kvdpb.Fence  // opKeepAlive only; its token is 0 if the lease need not have a lock
 	reads       []*ShardRead // opReads only
 	approxBytes int          // approximate size in a message
 
@@ -119,6 +120,7 @@ type Result struct {
 	Txn           *kvdpb.TxnResponse
 	Lock          *kvdpb.LockResult
 	TTL           time.Duration // remaining time of a renewed lease
+	Granted       bool          // the request for a lock that was renewed holds it
 	Revision      uint64        // write revision, or read revision with ReadOptions.Instant
 	Resolved      bool          // see kvdpb.GetResult
 	Deleted       uint64        // number of deleted keys
@@ -252,9 +254,10 @@ func (cl *call) setLock(op *kvdpb.LockOp) {
 	cl.write.Op = &cl.lockOp
 }
 
-func (cl *call) setKeepAlive(lease uint64) {
+func (cl *call) setKeepAlive(lease uint64, lock string, token uint64) {
 	cl.lease = lease
-	cl.approxBytes = opOverheadBytes
+	cl.ticket.Name, _ = cl.setKey(lock, nil /* value */)
+	cl.ticket.Token = token
 }
 
 func (cl *call) setGet(key string, o *ReadOptions) {

@@ -54,10 +54,10 @@ func (c *Cluster) Lock(ctx context.Context, op *kvdpb.LockOp) (Result, error) {
 	return c.runCall(ctx, cl)
 }
 
-// KeepAlive renews a lease once.
-func (c *Cluster) KeepAlive(ctx context.Context, lease uint64) (Result, error) {
+// KeepAlive renews a lease once. Unless token is 0, it fails if the lease does not hold or await the lock with that token.
+func (c *Cluster) KeepAlive(ctx context.Context, lease uint64, lock string, token uint64) (Result, error) {
 	cl := c.newCall(opKeepAlive)
-	cl.setKeepAlive(lease)
+	cl.setKeepAlive(lease, lock, token)
 	return c.runCall(ctx, cl)
 }
 

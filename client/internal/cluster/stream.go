@@ -454,6 +454,7 @@ func (m *message) copyResult(i int, resp *kvdpb.BatchResponse) {
 		r := resp.Kept[i]
 		out.nodeErr = r.Error
 		out.TTL = time.Duration(r.TtlMs) * time.Millisecond
+		out.Granted = r.Granted
 	default:
 		r := resp.Gets[i]
 		out.nodeErr = r.Error

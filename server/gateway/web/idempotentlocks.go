@@ -33,7 +33,7 @@ const abandonTimeout = time.Minute
 
 // takeLockOnce is takeLock for a request with an idempotency key. isRetry means that the lease already has a ticket, from
 // this key or another one.
-func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait time.Duration, isRetry bool) error {
+func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait time.Duration, enqueue, isRetry bool) error {
 	if err := c.idempotent.AnnounceRun(ctx); err != nil {
 		return keepsItsPlace(err)
 	}
@@ -45,6 +45,9 @@ func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait ti
 	ticket, err := c.requestTicket(c.once(writeCtx), req)
 	if err != nil {
 		return err
+	}
+	if enqueue && !ticket.Granted {
+		return c.respondWithTicket(ticket) // no run withdraws this ticket, so there is nothing to decide
 	}
 
 	// A retry may have received the recorded outcome of an earlier run. For the first run, every outcome is newer than its claim.

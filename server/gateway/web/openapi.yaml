@@ -304,22 +304,30 @@ paths:
       responses: {"200": {description: The lock, content: {application/json: {schema: {$ref: "#/components/schemas/Lock"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: acquireLock
-      summary: Acquire a lock
+      summary: Acquire or renew a lock
       description: |
         Returns a fencing token. Writes with ?fence=NAME=TOKEN are rejected once the holder has lost the lock. A retry with the
         same Idempotency-Key returns the grant only while the lock is still held, and otherwise 404 or 409.
+
+        With token and lease, it renews an earlier request, and needs no Idempotency-Key. A request that is still queued keeps
+        its place, even if the wait ends. One that was released, evicted or has expired gets 404 or 409.
       parameters:
         - {name: lease, in: query, schema: {type: string}, description: "The lease that holds the lock. It must have been granted with lock=NAME"}
         - {name: ttl, in: query, schema: {type: string}, description: "Grants a new lease for this lock, instead of using an existing one", example: 30s}
         - {name: wait, in: query, schema: {type: string}, description: "How long to wait for the lock. By default, the request fails immediately if the lock is held"}
         - {name: owner, in: query, schema: {type: string}, description: The holder name shown to other clients. A wait with the same lease and owner resumes the earlier request}
         - {name: shared, in: query, schema: {type: boolean}, description: Acquires the lock in shared mode}
+        - {name: enqueue, in: query, schema: {type: boolean}, description: "If the lock is held, joins its queue and returns 202 immediately. Mutually exclusive with wait"}
+        - {name: token, in: query, schema: {type: integer, format: int64}, description: "Renews the request with this fencing token. Requires lease, and excludes ttl, owner, shared and enqueue"}
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
-      responses: {"200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}, default: {$ref: "#/components/responses/error"}}
+      responses:
+        "200": {description: The fencing token and the lease ID, content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}
+        "202": {description: "With enqueue or token: the request is queued, and does not hold the lock yet", content: {application/json: {schema: {$ref: "#/components/schemas/Granted"}}}}
+        default: {$ref: "#/components/responses/error"}
     delete:
       operationId: releaseLock
-      summary: Release a lock
+      summary: Release a lock, or leave its queue
       parameters:
         - {name: token, in: query, required: true, schema: {type: integer, format: int64}, description: The fencing token}
         - {$ref: "#/components/parameters/idempotency-key"}
@@ -984,7 +992,7 @@ components:
               value_base64: {type: string}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
-    Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}}}
+    Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}, waiting: {type: boolean, description: Set with status 202}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
     Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Queues:

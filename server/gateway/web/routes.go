@@ -179,8 +179,8 @@ var routes = []route{
 		path:         "locks",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"key", "lease", "ttl", "wait", "owner", "shared"},
-		serve:        takeLock,
+		params:       []string{"key", "lease", "ttl", "wait", "owner", "shared", "enqueue", "token"},
+		serve:        takeOrRenewLock,
 	},
 	{
 		method:       http.MethodDelete,

@@ -416,7 +416,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	}
 
 	if len(req.KeepAlive) > 0 {
-		resp.Kept, err = msg.keepAlive(req.KeepAlive)
+		resp.Kept, err = msg.keepAlive(req.KeepAlive, req.KeepAliveLocks)
 		if err != nil {
 			if len(req.Writes)+len(req.Gets) == 0 {
 				return b.errorResponse(err, r.ID())

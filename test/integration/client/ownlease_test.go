@@ -49,12 +49,12 @@ func TestLeaseOfLock(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				// ForceReleaseLock takes the lock from its holder, but does not revoke the lease.
+				// ForceReleaseLock takes the lock from its holder, and revokes the lease.
 				if n, err := cl.ForceReleaseLock(t.Context(), name, next.Token); n != 1 || err != nil {
 					t.Fatalf("released by force: %d, %v", n, err)
 				}
-				if _, err := cl.KeepAlive(t.Context(), next.Lease); err != nil {
-					t.Fatal(err)
+				if _, err := cl.KeepAlive(t.Context(), next.Lease); !errors.Is(err, client.ErrLeaseNotFound) {
+					t.Fatalf("renewal after a forced release: got %v, want ErrLeaseNotFound", err)
 				}
 
 				requestLock(t, cl, name, req) // never released

@@ -19,7 +19,7 @@ const (
 	// With leaseLimitMemory, about 70 locks with the largest value fill the memory for leases. maxFillingLocks never fit.
 	leaseLimitMemory = 64 << 20
 	maxFillingLocks  = 100
-	// fillingTTL is short, because a forced release leaves the lease to expire.
+	// fillingTTL is short, because a release that fails leaves the lock to expire.
 	fillingTTL = 15 * time.Second
 )
 
