@@ -67,6 +67,7 @@ type HistoryHold struct {
 	// hasOwner is set by HoldAs. Such a hold may have replaced the owner's earlier hold, so it must not be released after an
 	// error.
 	hasOwner bool
+	err      error // why an option is invalid
 	stop     context.CancelFunc
 	done     chan struct{}
 
@@ -93,6 +94,9 @@ func HoldAs(owner string) HoldOption {
 		sum := sha256.Sum256([]byte(owner))
 		h.id = binary.BigEndian.Uint64(sum[:]) | 1
 		h.hasOwner = true
+		if owner == "" {
+			h.err = &explainedError{Kind: ErrInvalid, Message: "the owner of a hold is empty: set one, or omit HoldAs"}
+		}
 	}
 }
 
@@ -109,6 +113,12 @@ func (a *Admin) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHo
 	}
 	for _, o := range opts {
 		o(h)
+	}
+	if h.ttl < time.Millisecond { // a TTL of 0 would release the hold
+		h.err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("HoldFor is %v, must be positive", h.ttl)}
+	}
+	if h.err != nil {
+		return nil, &Error{Op: "hold history", Err: h.err}
 	}
 
 	if err := h.update(ctx, h.sinceRevision, h.ttl, false /* renew */); err != nil {

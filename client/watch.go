@@ -130,7 +130,11 @@ type ProgressRequester struct {
 
 // WithProgressRequester makes the watch return the updates that p requests.
 func WithProgressRequester(p *ProgressRequester) WatchOption {
-	return watchOption(func(o *watchOptions) { o.onStart = p.attach })
+	return watchOption(func(o *watchOptions) {
+		if p != nil {
+			o.onStart = p.attach
+		}
+	})
 }
 
 // UpTo makes the watch return an Update as soon as it is complete up to a revision, without events if there are none.

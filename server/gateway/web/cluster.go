@@ -32,6 +32,9 @@ func showSamples(ctx context.Context, c *call) error {
 	}
 
 	node := c.textParam("node")
+	if node == "" {
+		return badRequest("node is empty: set a value, or omit it")
+	}
 	hour, ok := diagnostics.SummarizeNodeHour(metrics, node)
 	if !ok {
 		return &apiError{HTTPStatus: http.StatusNotFound, Reason: "not_found", Message: fmt.Sprintf("the cluster has no node %q", node)}

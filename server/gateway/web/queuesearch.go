@@ -95,7 +95,10 @@ func parseQueueRank(token string) (rankedQueue, error) {
 // only about a page of them.
 func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, limit int) (err error) {
 	var order queueOrder
-	order.field, order.descending = strings.CutPrefix(cmp.Or(c.textParam("sort"), "queue"), "-")
+	order.field = "queue"
+	if c.hasParam("sort") {
+		order.field, order.descending = strings.CutPrefix(c.textParam("sort"), "-")
+	}
 	if queueRanks[order.field] == nil {
 		return badRequest("sort is %.64q: use queue, waiting, delayed, taken, dead, oldest_age_s or paused, with a - to descend", c.textParam("sort"))
 	}

@@ -17,7 +17,7 @@ import (
 
 // mayBeEmpty lists the flags for which an empty value means unset. Scripts rely on this for the flags of the first
 // release. An empty --context disables contexts.
-var mayBeEmpty = []string{"context", "endpoints", "prefix", "start", "end", "token", "from-file", "file", "name"}
+var mayBeEmpty = []string{"context", "endpoints", "prefix", "start", "end", "token"}
 
 // rejectEmpty returns an error if a flag has an empty value, most likely from an unset shell variable. Without this check,
 // kvctl could restore to another time than intended, or write an unencrypted backup.
