@@ -90,6 +90,7 @@ const (
 	groupAckedTag    = 2<<3 | byte(protowire.VarintType)
 	groupFirstRevTag = 3<<3 | byte(protowire.VarintType)
 	groupCommandsTag = 4<<3 | byte(protowire.BytesType)
+	groupFencesTag   = 5<<3 | byte(protowire.BytesType)
 
 	commandSeqTag     = 1<<3 | byte(protowire.VarintType)
 	commandPutTag     = 2<<3 | byte(protowire.BytesType)
@@ -147,6 +148,13 @@ func (d *decoder) readGroup(g *logpb.Group, body []byte) bool {
 			g.Acked = r.varint()
 		case groupFirstRevTag:
 			g.FirstRev = r.varint()
+		case groupFencesTag:
+			if g.Fences == nil {
+				g.Fences = new(logpb.GroupFences)
+			}
+			if g.Fences.UnmarshalVTUnsafe(r.bytes()) != nil {
+				return false
+			}
 		case groupCommandsTag:
 			c := d.commands.allocate()
 			if !c.read(r.bytes()) || len(d.commandList) == maxDecoderCommands {

@@ -176,6 +176,12 @@ func goldenEntries() map[string]*logpb.Entry {
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Release{Release: eviction}}),
 	)}}
 
+	entries["group-fenced"] = &logpb.Entry{Groups: []*logpb.Group{{
+		ClientId: 42,
+		Commands: []*logpb.Command{{Seq: 12, Op: put("key", "value").Op}},
+		Fences:   &logpb.GroupFences{Local: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, HeldInTerm: 7, Lost: true},
+	}}}
+
 	fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, Then: part.Then, Slot: &home}
 	entries["txn-fenced"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 3, Op: &logpb.Command_Txn{Txn: fenced}})}}
 

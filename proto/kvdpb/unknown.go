@@ -1,6 +1,10 @@
 package kvdpb
 
-import "google.golang.org/protobuf/reflect/protoreflect"
+import (
+	"slices"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
 
 // A client of a later release may set fields that this release does not know. A node rejects writes with such fields,
 // because it would not do what the client intends. In reads, it ignores them. A write option that nodes may ignore belongs
@@ -75,10 +79,11 @@ func (x *TxnRequest) HasUnknown() bool {
 			found = found || op.hasUnknown()
 		}
 	}
-	for _, f := range x.Fences {
-		found = found || len(f.unknownFields) > 0
-	}
-	return found
+	return found || fencesHaveUnknown(x.Fences)
+}
+
+func fencesHaveUnknown(fences []*Fence) bool {
+	return slices.ContainsFunc(fences, func(f *Fence) bool { return len(f.unknownFields) > 0 })
 }
 
 func (x *TxnOp) hasUnknown() bool {
@@ -98,7 +103,13 @@ func (x *TxnOp) hasUnknown() bool {
 	return found
 }
 
-func (x *Header) hasUnknown() bool   { return x != nil && len(x.unknownFields) > 0 }
-func (x *Attempt) hasUnknown() bool  { return x != nil && len(x.unknownFields) > 0 }
-func (x *PutOp) hasUnknown() bool    { return x != nil && len(x.unknownFields) > 0 }
-func (x *DeleteOp) hasUnknown() bool { return x != nil && len(x.unknownFields) > 0 }
+func (x *Header) hasUnknown() bool  { return x != nil && len(x.unknownFields) > 0 }
+func (x *Attempt) hasUnknown() bool { return x != nil && len(x.unknownFields) > 0 }
+
+func (x *PutOp) hasUnknown() bool {
+	return x != nil && (len(x.unknownFields) > 0 || fencesHaveUnknown(x.Fences))
+}
+
+func (x *DeleteOp) hasUnknown() bool {
+	return x != nil && (len(x.unknownFields) > 0 || fencesHaveUnknown(x.Fences))
+}

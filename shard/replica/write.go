@@ -41,16 +41,21 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 		// leads. A latch that begins later treats it like any other queued write; see LatchKeys.
 		return r.proposer.propose(ctx, g)
 	}
+	return r.proposeUnblocked(ctx, l, g, recorded)
+}
+
+// proposeUnblocked is Propose for a leader.
+func (r *Replica) proposeUnblocked(ctx context.Context, l *Leadership, g *logpb.Group, recorded map[int]fsm.Outcome) ([]fsm.Outcome, error) {
 	for {
-		outcomes, err := r.proposeUnblocked(ctx, l, g, recorded)
+		outcomes, err := r.tryProposeUnblocked(ctx, l, g, recorded)
 		if !errors.Is(err, errLatched) {
 			return outcomes, err
 		}
 	}
 }
 
-// proposeUnblocked is Propose for a leader. It fails with errLatched if a latch begins before the commands are queued.
-func (r *Replica) proposeUnblocked(ctx context.Context, l *Leadership, g *logpb.Group, recorded map[int]fsm.Outcome) ([]fsm.Outcome, error) {
+// tryProposeUnblocked fails with errLatched if a latch begins before the commands are queued.
+func (r *Replica) tryProposeUnblocked(ctx context.Context, l *Leadership, g *logpb.Group, recorded map[int]fsm.Outcome) ([]fsm.Outcome, error) {
 	latched := l.Latches.HasClientLatches()
 	if !latched && len(recorded) == 0 {
 		return r.proposeUnlessLatched(ctx, l, g, 0 /* ownLatch */)
@@ -58,7 +63,7 @@ func (r *Replica) proposeUnblocked(ctx context.Context, l *Leadership, g *logpb.
 
 	// Propose only the commands that have no recorded outcome and no conflicting client latch.
 	outcomes := make([]fsm.Outcome, len(g.Commands))
-	unblocked := &logpb.Group{ClientId: g.ClientId, Acked: g.Acked, FirstRev: g.FirstRev}
+	unblocked := g.WithCommands(nil)
 	var positions []int // index in g of each unblocked command
 	for i, c := range g.Commands {
 		if out, ok := recorded[i]; ok {
@@ -95,6 +100,8 @@ func (r *Replica) proposeUnlessLatched(ctx context.Context, l *Leadership, g *lo
 	prop := newProposal(g)
 	prop.latches = l.Latches
 	prop.ownLatch = ownLatch
+	// Other shards keep their locks only until the outcome is known.
+	prop.uncancellable = g.Fences.GetHeldInTerm() != 0
 	return r.proposer.queueAndWait(ctx, prop)
 }
 

@@ -127,6 +127,11 @@ func (s *Shard) ProposeStep(ctx context.Context, g *logpb.Group, above uint64, o
 	return s.Propose(ctx, g, above)
 }
 
+// ProposeUnblocked is the same as Propose, because there are no client latches.
+func (s *Shard) ProposeUnblocked(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, error) {
+	return s.Propose(ctx, g, 0 /* above */)
+}
+
 // EntryTime returns 0, because commands are applied immediately.
 func (s *Shard) EntryTime() time.Duration { return 0 }
 
