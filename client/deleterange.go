@@ -101,7 +101,7 @@ func (c *Client) deleteRange(ctx context.Context, name string, op Op, request *I
 
 func (c *Client) deleteSpan(ctx context.Context, sp span) (DeleteResult, error) {
 	res, err := c.deleteAtomically(ctx, sp)
-	if !needsBatches(sp, err) {
+	if !needsBatches(ctx, sp, err) {
 		return res, err
 	}
 	cutoff, err := c.deleteCutoff(ctx, sp)
@@ -126,12 +126,14 @@ func (c *Client) deleteAtomically(ctx context.Context, sp span) (DeleteResult, e
 }
 
 // needsBatches reports whether the error of deleteAtomically means that no transaction can delete the span, and none has.
-func needsBatches(sp span, err error) bool {
+func needsBatches(ctx context.Context, sp span, err error) bool {
 	if errors.Is(err, ErrOutcomeUnknown) {
 		return false
 	}
-	spansKeyspaces := !sp.oneSlot && slot.RangeRequiresOneShard(sp.start, sp.end)
-	return errors.Is(err, ErrTooManyKeys) || (spansKeyspaces && errors.Is(err, ErrInvalid))
+	// The keys of the etcd, Consul and ZooKeeper APIs cannot be deleted along with keys or fences on another shard.
+	mayCrossShards := !sp.oneSlot || LockScopeOf(ctx) != nil
+	crossesKeyspace := mayCrossShards && slot.RangeRequiresOneShard(sp.start, sp.end)
+	return errors.Is(err, ErrTooManyKeys) || (crossesKeyspace && errors.Is(err, ErrInvalid))
 }
 
 // deleteCutoff returns a revision that no acknowledged write to the span exceeds, or 0 below level.Scopes. The caller may lack
@@ -218,13 +220,22 @@ func (c *Client) deleteOn(
 func (c *Client) deletePiece(
 	ctx context.Context, era uint32, sh *cluster.Shard, start []byte, sp span, cutoff uint64,
 ) (*kvdpb.DeleteRangeResponse, error) {
+	scoped, err := c.fencesFor(ctx, nil /* explicit */)
+	if err != nil {
+		return nil, err
+	}
+	fences, err := c.encodeFences(ctx, scoped, "a fenced range delete in batches")
+	if err != nil {
+		return nil, err
+	}
+
 	op := cluster.Operation{Shard: sh, DataBytes: len(start) + len(sp.end), ClusterEra: era}
 	if sh == nil {
 		op.Key, op.Slot = sp.start, sp.slot // this slot stores the batch's deduplication record
 	}
 
 	var resp *kvdpb.DeleteRangeResponse
-	err := c.cluster.Execute(ctx, op,
+	err = c.cluster.Execute(ctx, op,
 		func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 			if sh == nil {
 				t.Header.Layout = kvdpb.SingleSlotLayout
@@ -237,8 +248,9 @@ func (c *Client) deletePiece(
 				Limit:        maxKeysPerDelete,
 				Scope:        sp.scope,
 				UpToRevision: cutoff,
+				Fences:       fences,
 			})
 			return resp.GetHeader(), err
 		})
-	return resp, err
+	return resp, nameLocks(ctx, err)
 }

@@ -34,7 +34,8 @@
 //
 //   - mutexes, elections, barriers and queues: package concurrency
 //   - keys that are deleted when their owner dies: [Client.Grant], [WithLease], [Client.KeepAlive], [Client.Revoke]
-//   - writes that only the holder of a lock can make: [WithFence], [Tx.Fence], [Client.IncrementFenced]
+//   - writes that only the holder of a lock can make: any write with the context of its scope, or with [WithFence]
+//   - writes that may outlive the lock: [Unfenced]
 //   - who holds what: [Client.LockState], [Client.Locks], [Client.ObserveLock], [Client.LeaseState], [Client.Leases]
 //   - low-level lock operations: [Client.AcquireLock], [Client.AwaitLock], [Client.ReleaseLock], [Client.ForceReleaseLock]
 //

@@ -65,8 +65,8 @@ var (
 	ErrConflict = errors.New("transaction conflict")
 	// ErrLeaseNotFound means that the lease does not exist, has expired or was revoked.
 	ErrLeaseNotFound = errors.New("lease not found")
-	// ErrFenced means that a lock that the write requires (see WithFence) is not held with the given token. Nothing was
-	// written.
+	// ErrFenced means that a lock that the write requires is not held with its token, or that the lock's scope has ended; see
+	// WithFence and Unfenced. Nothing was written.
 	ErrFenced = errors.New("fenced off")
 	// ErrNotHeld means that the token neither holds the lock nor waits for it.
 	ErrNotHeld = errors.New("lock not held")

@@ -2,119 +2,14 @@ package client
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
-
-// fencedResult is the result of a fenced write.
-type fencedResult struct {
-	Revision uint64
-	deleted  uint64
-	prev     *KeyValue
-}
-
-// executeFenced executes a put or delete with fences. Only transactions carry fences, so it converts the write to one:
-//
-// Then holds the write. The condition of a compare-and-swap becomes the If, and Else reads the key, so that the
-// ConditionError can report its actual revision. In both branches, Results[0] is the only result.
-func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOptions, op Op) (fencedResult, error) {
-	t := Txn{Fences: o.fences, Then: []Op{op}}
-	if o.Conditional {
-		t.If = []Compare{IfModRevision(key, Equal, o.IfRevision)}
-		t.Else = []Op{OpGet(key)}
-	}
-
-	res, err := c.runTxn(ctx, t)
-	revisionUnreadable := err == nil && !res.Succeeded && res.Results[0].Err != nil
-	if revisionUnreadable {
-		// The revision that failed the condition can no longer be read. Nothing was written, so a new attempt is safe.
-		res, err = c.runTxn(ctx, t)
-	}
-
-	if unknown, ok := errors.AsType[*OutcomeUnknownError](err); ok {
-		unknown.errIfComparesFail = ErrConditionFailed
-		unknown.fenced = &fencedWrite{client: c, isDelete: op.pb.GetDelete() != nil, returnPrev: o.ReturnPrev}
-	}
-
-	if err != nil {
-		return fencedResult{}, &Error{Op: name, Key: key, Err: err}
-	}
-	if err := fencedWriteError(res); err != nil {
-		return fencedResult{}, &Error{Op: name, Key: key, Err: err}
-	}
-
-	out := fencedResult{Revision: res.Revision}
-	if len(res.Results) > 0 {
-		out.prev = res.Results[0].KV
-		out.deleted = res.Results[0].Count
-	}
-	return out, nil
-}
-
-// fencedWriteError converts the result of executeFenced's transaction to the error of the write, or nil.
-func fencedWriteError(res TxnResult) error {
-	if res.Succeeded {
-		if len(res.Results) == 0 {
-			return nil
-		}
-		return res.Results[0].Err
-	}
-
-	get := res.Results[0]
-	if get.Err != nil {
-		return &explainedError{Kind: ErrConditionFailed, Message: "the key's revision could not be read"}
-	}
-	condErr := new(ConditionError)
-	if get.KV != nil {
-		condErr.Revision = get.KV.ModRevision
-	}
-	return condErr
-}
-
-// fencedWrite is a fenced write with an unknown outcome. The cluster runs it as a transaction, and records only whether it
-// was executed. What it deleted or replaced has to be read from the history.
-type fencedWrite struct {
-	client     *Client
-	isDelete   bool
-	returnPrev bool
-}
-
-// readReplaced fills in s.Deleted and s.Prev by reading the key just before the write's revision.
-func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) error {
-	if !w.isDelete && !w.returnPrev {
-		return nil
-	}
-	before, err := w.client.GetWithInfo(ctx, key, AtRevision(s.Revision-1))
-	if err != nil { // any other error would imply that nothing was written
-		return fmt.Errorf("%w: %w", ErrAnswerLost, err)
-	}
-
-	if before.Found && w.isDelete {
-		s.Deleted = 1
-	}
-	if before.Found && w.returnPrev {
-		s.Prev = &before.KV
-	}
-	return nil
-}
-
-// opOptions are the options that a fenced write passes on to its operation in the transaction.
-type opOptions struct{ writeOptions *writeOptions }
-
-func (r opOptions) applyPut(o *writeOptions) {
-	o.ReturnPrev = r.writeOptions.ReturnPrev
-	o.Lease = r.writeOptions.Lease
-	o.TTL = r.writeOptions.TTL
-	o.KeepTTL = r.writeOptions.KeepTTL
-	o.allowsReserved = r.writeOptions.allowsReserved
-}
-
-func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }
 
 // Fence requires that a lock is held with a token. See WithFence, Txn.Fences, Tx.Fence and Client.IncrementFenced.
 type Fence struct {
@@ -132,6 +27,22 @@ func (f Fence) check() error {
 	return nil
 }
 
+// encodeFences validates the fences of a request that is not a transaction. feature describes that request.
+func (c *Client) encodeFences(ctx context.Context, fences []Fence, feature string) ([]*kvdpb.Fence, error) {
+	if len(fences) == 0 {
+		return nil, nil
+	}
+
+	encoded := make([]*kvdpb.Fence, len(fences))
+	for i, f := range fences {
+		if err := f.check(); err != nil {
+			return nil, err
+		}
+		encoded[i] = &kvdpb.Fence{Name: []byte(f.Lock), Token: f.Token}
+	}
+	return encoded, c.Internal().RequireLevel(ctx, level.WriteFences, feature)
+}
+
 type fenceOption Fence
 
 func (f fenceOption) applyPut(o *writeOptions) { o.fences = append(o.fences, Fence(f)) }
@@ -139,7 +50,8 @@ func (f fenceOption) applyPut(o *writeOptions) { o.fences = append(o.fences, Fen
 func (f fenceOption) applyDelete(o *writeOptions) { o.fences = append(o.fences, Fence(f)) }
 
 // WithFence executes the write only if the lock is held with the given fencing token, and otherwise fails with
-// ErrFenced. This stops writes from a client that has lost the lock without noticing.
+// ErrFenced. This stops writes from a client that has lost the lock without noticing. The context of a function that runs
+// under a lock of package concurrency has that fence already.
 //
 // The lock and the key may be on different shards. If they share a {tag}, the write takes one round trip instead of
 // two.

@@ -38,9 +38,16 @@ func (r *IdempotentRequest) deleteSpan(ctx context.Context, sp span) (DeleteResu
 		return res, txnErr
 	}
 
+	// As in Txn.fillRequest, the first fence anchors a transaction that has only ranges.
 	anchor := slot.KeyIn(sp.anchorSlot())
+	if fences, err := c.fencesFor(ctx, nil /* explicit */); err != nil {
+		return DeleteResult{}, unknownDelete(err)
+	} else if len(fences) > 0 {
+		anchor = slot.KeyIn(slot.Of([]byte(fences[0].Lock)))
+	}
+
 	var proposed []uint64 // if empty, the cutoff of another run is only looked up
-	if needsBatches(sp, txnErr) {
+	if needsBatches(ctx, sp, txnErr) {
 		cutoff, err := c.deleteCutoff(ctx, sp)
 		if err != nil {
 			return DeleteResult{}, unknownDelete(err)

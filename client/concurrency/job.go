@@ -13,7 +13,7 @@ import (
 // key.
 //
 // If fn fails or its process dies, the next caller runs it, so fn may start more than once. Its context is canceled
-// when another caller may start it. fn receives a fencing token (see client.WithFence). It returns the same errors as
+// when another caller may start it. Its writes are fenced, as with Mutex.Do. It returns the same errors as
 // Mutex.Do.
 func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Context, token uint64) error) error {
 	key := "once/{" + name + "}/done"
@@ -37,8 +37,8 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 			return err
 		}
 
-		// Record the completion even if ctx is done by now. The fence ensures that the lock is still held.
-		ctx, stop := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
+		// Record the completion even if ctx is done or an enclosing lock is lost by now. The fence ensures that this lock is still held.
+		ctx, stop := context.WithTimeout(context.WithoutCancel(client.Unfenced(ctx)), cleanUpTimeout)
 		defer stop()
 		if _, err := s.client.Put(ctx, key, []byte(s.owner), client.WithFence(lock, token), client.AllowReserved()); err != nil {
 			return fmt.Errorf("once %q: the function ran, but its completion could not be recorded: %w", name, err)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -80,9 +81,9 @@ func (m *Mutex) TryLock(ctx context.Context) (*Held, error) {
 	return m.acquire(ctx, req)
 }
 
-// Do runs fn while holding the lock. The context of fn is canceled if the session is lost or the lock is forcibly
-// released. fn receives the fencing token (see client.WithFence). If Lock fails, Do returns its error. See Held.Do for
-// other errors.
+// Do runs fn while holding the lock. Every write with the context of fn is fenced by the lock, and that context is canceled
+// if the lock is lost; see Held.Context. fn also receives the fencing token, for other systems. If Lock fails, Do returns its
+// error. See Held.Do for other errors.
 func (m *Mutex) Do(ctx context.Context, fn func(ctx context.Context, token uint64) error) error {
 	h, err := m.Lock(ctx)
 	if err != nil {
@@ -272,6 +273,7 @@ type Held struct {
 	owner   string       // owner of a reentrant lock, or empty
 
 	lossSignal *lossSignal
+	isUnlocked atomic.Bool // Unlock was called
 
 	releaseSemaphore chan struct{}               // cancelable mutex that guards the fields below; see endOnce
 	released         bool                        // the lock is not held any more
@@ -335,6 +337,20 @@ func (h *Held) Token() uint64 { return h.token }
 // client.WithFence and Tx.Fence take h.Name() and h.Token().
 func (h *Held) Fence() client.Fence { return client.Fence{Lock: h.name, Token: h.token} }
 
+// Context returns a context in the lock's scope. Every write of keys or jobs with it is fenced by the lock, through any client of the
+// same cluster, and in addition to the locks of enclosing scopes. client.Unfenced opts out. The context is canceled along with Lost.
+//
+// The scope ends with Unlock or cancel, after which those writes fail with client.ErrFenced. Call cancel in any case.
+func (h *Held) Context(ctx context.Context) (_ context.Context, cancel context.CancelFunc) {
+	var isCanceled atomic.Bool
+	ctx, stop := endingWith(ctx, h.lossSignal.ctx)
+	ctx = h.session.client.Internal().Fenced(ctx, h.Fence(), func() bool { return isCanceled.Load() || h.isUnlocked.Load() })
+	return ctx, func() {
+		isCanceled.Store(true)
+		stop()
+	}
+}
+
 // Lost returns a channel that is closed when the session, and therefore the lock, is lost or closed. If another client
 // releases the lock, by force or with its token, the channel is closed by the next renewal, within a third of the TTL.
 func (h *Held) Lost() <-chan struct{} { return h.lossSignal.ctx.Done() }
@@ -346,6 +362,7 @@ func (h *Held) reportLoss() { h.lossSignal.cancel(fmt.Errorf("lock %q: %w", h.na
 // fails, the session continues to retry in the background, and Unlock may be called again. After a successful Unlock,
 // further calls do nothing.
 func (h *Held) Unlock(ctx context.Context) error {
+	h.isUnlocked.Store(true)
 	s := h.session
 	release := h.release
 	if s.releases.enter() {
@@ -423,9 +440,8 @@ func (h *Held) tryRelease(ctx context.Context) error {
 	return err
 }
 
-// Do runs fn and then releases the lock. The context of fn is canceled if the session is lost or closed, or the lock is
-// forcibly released. Session.Close waits for fn before it releases any lock. If the session has already ended, fn does
-// not run.
+// Do runs fn in the lock's scope, and then releases the lock; see Context. Session.Close waits for fn before it releases
+// any lock. If the session has already ended, fn does not run.
 //
 // Do joins the errors of fn and Unlock. They include ErrLockLost if the lock was lost or the session has ended.
 func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64) error) (err error) {
@@ -437,8 +453,8 @@ func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64
 	defer end()
 	fnCtx, cancel := context.WithCancelCause(fnCtx)
 	defer cancel(nil)
-	fnCtx, stop := endingWith(fnCtx, h.lossSignal.ctx)
-	defer stop()
+	fnCtx, endScope := h.Context(fnCtx)
+	defer endScope()
 
 	// Cancel fn as soon as the lock is forcibly released.
 	var watching sync.WaitGroup

@@ -112,7 +112,7 @@ func TestReleasedPrograms(t *testing.T) {
 var goNameRE = regexp.MustCompile(`^((?:(?:client|concurrency|server|embed|kvdtest)\.)?[A-Z][a-z]\w*(?:\.[A-Z]\w*)*)(?:$|[({])`)
 
 // foreignNames look like Go names in the manual, but belong to gRPC, Consul, systemd or package testing.
-var foreignNames = []string{"Batch", "RangeStream", "ModifyIndex", "LimitNOFILE", "TestMain"}
+var foreignNames = []string{"Batch", "RangeStream", "ModifyIndex", "LimitNOFILE", "Number", "TestMain"}
 
 // TestReleasedNames: the Go names in the text of 1.5's manual still exist.
 func TestReleasedNames(t *testing.T) {

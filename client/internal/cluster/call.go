@@ -140,6 +140,8 @@ type WriteOptions struct {
 	Min, Max  *int64        // optional bounds of its sum
 	KeepTTL   bool          // the key keeps its TTL or lease
 	KeepValue bool          // the put changes only the TTL
+
+	Fences []*kvdpb.Fence // must not change afterwards
 }
 
 // ReadOptions are the options of a get.
@@ -214,6 +216,7 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	cl.put.KeepTtl = o.KeepTTL
 	cl.put.KeepValue = o.KeepValue
 	cl.put.IfRevision = cl.requiredRevision(o)
+	cl.put.Fences = o.Fences
 
 	// The node may have to query the shard that owns the lease.
 	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k)
@@ -229,6 +232,7 @@ func (cl *call) setDelete(key string, o *WriteOptions) {
 	cl.del.Key = k
 	cl.del.Prev = o.ReturnPrev
 	cl.del.IfRevision = cl.requiredRevision(o)
+	cl.del.Fences = o.Fences
 	cl.delOp.Delete = &cl.del
 	cl.write.Op = &cl.delOp
 }

@@ -29,6 +29,7 @@ import (
 func (c *Cluster) Put(ctx context.Context, key string, value []byte, o *WriteOptions) (Result, error) {
 	cl := c.newCall(opPut)
 	cl.setPut(key, value, o)
+	c.addFenceShards(cl, o.Fences)
 	return c.runCall(ctx, cl)
 }
 
@@ -36,6 +37,7 @@ func (c *Cluster) Put(ctx context.Context, key string, value []byte, o *WriteOpt
 func (c *Cluster) Delete(ctx context.Context, key string, o *WriteOptions) (Result, error) {
 	cl := c.newCall(opDelete)
 	cl.setDelete(key, o)
+	c.addFenceShards(cl, o.Fences)
 	return c.runCall(ctx, cl)
 }
 

@@ -196,7 +196,7 @@ func (c *call) revisionCondition() (revision uint64, conditional bool, err error
 	return revision, true, nil
 }
 
-// writeOptions returns the options for a put or a delete of one key: conditions on its revision and on locks, and with
+// writeOptions returns the options for a put or a delete of one key: a condition on its revision, and with
 // ?prev= that the old version is returned.
 func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 	revision, conditional, err := c.revisionCondition()
@@ -205,14 +205,6 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 	}
 	if conditional {
 		opts = append(opts, client.IfRevision(revision))
-	}
-
-	fences, err := c.fenceParams()
-	if err != nil {
-		return nil, err
-	}
-	for _, f := range fences {
-		opts = append(opts, client.WithFence(f.Lock, f.Token))
 	}
 
 	prev, err := c.boolParam("prev")
@@ -407,10 +399,6 @@ func addToKey(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	fences, err := c.fenceParams()
-	if err != nil {
-		return err
-	}
 	ttl, err := c.ttlParam()
 	if err != nil {
 		return err
@@ -420,9 +408,6 @@ func addToKey(ctx context.Context, c *call) error {
 		return err
 	}
 
-	for _, f := range fences {
-		opts = append(opts, client.WithFence(f.Lock, f.Token))
-	}
 	switch {
 	case ttl > 0 && ensuredTTL > 0:
 		return badRequest("ttl and ensure_ttl are mutually exclusive")

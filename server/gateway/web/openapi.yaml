@@ -68,6 +68,7 @@ paths:
         - {name: ttl, in: query, required: true, schema: {type: string}, description: 'The new TTL, or "none" to remove it', example: 30s}
         - {$ref: "#/components/parameters/prev"}
         - {$ref: "#/components/parameters/if-match"}
+        - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200":
@@ -138,6 +139,7 @@ paths:
         - {$ref: "#/components/parameters/start"}
         - {$ref: "#/components/parameters/end"}
         - {name: all, in: query, schema: {type: boolean}, description: Deletes all keys}
+        - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200": {description: The number of deleted keys, content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}}
@@ -198,6 +200,7 @@ paths:
       description: The keys can be on any shards.
       parameters:
         - {name: latch, in: query, schema: {type: string}, description: Uses and releases this latch}
+        - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       requestBody:
         required: true
@@ -362,6 +365,7 @@ paths:
         - {name: at, in: query, schema: {type: string}, description: "When the message is due (RFC 3339), instead of a delay. A past time means now"}
         - {name: job, in: query, schema: {type: string}, description: "A name for the job. While a job of that name is waiting, delayed or taken, the push does nothing"}
         - {name: replace, in: query, schema: {type: boolean}, description: "Replace the job that has the name, unless a consumer has it"}
+        - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: Whether the message was enqueued, content: {application/json: {schema: {$ref: "#/components/schemas/Pushed"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/waiting:
@@ -407,7 +411,7 @@ paths:
       summary: Requeue many dead letters
       description: A letter stays if another job has its name. The request is not atomic, so retry it after an error.
       requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/DeadSet"}, example: {all: true}}}}
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The number of dead letters, content: {application/json: {schema: {$ref: "#/components/schemas/EndedDeadLetters"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/drop:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -416,14 +420,14 @@ paths:
       summary: Delete many dead letters
       description: The request is not atomic, so retry it after an error.
       requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/DeadSet"}, example: {all: true}}}}
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The number of dead letters, content: {application/json: {schema: {$ref: "#/components/schemas/EndedDeadLetters"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
     delete:
       operationId: dropDeadLetter
       summary: Delete a dead letter
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/dead/{id}/retry:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
@@ -431,7 +435,7 @@ paths:
       operationId: retryDeadLetter
       summary: Requeue a dead letter and reset its attempt count
       description: Fails with 409 name_in_use if another job has its name.
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/purge:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -439,7 +443,7 @@ paths:
       operationId: purgeQueue
       summary: Delete all messages of a queue
       description: This includes delayed, taken and dead messages. It is not atomic, so retry it after an error.
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The number of messages deleted, content: {application/json: {schema: {$ref: "#/components/schemas/Purged"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/job:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -458,6 +462,7 @@ paths:
         - {name: priority, in: query, schema: {type: integer, format: int64, minimum: 0, maximum: 9}, description: "By default, a replaced job keeps its priority, and a new one has 0"}
         - {$ref: "#/components/parameters/delay"}
         - {name: at, in: query, schema: {type: string}, description: "When the job is due (RFC 3339), instead of a delay. A past time means now"}
+        - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/idempotency-key"}
       responses: {"200": {description: The state that the put has found, content: {application/json: {schema: {$ref: "#/components/schemas/JobPut"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/cancel:
@@ -467,7 +472,7 @@ paths:
       summary: Cancel a named job, or many messages
       description: Deletes the job and frees its name, unless a consumer has it. Instead of `job`, a body can list the IDs of messages, which are not canceled atomically.
       requestBody: {content: {application/json: {schema: {$ref: "#/components/schemas/MessageIDs"}}}}
-      parameters: [{name: job, in: query, schema: {type: string}, description: The name of the job, example: order-17}, {$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{name: job, in: query, schema: {type: string}, description: The name of the job, example: order-17}, {$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: Whether the job was canceled, content: {application/json: {schema: {$ref: "#/components/schemas/Canceled"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/{id}/cancel:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/id"}, {$ref: "#/components/parameters/timeout"}]
@@ -475,7 +480,7 @@ paths:
       operationId: cancelMessage
       summary: Cancel a message
       description: Takes the push_id of a message, or its ID from a list. Fails with 404 if the message is gone, and with 409 in_flight while a consumer has it.
-      parameters: [{$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/running"}, {$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/pop:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -516,14 +521,14 @@ paths:
     post:
       operationId: pauseQueue
       summary: Stop the deliveries of a queue
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The new state, content: {application/json: {schema: {$ref: "#/components/schemas/Paused"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/resume:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     post:
       operationId: resumeQueue
       summary: Resume the deliveries of a paused queue
-      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The new state, content: {application/json: {schema: {$ref: "#/components/schemas/Paused"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/settle:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
@@ -637,7 +642,7 @@ components:
     revision: {name: revision, in: query, schema: {type: integer, format: int64}, description: Reads the data as of this revision}
     as-of: {name: as-of, in: query, schema: {type: string}, description: "Reads the data at a point in time, given as a revision, a timestamp or an age", example: 5m}
     stale: {name: stale, in: query, schema: {type: boolean}, description: Allows a stale read from any replica}
-    fence: {name: fence, in: query, schema: {type: array, items: {type: string}}, description: LOCK=TOKEN. Rejects the write unless the lock is held with this fencing token}
+    fence: {name: fence, in: query, schema: {type: array, items: {type: string}}, description: LOCK=TOKEN. Rejects the writes unless the lock is held with this fencing token}
     prev: {name: prev, in: query, schema: {type: boolean}, description: Returns the previous value as well}
     timeout: {name: timeout, in: query, schema: {type: string}, description: "The deadline, including the upload of the body but excluding waits and watches. The default is 10s and the maximum 5m"}
     idempotency-key:

@@ -192,7 +192,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	c.credentials = login.WithoutHost()
 	c.recheckLogin = func() error { return login.Recheck(r.Context(), s.cfg.Node, caller) }
 
-	ctx := r.Context()
+	ctx := c.request.Context()
 	if route.mayWait() {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithCancel(ctx)
@@ -204,7 +204,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	c.stopCtx = s.stopCtx
 	if !route.isLongLived {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
+		ctx, cancel = context.WithTimeout(c.request.Context(), c.timeout)
 		defer cancel()
 	}
 

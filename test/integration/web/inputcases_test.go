@@ -29,13 +29,13 @@ var inputCases = map[string]struct {
 		"If-None-Match": `|If-None-Match: "$REVISION"`,
 	}},
 	"putKey": {"keys/b/1?", map[string]string{
-		"ttl": "ttl=5h", "keep_ttl": "keep_ttl", "lease": "lease=$LEASE", "fence": "fence=held=1", "prev": "prev",
+		"ttl": "ttl=5h", "keep_ttl": "keep_ttl", "lease": "lease=$LEASE", "prev": "prev",
 		"If-Match": `|If-Match: "5"`, "If-None-Match": "|If-None-Match: *", "body": "||x",
 	}},
 	"changeTTL": {"keys/a?ttl=1h", map[string]string{"ttl": "keys/a?ttl=1h -> keys/a?ttl=2h", "prev": "prev", "If-Match": `|If-Match: "5"`}},
-	"deleteKey": {"keys/a?", map[string]string{"fence": "fence=held=1", "prev": "prev", "If-Match": `|If-Match: "5"`}},
+	"deleteKey": {"keys/a?", map[string]string{"prev": "prev", "If-Match": `|If-Match: "5"`}},
 	"addToKey": {"keys/b?add=1", map[string]string{
-		"add": "keys/b?add=1 -> keys/b?add=2", "min": "min=5", "max": "max=0", "ttl": "ttl=5h", "ensure_ttl": "ensure_ttl=5h", "fence": "fence=held=1",
+		"add": "keys/b?add=1 -> keys/b?add=2", "min": "min=5", "max": "max=0", "ttl": "ttl=5h", "ensure_ttl": "ensure_ttl=5h",
 	}},
 	"listKeys": {"keys?end=d", map[string]string{
 		"prefix": "keys?prefix=a -> keys?prefix=b", "start": "start=b", "end": "keys?end=d -> keys?end=b", "revision": "revision=$OLD",
@@ -55,7 +55,8 @@ var inputCases = map[string]struct {
 		"initial": "initial", "prev": "prev", "Last-Event-ID": "watch?key=a -> watch?key=a|Last-Event-ID: $OLD",
 	}},
 	"executeTxn": {`txn?||{"then":[{"get":{"key":"a"}}]}`, map[string]string{
-		"body": `txn||{"then":[{"get":{"key":"a"}}]} -> txn||{"then":[{"get":{"key":"c"}}]}`,
+		"fence": `txn||{"then":[{"delete":{"key":"a"}}]} -> txn?fence=held=1||{"then":[{"delete":{"key":"a"}}]}`,
+		"body":  `txn||{"then":[{"get":{"key":"a"}}]} -> txn||{"then":[{"get":{"key":"c"}}]}`,
 	}},
 	"issueIdempotencyKey": {base: "idempotency-keys?"},
 	"acquireLatch":        {base: `latches?||{"if":[{"key":"$UNIQUE","version":0}],"then":[{"delete":{"key":"$UNIQUE"}}]}`},
@@ -147,6 +148,10 @@ func requestsFor(operation, input string) (base, changed string, ok bool) {
 	if input == "Idempotency-Key" {
 		path, body, _ := strings.Cut(c.base, "||")
 		return c.base, path + "|Idempotency-Key: $UNIQUE|" + body, ok
+	}
+	if input == "fence" && change == "" {
+		path, body, _ := strings.Cut(c.base, "||")
+		return c.base, path + "&fence=held=1||" + body, ok
 	}
 	if base, changed, ok := strings.Cut(change, " -> "); ok {
 		return base, changed, true
