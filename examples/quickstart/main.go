@@ -59,10 +59,9 @@ func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer
 }
 
 func checkout(ctx context.Context, c *client.Client, session *concurrency.Session, order string) error {
-	return session.Mutex("{shop}/carts/alice").Do(ctx, func(ctx context.Context, token uint64) error {
-		_, err := c.Transact(ctx, func(tx *client.Tx) error {
+	return session.Mutex("{shop}/carts/alice").Do(ctx, func(ctx context.Context, _ uint64) error {
+		_, err := c.Transact(ctx, func(tx *client.Tx) error { // commits only while the lock is held
 			return errors.Join(
-				tx.Fence("{shop}/carts/alice", token),                      // a lock that must be held
 				tx.Increment("{shop}/stock/tea", -1, client.Min(0)),        // a counter with a floor
 				tx.Put("{shop}/orders/"+order, []byte("1 tea")),            // state
 				session.Queue("{shop}/shipping").PushTx(tx, []byte(order)), // a job

@@ -135,7 +135,7 @@ func (a *app) pay(ctx context.Context) (string, error) {
 }
 
 func (a *app) lead(ctx context.Context, token uint64) error {
-	if _, err := a.client.Put(ctx, "app/reign", fmt.Append(nil, token), client.WithFence("app/leader", token)); err != nil {
+	if _, err := a.client.Put(ctx, "app/reign", fmt.Append(nil, token)); err != nil {
 		return err
 	}
 	fmt.Println("leader", token)

@@ -27,8 +27,8 @@ func (s *shop) dispatch(ctx context.Context) error {
 }
 
 // shipOrders is the work of the leader.
-func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session, token uint64) error {
-	if err := s.announce(ctx, token); err != nil {
+func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session) error {
+	if err := s.announce(ctx); err != nil {
 		return err
 	}
 
@@ -37,11 +37,7 @@ func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session, tok
 		id := string(job.Value)
 		status := fmt.Sprintf("shipped by %s", s.carrier.Load())
 		_, err := s.kv.Transact(ctx, func(tx *client.Tx) error {
-			return errors.Join(
-				tx.Fence(election, token),
-				shipments.AckTx(tx, job.ID),
-				tx.Put(orderPrefix+id, []byte(status)),
-			)
+			return errors.Join(shipments.AckTx(tx, job.ID), tx.Put(orderPrefix+id, []byte(status)))
 		})
 		if err == nil {
 			s.log.Printf("order %s %s", id, status)

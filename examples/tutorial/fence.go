@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
@@ -11,8 +10,8 @@ const dispatcherKey = "shop/dispatcher"
 
 func init() {
 	commands["announce"] = func(ctx context.Context, s *shop) error {
-		return s.lead(ctx, func(ctx context.Context, _ *concurrency.Session, token uint64) error {
-			if err := s.announce(ctx, token); err != nil {
+		return s.lead(ctx, func(ctx context.Context, _ *concurrency.Session) error {
+			if err := s.announce(ctx); err != nil {
 				return err
 			}
 			<-ctx.Done()
@@ -21,9 +20,9 @@ func init() {
 	}
 }
 
-// announce records this instance as the dispatcher. It fails with client.ErrFenced unless token is the leader's.
-func (s *shop) announce(ctx context.Context, token uint64) error {
-	if _, err := s.kv.Put(ctx, dispatcherKey, []byte(s.name), client.WithFence(election, token)); err != nil {
+// announce records this instance as the dispatcher. With the context of a former leader, it fails.
+func (s *shop) announce(ctx context.Context) error {
+	if _, err := s.kv.Put(ctx, dispatcherKey, []byte(s.name)); err != nil {
 		return err
 	}
 	s.log.Printf("%s is the dispatcher", s.name)

@@ -76,7 +76,8 @@ func TestElectionAndFence(t *testing.T) {
 	b.Expect("b is the dispatcher")
 
 	former := &shop{name: "a", kv: cluster.Client(), log: log.New(io.Discard, "", 0)}
-	if err := former.announce(t.Context(), staleToken); !errors.Is(err, client.ErrFenced) {
+	staleCtx := client.WithFences(t.Context(), client.ClusterFence{Fence: client.Fence{Lock: election, Token: staleToken}})
+	if err := former.announce(staleCtx); !errors.Is(err, client.ErrFenced) {
 		t.Errorf("write of the former leader: got %v, want ErrFenced", err)
 	}
 	expectValue(t, cluster, dispatcherKey, "b")

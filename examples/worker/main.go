@@ -70,9 +70,9 @@ func (w worker) campaign(ctx context.Context, c *client.Client) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, session.Close(context.WithoutCancel(ctx))) }()
-	return session.Election(election).Lead(ctx, []byte(w.name), func(ctx context.Context, token uint64) error {
+	return session.Election(election).Lead(ctx, []byte(w.name), func(ctx context.Context, _ uint64) error {
 		for {
-			if err := w.runJob(ctx, c, token); err != nil {
+			if err := w.runJob(ctx, c); err != nil {
 				return err
 			}
 			select {
@@ -84,10 +84,9 @@ func (w worker) campaign(ctx context.Context, c *client.Client) (err error) {
 	})
 }
 
-// runJob claims the next job number. It fails with client.ErrFenced unless token belongs to the current leader.
-// client.WithFence and Tx.Fence protect puts and transactions in the same way.
-func (w worker) runJob(ctx context.Context, c *client.Client, token uint64) error {
-	job, err := c.IncrementFenced(ctx, counterKey, 1, client.Fence{Lock: election, Token: token})
+// runJob claims the next job number. With the context of a former leader, it fails with client.ErrFenced.
+func (w worker) runJob(ctx context.Context, c *client.Client) error {
+	job, err := c.Increment(ctx, counterKey, 1)
 	if err != nil {
 		return err
 	}

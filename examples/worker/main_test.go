@@ -31,7 +31,8 @@ func TestFailover(t *testing.T) {
 	leader.Stop()
 	standby.Expect("b ran job 2")
 
-	err = worker{name: "a", out: io.Discard}.runJob(t.Context(), cluster.Client(), lock.Holders()[0].Token)
+	stale := client.ClusterFence{Fence: client.Fence{Lock: election, Token: lock.Holders()[0].Token}}
+	err = worker{name: "a", out: io.Discard}.runJob(client.WithFences(t.Context(), stale), cluster.Client())
 	if !errors.Is(err, client.ErrFenced) {
 		t.Errorf("job of the former leader: got %v, want ErrFenced", err)
 	}
