@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -121,5 +122,9 @@ func (r evictionRound) renewTicket(ticket keyedResponse, enqueuedAt time.Time) (
 // evict removes a ticket by its token. A release of all holders could hit the successor of one that has just expired.
 func (r evictionRound) evict(token uint64) error {
 	evict := kindsOfEvictions[oneOf(r.rng, "token", "token by force")]
-	return evict(r.swarm.deadline(3*time.Second), r.client, r.name, token)
+	err := evict(r.swarm.deadline(3*time.Second), r.client, r.name, token)
+	if errors.Is(err, client.ErrNotHeld) {
+		return client.ErrLeaseNotFound // nothing else removes the ticket, and a fault has to explain the expiry
+	}
+	return err
 }
