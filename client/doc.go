@@ -37,7 +37,8 @@
 //   - writes that only the holder of a lock can make: any write with the context of its scope, or with [WithFence]
 //   - writes that may outlive the lock: [Unfenced]
 //   - who holds what: [Client.LockState], [Client.Locks], [Client.ObserveLock], [Client.LeaseState], [Client.Leases]
-//   - low-level lock operations: [Client.AcquireLock], [Client.AwaitLock], [Client.ReleaseLock], [Client.ForceReleaseLock]
+//   - low-level lock operations: [Client.AcquireLock], [Client.AwaitLock], [Client.RenewLock], [Client.ReleaseLock],
+//     [Client.ForceReleaseLock]
 //
 // # Administration
 //

@@ -124,7 +124,7 @@ func (r evictionRound) evict(token uint64) error {
 	evict := kindsOfEvictions[oneOf(r.rng, "token", "token by force")]
 	err := evict(r.swarm.deadline(3*time.Second), r.client, r.name, token)
 	if errors.Is(err, client.ErrNotHeld) {
-		return client.ErrLeaseNotFound // nothing else removes the ticket, and a fault has to explain the expiry
+		return client.ErrLeaseNotFound // it has expired first, because nothing else removes the ticket
 	}
 	return err
 }
