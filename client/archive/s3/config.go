@@ -90,27 +90,18 @@ func (s *settings) checkVariables() error {
 	return nil
 }
 
-// checkCredentialsFile rejects a file that the SDK may have skipped in favor of another identity. A misspelled header looks like
-// another profile, so the file must have a profile that is in use. If the config file provides the identity, the default profile
-// also shows that the SDK understands the file.
+// checkCredentialsFile rejects a file that the SDK may have skipped in favor of the host's role.
 func (s *settings) checkCredentialsFile(ctx context.Context) error {
 	f := credentialsFile()
-	data, exists, err := f.read()
+	_, exists, err := f.read()
 	if err != nil || !exists || s.usesEnvironment() {
 		return err
 	}
 
-	found, err := f.findProfiles(ctx, s.profileNames()...)
-	if err == nil && !found && !s.usesHostRole() {
-		found, err = f.findProfiles(ctx, config.DefaultSharedConfigProfile)
-	}
-	if err != nil {
+	if _, err := f.findProfiles(ctx, s.profileNames()...); err != nil {
 		return err
 	}
-
-	isBlank := len(bytes.TrimSpace(data)) == 0
-	fallsBackToHost := s.usesHostRole() && s.profile.CredentialSource == ""
-	if fallsBackToHost || (!found && !isBlank) {
+	if s.usesHostRole() && s.profile.CredentialSource == "" {
 		return fmt.Errorf("%s has no credentials for the AWS profile %q: add [%[2]s] with aws_access_key_id and aws_secret_access_key, "+
 			"on lines that end with LF or CRLF, or set %s=%s to use %s", f.path, s.profileNames()[0], f.variable, os.DevNull, s.source())
 	}

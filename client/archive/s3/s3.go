@@ -172,6 +172,10 @@ func (b *bucket) Delete(ctx context.Context, name string) error {
 
 	return b.request(ctx, func(options func(*awss3.Options)) error {
 		_, err := b.client.DeleteObject(ctx, &awss3.DeleteObjectInput{Bucket: &b.name, Key: b.key(name)}, options)
+		// AWS accepts the delete of a missing object, but other stores, such as Google Cloud Storage, do not.
+		if errorCode(err) == "NoSuchKey" {
+			return nil
+		}
 		return err
 	})
 }

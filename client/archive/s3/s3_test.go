@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/rclone/gofakes3"
@@ -95,6 +96,31 @@ func TestStore(t *testing.T) {
 			continue
 		}
 		storetest.Run(t, s)
+	}
+}
+
+// TestDeleteMissingObject: a delete succeeds if the store responds that the object is missing, also in the retry of a delete whose
+// response was lost.
+func TestDeleteMissingObject(t *testing.T) {
+	var deletes atomic.Int32
+	startStore(t, func(http.Handler) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			if deletes.Add(1) == 1 {
+				http.Error(w, "<Error><Code>InternalError</Code></Error>", http.StatusInternalServerError)
+				return
+			}
+			http.Error(w, "<Error><Code>NoSuchKey</Code></Error>", http.StatusNotFound)
+		})
+	})
+	s, err := s3.Open("s3://backups")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, kind := range []string{"retried delete", "first attempt"} {
+		if err := s.Delete(t.Context(), "manifest.json"); err != nil {
+			t.Errorf("%s: got %v, want success", kind, err)
+		}
 	}
 }
 

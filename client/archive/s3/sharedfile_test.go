@@ -31,7 +31,6 @@ func wantRejection(t *testing.T, aws *fakeAWS, want string) {
 
 // TestSkippedCredentials: credentials that the SDK would skip are an error, although the host has a role.
 func TestSkippedCredentials(t *testing.T) {
-	const process = "\ncredential_process = cat $DIR/process"
 	const noKeys = `has no credentials for the AWS profile "default"`
 	for _, c := range []struct{ name, env, config, credentials, want string }{
 		{"byte order mark", "", "", "\ufeff" + defaultKeys, "byte order mark"},
@@ -59,12 +58,6 @@ func TestSkippedCredentials(t *testing.T) {
 		{"wrong header of a named profile", "AWS_PROFILE=p", "[profile p]\nregion = r", "[profile p]" + profileKeys, "replace it with [p]"},
 		{"unclosed header", "", "", "[default" + profileKeys, noKeys},
 		{"one line", "", "", strings.ReplaceAll(defaultKeys, "\n", " "), noKeys},
-		{"no header, and a process", "", "[default]" + process, profileKeys, noKeys},
-		{"header in capitals, and a process", "", "[default]" + process, "[Default]" + profileKeys, noKeys},
-		{"unclosed header, and a process", "AWS_PROFILE=p", "[profile p]" + process, defaultKeys + "[p" + profileKeys, "second access key"},
-		{"carriage returns, and a process", "AWS_PROFILE=p", "[profile p]" + process, strings.ReplaceAll("[p]"+profileKeys, "\n", "\r"), "LF or CRLF"},
-		{"unreadable keys, and a process", "", "[default]" + process, "[default]" + strings.ReplaceAll(profileKeys, " =", ""), noKeys},
-		{"unclosed header after no keys, and a process", "AWS_PROFILE=p", "[profile p]" + process, "[default]\nregion = r\n[p", "no credentials"},
 		{"blank", "", "", "\n", noKeys},
 		{"continued key", "", "", "[default]\naws_secret_access_key = hushhush\naws_access_key_id = A\n  B", "contains a line break"},
 		{"continued region", "AWS_REGION=", "[default]\nregion = a\n  b", defaultKeys, "invalid input region"},
@@ -89,6 +82,8 @@ func TestHarmlessFlaws(t *testing.T) {
 		{"config without a header", "", "region = file", defaultKeys, "PROFILE/env"},
 		{"keys in the environment", envKeys, "", utf16(defaultKeys), "ENV/env"},
 		{"blank file and keys in the config", "", defaultKeys, "\n", "PROFILE/env"},
+		{"keys in the config, and other profiles", "", defaultKeys, "[other]\naws_access_key_id = OTHER\naws_secret_access_key = s", "PROFILE/env"},
+		{"process, and other profiles", "AWS_PROFILE=p", "[profile p]\ncredential_process = cat $DIR/process", "[other]" + profileKeys, "PROCESS/env"},
 		{"null device", "AWS_SHARED_CREDENTIALS_FILE=" + os.DevNull, "", "", "HOST/env"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
