@@ -27,6 +27,7 @@ func TestManifests(t *testing.T) {
 	t.Run("CommonValues", testChartCommonValues)
 	t.Run("Scaling", testChartScalingKeepsPods)
 	t.Run("BadValues", testChartRejectsBadValues)
+	t.Run("IncompleteSecret", testChartRejectsIncompleteSecret)
 	t.Run("Cluster", testChartCluster)
 }
 

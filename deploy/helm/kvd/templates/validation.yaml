@@ -36,6 +36,27 @@
 {{- end -}}
 {{- end -}}
 
+{{- /* No Job completes a Secret that exists, so the pods would never start. Tokens are needed only for the bootstrap. */ -}}
+{{- $keys := include "kvd.secretKeys" . | fromJsonArray -}}
+{{- $needed := list -}}
+{{- if and .Values.tls.enabled (not .Values.tls.issuerRef) -}}
+{{- $needed = append $needed "cluster.key" -}}
+{{- end -}}
+{{- if and (eq (include "kvd.users" .) "chart") (not $container) .Release.IsInstall -}}
+{{- $needed = concat $needed (list "admin.token" "operator.token" "backup.token" "metrics.token") -}}
+{{- range .Values.auth.users -}}
+{{- $needed = append $needed (get (. | default dict) "token-file") -}}
+{{- end -}}
+{{- end -}}
+{{- $missing := list -}}
+{{- range $needed | compact | uniq -}}
+{{- if not (or (has . $keys) (hasPrefix "/" .)) }}{{ $missing = append $missing . }}{{ end -}}
+{{- end -}}
+{{- if and $keys $missing -}}
+{{- $advice := "add them, for a new cluster from 'kvctl cert create-key --users cluster.key' and 'kvctl token generate'" -}}
+{{- fail (printf "the Secret %s lacks the keys %s: %s" (include "kvd.secret" .) (join ", " $missing) $advice) -}}
+{{- end -}}
+
 {{- /* Stopping pods that still hold replicas can lose quorum. The hook prevents that, but does nothing if no pod runs. */ -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvd.name" .) -}}
 {{- $replicas := dig "spec" "replicas" 0 $running | int -}}
