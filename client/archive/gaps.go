@@ -53,8 +53,8 @@ func gapError(spans []RestorableSpan, rev uint64) error {
 	return fmt.Errorf("%w, %s: the closest restore point is %s", ErrGap, formatTime(rev), strings.Join(closest, ", or "))
 }
 
-// OrphanedSegments returns the segments whose predecessor is missing.
-func OrphanedSegments(bases []*Manifest, segments []Segment) (orphans []Segment) {
+// orphanedSegments returns the segments whose predecessor is missing.
+func orphanedSegments(bases []*Manifest, segments []Segment) (orphans []Segment) {
 	if len(bases) == 0 {
 		return nil
 	}
@@ -67,6 +67,34 @@ func OrphanedSegments(bases []*Manifest, segments []Segment) (orphans []Segment)
 		covered = max(covered, s.To)
 	}
 	return orphans
+}
+
+// MissingChangesError means that an archive has lost a segment, so that the later ones cannot be restored.
+type MissingChangesError struct {
+	// RestorableTo is the last revision before the loss.
+	RestorableTo uint64
+	// NextSegment is the name of the object after the loss.
+	NextSegment string
+}
+
+func (e *MissingChangesError) Error() string {
+	return fmt.Sprintf("the changes between %s and the file %s are missing: to restore the state before them and lose all later changes, "+
+		"pass --as-of %d", formatMillis(e.RestorableTo), e.NextSegment, e.RestorableTo)
+}
+
+// PlanLatestRestore returns the segments that lead from a base to the last change in the archive, and the revision at which they
+// end. The error is a *MissingChangesError if they do not reach that change.
+func (a *Archive) PlanLatestRestore(ctx context.Context, m *Manifest) ([]Segment, uint64, error) {
+	segments, err := a.Segments(ctx, m.Cluster)
+	if err != nil {
+		return nil, 0, err
+	}
+
+	run, end := ContiguousSegments(segments, m.Revision)
+	if orphans := orphanedSegments([]*Manifest{m}, segments); len(orphans) > 0 {
+		return nil, 0, &MissingChangesError{RestorableTo: end, NextSegment: path.Join(m.Cluster, segmentDir, orphans[0].Name)}
+	}
+	return run, end, nil
 }
 
 // Gap is a range of revisions that cannot be restored. Both ends can be restored.

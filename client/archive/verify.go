@@ -111,9 +111,15 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 	}
 
 	var corruptErr error
-	for _, s := range OrphanedSegments(bases, segments) {
-		name := path.Join(cluster, segmentDir, s.Name)
-		corruptErr = errors.Join(corruptErr, &CorruptError{name, errors.New("the changes before it are missing")})
+	spans := RestorableSpans(bases, segments)
+	for _, s := range orphanedSegments(bases, segments) {
+		missing := &MissingChangesError{NextSegment: path.Join(cluster, segmentDir, s.Name)}
+		for _, span := range spans {
+			if span.To < s.From {
+				missing.RestorableTo = span.To
+			}
+		}
+		corruptErr = errors.Join(corruptErr, missing)
 	}
 	for _, s := range segments {
 		err := a.verifySegment(ctx, cluster, s)

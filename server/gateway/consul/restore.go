@@ -15,6 +15,16 @@ func IsMetadata(key string) bool {
 	return ok && HasFlags(owner)
 }
 
+// MetadataKey returns the key that stores the flags and the lock index of a Consul key.
+func MetadataKey(key string) string { return key + metadataSuffix }
+
+// FlagsIn returns the flags in the value of a MetadataKey. Missing or invalid metadata has none.
+func FlagsIn(metadata []byte) uint64 {
+	var meta keyMeta
+	_ = json.Unmarshal(metadata, &meta)
+	return meta.Flags
+}
+
 // MergeMetadata returns restored metadata with the current lock state, if that is at least as recent. Clients use the lock
 // index as a fencing token, so it must not decrease. nil stands for missing metadata.
 func MergeMetadata(restored, current []byte) []byte {

@@ -36,7 +36,7 @@ func TestImportFromConsul(t *testing.T) {
 		}
 	}
 
-	// A second import replaces the flags, and does not release the lock of a key.
+	// With --overwrite, a second import replaces the flags, and does not release the lock of a key.
 	var session struct{ ID string }
 	var done bool
 	callConsul(http.MethodPut, "session/create", &session)
@@ -45,6 +45,8 @@ func TestImportFromConsul(t *testing.T) {
 		t.Error("the key is not locked")
 	}
 	callConsul(http.MethodPut, "kv/app/b?flags=7", &done)
+	runImport("--into", "{consul/dc1}k").wantStatus(t, statusConditionFailed, "2 keys")
+	runImport("--into", "{consul/dc1}k", "--overwrite").wantStatus(t, statusOK, "")
 	runImport("--into", "{consul/dc1}k").wantStatus(t, statusOK, "")
 
 	var got []struct {
@@ -62,5 +64,5 @@ func TestImportFromConsul(t *testing.T) {
 	if got := runImport("--into", "{consul/dc1}k", "--create-only"); !strings.Contains(got.stdout, "kept 2 existing keys") {
 		t.Errorf("with --create-only: %+v", got)
 	}
-	runImport().wantStatus(t, statusOK, "Consul key flags were dropped")
+	runImport().wantStatus(t, statusFailed, "nothing was written", "has Consul flags")
 }

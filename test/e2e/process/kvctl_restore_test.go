@@ -46,7 +46,8 @@ func TestExportDuringCompact(t *testing.T) {
 	k.run(t, "backup", "restore", "--from-history", before, "--prefix", "big/").wantStatus(t, statusFailed, "compacted")
 }
 
-// TestRestoreBeforeGap: a file with changes is lost. The restore ends before these changes, and reports that.
+// TestRestoreBeforeGap: a file with changes is lost. Every command that needs them fails, and names the --as-of that accepts
+// the loss.
 func TestRestoreBeforeGap(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -65,7 +66,16 @@ func TestRestoreBeforeGap(t *testing.T) {
 		t.Fatal(err)
 	}
 	restored := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Endpoints()...)
-	restored.run(t, "backup", "restore", dir).wantStatus(t, statusOK, "cannot restore past")
+	lastRestorable, _, _ := strings.Cut(filepath.Base(files[1]), "-")
+	lastRestorable = strings.TrimLeft(lastRestorable, "0")
+	for _, command := range []string{"restore", "restore --missing", "restore --prefix b --dry-run", "drill", "verify", "list"} {
+		args := append(strings.Fields("backup "+command), dir)
+		restored.run(t, args...).wantStatus(t, statusFailed, "are missing", "--as-of "+lastRestorable)
+	}
+	restored.run(t, "get", "a").wantStatus(t, statusNotFound)
+
+	restored.runOK(t, "backup", "restore", dir, "--as-of", lastRestorable)
+	restored.runOK(t, "get", "a")
 }
 
 // TestRestoreFromOlderBackup: the newest backup is corrupt. The previous one, together with the changes since, still has

@@ -211,10 +211,11 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 				}
 
 				// A resumed backup also includes the changes since the first attempt.
-				_, until, err := segmentsAfter(ctx, dest, manifest)
+				segments, err := dest.Segments(ctx, manifest.Cluster)
 				if err != nil {
 					return err
 				}
+				_, until := archive.ContiguousSegments(segments, manifest.Revision)
 				reportArchive(ctx, a, c, client.ArchiveReport{Archive: archive.GlobalName(args[0]), Revision: until})
 
 				row := newBackupJSON(manifest)

@@ -82,7 +82,7 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 		return err
 	}
 
-	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
+	manifest, opts, err := f.planRestore(cmd.Context(), source, manifest)
 	if err != nil {
 		return err
 	}

@@ -73,6 +73,10 @@ func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
 					return err
 				}
 
+				// No later backup ends such a gap, so no row shows it.
+				_, _, err = source.PlanLatestRestore(cmd.Context(), backups[n-1])
+				listErr = errors.Join(listErr, err)
+
 				for i, row := range clusterRows {
 					gap := "-"
 					if g := gapAfter[i]; g != nil {

@@ -22,7 +22,7 @@ import (
 // restore loads one base backup and replays segments on top of it. The flags select both:
 //
 //	flags                    base backup    segments
-//	none                     the latest     all up to the first gap
+//	none                     the latest     all; it fails if one is missing
 //	--revision R             the one at R   none
 //	--as-of T                chosen for T   up to T
 //	--revision R --as-of T   the one at R   up to T
@@ -207,7 +207,7 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 		return restoreAccess(a, cmd, source, manifest.Cluster, cmp.Or(f.asOf.First, f.revision))
 	}
 
-	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
+	manifest, opts, err := f.planRestore(cmd.Context(), source, manifest)
 	if err != nil {
 		return err
 	}
@@ -242,7 +242,7 @@ func isAwaitingRestore(ctx context.Context, c *client.Client) bool {
 // planRestore returns the base backup and the options for the restore point that the flags select. m is the backup that
 // --revision selects, or else the latest one. All restores from an archive use it, including drills.
 func (f *restoreFlags) planRestore(
-	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest,
+	ctx context.Context, source *archive.Archive, m *archive.Manifest,
 ) (_ *archive.Manifest, opts archive.RestoreOptions, err error) {
 	opts = archive.RestoreOptions{WithLeased: f.withLeased, KeysOnly: f.keysOnly, Initial: f.initial, DiscardHistory: f.overwrite}
 	switch {
@@ -250,10 +250,7 @@ func (f *restoreFlags) planRestore(
 		m, err = f.planAsOf(ctx, source, m, &opts)
 	case f.revision == 0:
 		opts.RevisionIsDefault = true
-		opts.Segments, opts.Revision, err = segmentsAfter(ctx, source, m)
-		if err == nil {
-			err = warnOfMissingChanges(ctx, a, source, m, opts.Revision)
-		}
+		opts.Segments, opts.Revision, err = source.PlanLatestRestore(ctx, m)
 	}
 	return m, opts, err
 }
@@ -327,29 +324,6 @@ func suggestOlderBackup(others []*archive.Manifest, err error) error {
 	}
 	return fmt.Errorf("%w; to use another backup, pass its --revision "+
 		"and set --as-of to its RESTORABLE TO time from 'kvctl backup list'", err)
-}
-
-// segmentsAfter returns the contiguous segments that follow a backup, and the last revision that they cover.
-func segmentsAfter(ctx context.Context, source *archive.Archive, m *archive.Manifest) ([]archive.Segment, uint64, error) {
-	segments, err := source.Segments(ctx, m.Cluster)
-	if err != nil {
-		return nil, 0, err
-	}
-	contiguous, to := archive.ContiguousSegments(segments, m.Revision)
-	return contiguous, to, nil
-}
-
-// warnOfMissingChanges prints a warning if the archive has changes after revision that cannot be restored because earlier
-// ones are missing.
-func warnOfMissingChanges(
-	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest, revision uint64,
-) error {
-	segments, err := source.Segments(ctx, m.Cluster)
-	if orphans := archive.OrphanedSegments([]*archive.Manifest{m}, segments); len(orphans) > 0 {
-		a.PrintNotice(fmt.Sprintf("cannot restore past %s because the changes preceding %s are missing: run 'kvctl backup verify'",
-			client.TimeOf(revision).UTC().Format(cli.TimeFormat), orphans[0].Name))
-	}
-	return err
 }
 
 // restoreCluster restores a backup into an empty cluster.

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive"
@@ -13,13 +13,12 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// maxExpirySkew is the largest difference between two readings of one TTL that is put down to latency and rounding.
-const maxExpirySkew = 2 * time.Second
-
 // ttlFinder finds the TTLs of keys, including those that granted leases provide.
 type ttlFinder struct {
 	client *client.Client
 	leases follow.Leases // if nil, the cluster's are listed on demand
+	// seesAllLeases is set once the user is known to have the permission to list the leases of all users.
+	seesAllLeases bool
 }
 
 // expiryOf is like archive.ExpiryOf.
@@ -34,12 +33,29 @@ func (f *ttlFinder) expiryOf(ctx context.Context, l *line.KeyVersion) (*client.E
 	return archive.ExpiryOf(l, f.leases), nil
 }
 
-// expiresAt reports whether a key already has a TTL that ends at the given time. A key with a granted lease keeps that.
-func expiresAt(kv *client.KeyValue, at time.Time) bool {
-	if kv.Expiry == nil {
-		return kv.Lease != 0
+// checkNotHidden returns an error if expiryOf may have found no TTL for a key only because its lease could not be listed. stale is
+// set for a read without leaders.
+func (f *ttlFinder) checkNotHidden(ctx context.Context, l *line.KeyVersion, stale bool) error {
+	_, listed := f.leases[l.Lease]
+	needsSession := archive.ExpiryOf(l, follow.Leases{l.Lease: {ID: l.Lease, TTL: client.MaxLeaseTTL}}) == nil
+	if listed || needsSession || f.seesAllLeases {
+		return nil
 	}
-	return kv.Expiry.At.Sub(at).Abs() <= maxExpirySkew
+
+	const unknown = "the TTL of %.100q is unknown, because %s, or pass --with-leased to make such keys permanent"
+	if stale {
+		return fmt.Errorf(unknown, l.Key, "only a leader can read its lease: omit --stale")
+	}
+	me, err := f.client.Admin().WhoAmI(ctx)
+	if err != nil {
+		return err
+	}
+	listsAll := func(p client.Permission) bool { return p.Kind == "admin" || p.Kind == "backup" || p.Kind == "operate" }
+	f.seesAllLeases = me.Mode != client.AccessOn || slices.ContainsFunc(me.Rights, listsAll)
+	if !f.seesAllLeases {
+		return fmt.Errorf(unknown, l.Key, "its lease may be another user's: use the backup role")
+	}
+	return nil
 }
 
 // skippedText describes the keys that a restore or import has skipped because of their TTLs or leases.

@@ -5,13 +5,16 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
 // putExpiringKeys writes a key of each kind. It returns the deadline of "ttl" and "granted", and the last revision.
@@ -138,5 +141,39 @@ func TestUndeleteKeepsTTLs(t *testing.T) {
 			return restorePrefix(ctx, app, c, flags, revision, "", historicKeys(ctx, c, "lock/", revision))
 		})
 		wantNoKeys(t, c, "lock/")
+	})
+}
+
+// An export fails rather than omit a key whose lease it cannot read.
+func TestExportNeedsLeases(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx := t.Context()
+		cluster := sim.Start(t, sim.Config{Nodes: 1, Shards: 1})
+		defer cluster.Close()
+		cluster.WaitReady(time.Minute, cluster.Names()...)
+		root := cluster.EnableAccessControl(ctx)
+		lease := must[uint64](t)(root.Grant(ctx, time.Hour))
+		must[client.PutResult](t)(root.Put(ctx, "coupon", nil, client.WithLease(lease)))
+		must[client.AccessChanged](t)(root.Admin().UpdateRole(ctx, client.RoleChange{Name: "reader", Grant: []client.Permission{{Kind: "read"}}}))
+		user := must[client.AccessChanged](t)(root.Admin().UpdateUser(ctx,
+			client.UserChange{Name: "reader", Create: true, AddRoles: []string{"reader"}, Token: new(client.NewToken)}))
+		reader := cluster.Connect("reader", client.Config{Token: user.Token})
+
+		app := new(cli.App)
+		app.Stdout, app.Stderr = bufio.NewWriter(io.Discard), io.Discard
+		for wantAdvice, test := range map[string]struct {
+			client *client.Client
+			stale  bool
+		}{"omit --stale": {root, true}, "backup role": {reader, false}} {
+			flags := &exportFlags{ReadFlags: cli.ReadFlags{Stale: test.stale}, format: keyfile.JSONLines}
+			if err := export(ctx, app, test.client, "-", flags); !strings.Contains(fmt.Sprint(err), wantAdvice) {
+				t.Errorf("got %v, want an error with %q", err, wantAdvice)
+			}
+
+			flags.withLeased = true
+			if out, _ := captureOutput(t, app, func() error { return export(ctx, app, test.client, "-", flags) }); !strings.Contains(out, "coupon") {
+				t.Errorf("exported %q with --with-leased, want the key", out)
+			}
+		}
 	})
 }

@@ -154,6 +154,9 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 				return err
 			}
 			if expiry == nil {
+				if err := ttls.checkNotHidden(ctx, exported, f.Stale); err != nil {
+					return err
+				}
 				result.SkippedLeased++
 				continue
 			}

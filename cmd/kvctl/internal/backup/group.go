@@ -30,6 +30,11 @@ var outcomes = []cli.Outcome{
 		Advice:  "pass --internal to import them, which delivers their jobs again, or --internal=false to skip them",
 	},
 	{
+		Matches: cli.MatchesAny(errKeysDiffer),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "keep such keys with --create-only, or replace them with --overwrite",
+	},
+	{
 		Matches: cli.MatchesAny(errNewerKeys),
 		Status:  cli.ExitConditionFailed,
 		Advice:  "nothing was changed: list the keys with --dry-run, then keep them with --missing or roll them back with --overwrite",
@@ -116,6 +121,7 @@ var outcomes = []cli.Outcome{
 		Matches: cli.IsErrorType[archive.KeyError],
 		Advice:  "check --key-file; if the key is correct, the file is corrupt: " + useOlderBackup,
 	},
+	{Matches: cli.IsErrorType[*archive.MissingChangesError], Advice: "if the cluster still runs, take a new backup with 'kvctl backup create'"},
 	{Matches: cli.IsErrorType[*archive.CorruptError], Advice: useOlderBackup},
 	{
 		Matches: cli.MatchesAny(archive.ErrStoreUnavailable),

@@ -22,11 +22,15 @@ type importFlags struct {
 	keyfile.Options
 	into          string
 	createOnly    bool
+	overwrite     bool
 	dryRun        bool
 	withLeased    bool
 	internal      bool
 	skipsReserved bool // --internal=false was given explicitly
 }
+
+// onlyAdds reports whether the user has left open what happens to keys that differ.
+func (f *importFlags) onlyAdds() bool { return !f.overwrite && !f.createOnly }
 
 // errReservedKeys rejects an import that would either revive finished jobs, or silently lose the queues of a migration.
 var errReservedKeys = errors.New("the file has queues or other reserved keys")
@@ -43,9 +47,9 @@ type importResult struct {
 	Keys          uint64   `json:"keys"`     // written
 	Existing      uint64   `json:"exist"`    // existed before, and not written because of --create-only or a Consul session
 	SkippedLeased uint64   `json:"left_out"` // skipped, because they have expired or belong to sessions
-	Added         uint64   `json:"added"`    // Added, Changed and Same are set only with --dry-run
+	Added         uint64   `json:"added"`    // Added and Changed are set only with --dry-run
 	Changed       uint64   `json:"changed"`
-	Same          uint64   `json:"same"`
+	Same          uint64   `json:"same"`              // existed with the same value, and were not written
 	Reserved      uint64   `json:"reserved,omitzero"` // skipped because of --internal=false
 	Notes         []string `json:"notes,omitempty"`
 }
@@ -63,6 +67,8 @@ func newImport(a *cli.App) *cobra.Command {
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.\n\n" +
+			"An import only adds keys. If one exists with a different value, nothing is written, unless you pass --overwrite or\n" +
+			"--create-only. From stdin, the missing keys are still written, and the command fails at the end.\n\n" +
 			"A file with queues or other reserved keys is rejected, unless --into is within a reserved prefix. Pass --internal to\n" +
 			"import them, or --internal=false to skip them.\n\n" +
 			"Keys keep the TTLs that the file has. In CSV, use a column named ttl (3600, 90m or 7d) or expires\n" +
@@ -72,6 +78,9 @@ func newImport(a *cli.App) *cobra.Command {
 			"  consul kv export | kvctl import -",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if f.overwrite && f.createOnly {
+				return cli.Usagef("--overwrite and --create-only are mutually exclusive")
+			}
 			f.skipsReserved = cmd.Flags().Changed("internal") && !f.internal
 
 			// Opening a named pipe blocks until it has a writer.
@@ -94,7 +103,8 @@ func newImport(a *cli.App) *cobra.Command {
 		"file `format`, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
 	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
-	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
+	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "keep existing keys that differ")
+	cmd.Flags().BoolVar(&f.overwrite, "overwrite", false, "replace existing keys that differ")
 	cmd.Flags().BoolVar(&f.internal, "internal", false,
 		"import queues and other reserved keys, which runs finished jobs again; --internal=false skips them")
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
@@ -104,23 +114,12 @@ func newImport(a *cli.App) *cobra.Command {
 
 func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, file *keyfile.File, f *importFlags) error {
 	result := importResult{File: name}
-	writer := &loader{
-		app:    a,
-		client: c,
-		flags:  f,
-		result: &result,
-	}
-
-	check := func(e keyfile.Entry) error {
-		if !f.skipsReserved && !selects(f.into, e.Key, f.internal) {
-			return fmt.Errorf("%w, such as %.100q", errReservedKeys, e.Key)
-		}
-		return writer.checkSize(e)
-	}
 
 	// If possible, validate the whole file before writing anything.
 	if file.Rereadable() {
-		if err := eachEntry(ctx, a, file, "checking", f, check); err != nil {
+		checker := newLoader(a, c, f, new(importResult))
+		checker.checksOnly = true
+		if err := checker.load(ctx, file, "checking"); err != nil {
 			return cmp.Or(ctx.Err(), result.withImportedCount(err))
 		}
 	}
@@ -129,38 +128,60 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	if f.dryRun {
 		label = "comparing"
 	}
-	result.SkippedLeased = 0
-	err := eachEntry(ctx, a, file, label, f, func(e keyfile.Entry) error {
-		if err := check(e); err != nil {
-			return err
-		}
-		if !selects(f.into, e.Key, f.internal) {
-			result.Reserved++
-			return nil
-		}
-		return writer.add(ctx, e)
-	})
-	if err == nil {
-		err = writer.flush(ctx)
-	}
-
+	err := newLoader(a, c, f, &result).load(ctx, file, label)
 	result.Notes = file.Notes()
-	if writer.droppedFlags {
-		result.Notes = append(result.Notes,
-			"Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
-	}
 	if err != nil {
 		return result.withImportedCount(err)
 	}
 	return printImported(a, &result, f)
 }
 
+// newLoader returns the loader for one pass of an import.
+func newLoader(a *cli.App, c *client.Client, f *importFlags, result *importResult) *loader {
+	l := &loader{app: a, client: c, flags: f, result: result}
+	if f.onlyAdds() && !f.dryRun {
+		l.diff = newImportDiff()
+	}
+	return l
+}
+
+// load is one pass over a file. label is that of the progress bar.
+func (l *loader) load(ctx context.Context, file *keyfile.File, label string) error {
+	f := l.flags
+	err := eachEntry(ctx, l.app, file, label, f, func(e keyfile.Entry) error {
+		switch selected := selects(f.into, e.Key, f.internal); {
+		case !selected && !f.skipsReserved:
+			return fmt.Errorf("%w, such as %.100q", errReservedKeys, e.Key)
+		case !selected:
+			l.result.Reserved++
+			return nil
+		}
+
+		err := l.checkEntry(e)
+		onlyValidates := l.checksOnly && l.diff == nil
+		if err != nil || onlyValidates {
+			return err
+		}
+		return l.add(ctx, e)
+	})
+	if err != nil {
+		return err
+	}
+
+	if err := l.flush(ctx); err != nil || l.diff == nil {
+		return err
+	}
+	return l.diff.err()
+}
+
 // withImportedCount annotates err with the number of keys written so far.
 func (d *importResult) withImportedCount(err error) error {
 	switch {
+	case d.Keys > 0 && errors.Is(err, errKeysDiffer):
+		return fmt.Errorf("wrote only the %s that did not exist: %w", cli.CountText(d.Keys, "key"), err)
 	case d.Keys > 0:
 		return fmt.Errorf("import stopped after writing %s; rerun the command to resume: %w", cli.CountText(d.Keys, "key"), err)
-	case cli.IsErrorType[*badFileError](err), errors.Is(err, errReservedKeys):
+	case cli.IsErrorType[*badFileError](err), errors.Is(err, errReservedKeys), errors.Is(err, errKeysDiffer):
 		return fmt.Errorf("nothing was written: %w", err)
 	}
 	return err
@@ -171,6 +192,11 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 	if f.dryRun {
 		text = fmt.Sprintf("would add %s and change %d; %d are the same",
 			cli.CountText(result.Added, "key"), result.Changed, result.Same)
+	} else if result.Same > 0 {
+		text += fmt.Sprintf("; %d unchanged", result.Same)
+	}
+	if result.Changed > 0 && f.onlyAdds() {
+		text += "; changes require --overwrite"
 	}
 	if result.Existing > 0 {
 		text += fmt.Sprintf("; kept %d existing keys", result.Existing)

@@ -1,10 +1,11 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
@@ -37,8 +39,9 @@ type loader struct {
 	batch      map[string]keyfile.Entry
 	batchBytes int
 
-	droppedFlags bool   // a key had flags that were not written: see consul.HasFlags
-	notReplaced  uint64 // entries in result.Existing that have Replaces set
+	diff        *importDiff // nil unless an import only adds
+	checksOnly  bool        // this is the first pass of such an import
+	notReplaced uint64      // entries in result.Existing that have Replaces set
 }
 
 // skipsLeased reports whether an entry is skipped because it has expired or belongs to a session.
@@ -46,8 +49,8 @@ func (l *loader) skipsLeased(e keyfile.Entry) bool {
 	return e.IsLock || (e.Leased && !l.flags.withLeased)
 }
 
-// checkSize returns an error for an entry whose key, value or TTL the cluster would reject as too large.
-func (l *loader) checkSize(e keyfile.Entry) error {
+// checkEntry returns an error for an entry whose key, value or TTL is too large, or whose flags cannot be stored.
+func (l *loader) checkEntry(e keyfile.Entry) error {
 	if l.skipsLeased(e) {
 		return nil
 	}
@@ -68,9 +71,12 @@ func (l *loader) checkSize(e keyfile.Entry) error {
 	case len(e.Value) > maxValueSize:
 		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d",
 			location, client.ErrValueTooLarge, len(e.Value), maxValueSize)}
-	case time.Until(e.Expires) > client.MaxLeaseTTL+maxExpirySkew:
+	case time.Until(e.Expires) > client.MaxLeaseTTL+mirror.MaxExpirySkew:
 		return &badFileError{fmt.Errorf("%s expires at %s, beyond the longest TTL of ten years: shorten the TTL, or remove it for a permanent key",
 			location, e.Expires.UTC().Format(time.RFC3339))}
+	case e.Flags != 0 && !consul.HasFlags(e.Key):
+		return &badFileError{fmt.Errorf("%s has Consul flags, which only keys of the Consul API can have: pass --into '{consul/DATACENTER}k', "+
+			"or set the flags to 0", location)}
 	}
 	return nil
 }
@@ -93,49 +99,82 @@ func (l *loader) add(ctx context.Context, e keyfile.Entry) error {
 	if l.batch == nil {
 		l.batch = make(map[string]keyfile.Entry)
 	}
-	if e.Flags != 0 && !consul.HasFlags(e.Key) {
-		l.droppedFlags = true
-	}
 	l.batch[e.Key] = e
 	l.batchBytes += len(e.Key) + len(e.Value)
 	return nil
 }
 
-// flush writes the batch, or compares it with the cluster if this is a dry run.
+// flush writes the batch, or only compares it with the cluster.
 func (l *loader) flush(ctx context.Context) error {
-	if len(l.batch) == 0 {
+	entries := slices.Collect(maps.Values(l.batch))
+	l.batch = nil
+	l.batchBytes = 0
+
+	switch {
+	case len(entries) == 0:
 		return nil
-	}
-	defer func() {
-		l.batch = nil
-		l.batchBytes = 0
-	}()
-	if l.flags.dryRun {
-		return l.countChanges(ctx)
+	case l.flags.dryRun:
+		return l.countChanges(ctx, entries)
+	case l.checksOnly:
+		return l.checkBatch(ctx, entries)
+	case l.diff != nil:
+		return l.addBatch(ctx, entries)
 	}
 
-	writes, writeCtx := errgroup.WithContext(ctx) // after one error, the other writes would most likely fail, too
-	var mu sync.Mutex                             // guards l.result
-	for _, e := range l.batch {
-		writes.Go(func() error {
-			err := l.put(writeCtx, e)
+	var ifRevision *uint64
+	if l.flags.createOnly {
+		ifRevision = new(uint64)
+	}
+	kept, err := l.writeAll(ctx, writesOf(entries, ifRevision))
+	for _, e := range kept {
+		l.result.Existing++
+		if e.Replaces {
+			l.notReplaced++
+		}
+	}
+	return err
+}
+
+// keyWrite is an entry with the condition of its write.
+type keyWrite struct {
+	keyfile.Entry
+	ifRevision *uint64 // nil for no condition, and 0 if the key must be missing
+}
+
+func writesOf(entries []keyfile.Entry, ifRevision *uint64) []keyWrite {
+	writes := make([]keyWrite, len(entries))
+	for i, e := range entries {
+		writes[i] = keyWrite{Entry: e, ifRevision: ifRevision}
+	}
+	return writes
+}
+
+// writeAll executes writes concurrently, and returns the entries for which it has kept an existing key.
+func (l *loader) writeAll(ctx context.Context, writes []keyWrite) (kept []keyfile.Entry, _ error) {
+	group, writeCtx := errgroup.WithContext(ctx) // after one error, the other writes would most likely fail, too
+	var mu sync.Mutex                            // guards kept, l.result and l.diff
+	for _, w := range writes {
+		group.Go(func() error {
+			revision, err := l.put(writeCtx, w)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
-			case err == nil:
-				l.result.Keys++
 			case errors.Is(err, client.ErrConditionFailed):
-				l.result.Existing++
-				if e.Replaces {
-					l.notReplaced++
-				}
-			default:
+				kept = append(kept, w.Entry)
+				return nil
+			case err != nil:
 				return err
+			}
+
+			l.result.Keys++
+			if l.diff != nil {
+				l.diff.accept(w.Key, revision)
 			}
 			return nil
 		})
 	}
-	return l.awaitWrites(writeCtx, writes)
+	err := l.awaitWrites(writeCtx, group)
+	return kept, err
 }
 
 // awaitWrites waits for a batch's writes. If they are slow, it shows which shards have no leader.
@@ -168,87 +207,58 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 	}
 }
 
-// put writes a key. It returns ErrConditionFailed if it keeps an existing key. Some keys of the gateways need more than a
-// plain put:
+// put writes a key, and returns the revision if that is known. It returns ErrConditionFailed if it keeps an existing key. Some
+// keys of the gateways need more than a plain put:
 //
 //   - The sequence counter of a znode is only ever raised, so that no sequence number is issued twice.
-//   - Consul keys with flags are written through package consul, as is Consul metadata without createOnly. Other keys cannot
-//     have flags.
+//   - Existing Consul keys with flags and Consul metadata are written through package consul. Other keys cannot have flags.
 //   - Any other write of a Consul key or lock is skipped if it would detach the key from a live session.
-func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
-	flagged := entry.HasFlags && consul.HasFlags(entry.Key)
+func (l *loader) put(ctx context.Context, w keyWrite) (revision uint64, err error) {
+	onlyCreates := w.ifRevision != nil && *w.ifRevision == 0
 	switch {
-	case internalkeys.IsCounter(entry.Key):
-		raised, err := internalkeys.RaiseCounter(ctx, l.client, entry.Key, entry.Value)
-		if err == nil && !raised && l.flags.createOnly {
+	case internalkeys.IsCounter(w.Key):
+		raised, err := internalkeys.RaiseCounter(ctx, l.client, w.Key, w.Value)
+		if err == nil && !raised && onlyCreates {
 			err = client.ErrConditionFailed
 		}
-		return err
+		return 0, err
 
-	case consul.IsMetadata(entry.Key) && !l.flags.createOnly:
-		return consul.RestoreMetadata(ctx, l.client, entry.Key, entry.Value)
+	case consul.IsMetadata(w.Key) && !onlyCreates:
+		return 0, consul.RestoreMetadata(ctx, l.client, w.Key, w.Value)
 
-	case flagged && !l.flags.createOnly:
-		return consul.SetWithFlags(ctx, l.client, entry.Key, entry.Value, entry.Flags)
+	case isFlagged(w.Entry) && !onlyCreates:
+		return 0, consul.SetWithFlags(ctx, l.client, w.Key, w.Value, w.Flags)
 
-	case flagged:
-		res, err := l.client.Txn(ctx, client.Txn{
-			If:   []client.Compare{client.IfMissing(entry.Key)},
-			Then: consul.PutOps(entry.Key, entry.Value, entry.Flags),
-		})
-		if err == nil && !res.Succeeded {
-			err = client.ErrConditionFailed
+	case isFlagged(w.Entry):
+		return l.writeIf(ctx, []client.Compare{client.IfMissing(w.Key)}, consul.PutOps(w.Key, w.Value, w.Flags)...)
+
+	case isConsulKV(w.Key) && w.Expires.IsZero() && !onlyCreates:
+		conditions := []client.Compare{client.IfLease(w.Key, client.Equal, 0)}
+		if w.ifRevision != nil {
+			conditions = append(conditions, client.IfModRevision(w.Key, client.Equal, *w.ifRevision))
 		}
-		return err
-
-	case isConsulKV(entry.Key) && entry.Expires.IsZero() && !l.flags.createOnly:
-		res, err := l.client.Txn(ctx, client.Txn{
-			If:   []client.Compare{client.IfLease(entry.Key, client.Equal, 0)},
-			Then: []client.Op{client.OpPut(entry.Key, entry.Value, client.AllowReserved())},
-		})
-		if err == nil && !res.Succeeded {
-			err = client.ErrConditionFailed
-		}
-		return err
+		return l.writeIf(ctx, conditions, client.OpPut(w.Key, w.Value, client.AllowReserved()))
 	}
 
 	opts := []client.PutOption{client.AllowReserved()} // the import has checked which keys it may write
-	if !entry.Expires.IsZero() {
-		ttl := min(max(time.Until(entry.Expires), client.MinLeaseTTL), client.MaxLeaseTTL)
+	if !w.Expires.IsZero() {
+		ttl := min(max(time.Until(w.Expires), client.MinLeaseTTL), client.MaxLeaseTTL)
 		opts = append(opts, client.WithTTL(ttl))
 	}
-	if l.flags.createOnly {
+	if onlyCreates {
 		opts = append(opts, client.CreateOnly())
+	} else if w.ifRevision != nil {
+		opts = append(opts, client.IfRevision(*w.ifRevision))
 	}
-	_, err := l.client.Put(ctx, entry.Key, entry.Value, opts...)
-	return err
+	res, err := l.client.Put(ctx, w.Key, w.Value, opts...)
+	return res.Revision, err
 }
 
-// countChanges counts how the batch would change the cluster.
-func (l *loader) countChanges(ctx context.Context) error {
-	keys := make([]string, 0, len(l.batch))
-	for key := range l.batch {
-		keys = append(keys, key)
+// writeIf executes a transaction, and returns ErrConditionFailed unless its conditions hold.
+func (l *loader) writeIf(ctx context.Context, conditions []client.Compare, ops ...client.Op) (revision uint64, err error) {
+	res, err := l.client.Txn(ctx, client.Txn{If: conditions, Then: ops})
+	if err == nil && !res.Succeeded {
+		err = client.ErrConditionFailed
 	}
-	current, err := l.client.GetMany(ctx, keys)
-	if err != nil {
-		return err
-	}
-
-	for key, e := range l.batch {
-		old, exists := current.KVs[key]
-		keptForSession := old.Lease != 0 && isConsulKV(key) && !e.HasFlags
-		sameTTL := e.Expires.IsZero() || expiresAt(&old, e.Expires)
-		switch {
-		case !exists:
-			l.result.Added++
-		case l.flags.createOnly, keptForSession:
-			l.result.Existing++
-		case bytes.Equal(old.Value, e.Value) && sameTTL:
-			l.result.Same++
-		default:
-			l.result.Changed++
-		}
-	}
-	return nil
+	return res.Revision, err
 }

@@ -26,12 +26,12 @@ func TestImportAcceptsLongValues(t *testing.T) {
 	} {
 		l := &loader{flags: new(importFlags)}
 		entry := keyfile.Entry{Key: c.key, Value: make([]byte, c.size), Leased: c.leased}
-		if err := l.checkSize(entry); !errors.Is(err, c.want) {
+		if err := l.checkEntry(entry); !errors.Is(err, c.want) {
 			t.Errorf("%s with %d bytes, leased %t: %v, want %v", c.key, c.size, c.leased, err, c.want)
 		}
 
 		l.flags.withLeased = true
-		if c.leased && !errors.Is(l.checkSize(entry), client.ErrValueTooLarge) {
+		if c.leased && !errors.Is(l.checkEntry(entry), client.ErrValueTooLarge) {
 			t.Errorf("%s with %d bytes is rejected only when it is written", c.key, c.size)
 		}
 	}

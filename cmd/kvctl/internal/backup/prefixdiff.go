@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -120,7 +119,7 @@ func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair) keyChange {
 	case pair.Have == nil:
 		r.Added++
 		return addKey
-	case isUnchanged(pair.Want, pair.Have):
+	case !pair.Destroys():
 		r.Same++
 		return noChange
 	case f.onlyMissing && !internalkeys.IsCounter(pair.Key):
@@ -138,14 +137,6 @@ func (f *prefixFlags) skipsLeased(kv *client.KeyValue) bool {
 		return archive.IsLockKey(kv.Key, kv.Lease)
 	}
 	return kv.Expiry == nil && (kv.Lease != 0 || internalkeys.IsEphemeral(*kv))
-}
-
-// isUnchanged reports whether a key needs no write. A key must be rewritten if it has gained a lease, or if its TTL was
-// removed or replaced. Renewals are not undone.
-func isUnchanged(want, have *client.KeyValue) bool {
-	gainedLease := have.Lease != 0 && want.Lease == 0
-	changedTTL := want.Expiry != nil && have.Lease != want.Lease && !expiresAt(have, want.Expiry.At)
-	return bytes.Equal(want.Value, have.Value) && !gainedLease && !changedTTL
 }
 
 // wantedKeys yields the old keys with f.into in place of f.prefix. They have an Expiry only if they are restored with a TTL.

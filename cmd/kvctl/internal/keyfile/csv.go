@@ -64,7 +64,7 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	indexes[expiresColumn] = expiry.index
 	for i, cell := range header {
 		if strings.TrimSpace(cell) != "" && !slices.Contains(indexes[:], i) {
-			f.addNote("ignoring column %q", cell)
+			return fmt.Errorf("the column %.40q cannot be imported: remove it, or clear its name in the header to skip it", cell)
 		}
 	}
 

@@ -38,7 +38,7 @@ func TestExpiryColumns(t *testing.T) {
 			{"expires", "Sat, 01 Jan 2000 01:00:00 GMT", inAnHour},
 			{"ttl", "", permanent},
 			{"ttl", "-1", permanent},
-			{"throttle", "5", permanent},
+			{"throttle", "5", "cannot be imported"},
 			{"ttl", "0", "not a positive TTL"},
 			{"ttl", "-2", "not a positive TTL"},
 			{"ttl", "3.000", "not a positive TTL"},

@@ -99,7 +99,8 @@ func (o *objectReader) readResponse() error {
 	}
 
 	if total, err := count.Int64(); err == nil && total > o.keyCount {
-		o.file.addNote("the file contains only %d of %d keys: it was exported with a limit", o.keyCount, total)
+		return fmt.Errorf(`the file has only %d of %d keys: export them without a limit, or remove the field "count" to import this part`,
+			o.keyCount, total)
 	}
 	_, err := o.Token() // the closing brace
 	return err
