@@ -164,7 +164,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 	}
 	setACL("/old/readonly", zk.PermRead|zk.PermAdmin)
 
-	wantEqual(t, "second copy", k.runOK(t, "zookeeper", "copy", addr+"/old", addr+"/new"), "copied 6 znodes\n")
+	wantEqual(t, "second copy", k.runOK(t, "zookeeper", "copy", addr+"/old", addr+"/new", "--overwrite"), "copied 6 znodes\n")
 	for path, permissions := range map[string]int32{"/new/readonly": zk.PermRead | zk.PermAdmin, "/new/writable": zk.PermRead | zk.PermWrite} {
 		data, _, err := trees.Get(path)
 		if err != nil {
@@ -177,6 +177,43 @@ func TestCopyZnodesAgain(t *testing.T) {
 		wantEqual(t, "data of "+path, string(data), "changed")
 		wantEqual(t, "permissions of "+path, acl[0].Perms, permissions)
 	}
+}
+
+// TestCopyZnodesOnlyAdds: without a flag, 'kvctl zookeeper copy' writes nothing if a znode has other data, another ACL or a session.
+func TestCopyZnodesOnlyAdds(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
+	addr := c.Node(0).ZooKeeperAddr
+	trees := dialZooKeeper(t, c)
+	create := func(path, data string, flags, permissions int32) {
+		t.Helper()
+		if _, err := trees.Create(path, []byte(data), flags, zk.WorldACL(permissions)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	read := func(path string) string {
+		data, _, err := trees.Get(path)
+		return fmt.Sprint(string(data), " ", err)
+	}
+
+	for _, path := range []string{"/old", "/old/acl", "/old/data", "/old/data/child", "/old/session", "/old/same"} {
+		create(path, "old", zk.FlagPersistent, zk.PermAll)
+	}
+	create("/new", "", zk.FlagPersistent, zk.PermAll)
+	create("/new/acl", "old", zk.FlagPersistent, zk.PermRead)
+	create("/new/data", "newer", zk.FlagPersistent, zk.PermAll)
+	create("/new/session", "old", zk.FlagEphemeral, zk.PermAll)
+	create("/new/same", "old", zk.FlagPersistent, zk.PermAll)
+
+	k := newCopyKvctl(t)
+	args := []string{"zookeeper", "copy", addr + "/old", addr + "/new"}
+	k.run(t, args...).wantStatus(t, statusConditionFailed, "nothing was written", "3 znodes", "/new/acl", "--overwrite")
+	wantEqual(t, "new znode after a rejection", read("/new/data/child"), " "+zk.ErrNoNode.Error())
+
+	wantEqual(t, "output", k.runOK(t, append(args, "--create-only")...),
+		"copied 3 znodes; kept 3 different znodes\nnot preserved: version of /new is 1 instead of 0\n")
+	wantEqual(t, "newer znode", read("/new/data"), "newer <nil>")
+	wantEqual(t, "its child", read("/new/data/child"), "old <nil>")
 }
 
 // TestCopyZnodesFromSlowServer: 'kvctl zookeeper copy' waits longer for a connection than the 1 s of its client library.
@@ -246,7 +283,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 
 	setCounters("/new/ids/child", "0,0,0", zk.PermRead)
 	setCounters("/old/ids/child", "1,0,0", zk.PermRead)
-	result := k.run(t, append(args, "-o", "json")...)
+	result := k.run(t, append(args, "--overwrite", "-o", "json")...)
 	result.wantStatus(t, statusFailed, "too low", "ADMIN")
 	wantEqual(t, "last counter that is not preserved", fmt.Sprint(jsonList(t, decodeObject(t, result.stdout)["not_preserved"])[1]),
 		"map[copy:0 counter:version path:/new/ids/child source:1]")

@@ -43,6 +43,11 @@ var outcomes = []cli.Outcome{
 		Matches: cli.MatchesAny(errCountersTooLow),
 		Advice:  "retry with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the destination first",
 	},
+	{
+		Matches: cli.MatchesAny(errZnodesDiffer),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "check that the source is the first argument, then keep such znodes with --create-only or replace them with --overwrite",
+	},
 	{Matches: cli.MatchesAny(zk.ErrNoAuth, zk.ErrAuthFailed), Advice: "provide credentials with --from-logins and --to-logins"},
 }
 

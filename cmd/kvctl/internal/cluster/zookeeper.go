@@ -33,6 +33,7 @@ func newZooKeeper(a *cli.App) *cobra.Command {
 func newZooKeeperCopy(a *cli.App) *cobra.Command {
 	var fromLogins, toLogins string
 	var maxReplay uint32
+	var overwrite, createOnly bool
 	cmd := &cobra.Command{
 		Use:   "copy FROM TO",
 		Short: "Copy a znode tree between ZooKeeper and kvd",
@@ -40,8 +41,9 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			"strings (HOST:PORT,HOST:PORT/PATH), one of which usually points to kvd. If PATH is given, only that subtree is\n" +
 			"copied.\n\n" +
 			"Stop all applications that write to the tree first. Ephemeral znodes belong to sessions, so they are counted but\n" +
-			"skipped. Container and TTL znodes become persistent znodes, because clients cannot distinguish them. Existing znodes\n" +
-			"are overwritten but never deleted. If the copy is interrupted, rerun the command.\n\n" +
+			"skipped. Container and TTL znodes become persistent znodes, because clients cannot distinguish them.\n\n" +
+			"A copy only adds znodes. If one exists with other data or another ACL, nothing is written, unless you pass\n" +
+			"--overwrite or --create-only. No znode is ever deleted. If the copy is interrupted, rerun the command.\n\n" +
 			"Each znode is created with its ACL. Until it is complete, the ACL also admits a random login, which kvctl keeps for\n" +
 			"reruns in the file zookeeper-copy.logins next to its contexts.\n\n" +
 			"kvd sets a znode's versions and sequence counter in a single write, whereas ZooKeeper requires one write per\n" +
@@ -51,6 +53,10 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 		Example: "  kvctl zookeeper copy zk1:2181,zk2:2181 10.0.0.1:2181\n  kvctl zookeeper copy 10.0.0.1:2181/app zk1:2181/app --to-logins admin.txt",
 		Args:    cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if overwrite && createOnly {
+				return cli.Usagef("--overwrite and --create-only are mutually exclusive")
+			}
+
 			ctx := cmd.Context()
 			if a.Timeout > 0 {
 				var cancel context.CancelFunc
@@ -69,7 +75,7 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			}
 			defer to.Close()
 
-			copier := &treeCopy{from: from, to: to, ownACL: ownACL, maxReplay: maxReplay}
+			copier := &treeCopy{from: from, to: to, ownACL: ownACL, overwrites: overwrite, createOnly: createOnly, maxReplay: maxReplay}
 			bar := cli.NewProgressBar(a.Stderr, "copying")
 			err = copier.run(ctx, func() {
 				bar.Show(-1 /* unknown total */, cli.CountText(copier.copiedZnodes(), "znode"))
@@ -90,6 +96,8 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 
 	cmd.Flags().StringVar(&fromLogins, "from-logins", "", "`file` containing credentials for FROM, one USER:PASSWORD per line")
 	cmd.Flags().StringVar(&toLogins, "to-logins", "", "`file` containing credentials for TO; for kvd, use a token as the password")
+	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the data and ACLs of znodes that differ")
+	cmd.Flags().BoolVar(&createOnly, "create-only", false, "keep znodes that differ")
 	cmd.Flags().Uint32Var(&maxReplay, "max-replay", defaultMaxReplay,
 		"maximum `number` of increments to replay per version or sequence counter when copying to ZooKeeper")
 	return cmd
@@ -99,6 +107,9 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 func printCopyResult(a *cli.App, result copyResult) error {
 	var text strings.Builder
 	fmt.Fprintf(&text, "copied %s", cli.CountText(result.Znodes, "znode"))
+	if result.Kept > 0 {
+		fmt.Fprintf(&text, "; kept %s", cli.CountText(result.Kept, "different znode"))
+	}
 	if result.Ephemeral > 0 {
 		fmt.Fprintf(&text, "; skipped %s", cli.CountText(result.Ephemeral, "ephemeral znode"))
 	}
@@ -116,8 +127,8 @@ func printCopyResult(a *cli.App, result copyResult) error {
 		fmt.Fprintf(&text, "\nnot preserved: ACL versions of %s", cli.CountText(aclVersions, "znode"))
 	}
 
-	cells := []any{result.Znodes, result.Ephemeral, len(result.NotPreserved)}
-	err := a.PrintRow(result, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED"}, cells, text.String())
+	cells := []any{result.Znodes, result.Ephemeral, len(result.NotPreserved), result.Kept}
+	err := a.PrintRow(result, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED", "KEPT"}, cells, text.String())
 	if err == nil && slices.ContainsFunc(result.NotPreserved, counterMismatch.allowsReuse) {
 		return errCountersTooLow
 	}
