@@ -1,7 +1,7 @@
-// Queues orders, bills them in fenced transactions, and prints the invoices from a watch.
+// Queues orders, bills them under a lock, and prints the invoices from a watch.
 // usage: node dist/orders.js [ENDPOINT...]
 
-import { Client, type Lock, type Message } from "kvd";
+import { Client, type Message } from "kvd";
 
 const ORDERS = 10;
 
@@ -16,16 +16,15 @@ async function printInvoices(after: number): Promise<void> {
   }
 }
 
-/** Writes the invoice and acknowledges the order atomically, unless the lock has been lost. */
-async function bill(lock: Lock, order: Message): Promise<void> {
-  const result = await client.txn(
-    [{ put: { key: `invoices/${order.text}`, text: "billed" } }, { ack: { queue: "orders", id: order.id } }],
-    { fences: [lock] },
-  );
+/** Writes the invoice and acknowledges the order atomically. Under the lock, it fails once that is lost. */
+async function bill(order: Message): Promise<void> {
+  const result = await client.txn([
+    { put: { key: `invoices/${order.text}`, text: "billed" } },
+    { ack: { queue: "orders", id: order.id } },
+  ]);
   if (!result.succeeded) throw new Error(`order ${order.text} was redelivered to another consumer`);
 }
 
-const lock = await client.lock("billing", 30, 30);
 const { revision } = await client.put("billing/worker", "typescript", 60);
 const watcher = printInvoices(revision);
 
@@ -33,10 +32,8 @@ for (let i = 0; i < ORDERS; i++) {
   const { number } = await client.increment("last-order");
   await client.push("orders", String(number));
 }
-for (let order = await client.pop("orders"); order; order = await client.pop("orders")) {
-  await client.renew(lock);
-  await bill(lock, order);
-}
+await client.hold("billing", { wait: 30 }, async () => {
+  for (let order = await client.pop("orders"); order; order = await client.pop("orders")) await bill(order);
+});
 
 await watcher;
-await client.unlock(lock);

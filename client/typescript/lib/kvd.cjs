@@ -5,10 +5,12 @@ Object.defineProperty(exports, "__esModule", { value: true });
 exports.Client = exports.GiveUp = exports.Snooze = exports.KvdError = void 0;
 exports.hasReason = hasReason;
 exports.bytes = bytes;
+exports.unfenced = unfenced;
 const node_buffer_1 = require("node:buffer");
 const node_util_1 = require("node:util");
 const node_events_1 = require("node:events");
 const promises_1 = require("node:timers/promises");
+const node_async_hooks_1 = require("node:async_hooks");
 const http = require("node:http");
 const https = require("node:https");
 const node_crypto_1 = require("node:crypto");
@@ -779,6 +781,8 @@ const CLUSTER_HEADER = "kvd-cluster";
 const OTHER_ENDPOINTS_WAIT_MS = 500;
 class Membership {
     cluster;
+    /** The clusters that the current one has replaced. */
+    #replaced = new Set();
     #members;
     /** It outlasts a node's outage, which must not resolve a disagreement. */
     #reported = new Map();
@@ -788,6 +792,10 @@ class Membership {
     }
     isVerified(node) {
         return this.#verified.has(node);
+    }
+    /** A lock of a replaced cluster is lost, so it must go on fencing writes. So must one that may be of this cluster. */
+    mayHaveUsed(id) {
+        return id === undefined || this.cluster === undefined || id === this.cluster || this.#replaced.has(id);
     }
     /** A proxy may withhold the ID from `identify`, but pass it in other responses. */
     recordResponse(node, id) {
@@ -857,8 +865,102 @@ class Membership {
         if (!successor || ids.includes(this.cluster))
             return;
         this.doubtAll();
+        this.#replaced.add(this.cluster);
         this.cluster = successor;
     }
+}
+const STORAGE_KEY = Symbol.for("kvd.fences");
+const sharedGlobals = globalThis;
+sharedGlobals[STORAGE_KEY] ??= new node_async_hooks_1.AsyncLocalStorage();
+const fenceStorage = sharedGlobals[STORAGE_KEY];
+/** Returns the fences of the enclosing scopes, outermost first. */
+function currentFences() {
+    return fenceStorage.getStore() ?? [];
+}
+/** Calls fn with exactly these fences, for work that was deferred from their scopes. */
+function withFences(fences, fn) {
+    // Once it is in use, the storage adds a hook to every promise of the process.
+    return fences.length === 0 && currentFences().length === 0 ? fn() : fenceStorage.run(fences, fn);
+}
+/** Calls fn outside the scopes of all locks, for writes that should not depend on them. Explicit fences still apply. */
+function unfenced(fn) {
+    checkCallback("the argument of unfenced", fn);
+    return withFences([], fn);
+}
+/** The scope of one lock, within those that enclose its creation. */
+class LockScope {
+    fences;
+    #hasEnded = false;
+    constructor({ lock, token }, cluster, isLost) {
+        const scope = this;
+        const fence = {
+            lock,
+            token,
+            cluster,
+            get state() {
+                if (scope.#hasEnded)
+                    return "ended";
+                return isLost() ? "lost" : "held";
+            },
+        };
+        this.fences = [...currentFences(), fence];
+    }
+    /** Runs work to its end, which also ends the scope. */
+    async run(work) {
+        try {
+            return await withFences(this.fences, async () => {
+                const result = await work();
+                await completeWork(result);
+                return result;
+            });
+        }
+        finally {
+            this.#hasEnded = true;
+        }
+    }
+}
+/** The requests that take no fence. Any other that is not a GET does, so a new route cannot lose its fences silently. */
+const UNFENCED_ROUTES = [
+    /^\w+ \/v1\/(leases|locks|latches|idempotency-keys)(\/|$)/,
+    // The pops, renewals and outcomes of deliveries.
+    /^POST \/v1\/queues\/[^/]+\/(pop|batch\/pop|settle|[^/]+\/(nack|release|renew))$/,
+    /^DELETE \/v1\/queues\/[^/]+\/[^/]+$/,
+];
+const READ_OPERATIONS = ["get", "range", "job_state"];
+/** Returns the fences of the enclosing scopes for a request that is not a GET, unless it writes no keys or jobs. */
+function fencesFor({ method, route, body }) {
+    const fences = currentFences();
+    if (fences.length === 0 || UNFENCED_ROUTES.some((pattern) => pattern.test(`${method} ${route}`)))
+        return [];
+    return route === "/v1/txn" && isReadOnlyTxn(body) ? [] : fences;
+}
+function isReadOnlyTxn(body) {
+    try {
+        // kvd ignores the case of field names, so only the known ones prove anything.
+        const { if: _compares, fences: _fences, then = [], else: otherwise = [], ...others } = JSON.parse(String(body));
+        const kinds = [...then, ...otherwise].flatMap(Object.keys);
+        return Object.keys(others).length === 0 && kinds.every((kind) => READ_OPERATIONS.includes(kind));
+    }
+    catch {
+        // The node will explain what is wrong with the body.
+        return false;
+    }
+}
+/** Adds the fences that belong to a client's cluster to a query. It fails if kvd is certain to reject one of them. */
+function addFences(params, fences, membership) {
+    const own = fences.filter(({ cluster }) => membership.mayHaveUsed(cluster));
+    for (const { lock, state } of own) {
+        if (state === "held")
+            continue;
+        const name = JSON.stringify(lock);
+        const cause = state === "lost" ? `lock ${name} is lost` : `the scope of lock ${name} has ended`;
+        const advice = "if it should not depend on that lock, call it within unfenced(() => ...)";
+        throw new KvdError("fenced", `the write was not sent, because ${cause}: ${advice}`);
+    }
+    if (own.length === 0)
+        return params;
+    const explicit = [params?.fence ?? []].flat().map(String);
+    return { ...params, fence: [...new Set([...explicit, ...own.map(({ lock, token }) => `${lock}=${token}`)])] };
 }
 // A request cannot tell a hung node from a busy one, so the client probes each node on which requests wait.
 const PROBE_INTERVAL_MS = 2_000;
@@ -1248,6 +1350,7 @@ const MAX_SILENT_WAIT_MS = 50_000; // proxies such as nginx take a minute of sil
 class Cluster {
     endpoints;
     keys = new KeyStack();
+    #membership = new Membership(() => this.endpoints);
     #startingWatches = new Set();
     #current;
     #timeoutMs;
@@ -1269,7 +1372,7 @@ class Cluster {
         const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
         const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
         const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
-        const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
+        const shared = { headers, agent, allowTokenInClear, membership: this.#membership };
         this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));
         this.#current = this.endpoints[randomize ? (0, node_crypto_1.randomInt)(urls.length) : 0];
         this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
@@ -1281,6 +1384,10 @@ class Cluster {
         if (this.endpoints.some((endpoint) => endpoint.hasResponded))
             return "";
         return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+    }
+    /** Is undefined before the first request, and if a proxy withholds it. */
+    get id() {
+        return this.#membership.cluster;
     }
     get current() {
         return this.#current;
@@ -1319,7 +1426,10 @@ class Cluster {
         ignoreCaller();
         done.abort();
     }
-    /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
+    /**
+     * All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. Every write
+     * passes here, and gets the fences of the locks in whose scopes it has started.
+     */
     async send(call, scope) {
         let cause = "the call has timed out";
         if (this.#startingWatches.size > 0 && !call.startsWatch && !call.isRenewal) {
@@ -1329,21 +1439,30 @@ class Cluster {
         }
         const isWrite = call.method !== "GET" && !call.isRepeatable;
         const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
+        const fences = isWrite ? fencesFor(call) : [];
         const keyEnd = performance.now() + RETRY_WINDOW_MS;
         // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
-        const retryEnd = isWrite && !call.waits ? keyEnd : Infinity;
+        const retryEnd = isWrite && !call.waits && !call.startsWait ? keyEnd : Infinity;
+        let { params } = call;
         let node = this.#current;
         let mayBeApplied = false;
         let unreachable = 0;
         let abandoned = 0;
         let failures = 0;
         while (!scope.isOver && performance.now() < retryEnd) {
+            const needsKey = write !== undefined && !write.takeKey();
+            // A new client learns its cluster with its first key. Only a retry with the same fences can reveal an outcome.
+            const mayLearnCluster = needsKey && this.id === undefined;
+            if (!mayLearnCluster && !mayBeApplied)
+                params = addFences(call.params, fences, this.#membership);
             // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
             const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
             const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
             const slowRounds = Math.floor(abandoned / this.endpoints.length);
-            const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
-            const needsKey = write !== undefined && !write.takeKey();
+            const fenced = { ...call, params };
+            const attempt = call.waits
+                ? waitingAttempt(fenced, scope, slowRounds)
+                : limitedAttempt(fenced, leftMs, slowRounds);
             let wasSent = true;
             let wasReady = false;
             let failure;
@@ -1390,7 +1509,8 @@ class Cluster {
             }
             finally {
                 scope.wasSent ||= wasSent;
-                scope.outlastsOutages ||= wasSent && Boolean(call.startsWatch || (call.waits && attempt.patienceMs));
+                scope.outlastsOutages ||=
+                    wasSent && Boolean(call.startsWatch || call.startsWait || (call.waits && attempt.patienceMs));
             }
             // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
             node = this.failOver(node);
@@ -1437,11 +1557,12 @@ class Cluster {
         }
     }
 }
-/** A lock request would lose its place at the end of its wait. It keeps it if it reconnects with the same key. */
-function waitingAttempt(call, scope) {
-    const waitMs = Math.min(scope.waitLeftMs, call.isPoll ? MAX_SILENT_WAIT_MS : MAX_REQUEST_MS);
+/** A wait that is not a poll would lose its place at its end. It keeps it if it reconnects with the same key. */
+function waitingAttempt(call, scope, slowRounds) {
+    const waitMs = Math.min(scope.waitLeftMs, call.pollMs ?? MAX_REQUEST_MS);
+    const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, ATTEMPT_TIMEOUT_MS);
     const hangUpMs = waitMs > MAX_SILENT_WAIT_MS ? MAX_SILENT_WAIT_MS : undefined;
-    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs, hangUpMs };
+    return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, silenceMs, patienceMs: waitMs, hangUpMs };
 }
 /**
  * If all nodes have timed out, the request or the network is probably slow, so each such round doubles the time that a
@@ -1462,11 +1583,19 @@ const DEFAULT_LOCK_TTL = "30s";
 const CLEANUP_TIMEOUT_MS = 2_000;
 /** The limit on the messages of a pop, and on the outcomes of a settle. */
 const MAX_BATCH = 1_000;
+/** The reasons with which a renewal says that a lock, or a place in its queue, is gone for good. */
+const TICKET_GONE = ["not_held", "lease_not_found"];
 function processName() {
     return `${(0, node_os_1.hostname)()}:${process.pid}`;
 }
 function unlockCall({ lock, token }) {
     return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
+}
+/** Unlike a renewal of the lease alone, it fails once the holder or waiter has been evicted. */
+function lockRenewalCall(lock) {
+    const { route, params } = unlockCall(lock);
+    const lease = toName("the lock's lease", lock.lease);
+    return { method: "POST", route, params: { ...params, lease }, isRepeatable: true, isRenewal: true };
 }
 /** A worker's dead letter is a message of another queue than the one that the application has named. */
 function queueOf(queue, message) {
@@ -1498,24 +1627,61 @@ async function acquireLock(cluster, name, options) {
         params.owner ??= processName();
         lostPlace.push("lease_not_found");
     }
-    const call = { method: "POST", route: toRoute("locks", name), params };
+    // The TTL of a caller's lease is unknown, but the node renews it during each request.
+    const ttlMs = toMs("ttl", params.ttl ?? DEFAULT_LOCK_TTL);
+    const tryOnce = { method: "POST", route: toRoute("locks", name), params };
+    const enqueue = { ...tryOnce, params: { ...params, enqueue: true }, startsWait: true };
+    const release = (lock, cleanup) => cluster.send(unlockCall(lock), cleanup);
     const scope = cluster.scope(options, options.wait);
-    for (let isLastTry = false;; isLastTry = scope.waitLeftMs === 0) {
+    let call = toMs("wait", options.wait ?? 0) > 0 ? enqueue : tryOnce;
+    for (let isLastTry = false;; isLastTry = call === tryOnce) {
         try {
-            return await waitOnce(cluster, call, scope, (lock, cleanup) => cluster.send(unlockCall(lock), cleanup));
+            const contender = await waitOnce(cluster, call, scope, release);
+            return contender.waiting ? await awaitGrant(cluster, contender, ttlMs, scope) : contender;
         }
         catch (error) {
-            const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
-            const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
-            if (!keepsWaiting && !mayBeFree)
+            if (isLastTry || !hasReason(error, ...lostPlace))
                 throw error;
         }
         await scope.backOff(0);
+        if (scope.waitLeftMs === 0)
+            call = tryOnce;
     }
+}
+/** Renews a place in the queue until it holds the lock, and gives it up if the wait ends first. */
+async function awaitGrant(cluster, place, ttlMs, scope) {
+    // A hung node must not use up the TTL.
+    const pollMs = Math.min(ttlMs * RENEW_AFTER, MAX_SILENT_WAIT_MS);
+    const poll = { ...lockRenewalCall(place), waits: true, pollMs, silenceMs: renewalSilenceMs(ttlMs) };
+    const leave = (timeoutMs) => cluster.send(unlockCall(place), new Scope(timeoutMs)).catch(ignoring("not_held"));
+    try {
+        do {
+            const contender = await cluster.send(poll, scope);
+            if (!contender.waiting)
+                return contender;
+        } while (scope.waitLeftMs > 0);
+    }
+    catch (error) {
+        // If this fails too, the place expires with its lease.
+        if (!hasReason(error, ...TICKET_GONE))
+            await leave(CLEANUP_TIMEOUT_MS).catch(() => { });
+        throw error;
+    }
+    const name = JSON.stringify(place.lock);
+    await leave(Math.max(Math.min(scope.leftMs, ttlMs), CLEANUP_TIMEOUT_MS)).catch((error) => {
+        throw new KvdError("outcome_unknown", `the request for lock ${name} may stay queued until its lease expires: ${error}`);
+    });
+    throw new KvdError("locked", `lock ${name} is still held by another client at the end of the wait`);
 }
 async function popMessage(cluster, queue, options) {
     const params = toParams(options, "wait", "visibility", "maxAttempts");
-    const call = { method: "POST", route: toRoute("queues", queue, "pop"), params, isPoll: true };
+    const call = {
+        method: "POST",
+        route: toRoute("queues", queue, "pop"),
+        params,
+        waits: true,
+        pollMs: MAX_SILENT_WAIT_MS,
+    };
     const scope = cluster.scope(options, options.wait);
     const release = (message, cleanup) => cluster.send(messageCall(queue, message, "release"), cleanup);
     for (;;) {
@@ -1532,7 +1698,7 @@ async function popMessage(cluster, queue, options) {
 }
 /** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
 async function popBatch(cluster, queue, params, scope) {
-    const call = { ...batchCall(queue, "batch/pop", params), isPoll: true };
+    const call = { ...batchCall(queue, "batch/pop", params), waits: true, pollMs: MAX_SILENT_WAIT_MS };
     const started = performance.now();
     let response;
     try {
@@ -1566,7 +1732,7 @@ async function popBatch(cluster, queue, params, scope) {
 async function waitOnce(cluster, call, scope, undo) {
     scope.signal?.throwIfAborted();
     const write = new KeyedWrite(cluster.keys);
-    const keyed = { ...call, waits: true, write };
+    const keyed = { ...call, write };
     try {
         return await cluster.send(keyed, scope);
     }
@@ -1601,17 +1767,15 @@ class Claim {
     #renewal;
     #ttlMs;
     #loss;
-    #isReleased;
     #controller = new AbortController();
     #deadline = Infinity;
     #cancelTimer = () => { };
-    constructor(cluster, renewal, ttlMs, loss, isReleased) {
+    constructor(cluster, renewal, ttlMs, loss) {
         this.silenceMs = renewalSilenceMs(ttlMs);
         this.#cluster = cluster;
         this.#renewal = { ...renewal, silenceMs: this.silenceMs };
         this.#ttlMs = ttlMs;
         this.#loss = loss;
-        this.#isReleased = isReleased;
     }
     get signal() {
         return this.#controller.signal;
@@ -1644,8 +1808,6 @@ class Claim {
             this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
             this.#cancelTimer();
             this.#cancelTimer = atTime(this.#deadline, () => this.end());
-            if (renewed > started && (await this.#isReleased(new Scope(this.silenceMs, this.signal))))
-                this.end();
             if (!this.lost)
                 await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
         }
@@ -1667,32 +1829,57 @@ class Claim {
         return -Infinity;
     }
 }
+/** For a lock that the client knows anything about, a function that reports whether it is lost or released. */
+const lossChecks = new WeakMap();
+function isKnownLost(lock) {
+    return lossChecks.get(lock)?.() ?? false;
+}
+async function renewLock(cluster, lock, scope) {
+    await sendForLock(cluster, lock, lockRenewalCall(lock), scope);
+}
+async function releaseLock(cluster, lock, scope) {
+    await sendForLock(cluster, lock, unlockCall(lock), scope);
+    lossChecks.set(lock, () => true);
+}
+async function sendForLock(cluster, lock, call, scope) {
+    try {
+        await cluster.send(call, scope);
+    }
+    catch (error) {
+        if (hasReason(error, ...TICKET_GONE))
+            lossChecks.set(lock, () => true);
+        throw error;
+    }
+}
 async function holdLock(cluster, name, given, work) {
     const options = copyCallOptions(given, "ttl", "wait", "owner", "shared");
     checkCallback("the last argument of hold", work);
     const requested = performance.now();
     const lock = await acquireLock(cluster, name, options);
-    const renewal = { method: "POST", route: toRoute("leases", lock.lease) };
     const loss = new KvdError("lock_lost", `lock ${JSON.stringify(name)} was not renewed in time, or has been released`);
     const ttlMs = toMs("ttl", options.ttl ?? DEFAULT_LOCK_TTL);
-    const claim = new Claim(cluster, renewal, ttlMs, loss, (scope) => isLockReleased(cluster, lock, scope));
+    const claim = new Claim(cluster, lockRenewalCall(lock), ttlMs, loss);
+    lossChecks.set(lock, () => claim.lost);
+    const scope = new LockScope(lock, cluster.id, () => isKnownLost(lock));
     // The caller's signal tells the work to stop, but the lock is renewed until it has.
     const stop = new AbortController();
-    const ignoreCaller = onAbort(options.signal, (reason) => stop.abort(reason));
-    onAbort(claim.signal, (reason) => stop.abort(reason));
+    // The listeners of the signal are part of the work, so their writes are fenced too.
+    const abort = (reason) => withFences(scope.fences, () => stop.abort(reason));
+    const ignoreCaller = onAbort(options.signal, abort);
+    onAbort(claim.signal, abort);
+    const held = {
+        lock,
+        signal: stop.signal,
+        get lost() {
+            return claim.lost;
+        },
+    };
     let result;
     let wasHeld;
     try {
         await claim.start(requested, options.signal);
         stop.signal.throwIfAborted();
-        result = await work({
-            lock,
-            signal: stop.signal,
-            get lost() {
-                return claim.lost;
-            },
-        });
-        await completeWork(result);
+        result = await scope.run(() => work(held));
     }
     catch (error) {
         // Node's own functions wrap the reason of an aborted signal.
@@ -1706,16 +1893,14 @@ async function holdLock(cluster, name, given, work) {
         throw loss;
     return result;
 }
-/** A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again. */
-async function isLockReleased(cluster, lock, scope) {
-    try {
-        const query = { method: "GET", route: toRoute("leases", lock.lease) };
-        const { locks } = await cluster.current.send(query, scope);
-        return locks.length === 0;
-    }
-    catch {
-        return false;
-    }
+/** Runs work in the scope of a lock that the caller renews and releases. */
+async function runFenced(cluster, lock, work) {
+    const fence = toFence(lock);
+    checkCallback("the last argument of fenced", work);
+    // If another process has acquired the lock, this may be the client's first request.
+    if (cluster.id === undefined)
+        await cluster.send({ ...KEY_REQUEST, isRepeatable: true }, cluster.scope());
+    return new LockScope(fence, cluster.id, () => isKnownLost(lock)).run(work);
 }
 /** Returns whether the lock was held until now. If the release fails, the lock expires instead. */
 async function releaseClaim(cluster, lock, claim, { timeout }) {
@@ -2126,6 +2311,8 @@ class QueueWorker {
     #outage;
     #settler;
     #stop = new AbortController();
+    /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
+    #fences = currentFences();
     /** The number of handlers that have not returned, even if they were aborted. */
     #running = 0;
     /** The jobs of those that were not aborted. */
@@ -2269,6 +2456,10 @@ class QueueWorker {
         }
     }
     #recordFailure(taken, error) {
+        // Without its lock, the worker would use up the attempts of all jobs.
+        const hasLostLock = hasReason(error, "fenced") && this.#fences.some(({ state }) => state !== "held");
+        if (hasLostLock && !this.#isStopping)
+            this.#fail(error);
         const isSnooze = error instanceof Snooze;
         if (isSnooze || this.#isStopping) {
             this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
@@ -2293,7 +2484,7 @@ class QueueWorker {
             // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.
             this.#active.delete(taken);
             taken.isLossInDoubt = true;
-            taken.abort(error);
+            withFences(this.#fences, () => taken.abort(error));
         }
         else {
             this.#abort(taken, error);
@@ -2304,7 +2495,7 @@ class QueueWorker {
     #abort(taken, error) {
         this.#active.delete(taken);
         this.#recordFailure(taken, error);
-        taken.abort(error);
+        withFences(this.#fences, () => taken.abort(error));
         this.#wake();
     }
     /** The result cancels the timers. */
@@ -2324,7 +2515,7 @@ class QueueWorker {
     }
     #report(error, message) {
         try {
-            this.#settings.onError(error, message);
+            withFences(this.#fences, () => this.#settings.onError(error, message));
         }
         catch (thrown) {
             this.#fail(thrown);
@@ -2508,7 +2699,7 @@ async function* streamLeaders(cluster, route, scope) {
     scope.outage = cluster.newOutageReporter();
     let holder;
     for (;;) {
-        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, isPoll: true };
+        const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, pollMs: MAX_SILENT_WAIT_MS };
         const leader = firstHolder(await cluster.send(call, scope));
         scope.outlastsOutages = true;
         const token = leader?.token ?? 0;
@@ -2991,12 +3182,9 @@ async function readJobs(cluster, jobs, scope) {
     const { results } = await cluster.send(call, scope);
     return results.map((result) => result.job_state);
 }
+const READS = ["get", "getMany", "list", "getJob", "jobStates"];
 const OPERATIONS = [
-    "get",
-    "getMany",
-    "list",
-    "getJob",
-    "jobStates",
+    ...READS,
     "put",
     "delete",
     "increment",
@@ -3011,6 +3199,8 @@ const OPERATIONS = [
 class TransactionRun {
     compares = [];
     acks = [];
+    /** Those of the call of `transact`, and of each scope in which a write was buffered. */
+    fences = new Set(currentFences());
     hasEnded = false;
     isCommitted = false;
     #cluster;
@@ -3078,9 +3268,13 @@ class TransactionRun {
     /** Returns the methods that fn may call. The failure of any of them fails the run. */
     #operations() {
         const guarded = OPERATIONS.map((name) => {
+            const isWrite = !READS.some((read) => read === name);
             const operation = (...args) => {
                 try {
                     this.#checkSize();
+                    if (isWrite)
+                        for (const fence of currentFences())
+                            this.fences.add(fence);
                     const result = Reflect.apply(this[name], this, args);
                     return result instanceof Promise ? this.#guard(result) : result;
                 }
@@ -3345,7 +3539,8 @@ async function runTransaction(cluster, fn, options) {
         }
         const body = encodeTxn(ops, { compares: tx.compares, fences });
         const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
-        const { succeeded, results } = await cluster.send(commit, scope).catch((error) => {
+        const response = withFences([...tx.fences], () => cluster.send(commit, scope));
+        const { succeeded, results } = await response.catch((error) => {
             if (hasReason(error, "conflict"))
                 return { succeeded: false, results: [] };
             const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
@@ -3591,12 +3786,19 @@ class Client {
             throw invalid("the wait", wait, "one of the options");
         return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
     }
+    /** Fails with "not_held" or "lease_not_found" if the lock has expired or been released, also by force. */
     async renew(lock, options = {}) {
-        await this.renewLease(lock.lease, options);
+        toParams(options);
+        await renewLock(this.#cluster, lock, this.#cluster.scope(options));
     }
     async unlock(lock, options = {}) {
         toParams(options);
-        await this.#send(unlockCall(lock), options);
+        await releaseLock(this.#cluster, lock, this.#cluster.scope(options));
+    }
+    /** Runs work in the scope of a lock of this cluster, as `hold` does, but neither renews nor releases the lock. */
+    async fenced(lock, work, ...extra) {
+        rejectExtraOptions("fenced", extra);
+        return runFenced(this.#cluster, lock, work);
     }
     hold(name, ...args) {
         if (args.length === 3)

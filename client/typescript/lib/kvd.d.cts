@@ -204,7 +204,7 @@ export type LockOptions = HoldOptions & {
 };
 /** A lock that `Client.hold` renews. */
 export type HeldLock = {
-    /** Pass it as a fence to writes. */
+    /** Its token is for other systems. Writes to kvd within `hold` need no explicit fence. */
     readonly lock: Lock;
     /**
      * Aborts before the lock can expire, unless the event loop is blocked. It also aborts at the release, and with the
@@ -558,6 +558,8 @@ export declare function hasReason(error: unknown, ...reasons: string[]): boolean
 export declare function bytes(record: {
     value_base64?: string;
 }): ReturnType<Uint8Array["slice"]>;
+/** Calls fn outside the scopes of all locks, for writes that should not depend on them. Explicit fences still apply. */
+export declare function unfenced<T>(fn: () => T): T;
 type LockedWork<T> = (held: HeldLock) => T | Promise<T>;
 /** Throw or return it from a handler to run the job again after a delay, without using up an attempt. */
 export declare class Snooze extends Error {
@@ -638,11 +640,17 @@ export declare class Client {
     /** Fails with "locked" after the wait. The lock is lost unless it is renewed within its TTL, as `hold` does. */
     lock(name: string, options?: LockOptions): Promise<Lock>;
     lock(name: string, ttl: Duration, wait?: Duration): Promise<Lock>;
+    /** Fails with "not_held" or "lease_not_found" if the lock has expired or been released, also by force. */
     renew(lock: Lock, options?: CallOptions): Promise<void>;
     unlock(lock: Lock, options?: CallOptions): Promise<void>;
+    /** Runs work in the scope of a lock of this cluster, as `hold` does, but neither renews nor releases the lock. */
+    fenced<T>(lock: Fence, work: () => T | Promise<T>, ...extra: never[]): Promise<T>;
     /**
      * Acquires a lock, renews it while work runs, and releases it. Stop working when the signal aborts. If the lock was
      * lost, the result is a KvdError with the reason "lock_lost", or the error that work has thrown.
+     *
+     * Every write that work starts is fenced by the lock, through any client of its cluster. Once the lock is lost or work
+     * has ended, such a write fails with "fenced". `unfenced` opts out.
      */
     hold<T>(name: string, options: HoldOptions, work: LockedWork<T>): Promise<T>;
     hold<T>(name: string, ttl: Duration, wait: Duration, work: LockedWork<T>): Promise<T>;

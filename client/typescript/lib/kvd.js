@@ -1,3 +1,3 @@
 // Code generated from kvd's client/typescript/src by "npm run generate". DO NOT EDIT.
 
-export { Client, GiveUp, KvdError, Snooze, bytes, hasReason } from "./kvd.cjs";
+export { Client, GiveUp, KvdError, Snooze, bytes, hasReason, unfenced } from "./kvd.cjs";

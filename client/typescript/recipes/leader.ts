@@ -3,7 +3,7 @@ import { type Client, type HeldLock, hasReason, type Ticket } from "kvd";
 
 type Candidate = { owner: string; signal: AbortSignal; lead(held: HeldLock): Promise<void> };
 
-/** Calls lead in each term of this candidate. It must fence its writes, and end when held.signal aborts. */
+/** Calls lead in each term of this candidate. Its writes are fenced, and it must end when held.signal aborts. */
 export async function campaign(client: Client, name: string, { owner, signal, lead }: Candidate): Promise<void> {
   let reported = "";
   while (!signal.aborted) {

@@ -49,7 +49,7 @@ function onError(error: unknown, message?: Message): void {
 }
 
 async function lead({ lock }: HeldLock): Promise<void> {
-  await client.put("app/reign", String(lock.token), { fences: [lock] });
+  await client.put("app/reign", String(lock.token));
   console.log(`leader ${lock.token}`);
   await sleep(300);
 }

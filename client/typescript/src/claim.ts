@@ -12,9 +12,6 @@ export function renewalSilenceMs(ttlMs: number): number {
   return Math.min(ttlMs * RENEWAL_TIMEOUT, ATTEMPT_TIMEOUT_MS);
 }
 
-/** Runs after each periodic renewal, to detect a loss that does not make the renewal fail. It must not throw. */
-type ReleaseCheck = (scope: Scope) => Promise<boolean>;
-
 /** Renews a lock, and tracks until when it is certain to be held. */
 export class Claim {
   readonly silenceMs: number;
@@ -22,18 +19,16 @@ export class Claim {
   readonly #renewal: Attempt;
   readonly #ttlMs: number;
   readonly #loss: KvdError;
-  readonly #isReleased: ReleaseCheck;
   readonly #controller = new AbortController();
   #deadline = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError, isReleased: ReleaseCheck) {
+  constructor(cluster: Cluster, renewal: Attempt, ttlMs: number, loss: KvdError) {
     this.silenceMs = renewalSilenceMs(ttlMs);
     this.#cluster = cluster;
     this.#renewal = { ...renewal, silenceMs: this.silenceMs };
     this.#ttlMs = ttlMs;
     this.#loss = loss;
-    this.#isReleased = isReleased;
   }
 
   get signal(): AbortSignal {
@@ -70,7 +65,6 @@ export class Claim {
       this.#deadline = renewed + this.#ttlMs * LOST_AFTER;
       this.#cancelTimer();
       this.#cancelTimer = atTime(this.#deadline, () => this.end());
-      if (renewed > started && (await this.#isReleased(new Scope(this.silenceMs, this.signal)))) this.end();
       if (!this.lost) await pause(renewed + this.#ttlMs * RENEW_AFTER - performance.now(), this.signal);
     }
   }

@@ -24,7 +24,7 @@ import {
 import { cancelMany, endDeadLetters, toMessageId } from "./bulk.js";
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
-import { holdLock, type LockedWork } from "./hold.js";
+import { holdLock, type LockedWork, releaseLock, renewLock, runFenced } from "./hold.js";
 import { type Page, readJob, readKey, readKeys, readPages, readRange, toJobInfo } from "./reads.js";
 import { guardMissingResults } from "./responses.js";
 import { readLeaseState, readLockState, readLocks } from "./states.js";
@@ -46,6 +46,7 @@ import type {
   Depth,
   Duration,
   EndedDeadLetters,
+  Fence,
   FenceOptions,
   HoldOptions,
   IncrementOptions,
@@ -90,7 +91,7 @@ import type {
   WorkOptions,
   Written,
 } from "./types.js";
-import { acquireLock, messageCall, popMessage, unlockCall } from "./waits.js";
+import { acquireLock, messageCall, popMessage } from "./waits.js";
 import { QueueWorker } from "./worker.js";
 
 const MAX_VERSIONS_PER_PAGE = 10_000;
@@ -277,18 +278,29 @@ export class Client {
     return acquireLock(this.#cluster, name, typeof ttl === "object" ? ttl : { ttl, wait });
   }
 
+  /** Fails with "not_held" or "lease_not_found" if the lock has expired or been released, also by force. */
   async renew(lock: Lock, options: CallOptions = {}): Promise<void> {
-    await this.renewLease(lock.lease, options);
+    toParams(options);
+    await renewLock(this.#cluster, lock, this.#cluster.scope(options));
   }
 
   async unlock(lock: Lock, options: CallOptions = {}): Promise<void> {
     toParams(options);
-    await this.#send(unlockCall(lock), options);
+    await releaseLock(this.#cluster, lock, this.#cluster.scope(options));
+  }
+
+  /** Runs work in the scope of a lock of this cluster, as `hold` does, but neither renews nor releases the lock. */
+  async fenced<T>(lock: Fence, work: () => T | Promise<T>, ...extra: never[]): Promise<T> {
+    rejectExtraOptions("fenced", extra);
+    return runFenced(this.#cluster, lock, work);
   }
 
   /**
    * Acquires a lock, renews it while work runs, and releases it. Stop working when the signal aborts. If the lock was
    * lost, the result is a KvdError with the reason "lock_lost", or the error that work has thrown.
+   *
+   * Every write that work starts is fenced by the lock, through any client of its cluster. Once the lock is lost or work
+   * has ended, such a write fails with "fenced". `unfenced` opts out.
    */
   hold<T>(name: string, options: HoldOptions, work: LockedWork<T>): Promise<T>;
   hold<T>(name: string, ttl: Duration, wait: Duration, work: LockedWork<T>): Promise<T>;

@@ -11,6 +11,7 @@ import {
   KvdError,
   NotSentError,
 } from "./errors.js";
+import { addFences, fencesFor } from "./fences.js";
 import { KEY_REQUEST, KeyedWrite, KeyStack } from "./idempotency.js";
 import { Membership } from "./membership.js";
 import { OutageReporter } from "./outage.js";
@@ -28,8 +29,10 @@ export type Call = Attempt & {
   write?: KeyedWrite;
   /** Each attempt waits for what is left of the scope's wait. */
   waits?: boolean;
-  /** The caller repeats a wait that has found nothing, and loses no place by that. */
-  isPoll?: boolean;
+  /** The caller repeats a wait that has found nothing after this long, and loses no place by that. */
+  pollMs?: number;
+  /** It takes a place in a queue without waiting itself, and is retried like a wait. */
+  startsWait?: boolean;
   /** The request does no harm if it is applied twice, so it needs no idempotency key. */
   isRepeatable?: boolean;
   /** The duration grows with the data, so one attempt may use the whole timeout. */
@@ -44,6 +47,7 @@ export type Call = Attempt & {
 export class Cluster {
   readonly endpoints: Endpoint[];
   readonly keys = new KeyStack();
+  readonly #membership = new Membership(() => this.endpoints);
   readonly #startingWatches = new Set<Promise<unknown>>();
   #current: Endpoint;
   readonly #timeoutMs?: number;
@@ -66,7 +70,7 @@ export class Cluster {
     const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
     const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
     const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
-    const shared = { headers, agent, allowTokenInClear, membership: new Membership(() => this.endpoints) };
+    const shared = { headers, agent, allowTokenInClear, membership: this.#membership };
     this.endpoints = urls.map((url, index) => new Endpoint(url, () => peersOf(index), shared));
     this.#current = this.endpoints[randomize ? randomInt(urls.length) : 0] as Endpoint;
     this.#timeoutMs = timeout === undefined ? undefined : toMs("timeout", timeout);
@@ -78,6 +82,11 @@ export class Cluster {
   get portHint(): string {
     if (this.endpoints.some((endpoint) => endpoint.hasResponded)) return "";
     return "; no endpoint has ever responded: check that they name the HTTP port (7402 by default), not gRPC";
+  }
+
+  /** Is undefined before the first request, and if a proxy withholds it. */
+  get id(): string | undefined {
+    return this.#membership.cluster;
   }
 
   get current(): Endpoint {
@@ -124,7 +133,10 @@ export class Cluster {
     done.abort();
   }
 
-  /** All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. */
+  /**
+   * All attempts share an idempotency key, so a write is applied at most once, and a wait keeps its place. Every write
+   * passes here, and gets the fences of the locks in whose scopes it has started.
+   */
   async send<T>(call: Call, scope: Scope): Promise<T> {
     let cause = "the call has timed out";
     if (this.#startingWatches.size > 0 && !call.startsWatch && !call.isRenewal) {
@@ -134,9 +146,11 @@ export class Cluster {
 
     const isWrite = call.method !== "GET" && !call.isRepeatable;
     const write = isWrite ? (call.write ?? new KeyedWrite(this.keys)) : undefined;
+    const fences = isWrite ? fencesFor(call) : [];
     const keyEnd = performance.now() + RETRY_WINDOW_MS;
     // A wait may outlive its key, because a duplicate grant or delivery expires by itself.
-    const retryEnd = isWrite && !call.waits ? keyEnd : Infinity;
+    const retryEnd = isWrite && !call.waits && !call.startsWait ? keyEnd : Infinity;
+    let { params } = call;
     let node = this.#current;
     let mayBeApplied = false;
     let unreachable = 0;
@@ -144,12 +158,19 @@ export class Cluster {
     let failures = 0;
 
     while (!scope.isOver && performance.now() < retryEnd) {
+      const needsKey = write !== undefined && !write.takeKey();
+      // A new client learns its cluster with its first key. Only a retry with the same fences can reveal an outcome.
+      const mayLearnCluster = needsKey && this.id === undefined;
+      if (!mayLearnCluster && !mayBeApplied) params = addFences(call.params, fences, this.#membership);
+
       // A node looks up the idempotency key after it has read the body, which must happen before the key expires.
       const bodyEnd = mayBeApplied && call.body ? retryEnd + ATTEMPT_TIMEOUT_MS : Infinity;
       const leftMs = Math.min(scope.leftMs, bodyEnd - performance.now());
       const slowRounds = Math.floor(abandoned / this.endpoints.length);
-      const attempt = call.waits ? waitingAttempt(call, scope) : limitedAttempt(call, leftMs, slowRounds);
-      const needsKey = write !== undefined && !write.takeKey();
+      const fenced = { ...call, params };
+      const attempt = call.waits
+        ? waitingAttempt(fenced, scope, slowRounds)
+        : limitedAttempt(fenced, leftMs, slowRounds);
 
       let wasSent = true;
       let wasReady = false;
@@ -192,7 +213,8 @@ export class Cluster {
         wasSent = !(error instanceof NotSentError);
       } finally {
         scope.wasSent ||= wasSent;
-        scope.outlastsOutages ||= wasSent && Boolean(call.startsWatch || (call.waits && attempt.patienceMs));
+        scope.outlastsOutages ||=
+          wasSent && Boolean(call.startsWatch || call.startsWait || (call.waits && attempt.patienceMs));
       }
 
       // A caller's AbortSignal.timeout may be the only sign of a hung node, so an abort also fails over.
@@ -238,11 +260,12 @@ export class Cluster {
   }
 }
 
-/** A lock request would lose its place at the end of its wait. It keeps it if it reconnects with the same key. */
-function waitingAttempt(call: Call, scope: Scope): Attempt {
-  const waitMs = Math.min(scope.waitLeftMs, call.isPoll ? MAX_SILENT_WAIT_MS : MAX_REQUEST_MS);
+/** A wait that is not a poll would lose its place at its end. It keeps it if it reconnects with the same key. */
+function waitingAttempt(call: Call, scope: Scope, slowRounds: number): Attempt {
+  const waitMs = Math.min(scope.waitLeftMs, call.pollMs ?? MAX_REQUEST_MS);
+  const silenceMs = Math.min((call.silenceMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** slowRounds, ATTEMPT_TIMEOUT_MS);
   const hangUpMs = waitMs > MAX_SILENT_WAIT_MS ? MAX_SILENT_WAIT_MS : undefined;
-  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, patienceMs: waitMs, hangUpMs };
+  return { ...call, params: { ...call.params, wait: formatMs(waitMs) }, silenceMs, patienceMs: waitMs, hangUpMs };
 }
 
 /**

@@ -14,6 +14,8 @@ type Member = { readonly host: string; identify(scope: Scope, silenceMs?: number
 
 export class Membership {
   cluster?: string;
+  /** The clusters that the current one has replaced. */
+  readonly #replaced = new Set<ClusterId>();
   readonly #members: () => Member[];
   /** It outlasts a node's outage, which must not resolve a disagreement. */
   readonly #reported = new Map<Member, string>();
@@ -25,6 +27,11 @@ export class Membership {
 
   isVerified(node: Member): boolean {
     return this.#verified.has(node);
+  }
+
+  /** A lock of a replaced cluster is lost, so it must go on fencing writes. So must one that may be of this cluster. */
+  mayHaveUsed(id: ClusterId): boolean {
+    return id === undefined || this.cluster === undefined || id === this.cluster || this.#replaced.has(id);
   }
 
   /** A proxy may withhold the ID from `identify`, but pass it in other responses. */
@@ -100,6 +107,7 @@ export class Membership {
     const successor = ids.find((id) => id && hasMajority(id));
     if (!successor || ids.includes(this.cluster)) return;
     this.doubtAll();
+    this.#replaced.add(this.cluster);
     this.cluster = successor;
   }
 }

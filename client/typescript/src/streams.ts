@@ -1,7 +1,7 @@
 // Watches of keys and of leaders.
 
 import { toMs } from "./arguments.js";
-import type { Cluster } from "./cluster.js";
+import { type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
 import { chunks } from "./endpoint.js";
 import { isRetryable, KvdError, NetworkError, NotSentError } from "./errors.js";
 import { parseResponse } from "./responses.js";
@@ -197,7 +197,7 @@ export async function* streamLeaders(
   scope.outage = cluster.newOutageReporter();
   let holder: number | undefined;
   for (;;) {
-    const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, isPoll: true };
+    const call = { method: "GET", route, params: { holder }, waits: holder !== undefined, pollMs: MAX_SILENT_WAIT_MS };
     const leader = firstHolder(await cluster.send(call, scope));
     scope.outlastsOutages = true;
 

@@ -4,6 +4,7 @@ import { encodeTxn, formatMs, toFences, toParams, toRoute } from "./arguments.js
 import { checkCallback } from "./callbacks.js";
 import { type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
 import { hasReason, isRetryable, KvdError } from "./errors.js";
+import { withFences } from "./fences.js";
 import type { Scope } from "./scope.js";
 import { beginAck } from "./taken.js";
 import { type TransactionBody, TransactionRun } from "./transaction.js";
@@ -38,7 +39,8 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
 
     const body = encodeTxn(ops, { compares: tx.compares, fences });
     const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
-    const { succeeded, results } = await cluster.send<TxnResult>(commit, scope).catch((error) => {
+    const response = withFences([...tx.fences], () => cluster.send<TxnResult>(commit, scope));
+    const { succeeded, results } = await response.catch((error) => {
       if (hasReason(error, "conflict")) return { succeeded: false, results: [] };
       const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
       throw hasTimedOut ? conflictError(conflicts) : tx.restateBounds(error);

@@ -24,6 +24,7 @@ import {
 } from "./counters.js";
 import { AwaitTracker, CancelResult, type CommitResult, PushResult, SumResult } from "./deferred.js";
 import { KvdError } from "./errors.js";
+import { currentFences } from "./fences.js";
 import { compareKeys } from "./keys.js";
 import { byKey, checkSize, readKey, readKeys } from "./reads.js";
 import type { Scope } from "./scope.js";
@@ -55,12 +56,9 @@ import { queueOf } from "./waits.js";
 export type TransactionBody<T> = (tx: Transaction) => T | Promise<T>;
 type BufferedPut = Expiry & { value: Buffer };
 
+const READS = ["get", "getMany", "list", "getJob", "jobStates"] as const;
 const OPERATIONS = [
-  "get",
-  "getMany",
-  "list",
-  "getJob",
-  "jobStates",
+  ...READS,
   "put",
   "delete",
   "increment",
@@ -76,6 +74,8 @@ const OPERATIONS = [
 export class TransactionRun implements Transaction {
   readonly compares: Compare[] = [];
   readonly acks: { queue: string; id: string; message: Delivered }[] = [];
+  /** Those of the call of `transact`, and of each scope in which a write was buffered. */
+  readonly fences = new Set(currentFences());
   hasEnded = false;
   isCommitted = false;
   readonly #cluster: Cluster;
@@ -151,9 +151,11 @@ export class TransactionRun implements Transaction {
   /** Returns the methods that fn may call. The failure of any of them fails the run. */
   #operations(): Transaction {
     const guarded = OPERATIONS.map((name) => {
+      const isWrite = !READS.some((read) => read === name);
       const operation = (...args: unknown[]) => {
         try {
           this.#checkSize();
+          if (isWrite) for (const fence of currentFences()) this.fences.add(fence);
           const result = Reflect.apply(this[name], this, args);
           return result instanceof Promise ? this.#guard(result) : result;
         } catch (error) {

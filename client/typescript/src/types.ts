@@ -115,7 +115,7 @@ export type HoldOptions = CallOptions & { ttl?: Duration; wait?: Duration; owner
 export type LockOptions = HoldOptions & { lease?: string };
 /** A lock that `Client.hold` renews. */
 export type HeldLock = {
-  /** Pass it as a fence to writes. */
+  /** Its token is for other systems. Writes to kvd within `hold` need no explicit fence. */
   readonly lock: Lock;
   /**
    * Aborts before the lock can expire, unless the event loop is blocked. It also aborts at the release, and with the

@@ -2,9 +2,10 @@
 // one has ended before the caller's wait.
 
 import { hostname } from "node:os";
-import { toCount, toParams, toRoute } from "./arguments.js";
-import type { Call, Cluster } from "./cluster.js";
-import { hasReason, KvdError } from "./errors.js";
+import { toCount, toMs, toName, toParams, toRoute } from "./arguments.js";
+import { RENEW_AFTER, renewalSilenceMs } from "./claim.js";
+import { type Call, type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
+import { hasReason, ignoring, KvdError } from "./errors.js";
 import { KeyedWrite } from "./idempotency.js";
 import { completePayload } from "./responses.js";
 import { Scope } from "./scope.js";
@@ -15,12 +16,22 @@ export const CLEANUP_TIMEOUT_MS = 2_000;
 /** The limit on the messages of a pop, and on the outcomes of a settle. */
 export const MAX_BATCH = 1_000;
 
+/** The reasons with which a renewal says that a lock, or a place in its queue, is gone for good. */
+export const TICKET_GONE = ["not_held", "lease_not_found"];
+
 function processName(): string {
   return `${hostname()}:${process.pid}`;
 }
 
 export function unlockCall({ lock, token }: Lock): Call {
   return { method: "DELETE", route: toRoute("locks", lock), params: { token: toCount("the lock's token", token) } };
+}
+
+/** Unlike a renewal of the lease alone, it fails once the holder or waiter has been evicted. */
+export function lockRenewalCall(lock: Lock): Call {
+  const { route, params } = unlockCall(lock);
+  const lease = toName("the lock's lease", lock.lease);
+  return { method: "POST", route, params: { ...params, lease }, isRepeatable: true, isRenewal: true };
 }
 
 /** A worker's dead letter is a message of another queue than the one that the application has named. */
@@ -46,6 +57,9 @@ export function explainOldNode(error: unknown): unknown {
   return new KvdError("unsupported", `a worker needs nodes that are newer than kvd 1.4: upgrade them first (${error})`);
 }
 
+/** A grant, or with `waiting`, a place in the queue of a lock. */
+type Contender = Lock & { waiting?: boolean };
+
 export async function acquireLock(cluster: Cluster, name: string, options: LockOptions): Promise<Lock> {
   const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
   const lostPlace = ["not_held", "request_expired"];
@@ -56,23 +70,63 @@ export async function acquireLock(cluster: Cluster, name: string, options: LockO
     lostPlace.push("lease_not_found");
   }
 
-  const call = { method: "POST", route: toRoute("locks", name), params };
+  // The TTL of a caller's lease is unknown, but the node renews it during each request.
+  const ttlMs = toMs("ttl", params.ttl ?? DEFAULT_LOCK_TTL);
+  const tryOnce = { method: "POST", route: toRoute("locks", name), params };
+  const enqueue = { ...tryOnce, params: { ...params, enqueue: true }, startsWait: true };
+  const release = (lock: Lock, cleanup: Scope) => cluster.send(unlockCall(lock), cleanup);
   const scope = cluster.scope(options, options.wait);
-  for (let isLastTry = false; ; isLastTry = scope.waitLeftMs === 0) {
+  let call: Call = toMs("wait", options.wait ?? 0) > 0 ? enqueue : tryOnce;
+  for (let isLastTry = false; ; isLastTry = call === tryOnce) {
     try {
-      return await waitOnce<Lock>(cluster, call, scope, (lock, cleanup) => cluster.send(unlockCall(lock), cleanup));
+      const contender = await waitOnce<Contender>(cluster, call, scope, release);
+      return contender.waiting ? await awaitGrant(cluster, contender, ttlMs, scope) : contender;
     } catch (error) {
-      const keepsWaiting = hasReason(error, "locked") && scope.waitLeftMs > 0;
-      const mayBeFree = hasReason(error, ...lostPlace) && !isLastTry;
-      if (!keepsWaiting && !mayBeFree) throw error;
+      if (isLastTry || !hasReason(error, ...lostPlace)) throw error;
     }
     await scope.backOff(0);
+    if (scope.waitLeftMs === 0) call = tryOnce;
   }
+}
+
+/** Renews a place in the queue until it holds the lock, and gives it up if the wait ends first. */
+async function awaitGrant(cluster: Cluster, place: Lock, ttlMs: number, scope: Scope): Promise<Lock> {
+  // A hung node must not use up the TTL.
+  const pollMs = Math.min(ttlMs * RENEW_AFTER, MAX_SILENT_WAIT_MS);
+  const poll = { ...lockRenewalCall(place), waits: true, pollMs, silenceMs: renewalSilenceMs(ttlMs) };
+  const leave = (timeoutMs: number) =>
+    cluster.send(unlockCall(place), new Scope(timeoutMs)).catch(ignoring("not_held"));
+
+  try {
+    do {
+      const contender = await cluster.send<Contender>(poll, scope);
+      if (!contender.waiting) return contender;
+    } while (scope.waitLeftMs > 0);
+  } catch (error) {
+    // If this fails too, the place expires with its lease.
+    if (!hasReason(error, ...TICKET_GONE)) await leave(CLEANUP_TIMEOUT_MS).catch(() => {});
+    throw error;
+  }
+
+  const name = JSON.stringify(place.lock);
+  await leave(Math.max(Math.min(scope.leftMs, ttlMs), CLEANUP_TIMEOUT_MS)).catch((error) => {
+    throw new KvdError(
+      "outcome_unknown",
+      `the request for lock ${name} may stay queued until its lease expires: ${error}`,
+    );
+  });
+  throw new KvdError("locked", `lock ${name} is still held by another client at the end of the wait`);
 }
 
 export async function popMessage(cluster: Cluster, queue: string, options: PopOptions): Promise<Message | undefined> {
   const params = toParams(options, "wait", "visibility", "maxAttempts");
-  const call = { method: "POST", route: toRoute("queues", queue, "pop"), params, isPoll: true };
+  const call = {
+    method: "POST",
+    route: toRoute("queues", queue, "pop"),
+    params,
+    waits: true,
+    pollMs: MAX_SILENT_WAIT_MS,
+  };
   const scope = cluster.scope(options, options.wait);
 
   const release = (message: Message, cleanup: Scope) => cluster.send(messageCall(queue, message, "release"), cleanup);
@@ -98,7 +152,7 @@ export async function popBatch(
   params: Params,
   scope: Scope,
 ): Promise<Batch | undefined> {
-  const call = { ...batchCall(queue, "batch/pop", params), isPoll: true };
+  const call = { ...batchCall(queue, "batch/pop", params), waits: true, pollMs: MAX_SILENT_WAIT_MS };
   const started = performance.now();
   let response: BatchResponse | undefined;
   try {
@@ -136,7 +190,7 @@ async function waitOnce<T>(
 ): Promise<T> {
   scope.signal?.throwIfAborted();
   const write = new KeyedWrite(cluster.keys);
-  const keyed = { ...call, waits: true, write };
+  const keyed = { ...call, write };
   try {
     return await cluster.send<T>(keyed, scope);
   } catch (error) {

@@ -6,6 +6,7 @@ import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
 import { hasReason, KvdError } from "./errors.js";
 import { describeFailure, GiveUp, isError, Snooze } from "./failures.js";
+import { currentFences, withFences } from "./fences.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import { isTransient, type Outcome, Settler, WORKER_RETRY_MS } from "./settler.js";
@@ -67,6 +68,8 @@ export class QueueWorker {
   readonly #outage: OutageReporter;
   readonly #settler: Settler;
   readonly #stop = new AbortController();
+  /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
+  readonly #fences = currentFences();
 
   /** The number of handlers that have not returned, even if they were aborted. */
   #running = 0;
@@ -210,6 +213,10 @@ export class QueueWorker {
   }
 
   #recordFailure(taken: TakenJob, error: unknown): void {
+    // Without its lock, the worker would use up the attempts of all jobs.
+    const hasLostLock = hasReason(error, "fenced") && this.#fences.some(({ state }) => state !== "held");
+    if (hasLostLock && !this.#isStopping) this.#fail(error);
+
     const isSnooze = error instanceof Snooze;
     if (isSnooze || this.#isStopping) {
       this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
@@ -235,7 +242,7 @@ export class QueueWorker {
       // The handler's own ack may have overtaken the renewal, so only its end tells whether this is an error.
       this.#active.delete(taken);
       taken.isLossInDoubt = true;
-      taken.abort(error);
+      withFences(this.#fences, () => taken.abort(error));
     } else {
       this.#abort(taken, error);
     }
@@ -246,7 +253,7 @@ export class QueueWorker {
   #abort(taken: TakenJob, error: KvdError): void {
     this.#active.delete(taken);
     this.#recordFailure(taken, error);
-    taken.abort(error);
+    withFences(this.#fences, () => taken.abort(error));
     this.#wake();
   }
 
@@ -267,7 +274,7 @@ export class QueueWorker {
 
   #report(error: unknown, message?: Message): void {
     try {
-      this.#settings.onError(error, message);
+      withFences(this.#fences, () => this.#settings.onError(error, message));
     } catch (thrown) {
       this.#fail(thrown);
     }

@@ -11,6 +11,7 @@ import { aborts, client, ENDPOINTS, fails, KEYS_PATH, startMock, startProgram, u
 
 /** Longer than an ordinary attempt. */
 const SLOW_MS = 6500;
+const PLACE = { lock: "l", token: 1, lease: "1", waiting: true };
 const LARGE = "x".repeat(1 << 20);
 
 const reply = (res: ServerResponse, body: object, status = 200) => res.writeHead(status).end(JSON.stringify(body));
@@ -59,11 +60,13 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
   for (const [name, wait] of Object.entries(WAITS)) {
     test(`${name} reports each outage and each cause once`, async (t) => {
       let isOverloaded = false;
-      const node = await startMock(t, (_, res, { pathname, search }) => {
+      const node = await startMock(t, (req, res, { pathname, search }) => {
         const error = { reason: "overloaded", message: `request ${"x".repeat(node.requests.length)}` };
         if (isOverloaded) reply(res, { error }, 503);
         else if (pathname === "/v1/watch") res.write("id: 1\nevent: progress\ndata: {}\n\n");
         else if (pathname === "/v1/keys") reply(res, { revision: 1 });
+        else if (search.includes("enqueue")) reply(res, PLACE, 202);
+        else if (req.method === "DELETE") reply(res, {});
         else if (search === "") reply(res, { queue: [] });
       });
       const reports: string[] = [];
@@ -117,15 +120,15 @@ describe("failures", { concurrency: true, timeout: 240_000 }, () => {
   });
 
   test("a wait reports a node without a quorum once, and keeps its request", async (t) => {
-    const node = await startMock(t, () => {});
+    const node = await startMock(t, (_, res, { searchParams }) => searchParams.has("wait") || reply(res, PLACE, 202));
     node.readiness = 503;
     const reports: string[] = [];
     const stop = new AbortController();
     t.after(() => stop.abort());
     const c = new Client([node.url], { onOutage: ({ message }) => reports.push(message) });
-    const result = aborts(c.lock("l", { wait: Infinity, signal: stop.signal }));
+    const result = aborts(c.lock("l", { ttl: "1h", wait: Infinity, signal: stop.signal }));
     await until(() => node.probes > 3);
-    assert.deepEqual([reports.length, node.requests.length], [1, 1]);
+    assert.deepEqual([reports.length, node.requests.length], [1, 2]);
     assert.match(String(reports), /no node is ready/);
     stop.abort();
     await result;

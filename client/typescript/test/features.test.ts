@@ -72,7 +72,7 @@ describe("features", { concurrency: 6, timeout: 240_000 }, () => {
 
   test("a wait that has lost its place queues again", async (t) => {
     const proxy = await startProxy(t);
-    proxy.errors.push("not_held", "locked", "lease_not_found", "request_expired");
+    proxy.errors.push("not_held", "lease_not_found", "request_expired");
     await proxy.only.lock(t.name, { ttl: "1h", wait: "1d" });
     await fails(proxy.only.lock(t.name, { wait: "100ms", timeout: 60 }), "locked");
   });

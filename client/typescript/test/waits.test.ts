@@ -5,7 +5,7 @@ import type { ServerResponse } from "node:http";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "kvd";
-import { aborts, client, startMock, startProgram, startProxy, until } from "./helpers.js";
+import { aborts, client, fails, startMock, startProgram, startProxy, until } from "./helpers.js";
 
 /** Makes a program skip all but one second of each timer that ends a silence of 50 s. */
 const SKIP_SILENCE = `
@@ -38,26 +38,65 @@ describe("waits", { concurrency: true, timeout: 240_000 }, () => {
     await Promise.all(waits);
   });
 
-  test("a lock waiter reconnects after 50 s, and keeps its place", async (t) => {
+  test("a lock waiter keeps its place over many requests and TTLs", async (t) => {
     const { name } = t;
     const proxy = await startProxy(t);
     const tokens = async () => (await client.lockState(name)).queue.map(({ token }) => token);
     const holder = await client.lock(name, { ttl: "1h" });
-    const code = `${SKIP_SILENCE} await c.unlock(await c.lock(${JSON.stringify(name)}, { wait: Infinity }));`;
-    const program = startProgram(t, [proxy.url], code);
+    const first = proxy.only.lock(name, { ttl: 9, wait: Infinity });
     await until(async () => (await tokens()).length === 2);
     const last = client.lock(name, { wait: Infinity });
     await until(async () => (await tokens()).length === 3);
     const before = await tokens();
 
-    // A node gives a closed connection 2 s to return.
-    const requests = () => proxy.requests.filter(waitOf).length;
-    const sent = requests();
-    await until(() => requests() > sent + 4);
+    await until(() => proxy.requests.filter(waitOf).length > 5);
+    assert.deepEqual(new Set(proxy.requests.map(waitOf)), new Set([null, "3000ms"]));
     assert.deepEqual(await tokens(), before);
     await client.unlock(holder);
-    assert.deepEqual([await program.exit, program.stderr], [[0, null], ""]);
+    assert.deepEqual(Object.keys(await first), ["lock", "token", "lease"]);
+    await client.unlock(await first);
     await client.unlock(await last);
+    assert.deepEqual([(await first).token, (await last).token], before.slice(1));
+  });
+
+  test("a lock waiter leaves the queue at the end of its wait, and when it is canceled", async ({ name }) => {
+    const waiting = async () => (await client.lockState(name)).waiting;
+    await client.lock(name, { ttl: "1h" });
+    await fails(client.lock(name, { ttl: "1h", wait: 0.2, timeout: 60 }), "locked");
+    assert.equal(await waiting(), 0);
+
+    const stop = new AbortController();
+    const canceled = aborts(client.lock(name, { ttl: "1h", wait: Infinity, signal: stop.signal }));
+    await until(waiting);
+    stop.abort();
+    await canceled;
+    await until(async () => !(await waiting()));
+  });
+
+  test("a waiter that is evicted queues again", async ({ name }) => {
+    const waiter = async () => (await client.lockState(name)).queue[1]?.token;
+    const holder = await client.lock(name, { ttl: "1h" });
+    const lock = client.lock(name, { wait: Infinity });
+    await until(waiter);
+    const token = (await waiter()) ?? 0;
+    await client.unlock({ ...holder, token });
+    await until(waiter);
+    await client.unlock(holder);
+    assert.ok((await lock).token > token);
+  });
+
+  test("a raw wait reconnects after 50 s with its idempotency key", async (t) => {
+    const keys: unknown[] = [];
+    const node = await startMock(t, ({ headers }, res) => {
+      if (keys.push([headers["idempotency-key"], headers["idempotency-retry"]]) === 2) res.end("{}");
+    });
+    const code = `${SKIP_SILENCE} await c.request("POST", "locks/l", { ttl: 30, wait: 200 });`;
+    const program = startProgram(t, [node.url], code);
+    assert.deepEqual([await program.exit, program.stderr], [[0, null], ""]);
+    assert.deepEqual(keys, [
+      ["issued", undefined],
+      ["issued", "1"],
+    ]);
   });
 
   test("all waits of a client share their probes, which end with the last one", async (t) => {
@@ -133,10 +172,10 @@ describe("waits", { concurrency: true, timeout: 240_000 }, () => {
 
   test("a held lock outlasts a throttled renewal", async (t) => {
     let renewals = 0;
-    const node = await startMock(t, (req, res, { pathname }) => {
-      const isRenewal = req.method === "POST" && pathname === "/v1/leases/1";
+    const node = await startMock(t, (_, res, { searchParams }) => {
+      const isRenewal = searchParams.has("lease");
       if (isRenewal && ++renewals <= 2) throttle(res, renewals === 1 ? 408 : 429);
-      else res.end(JSON.stringify({ ...LOCK, locks: ["l"] }));
+      else res.end(JSON.stringify(LOCK));
     });
     await new Client([node.url]).hold("l", { ttl: 12 }, (held) => until(() => renewals > 2 || held.lost));
     assert.equal(renewals, 3);

@@ -55,7 +55,7 @@ import { Client } from "./kvd.mjs";
 const db = new Client(process.argv.slice(1));
 let rounds = 0;
 for (; !(await db.get("stop")); rounds++) {
-  const lock = await db.lock("typescript", 600, 30);
+  const lock = await db.lock("typescript", 600);
   await db.push("orders", "");
   await db.ack("orders", await db.pop("orders", { wait: 30, visibility: 600 }));
   await db.increment("typescript");
