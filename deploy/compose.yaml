@@ -37,6 +37,7 @@ x-settings: &settings
   KVD_LISTEN_HTTP: ":7402"
   KVD_LISTEN_ETCD: ":2379" # for etcd clients: docs/compatibility/etcd.md
   KVD_CLUSTER_KEY_FILE: /etc/kvd/cluster.key
+  KVD_INSECURE: ${KVD_INSECURE:-false} # true lets a cluster without authentication start
   KVD_MAX_MEMORY: ${KVD_MAX_MEMORY:-1GiB} # per node; otherwise each would plan for all of the host's memory
   KVCTL_CA: /etc/kvd/cluster.crt
   KVCTL_TOKEN_FILE: /etc/kvd/admin.token

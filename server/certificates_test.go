@@ -3,7 +3,6 @@ package server_test
 import (
 	"errors"
 	"io"
-	"log/slog"
 	"net"
 	"net/http"
 	"os"
@@ -21,7 +20,6 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
 // writeCertificates writes the certificate of a node or user to a new directory.
@@ -192,65 +190,6 @@ func (l allInterfacesListener) Addr() net.Addr {
 	addr := *l.Listener.Addr().(*net.TCPAddr)
 	addr.IP = net.IPv4zero
 	return &addr
-}
-
-// TestUnprotectedNodeWarns: a node whose metrics other hosts reach without TLS warns, unless --insecure is set.
-func TestUnprotectedNodeWarns(t *testing.T) {
-	for _, c := range []struct {
-		name     string
-		outside  bool
-		insecure bool
-		want     []string
-	}{
-		{"for this machine", false, false, nil},
-		{"for others", true, false, []string{"--tls-dir", "--cluster-key-file", "--insecure"}},
-		{"for others, as is meant", true, true, nil},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			cl := newCluster(t, 1)
-			cfg := cl.config("n1")
-			cfg.Insecure = c.insecure
-			cfg.ListenHTTP = exposedAddr
-			cfg.Listen = func(network, addr string) (net.Listener, error) {
-				if addr != exposedAddr {
-					return cl.listenOnHeldPort(network, addr)
-				}
-				l, err := net.Listen(network, "127.0.0.1:0")
-				if c.outside && err == nil {
-					l = allInterfacesListener{l}
-				}
-				return l, err
-			}
-			cfg.AdvertiseHTTP = loopback.Free(t, 1)[0]
-			var log strings.Builder
-			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-			n := openNode(t, cfg)
-			eventually(t, n.Ready)
-
-			conn, err := grpc.NewClient(n.ClientAddr(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer conn.Close()
-			st, err := kvdpb.NewClusterClient(conn).NodeStatus(testContext(t), &kvdpb.NodeStatusRequest{})
-			if err != nil || st.NotReady != "" || len(st.Warnings) != min(1, len(c.want)) {
-				t.Errorf("status: %v, %v", st, err)
-			}
-			if err := n.Close(testContext(t)); err != nil {
-				t.Error(err)
-			}
-
-			warnings := strings.Join(st.GetWarnings(), "\n")
-			for _, part := range c.want {
-				if !strings.Contains(warnings, part) || !strings.Contains(log.String(), part) {
-					t.Errorf("%s is missing in the status, %q, or the log, %q", part, warnings, log.String())
-				}
-			}
-			if c.want == nil && strings.Contains(log.String(), "--insecure") {
-				t.Errorf("the log says %q", log.String())
-			}
-		})
-	}
 }
 
 // TestUnusableNewCertificatesWarn: problems with new certificates are shown on /readyz, in the status and in the

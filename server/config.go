@@ -93,8 +93,7 @@ type Config struct {
 	TLSDir string
 	// ClusterKeyFile is an alternative to TLSDir. It holds a shared secret from which each node issues its own certificates.
 	ClusterKeyFile string
-	// Insecure allows a new cluster that other hosts can reach to run without TLS or users, and suppresses the warnings
-	// about that.
+	// Insecure allows a node that other hosts can reach to start without TLS or authentication. It is needed at every start.
 	Insecure bool
 	// CertificateHosts lists additional names and addresses for the certificate issued from ClusterKeyFile. Third-party
 	// clients require the certificate to match the host they connect to.
@@ -173,8 +172,9 @@ type Config struct {
 	WallClock func() time.Time
 	// FS is the file system; default: vfs.OS.
 	FS vfs.FS
-	// OnTxnStep is for tests; see shard.Config.
-	OnTxnStep func(step shard.TxnStep)
+	// OnTxnStep and BeforeApply are for tests; see shard.Config.
+	OnTxnStep   func(step shard.TxnStep)
+	BeforeApply func(shard uint32, entries int)
 	// Logger receives the node's log messages. If nil, they are discarded.
 	Logger *slog.Logger
 	// Registry collects the node's metrics, which are served at /metrics on the HTTP port. If nil, a new registry is
@@ -257,6 +257,7 @@ func (c Config) shardConfig() shard.Config {
 		DefaultUncheckpointedBytes: c.UncheckpointedDefault,
 		LogCacheBytes:              c.memoryPlan().LogCache,
 		OnTxnStep:                  c.OnTxnStep,
+		BeforeApply:                c.BeforeApply,
 		Logger:                     c.Logger,
 	}
 

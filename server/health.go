@@ -66,7 +66,7 @@ func (n *Node) warnings(forAdmin bool) (warnings []*kvdpb.NodeWarning) {
 		warn(certificateAlert(n.certificates.Expires().Sub(n.cfg.WallClock())), n.certificates.Warning())
 		warn(noAlert, n.clusterKeyWarning())
 	}
-	warn(noAlert, n.openAccessWarning())
+	warn(noAlert, n.openedClusterWarning())
 	warn(kvdpb.AlertAuditLogFails, n.auditWarning())
 	warn(noAlert, n.zoneWarning())
 	warnings = append(warnings, n.shardNode.IntegrityWarnings()...)

@@ -5,22 +5,21 @@ import (
 	"io/fs"
 	"net"
 	"os"
-	"slices"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/secure/ca"
-	"github.com/kvd-io/kvd/server/internal/connlimit"
 	"github.com/kvd-io/kvd/server/internal/usersfile"
+	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// A node stops instead of serving with less protection than its operator can expect:
+// A node stops instead of serving with less protection than its operator can expect. If other hosts can reach it, it needs TLS
+// and authentication at every start, unless Insecure is set. It checks each condition as early as it can:
 //
-//   - It bootstraps no cluster that other hosts can reach without TLS and users (checkProtected).
-//   - It does not serve in a cluster that contradicts its security settings (checkClusterSecurity).
-//
-// An existing open cluster has applications without credentials, so its nodes start and join, and warn (openAccessWarning).
+//   - its certificates, before it opens the data directory (checkCertificates);
+//   - its users, before it bootstraps a cluster (checkNewCluster);
+//   - its cluster's settings, before it changes the data directory, or else as soon as it has them (checkClusterRules).
 
 // withDefaultUsers selects the users that were generated together with the cluster key. Deployment files can then be the same
 // for new clusters and for open ones, whose keys have no users.
@@ -34,6 +33,19 @@ func (c Config) withDefaultUsers() Config {
 		c.InitialUsers = file
 	}
 	return c
+}
+
+// loadInitialUsers returns the users of a new cluster, and why the node must not bootstrap one, if so. A node that has a cluster
+// does not need the files, which operators remove because they hold tokens.
+func (n *Node) loadInitialUsers() (users access.Initial, bootstrapVeto, err error) {
+	users, err = n.cfg.readInitialUsers()
+	switch {
+	case err == nil:
+		return users, n.checkNewCluster(), nil
+	case shard.HasCluster(n.cfg.FS, n.cfg.DataDir):
+		return access.Initial{}, err, nil
+	}
+	return access.Initial{}, nil, err
 }
 
 // readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
@@ -52,31 +64,53 @@ func (c Config) readInitialUsers() (access.Initial, error) {
 	return users, nil
 }
 
-// checkProtected returns a *ConfigError if the node must not bootstrap a cluster, because other hosts could use it without
-// credentials.
-func (n *Node) checkProtected() error {
-	hasTLS, hasUsers := n.certificates != nil, n.cfg.InitialUsers != ""
-	if n.cfg.Insecure || (hasTLS && hasUsers) {
-		return nil
-	}
-	port, exposed := n.exposedPort()
-	if !exposed {
-		return nil
-	}
-
-	advice := "TLS and users: run 'kvctl cert create-key --users DIR/cluster.key', copy DIR to every node, and pass " +
-		"--cluster-key-file DIR/cluster.key"
+// checkCertificates returns a *ConfigError if the node needs protection, but has no certificates.
+func (n *Node) checkCertificates() error {
 	switch {
-	case hasUsers:
-		advice = "TLS: pass --cluster-key-file or --tls-dir"
-	case n.cfg.ClusterKeyFile != "":
-		advice = "users, but " + ca.UsersFile(n.cfg.ClusterKeyFile) + " does not exist: copy all files that " +
-			"'kvctl cert create-key --users' writes to every node, or pass --initial-users"
-	case hasTLS:
-		advice = "users: pass --initial-users (see docs/operations/security.md#initial-users)"
+	case n.certificates != nil:
+		return nil
+	case shard.HasCluster(n.cfg.FS, n.cfg.DataDir):
+		return n.errorIfExposed("the node needs TLS and authentication: pass --cluster-key-file or --tls-dir if its cluster has " +
+			"them, or see docs/operations/security.md#defaults")
+	case n.cfg.InitialUsers != "":
+		return n.errorIfExposed("the node needs TLS: pass --cluster-key-file or --tls-dir")
 	}
-	return configErrorf(port.field, "other hosts can reach %s, so a new cluster needs %s; to give all of them full access instead, "+
-		"pass --insecure", port.addr, advice)
+	return n.errorIfExposed("the node needs TLS and users: for a new cluster, run 'kvctl cert create-key --users DIR/cluster.key', " +
+		"copy DIR to every node, and pass --cluster-key-file DIR/cluster.key")
+}
+
+// checkNewCluster returns a *ConfigError if the node must not bootstrap a cluster, because other hosts could use it without
+// credentials.
+func (n *Node) checkNewCluster() error {
+	switch {
+	case n.cfg.InitialUsers != "":
+		return nil
+	case n.cfg.ClusterKeyFile != "":
+		return n.errorIfExposed("a new cluster needs users, but " + ca.UsersFile(n.cfg.ClusterKeyFile) + " does not exist: copy all " +
+			"files that 'kvctl cert create-key --users' writes to every node, or pass --initial-users")
+	}
+	return n.errorIfExposed("a new cluster needs users: pass --initial-users (see docs/operations/security.md#initial-users)")
+}
+
+// checkOpenAccess returns a *ConfigError if the node needs protection, but its cluster admits callers without credentials.
+func (n *Node) checkOpenAccess(rules *access.Rules) error {
+	switch {
+	case rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON:
+		return n.errorIfExposed("the node starts only if its cluster requires authentication: see " +
+			"docs/operations/security.md#enable-authentication")
+	case rules.TLS() == kvdpb.AccessState_TLS_ALLOW:
+		return n.errorIfExposed("the node starts only if its cluster rejects plaintext: run 'kvctl tls require' while it is running")
+	}
+	return nil
+}
+
+// errorIfExposed returns a *ConfigError that names a lack of protection, or nil if the node needs none.
+func (n *Node) errorIfExposed(lack string) error {
+	port, exposed := n.exposedPort()
+	if !exposed || n.cfg.Insecure {
+		return nil
+	}
+	return configErrorf(port.field, "other hosts can reach %s, so %s; to give those hosts full access instead, pass --insecure", port.addr, lack)
 }
 
 // exposedPort returns a port on which the node serves data or peers to other hosts.
@@ -110,15 +144,21 @@ func (n *Node) exposedPort() (port addrFlag, exposed bool) {
 	return ports[0], true
 }
 
-// checkClusterSecurity returns a *ConfigError if the node has users but its cluster is open, or if the cluster requires TLS but the
-// node has no certificates. It applies to the settings that the cluster has when the node starts or joins, so that an
+// checkClusterSecurity applies checkClusterRules to the settings that the cluster has when the node starts or joins. An
 // administrator's later change does not stop all nodes.
 func (n *Node) checkClusterSecurity() error {
 	if n.securityChecked.Load() || !n.shardNode.IsMember() {
 		return nil
 	}
+	if err := n.checkClusterRules(n.shardNode.KnownAccess()); err != nil {
+		return err
+	}
+	n.securityChecked.Store(true)
+	return nil
+}
 
-	rules := n.shardNode.KnownAccess()
+// checkClusterRules returns a *ConfigError if the cluster's security settings contradict those of the node.
+func (n *Node) checkClusterRules(rules *access.Rules) error {
 	if n.cfg.InitialUsers != "" && rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON {
 		return configErrorf("initial-users", "%s applies only to a new cluster, and this one does not require authentication: omit the "+
 			"flag and pass --insecure, then see docs/operations/security.md#enable-authentication", n.cfg.InitialUsers)
@@ -127,43 +167,13 @@ func (n *Node) checkClusterSecurity() error {
 		return configErrorf("cluster-key-file", "this node's cluster requires TLS: pass this flag or --tls-dir; to turn TLS off, "+
 			"run 'kvctl tls allow' while the node has its certificates")
 	}
-	n.securityChecked.Store(true)
-	return nil
+	return n.checkOpenAccess(rules)
 }
 
-// openAccessWarning returns a warning if other hosts can reach the node, and it serves unauthenticated clients.
-func (n *Node) openAccessWarning() error {
-	isExposed := func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }
-	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), isExposed) {
+// openedClusterWarning returns why the node would not start again, after an administrator has opened its cluster.
+func (n *Node) openedClusterWarning() error {
+	if !n.IsMember() {
 		return nil
 	}
-
-	if n.certificates == nil {
-		return errNoCertificates
-	}
-	if !n.IsMember() {
-		return nil // the cluster's settings are unknown
-	}
-	if n.acceptsPlaintext() {
-		return errPlaintextAccepted
-	}
-	if n.shardNode.KnownAccess().AuthMode() != kvdpb.AccessState_RIGHTS_ON {
-		return errNoLogin
-	}
-	return nil
-}
-
-var (
-	errNoCertificates = errors.New("anyone who can reach this node's ports can read and modify all data: enable TLS with --tls-dir " +
-		"or a shared --cluster-key-file, or pass --insecure if the network is trusted")
-	errPlaintextAccepted = errors.New("this cluster still accepts plaintext connections: run 'kvctl tls require' once all clients use TLS")
-	errNoLogin           = errors.New("anyone who can reach the client port can read and modify all data, even without a " +
-		"certificate: create an administrator with 'kvctl --endpoints unix:DATA_DIR/admin.sock user add NAME --role admin --token', " +
-		"then run 'kvctl auth on' with that token; or pass --insecure if the network is trusted")
-)
-
-// isReachableByOthers reports whether other hosts may reach an address.
-func isReachableByOthers(addr net.Addr) bool {
-	tcp, ok := addr.(*net.TCPAddr)
-	return ok && !tcp.IP.IsLoopback()
+	return n.checkOpenAccess(n.shardNode.KnownAccess())
 }

@@ -2,12 +2,15 @@ package server_test
 
 import (
 	"errors"
+	"io/fs"
+	"maps"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/server"
 )
@@ -73,7 +76,7 @@ func openAndClose(t *testing.T, cfg server.Config) {
 	})
 }
 
-// No port that serves data or peers is exposed by a new cluster without protection, but by an existing one.
+// No port that serves data or peers is exposed without protection, whether the cluster is new or not.
 func TestExposedPorts(t *testing.T) {
 	for flag, expose := range map[string]func(*server.Config){
 		"listen-client":     func(c *server.Config) { c.ListenClient, c.AdvertiseClient = exposedAddr, exposedAddr },
@@ -95,7 +98,7 @@ func TestExposedPorts(t *testing.T) {
 			cfg.Insecure = true
 			openAndClose(t, cfg)
 			cfg.Insecure = false
-			openAndClose(t, cfg)
+			wantRejected(t, cfg, "--"+flag+": other hosts can reach", "--insecure")
 		})
 	}
 }
@@ -134,4 +137,71 @@ func TestRestartKeepsProtection(t *testing.T) {
 	openAndClose(t, secured)
 	secured.ClusterKeyFile = ""
 	wantRejected(t, secured, "requires TLS", "kvctl tls allow")
+}
+
+// readTree returns the content of each file below a directory, by path.
+func readTree(t *testing.T, dir string) map[string]string {
+	t.Helper()
+	files := make(map[string]string)
+	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || !entry.Type().IsRegular() {
+			return err
+		}
+		content, err := os.ReadFile(path)
+		files[path] = string(content)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return files
+}
+
+// A cluster from loopback is not exposed without authentication, and the rejected start changes no file.
+func TestExposedLater(t *testing.T) {
+	key, _ := writeSecrets(t, "unused.yaml")
+	for want, keyFile := range map[string]string{"needs TLS and authentication": "", "requires authentication": key} {
+		cfg := exposingConfig(t)
+		cfg.ClusterKeyFile = keyFile
+		openAndClose(t, cfg)
+
+		before := readTree(t, cfg.DataDir)
+		cfg.ListenClient, cfg.AdvertiseClient = exposedAddr, exposedAddr
+		wantRejected(t, cfg, want, "--insecure")
+		if !maps.Equal(readTree(t, cfg.DataDir), before) {
+			t.Errorf("%s: the rejected start has changed the data directory", want)
+		}
+
+		cfg.Insecure = true
+		openAndClose(t, cfg)
+	}
+}
+
+// A member restarts without the files of its bootstrap, but a new node or an open cluster does not accept their absence.
+func TestRestartWithoutBootstrapFiles(t *testing.T) {
+	key, users := writeSecrets(t, "cluster.users.yaml")
+	cfg := exposingConfig(t)
+	cfg.ListenClient, cfg.AdvertiseClient = exposedAddr, exposedAddr
+	cfg.ClusterKeyFile = key
+	openAndClose(t, cfg)
+
+	for _, file := range []string{filepath.Join(filepath.Dir(key), "root.token"), users} {
+		if err := os.Remove(file); err != nil {
+			t.Fatal(err)
+		}
+		for _, flag := range []string{"", users} {
+			cfg.InitialUsers = flag
+			n := openNodeWithoutCleanup(t, cfg)
+			if got := n.Rights(); got != kvdpb.AccessState_RIGHTS_ON {
+				t.Errorf("without %s: got %v, want authentication", file, got)
+			}
+			closeNode(t, n)
+		}
+	}
+
+	cfg.DataDir = t.TempDir()
+	wantRejected(t, cfg, "--initial-users", users)
+	open := plaintextClusterConfig(t)
+	open.InitialUsers = users
+	wantRejected(t, open, "does not require authentication")
 }

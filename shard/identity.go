@@ -147,6 +147,13 @@ func HasNode(files vfs.FS, dir string) bool {
 	return err == nil
 }
 
+// HasCluster reports whether a directory belongs to a node that has bootstrapped or joined a cluster. It changes nothing.
+func HasCluster(files vfs.FS, dir string) bool {
+	d := &directory{fs: files, path: dir}
+	data, err := d.readIdentity()
+	return err == nil && d.parseIdentity(data) == nil && d.identityAtStart.ClusterID != ""
+}
+
 // lockDir locks the directory.
 func (d *directory) lockDir() error {
 	lock, err := d.fs.OpenFile(filepath.Join(d.path, lockFile), os.O_CREATE|os.O_RDWR, 0o644)

@@ -24,37 +24,43 @@ type metaFollower struct {
 
 // loadStored publishes the map and the permissions in the meta shard's store, if there is one. It is called before the
 // shard's replica runs, so that the permissions apply to the first connections already.
-func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err error) {
-	file, err := cfg.FS.OpenFile(cfg.Path, os.O_RDONLY, 0)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	if err := file.Close(); err != nil {
-		return err
-	}
-
-	st, err := store.Open(cfg)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, st.Close()) }()
-
-	records, err := new(meta.AccessReader).Read(ctx, st)
-	if err != nil {
-		return err
-	}
+func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) error {
+	records, m, err := readStoredMeta(ctx, cfg)
 	f.permissions.update(records)
-
-	m, _, err := meta.ReadMap(ctx, st)
 	if err != nil || m == nil {
 		return err
 	}
 	f.markClusterPermissions(m)
 	// Accept even a map from an earlier generation, because it contains the peers' addresses.
 	return f.clusterMap.update(m)
+}
+
+// readStoredMeta returns the permissions and the map in the data file of a closed replica of the meta shard. m is nil if there
+// is no file, or if it has no map yet.
+func readStoredMeta(ctx context.Context, cfg store.Config) (records access.Records, m *kvdpb.ClusterMap, err error) {
+	file, err := cfg.FS.OpenFile(cfg.Path, os.O_RDONLY, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		return access.Records{}, nil, nil
+	}
+	if err != nil {
+		return access.Records{}, nil, err
+	}
+	if err := file.Close(); err != nil {
+		return access.Records{}, nil, err
+	}
+
+	st, err := store.Open(cfg)
+	if err != nil {
+		return access.Records{}, nil, err
+	}
+	defer func() { err = errors.Join(err, st.Close()) }()
+
+	records, err = new(meta.AccessReader).Read(ctx, st)
+	if err != nil {
+		return access.Records{}, nil, err
+	}
+	m, _, err = meta.ReadMap(ctx, st)
+	return records, m, err
 }
 
 // follow publishes each version of the map and of the permissions that the local replica applies, until ctx is done.

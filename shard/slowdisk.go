@@ -156,8 +156,8 @@ func (s *slowDisk) report(local latency.Summary) {
 }
 
 // electSuccessor makes another node stand for election while the disk of this one is stalled: the node with the
-// longest log among those with fast disks. A transfer would begin only after the write. Without electSuccessor, the
-// followers would first have to miss the heartbeats, which costs half a second.
+// longest log among those that have fast disks and have applied it. A transfer would begin only after the write. Without
+// electSuccessor, the followers would first have to miss the heartbeats, which costs half a second.
 func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	defer s.electing.Delete(r.ID())
 
@@ -166,7 +166,7 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	followers, _ := r.Group().FastFollowers()
 	for _, node := range followers {
 		_, last, err := s.queryLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
-		if err == nil && last > longest {
+		if err == nil && last > longest && r.Group().HasApplied(ctx, node) {
 			successor = node
 			longest = last
 		}

@@ -273,7 +273,7 @@ func TestComparedElsewhere(t *testing.T) {
 			if s != twophase.StepDecide {
 				return
 			}
-			if err := c.leader(2).Group().TransferToNode(t.Context(), ""); err != nil {
+			if err := c.leader(2).Group().TransferToSuccessor(t.Context(), func(string) bool { return true }); err != nil {
 				t.Error(err)
 			}
 			next := c.leader(2)

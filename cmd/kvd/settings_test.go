@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -112,8 +113,11 @@ func TestPrecedence(t *testing.T) {
 			{"flag over both", flag(sample.a), env(sample.b), file(sample.b), sample.want[0]},
 			{"empty variable", nil, env(""), file(sample.a), sample.want[0]},
 		} {
-			if c.name == "empty variable" && isSecuritySetting(s.name) {
-				continue // see TestEmptySecuritySettings
+			if c.name == "empty variable" && !slices.Contains(optionalVariables, s.name) {
+				if _, err := resolveOptions(t, c.args, c.env, c.file); !errors.Is(err, errEmpty) {
+					t.Errorf("%s, %s: got %v, want it rejected", s.name, c.name, err)
+				}
+				continue
 			}
 			switch s.name {
 			case "audit-level":
@@ -278,8 +282,8 @@ func TestOtherVariables(t *testing.T) {
 		t.Error(err)
 	}
 
-	if o, err := resolveOptions(t, nil, []string{"KVD_ZONE=", "KVD_HOME="}, ""); err != nil || !slices.Equal(o.emptyEnv, []string{"KVD_ZONE"}) {
-		t.Errorf("%v, without a value %q", err, o.emptyEnv)
+	if _, err := resolveOptions(t, nil, []string{"KVD_ZONE=", "KVD_HOME="}, ""); err != nil {
+		t.Errorf("without values: %v", err)
 	}
 
 	for _, name := range []string{"KVD_LISTEN_PORT", "KVD_CLUSTER_SIZE", "KVD_NAMES"} {

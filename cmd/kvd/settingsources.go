@@ -104,7 +104,6 @@ func resolveSettings(flags *pflag.FlagSet, environ []string) (options, error) {
 	o := options{
 		Config:     server.Config{Settings: map[string]string{}},
 		ignoredEnv: env.ignored,
-		emptyEnv:   env.empty,
 	}
 	var errs []error
 	for _, s := range settings {
@@ -145,15 +144,17 @@ func resolveSettings(flags *pflag.FlagSet, environ []string) (options, error) {
 // envVariables are the environment variables whose names begin with KVD_.
 type envVariables struct {
 	found   map[string]string // values, keyed by setting name
-	empty   []string          // variables that name a setting but have no value
 	ignored []string          // variables that are not settings
 }
+
+// optionalVariables are the settings whose variable may be empty, because that means "none". Deployment templates always pass
+// them: Kubernetes leaves the zone empty on a host without that label.
+var optionalVariables = []string{"zone", "listen-etcd", "advertise-etcd", "listen-consul", "listen-consul-dns", "listen-zookeeper"}
 
 // readEnv returns the settings in the environment. Other variables with the prefix KVD_, such as KVD_VERSION in an
 // image, are ignored, unless they are most likely misspelled settings, which are an error.
 //
-// An empty variable counts as not set, because deployment templates often pass all variables. For a security setting it is an
-// error, because the value that should have protected the node is missing.
+// An empty variable is an error, because the default could select another data directory or cluster, or less protection.
 func readEnv(environ []string) (vars envVariables, _ error) {
 	names := map[string]string{envName(configSetting): configSetting}
 	for _, s := range settings {
@@ -172,10 +173,10 @@ func readEnv(environ []string) (vars envVariables, _ error) {
 
 		name, known := names[key]
 		switch {
-		case known && value == "" && isSecuritySetting(name):
-			errs = append(errs, fmt.Errorf("%s: %w", key, errEmpty))
+		case known && value == "" && slices.Contains(optionalVariables, name):
+		// It counts as not set.
 		case known && value == "":
-			vars.empty = append(vars.empty, key)
+			errs = append(errs, fmt.Errorf("%s: %w", key, errEmpty))
 		case known:
 			if err := shell.CheckUnquoted(value); err != nil {
 				errs = append(errs, fmt.Errorf("%s: %w", key, err))

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -40,8 +39,8 @@ func newStart(logs *logWriter) *cobra.Command {
 		Short: "Run a cluster node",
 		Long: "Run a node, either as a member of a cluster or on its own.\n\nEvery flag can also be set through an environment " +
 			"variable (KVD_DATA_DIR for --data-dir) or in the YAML file passed to --config (data-dir: DIR). Flags take precedence over " +
-			"the environment, and the environment over the file.\n\nA new cluster that other hosts can reach needs TLS and users, unless you " +
-			"pass --insecure. 'kvctl cert create-key --users' creates both.",
+			"the environment, and the environment over the file.\n\nA node that other hosts can reach needs TLS and users at every start, " +
+			"unless you pass --insecure. 'kvctl cert create-key --users' creates both.",
 		Example: "  kvd start --name n1 --data-dir /var/lib/kvd \\\n    --cluster-key-file secrets/cluster.key \\\n" +
 			"    --listen-client 10.0.0.1:7400 --listen-peer 10.0.0.1:7401 \\\n" +
 			"    --initial-cluster n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401",
@@ -58,9 +57,6 @@ func newStart(logs *logWriter) *cobra.Command {
 			opts.Logger = logs.newLogger(opts.LogFormat, opts.LogLevel)
 			for _, name := range opts.ignoredEnv {
 				opts.Logger.Warn("ignoring unknown environment variable: see 'kvd start --help'", "variable", name)
-			}
-			if len(opts.emptyEnv) > 0 {
-				opts.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(opts.emptyEnv, " "))
 			}
 
 			opts.Registry = logs.registry()

@@ -70,6 +70,6 @@ func (i Initial) Writes(requireTLS bool) ([]RecordWrite, error) {
 	return append(slices.Clone(i.writes), RecordWrite{StateKey, value}), err
 }
 
-// Pending are rules that deny everything. A node that was started with initial users, or has lost its rules, uses them
+// Pending are rules that deny everything. A node that expects its cluster to have users, or has lost its rules, uses them
 // until it receives the cluster's rules.
 var Pending = NewRules(Records{State: &kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON}})

@@ -22,7 +22,11 @@ var (
 	// errNotFollowing means that no voter on a node has received anything from this leader since the node was last
 	// down.
 	errNotFollowing = errors.New("the node has not received any entries yet")
-	// errSilentSuccessor means that the target of a transfer lacks entries, and has sent nothing for an election timeout.
+	// errNoFollower is errNotFollowing for all other voters.
+	errNoFollower = errors.New("no other voter follows this leader")
+	// errBacklog means that the target of a transfer would not serve for some time.
+	errBacklog = errors.New("the successor has not applied the log yet")
+	// errSilentSuccessor means that the target of a transfer has not responded in time.
 	errSilentSuccessor = errors.New("the node does not respond")
 	// errTransferPause means that the last transfer failed less than transferPause ago.
 	errTransferPause = errors.New("backing off after a failed transfer")

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -25,27 +26,70 @@ type failedTransfer struct {
 	at   time.Time
 }
 
-// TransferToSuccessor transfers leadership to another node, if there is one that can take it, and preferably to one that
-// accepts it. It does nothing on a replica that does not lead.
+// TransferToSuccessor transfers leadership to another node, preferably to one that has applied the log, and among those to
+// one that accepts it. It does nothing on a replica that does not lead. It calls accepts concurrently.
 func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node string) bool) error {
 	if !g.Leading() || len(g.engine.Load().voters()) < 2 {
 		return nil
 	}
 
-	anyNode := func(string) bool { return true }
+	// A leader that was just elected has no acknowledgements yet, so it does not know which nodes are down.
 	if g.successor(anyNode) == "" {
-		// A leader that was just elected has no acknowledgements yet, so Raft might choose a node that is down. It has
-		// some once it is ready to serve. If that takes too long, Raft chooses after all.
-		waitCtx, cancel := context.WithTimeout(ctx, g.cfg.Timing.LeaderLease)
-		_, _ = g.AwaitLeadership(waitCtx)
-		cancel()
+		g.awaitFollower(ctx)
 	}
 
-	successor := g.successor(accepts)
-	if successor == "" {
-		successor = g.successor(anyNode)
+	applied, accepting := g.surveyVoters(ctx, accepts)
+	for _, isCandidate := range []func(node string) bool{
+		func(node string) bool { return applied(node) && accepting(node) },
+		applied,
+		accepting,
+		anyNode,
+	} {
+		if successor := g.successor(isCandidate); successor != "" {
+			return g.transferToReplica(ctx, successor, unconditionally)
+		}
 	}
-	return g.transferToReplica(ctx, successor, unconditionally)
+
+	if !g.Leading() {
+		return nil
+	}
+	return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errNoFollower)
+}
+
+func anyNode(string) bool { return true }
+
+// awaitFollower waits for up to an election timeout until a voter has acknowledged this leader.
+func (g *Group) awaitFollower(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, g.cfg.Timing.Election)
+	defer cancel()
+	for g.Leading() && g.successor(anyNode) == "" {
+		if notify.Pause(ctx, pollInterval) != nil {
+			return
+		}
+	}
+}
+
+// surveyVoters queries the following voters concurrently. It returns which of them have applied the log, and which accept
+// leadership.
+func (g *Group) surveyVoters(ctx context.Context, accepts func(node string) bool) (applied, accepting func(node string) bool) {
+	nodes := g.VoterNodes()
+	hasApplied, hasAccepted := make([]bool, len(nodes)), make([]bool, len(nodes))
+	var queries sync.WaitGroup
+	for i, node := range nodes {
+		if g.engine.Load().followingVoter(node) != "" {
+			queries.Go(func() { hasApplied[i] = g.HasApplied(ctx, node) })
+			queries.Go(func() { hasAccepted[i] = accepts(node) })
+		}
+	}
+	queries.Wait()
+
+	byNode := func(results []bool) func(string) bool {
+		return func(node string) bool {
+			i := slices.Index(nodes, node)
+			return i >= 0 && results[i]
+		}
+	}
+	return byNode(hasApplied), byNode(hasAccepted)
 }
 
 // successor returns the id of the voter with the longest log among those that follow this leader and accept the
@@ -73,9 +117,8 @@ func (g *Group) successor(accepts func(node string) bool) (successor string) {
 	return successor
 }
 
-// TransferToNode transfers leadership to the voter on node, or to the voter with the longest log if node is empty. Raft
-// rejects writes in the meantime. The node must have received something from this leader since it was last down.
-// TransferToNode returns nil if this replica no longer leads.
+// TransferToNode transfers leadership to the voter on node, once that has applied the log; see catchup.go. The node must have
+// received something from this leader since it was last down. TransferToNode returns nil if this replica no longer leads.
 func (g *Group) TransferToNode(ctx context.Context, node string) error {
 	return g.TransferIfConfirmed(ctx, node, unconditionally)
 }
@@ -85,14 +128,8 @@ func unconditionally() error { return nil }
 // TransferIfConfirmed is like TransferToNode, but calls confirm after the drain, which takes seconds on slow disks. If confirm
 // returns an error, this replica stays the leader.
 func (g *Group) TransferIfConfirmed(ctx context.Context, node string, confirm func() error) error {
-	if node == "" {
-		return g.transferToReplica(ctx, "" /* id */, confirm)
-	}
-	e := g.engine.Load()
-	for _, id := range e.voters() {
-		if _, ok := e.peers.Acknowledged(id, e.raft.CurrentTerm()); ok && matchesNode(node)(id) {
-			return g.transferToReplica(ctx, id, confirm)
-		}
+	if id := g.engine.Load().followingVoter(node); id != "" {
+		return g.transferToReplica(ctx, id, confirm)
 	}
 
 	if !g.Leading() {
@@ -101,7 +138,17 @@ func (g *Group) TransferIfConfirmed(ctx context.Context, node string, confirm fu
 	return fmt.Errorf("transfer leadership of shard %d to node %s: %w", g.cfg.Shard, node, errNotFollowing)
 }
 
-// transferToReplica transfers leadership to the given replica. If id is empty, Raft chooses one.
+// followingVoter returns the id of the voter on node if it has acknowledged this leader since it was last down, or "".
+func (e *engine) followingVoter(node string) string {
+	for _, id := range e.voters() {
+		if _, ok := e.peers.Acknowledged(id, e.raft.CurrentTerm()); ok && matchesNode(node)(id) {
+			return id
+		}
+	}
+	return ""
+}
+
+// transferToReplica transfers leadership to the given replica.
 func (g *Group) transferToReplica(ctx context.Context, id string, confirm func() error) error {
 	e := g.engine.Load()
 	failed := g.transferFailed.Load()
@@ -111,7 +158,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string, confirm func()
 
 	// Raft cannot cancel a transfer, so the goroutine may outlive ctx. It exits at the latest when Raft stops.
 	done := make(chan error, 1)
-	go func() { done <- g.drainAndTransfer(ctx, e, id, confirm) }()
+	go func() { done <- g.transferOnceApplied(ctx, e, id, confirm) }()
 	var err error
 	select {
 	case err = <-done:
@@ -140,22 +187,16 @@ func (g *Group) drainAndTransfer(ctx context.Context, e *engine, id string, conf
 		return err
 	}
 
-	transfer := e.raft.LeadershipTransfer
-	if id != "" {
-		if !g.awaitSuccessor(ctx, e, id) {
-			g.pauseTransfers(e)
-			return errSilentSuccessor
-		}
-		transfer = func() raft.Future {
-			return e.raft.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(id))
-		}
+	if !g.awaitSuccessor(ctx, e, id) {
+		g.pauseTransfers(e)
+		return errSilentSuccessor
 	}
 	if err := confirm(); err != nil {
 		return err
 	}
 
 	g.rejections.reset()
-	err := e.await(context.WithoutCancel(ctx), transfer())
+	err := e.await(context.WithoutCancel(ctx), e.raft.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(id)))
 	if e.hasTransferFailed(err) {
 		g.pauseTransfers(e)
 	}

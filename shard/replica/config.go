@@ -37,6 +37,8 @@ type Config struct {
 	Backlog    *consensus.Backlog
 	Timing     consensus.Timing
 	LogLimiter *consensus.LogLimiter
+	// BeforeApply is for tests; see consensus.Config. Default: none.
+	BeforeApply func(shard uint32, entries int)
 
 	// Cluster metadata.
 	ClusterMap *meta.LatestMap
@@ -86,6 +88,8 @@ type Host interface {
 	// VerifiedVoter returns another node that could lead instead of r, and has a verified data file, or "" if there is none.
 	// It fails if too few voters respond to tell.
 	VerifiedVoter(ctx context.Context, r *Replica) (node string, err error)
+	// AppliedIndexOn returns the applied index of a shard's replica on another node.
+	AppliedIndexOn(ctx context.Context, node string, shard uint32) (uint64, error)
 	// OnStep is called at each step of a cross-shard transaction, and of a change of replicas. It may block.
 	OnStep(step TxnStep)
 

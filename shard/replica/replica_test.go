@@ -36,11 +36,13 @@ func (testHost) CallMeta(context.Context, *peerpb.MetaRequest) (*peerpb.MetaRepl
 	return nil, errors.New("there is no meta shard")
 }
 
-func (testHost) ReportSoon()                                             {}
-func (testHost) NewestPermissions() uint64                               { return 0 }
-func (testHost) UnreachableSinceStart(string) time.Duration              { return 0 }
-func (h testHost) Fail(err error)                                        { h.t.Error(err) }
-func (h testHost) OnCorruption()                                         { h.t.Error("the replica is corrupt") }
+func (testHost) ReportSoon()                                                    {}
+func (testHost) NewestPermissions() uint64                                      { return 0 }
+func (testHost) UnreachableSinceStart(string) time.Duration                     { return 0 }
+func (h testHost) Fail(err error)                                               { h.t.Error(err) }
+func (h testHost) OnCorruption()                                                { h.t.Error("the replica is corrupt") }
+func (testHost) AppliedIndexOn(context.Context, string, uint32) (uint64, error) { return 0, nil }
+
 func (testHost) VerifiedVoter(context.Context, *Replica) (string, error) { return "", nil }
 func (testHost) OnStep(TxnStep)                                          {}
 func (testHost) CheckpointSpace() (bytes int64, known bool)              { return 0, false }

@@ -97,7 +97,7 @@ var bugs = append([]bug{
 		deposedLeaderTest, []edit{{"shard/transport", `
 			+ if BUG { check.missingAcks-- }
 			  if slices.Contains(voters, r.id) {`}}},
-	{"handed-to-dead-node", "A leader that was just elected hands its shard to a node that is down.",
+	{"handed-to-dead-node", "A leader that was just elected does not wait for a follower to which it can transfer its shard.",
 		testRun{pkg: "shard", pattern: "^TestHandOverRightAfterElection$", wantMessage: "transfer leadership"}, []edit{{"shard/consensus", `
 			- if g.successor(anyNode) == "" {
 			+ if g.successor(anyNode) == "" && !BUG {`}}},

@@ -60,6 +60,14 @@ var slowLeaderBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestSuccessorDeclinesDuringDrain$", wantMessage: "want it declined"}, []edit{{"shard/consensus", `
 			- if err := confirm(); err != nil {
 			+ if err := confirm(); err != nil && !BUG {`}}},
+	{"successor-has-backlog", "Leadership moves to a replica that has stored the log, but not applied it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSuccessorAppliesSlowly$", wantMessage: "stalled"}, []edit{{"shard/consensus", `
+			- if c.applied >= target {
+			+ if c.applied >= target || BUG {`}}},
+	{"transfer-starves", "A drain never completes if the followers apply more slowly than clients write.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSuccessorSlowerThanWrites$", wantMessage: "has not moved"}, []edit{{"shard/consensus", `
+			- c.throttles = true
+			+ c.throttles = !BUG`}}},
 	{"transfer-over-slow-link", "A fast leader transfers a shard over a link that is too slow for the transfer.",
 		testRun{pkg: "shard", pattern: "^TestNoRebalanceOverSlowLink$", wantMessage: "elections"}, []edit{{"shard", `
 			  timeout := logEndTimeout

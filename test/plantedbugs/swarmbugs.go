@@ -96,6 +96,7 @@ var narrowSwarmBugs = map[string]string{
 	"lazy-resolve-confirmed":        "pairs,sudden-faults,process-faults",
 	"follower-responds-before-sync": "owners,volatile-disks,slow-syncs,sudden-faults",
 	"pipeline-commits-before-sync":  "owners,volatile-disks,sudden-faults",
+	"successor-has-backlog":         "owners,planned-changes",
 	"turn-in-any-order":             "dense-keys,blind-bursts,no-faults",
 }
 

@@ -90,12 +90,12 @@ tls:
   # Get certificates from cert-manager's CSI driver instead of the cluster key, such as {name: my-ca, kind: Issuer}.
   issuerRef: {}
 
-# The users of a new cluster. Manage them with kvctl after that. An existing open cluster stays open.
+# The users of a new cluster. Manage them with kvctl after that.
 auth:
   #   auto   The users in the Secret, which a generated one has.
   #   true   The users admin, operator, backup and metrics, with admin.token and so on in the Secret, and those below.
   #          Helm rejects this for an existing open cluster.
-  #   false  None: any client has full access.
+  #   false  None: any client has full access. The pods of an open cluster start only with this value.
   enabled: auto
   # Additional entries for "kvd start --initial-users". A token-file is a key of the same Secret.
   users: {} # cart: {roles: [shop], token-file: cart.token}

@@ -15,15 +15,15 @@ import (
 // releasedLevel is the feature level of the latest release.
 const releasedLevel = 9
 
-// testUpgradeOpenCluster: a release of the previous chart with default values upgrades under a load without credentials. It stays
-// open, also through a pod that is rebuilt.
+// testUpgradeOpenCluster: a release of the previous chart without users upgrades under a load without credentials. With
+// auth.enabled=false it stays open, also through a pod that is rebuilt.
 func testUpgradeOpenCluster(n *namespace) {
 	n.createSecret()
 	n.run("helm", "install", "kvd", n.extract(cluster.LatestRelease, chartDir), "--set=image.repository=kvd,image.tag="+releasedTag)
 	n.awaitNodes(3)
 	load := n.startLoad()
 
-	n.run("helm", "upgrade", "kvd", chartDir, "--set=image.repository=kvd", "--timeout="+stepTimeout.String())
+	n.run("helm", "upgrade", "kvd", chartDir, "--set=image.repository=kvd,auth.enabled=false", "--timeout="+stepTimeout.String())
 	n.awaitNodes(3)
 	n.checkImage("kvd-0", release.Version)
 
@@ -40,7 +40,7 @@ func testUpgradeFromOldChart(n *namespace) {
 	n.runInPod("kvctl --ca /etc/kvd/cluster.crt put greeting hello")
 	original := n.runningNodes()
 
-	upgrade := []string{"upgrade", "kvd", chartDir, "--set=image.repository=kvd", "--timeout=" + stepTimeout.String()}
+	upgrade := []string{"upgrade", "kvd", chartDir, "--set=image.repository=kvd,auth.enabled=false", "--timeout=" + stepTimeout.String()}
 	if _, err := n.try("helm", upgrade...); err == nil {
 		n.t.Fatal("the rolling update has begun, want it to be rejected")
 	}
@@ -101,7 +101,7 @@ func testUpgradeFromManifests(n *namespace) {
 	n.checkLevel(releasedLevel)
 	load := n.startLoad()
 
-	n.deploy("--take-ownership", "--server-side=false", "--set=updates.finalize=true")
+	n.deploy("--take-ownership", "--server-side=false", "--set=updates.finalize=true,auth.enabled=false")
 	n.checkLevel(level.Newest)
 	n.awaitNodes(3)
 	n.checkWrites(load)

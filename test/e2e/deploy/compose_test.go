@@ -118,8 +118,7 @@ func TestCompose(t *testing.T) {
 	}
 }
 
-// TestComposeUpgrade: the open cluster of the previous release's file and image keeps serving clients without a token, and can
-// rebuild a node.
+// TestComposeUpgrade: the cluster of the previous release's file and image keeps its data and its users, and can rebuild a node.
 func TestComposeUpgrade(t *testing.T) {
 	buildImage(t)
 	c := newComposeCluster(t)
@@ -131,14 +130,10 @@ func TestComposeUpgrade(t *testing.T) {
 	}
 	c.down(t, "--volumes")
 	t.Cleanup(func() { c.down(t, "--volumes") })
-	withoutToken := func(args ...string) string {
-		t.Helper()
-		return c.runUntilOK(t, "podman", append([]string{"exec", "--env=KVCTL_TOKEN_FILE=", containerName("kvd-1"), "kvctl"}, args...)...)
-	}
 
 	released.up(t)
-	withoutToken("put", "greeting", "hello")
-	withoutToken("check", "health")
+	released.kvctl(t, "kvd-1", "put", "greeting", "hello")
+	released.kvctl(t, "kvd-1", "check", "health")
 	released.down(t)
 
 	c.run(t, "podman", "volume", "rm", project+"_kvd-1")
@@ -146,10 +141,10 @@ func TestComposeUpgrade(t *testing.T) {
 	for _, s := range []string{"kvd-1", "kvd-2", "kvd-3"} {
 		c.awaitHealthy(t, s)
 	}
-	if got := withoutToken("get", "greeting"); got != "hello" {
+	if got := c.kvctl(t, "kvd-1", "get", "greeting"); got != "hello" {
 		t.Errorf("after the upgrade, the greeting is %q", got)
 	}
-	withoutToken("put", "greeting", "still open")
+	c.checkDenied(t, "podman", "exec", "--env=KVCTL_TOKEN_FILE=", containerName("kvd-1"), "kvctl", "get", "greeting")
 }
 
 // checkConfined checks that a node has no privileges that it does not need.

@@ -50,6 +50,7 @@ func simulate(t *testing.T, s *sample, test func(c *cluster)) {
 				cfg := s.nodeConfig(n)
 				cfg.Listen = host.Listen
 				cfg.Dial = host.Dial
+				cfg.Insecure = true // no address of this network counts as loopback
 				cfg.Logger = logger.With("host", n.Name)
 				testnode.Open(t, cfg)
 			}

@@ -235,7 +235,10 @@ func TestFailedTransferToCurrentFollower(t *testing.T) {
 		}
 		time.Sleep(10 * time.Millisecond)
 
-		s.Net.Partition([]string{target}, s.NamesExcept(target))
+		// The partition begins once the target has reported its applied index.
+		const responseTime = 100 * time.Millisecond
+		s.Net.SetLatency(target, leader, responseTime)
+		time.AfterFunc(responseTime/2, func() { s.Net.Block(leader, target) })
 		defer s.Net.Heal()
 		began := time.Now()
 		if err := s.Node(leader).MoveLeader(timeoutContext(t, time.Minute), "k", target); err == nil {

@@ -20,12 +20,18 @@ func wantConfigFailure(t *testing.T, c *Cluster, name, want string) {
 	}
 }
 
-// All nodes of a new unprotected cluster stop, and bootstrap it from the same directories once that is allowed. From then on,
-// a node restarts, is rebuilt and joins without the flag, even if it has to wait for the others.
+// All nodes of a new cluster without users stop, and bootstrap it from the same directories once that is allowed. After it has
+// enabled authentication, a node restarts, is rebuilt and joins without the flag, even if it has to wait for the others.
 func TestUnprotectedBootstrap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		insecure := false
-		c := Start(t, Config{Nodes: 4, Joiners: 1, Shards: 1, ConfigureNode: func(node *server.Config) { node.Insecure = insecure }})
+		c := Start(t, Config{
+			Nodes:          4,
+			Joiners:        1,
+			Shards:         1,
+			ClusterKeyFile: gatewayClusterKey(t),
+			ConfigureNode:  func(node *server.Config) { node.Insecure = insecure },
+		})
 		defer c.Close()
 		founders := []string{"n1", "n2", "n3"}
 		time.Sleep(10 * time.Second)
@@ -39,7 +45,7 @@ func TestUnprotectedBootstrap(t *testing.T) {
 			c.StartNode(name)
 		}
 		c.WaitReady(time.Minute, founders...)
-		app := c.Connect("app", client.Config{})
+		app := c.EnableAccessControl(t.Context())
 		put(t, app, "k", "v")
 
 		insecure = false
@@ -55,6 +61,38 @@ func TestUnprotectedBootstrap(t *testing.T) {
 		if kv, err := app.Get(t.Context(), "k"); string(kv.Value) != "v" {
 			t.Errorf("got %q, %v, want v", kv.Value, err)
 		}
+	})
+}
+
+// A node that other hosts can reach stops when it finds that the cluster it has joined is open, and serves no request until then.
+func TestJoinOpenCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		insecure := true
+		c := Start(t, Config{
+			Nodes:          4,
+			Joiners:        1,
+			Shards:         1,
+			ClusterKeyFile: gatewayClusterKey(t),
+			ConfigureNode:  func(node *server.Config) { node.Insecure = insecure },
+		})
+		defer c.Close()
+		c.WaitReady(time.Minute, "n1", "n2", "n3")
+		insecure = false
+		c.Net.Partition([]string{"n4"}, []string{"n1", "n2", "n3"})
+		c.StartNode("n4")
+		c.Net.Heal()
+
+		for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+			if c.nodes["n4"].IsMember() {
+				t.Fatal("the node serves gateway clients")
+			}
+		}
+		wantConfigFailure(t, c, "n4", "--insecure")
+		c.Crash("n4")
+
+		insecure = true
+		c.StartNode("n4")
+		c.WaitReady(time.Minute, c.Names()...)
 	})
 }
 

@@ -55,6 +55,7 @@ func withOldMachine(t *testing.T, test func(rt *repairTest, startOld func(dir st
 				ListenPeer:     "old:" + PeerPort,
 				ListenHTTP:     "old:" + HTTPPort,
 				AdminSocket:    "old:" + AdminPort,
+				Insecure:       true,
 				Listen:         host.Listen,
 				Dial:           host.Dial,
 				FS:             faultfs.New(),

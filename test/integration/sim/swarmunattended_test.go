@@ -24,18 +24,22 @@ var _ = registerFeatures(
 		start:     startStranger,
 	},
 	feature{name: "initial-restore", percent: 15, constant: true, start: func(s *swarm) { s.atEnd(cleanupPhase, s.restoreIntoClosedCluster) }},
-	feature{name: "bootstrap-veto", percent: 30, constant: true, configure: dropInsecure},
+	feature{name: "bootstrap-veto", percent: 15, constant: true, needs: []string{"initial-users"}, configure: dropInsecure},
 	feature{name: "dns-faults", percent: 20, constant: true, configure: useFaultyDNS},
 )
 
-// dropInsecure starts nodes without --insecure once the cluster exists. They must still restart, join and be rebuilt.
+// dropInsecure starts nodes without --insecure and without initial users once the cluster exists. They must still restart, join
+// and be rebuilt.
 func dropInsecure(s *swarm) {
 	configure := s.config.ConfigureNode
 	s.config.ConfigureNode = func(cfg *server.Config) {
 		if configure != nil {
 			configure(cfg)
 		}
-		cfg.Insecure = s.cluster == nil
+		if s.cluster != nil {
+			cfg.Insecure = false
+			cfg.InitialUsers = ""
+		}
 	}
 }
 

@@ -40,8 +40,8 @@ Values that are newer than chart 1.0.0 are missing after "helm upgrade --reuse-v
 {{/*
 Where the users of a new cluster come from:
   chart   The ConfigMap RELEASE-users, with the tokens in the Secret.
-  secret  cluster.users.yaml in the Secret. The Secret of an existing open cluster has none, so that cluster stays open.
-  none    The operator has opted out.
+  secret  cluster.users.yaml in the Secret. A cluster that has enabled authentication later needs none.
+  none    The operator has opted out, or the cluster exists already.
 With cert-manager there is no cluster key to find the users by, so "auto" depends on whether the cluster is new.
 */}}
 {{- define "kvd.users" -}}

@@ -67,7 +67,7 @@ spec:
             {{- end }}
             {{- if $auth }}
             - --initial-users=/etc/kvd/users.yaml
-            {{- else if eq $users "none" }}
+            {{- else if or (eq (toString (.Values.auth).enabled) "false") (not .Values.tls.enabled) }}
             - --insecure
             {{- end }}
             {{- if (.Values.restore).from }}
