@@ -281,6 +281,10 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 		if timedOut && l.isDead(c.tick.Load()+tickTolerance, began) {
 			n.closeDeadLink(l)
 		}
+		// Behind a load balancer, a new connection may lead to the client's own cluster.
+		if errors.Is(err, ErrOtherCluster) && !l.isVerified() {
+			n.resetConnection()
+		}
 	}
 
 	detail, _ := NodeErrorFromStatus(err)

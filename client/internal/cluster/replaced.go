@@ -25,6 +25,10 @@ import (
 // endpoints alone. If most of them belong to another cluster then, that one has replaced the client's.
 const minOutageForReplacement = 10 * time.Second
 
+// soleAddressProbes is how many new connections to the client's only address must all lead to another cluster. That address may be
+// a load balancer in front of both.
+const soleAddressProbes = 16
+
 // pastEras holds the highest revisions that the client knew in earlier eras. Both are 0 in the first era. A rollback raises only
 // revision, and a replacement raises both.
 type pastEras struct {
@@ -72,10 +76,21 @@ func (c *Cluster) checkReplaced(outageStart time.Duration) bool {
 
 	// If the nodes of the client's cluster have moved, another cluster may have their old addresses. Then the
 	// endpoints still lead to the client's own cluster.
-	if c.ownClusterResponds() {
-		return true
+	for range c.replacementProbes() {
+		if c.ownClusterResponds() {
+			return true
+		}
 	}
 	return c.switchCluster(byEndpoints)
+}
+
+// replacementProbes returns how often the client looks for its own cluster before it switches to another one.
+func (c *Cluster) replacementProbes() int {
+	nodes := c.AllNodes()
+	if slices.ContainsFunc(nodes, func(n *Node) bool { return n.addr != nodes[0].addr }) {
+		return 1
+	}
+	return soleAddressProbes
 }
 
 // switchCluster switches to the cluster that findReplacementMap returns, and reports whether there was one.

@@ -1,8 +1,12 @@
 package client_test
 
 import (
+	"context"
 	"errors"
+	"fmt"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -48,6 +52,46 @@ func TestEndpointsOfTwoClusters(t *testing.T) {
 			t.Errorf("after the node has joined the other cluster: %v", err)
 		}
 	})
+}
+
+// TestOneEndpointOfTwoClusters: a client stays with its first cluster although a load balancer sends most connections to
+// another one, whether the nodes advertise their own addresses or that of the load balancer.
+func TestOneEndpointOfTwoClusters(t *testing.T) {
+	for _, advertised := range [][2]string{{"n1", "n2"}, {"lb", "lb"}} {
+		withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
+			var east, west []string
+			defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("east", 1, 2, advertised[0]), onBatch: acknowledgeWrites(5, &east)})()
+			defer f.startNode("n2", &fakeNode{clusterMap: newClusterMap("west", 1, 2, advertised[1]), onBatch: acknowledgeWrites(5, &west)})()
+
+			var turns atomic.Int64
+			dial := func(ctx context.Context, addr string) (net.Conn, error) {
+				if addr == clientAddr("lb") {
+					addr = clientAddr("n2")
+					if turns.Add(1)%5 == 1 {
+						addr = clientAddr("n1")
+					}
+				}
+				return f.net.Host(clientHost).Dial(ctx, addr)
+			}
+			cl, err := client.New(client.Config{Endpoints: []string{clientAddr("lb")}, Dial: dial})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer cl.Close()
+
+			for i := range 10 {
+				if _, err := cl.Put(timeoutContext(t, time.Minute), fmt.Sprint(i), nil); err != nil {
+					t.Errorf("advertised as %v: put %d: %v", advertised, i, err)
+				}
+				f.net.ResetConns(clientHost, "n1")
+				f.net.ResetConns(clientHost, "n2")
+				time.Sleep(time.Duration(1+3*i) * time.Second)
+			}
+			if len(west) > 0 {
+				t.Errorf("advertised as %v: got the keys %q in the second cluster, want none", advertised, west)
+			}
+		})
+	}
 }
 
 // TestStatusChecksSlowEndpoint: Status and Health also find another cluster that responds too late to stop a new client.
