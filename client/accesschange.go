@@ -17,6 +17,9 @@ import (
 type RoleChange struct {
 	Name          string
 	Grant, Revoke []Permission
+	// RawPrefixes allows grants on prefixes that are empty, or end in a letter, a digit or *. Otherwise they fail with ErrInvalid,
+	// because tenant1 also matches tenant10/, and * is no wildcard.
+	RawPrefixes bool
 }
 
 // UserChange changes or creates a user.
@@ -67,11 +70,25 @@ type LaggingNode struct {
 
 // UpdateRole creates a role or changes its permissions.
 func (a *Admin) UpdateRole(ctx context.Context, change RoleChange) (AccessChanged, error) {
-	return a.changeAccess(ctx, "change role "+change.Name, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
+	op := "change role " + change.Name
+	grants := grantsOf(change.Grant)
+	for _, g := range grants {
+		if err := g.CheckPrefix(); err != nil && !change.RawPrefixes {
+			return AccessChanged{}, rawPrefixError(op, err, "RawPrefixes")
+		}
+	}
+
+	return a.changeAccess(ctx, op, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
 		Name:   change.Name,
-		Grant:  grantsOf(change.Grant),
+		Grant:  grants,
 		Revoke: grantsOf(change.Revoke),
 	}}})
+}
+
+// rawPrefixError completes an error of kvdpb.CheckPrefix with the field that allows the prefix.
+func rawPrefixError(op string, cause error, field string) error {
+	message := fmt.Sprintf("%v; if that is intended, set %s (kvctl: --raw-prefix)", cause, field)
+	return &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: message}}
 }
 
 // DeleteRole deletes a role and revokes it from its users.

@@ -238,6 +238,9 @@ func (c Config) clusterConfig() cluster.Config {
 // FromContext returns the configuration of the named kvctl context (see 'kvctl context'), or of the current context if
 // the name is empty. It reads the file named by KVCTL_CONFIG, which defaults to ~/.config/kvctl/config.yaml.
 func FromContext(name string) (Config, error) {
+	if path, isSet := os.LookupEnv("KVCTL_CONFIG"); isSet && path == "" {
+		return Config{}, &explainedError{Kind: ErrInvalid, Message: "KVCTL_CONFIG is empty: set a value or unset it"}
+	}
 	path, err := contexts.Path(os.Getenv)
 	if err != nil {
 		return Config{}, err

@@ -23,11 +23,17 @@ type Quota struct {
 type QuotaChange struct {
 	Prefix      string
 	Keys, Bytes *uint64
+	// RawPrefix allows a prefix that ends in a letter, a digit or *; see RoleChange.RawPrefixes.
+	RawPrefix bool
 }
 
 // SetQuota creates or changes the quota of a prefix. If authentication is enabled, it requires the operate permission.
 // Like UpdateRole, it returns once all nodes have applied the change, and it returns the same errors.
 func (a *Admin) SetQuota(ctx context.Context, change QuotaChange) (AccessChanged, error) {
+	// The cluster rejects an empty prefix in any case.
+	if err := kvdpb.CheckPrefix([]byte(change.Prefix)); err != nil && !change.RawPrefix && change.Prefix != "" {
+		return AccessChanged{}, rawPrefixError("set quota", err, "RawPrefix")
+	}
 	return a.changeQuota(ctx, "set quota", &kvdpb.QuotaChange{Prefix: []byte(change.Prefix), Keys: change.Keys, Bytes: change.Bytes})
 }
 

@@ -36,7 +36,7 @@ ready() { for _ in $(seq 60); do "$kvctl" "$@" put ready 1 >/dev/null 2>&1 && re
 ready "${plain[@]}"
 ready "${tls[@]}"
 socket=(--endpoints "unix:$work/tls/n1/admin.sock")
-"$kvctl" "${socket[@]}" role grant bench read,write bench >/dev/null 2>&1
+"$kvctl" "${socket[@]}" role grant --raw-prefix bench read,write bench >/dev/null 2>&1
 "$kvctl" "${socket[@]}" user add bench --role bench >/dev/null
 "$kvctl" "${socket[@]}" user add root --role admin >/dev/null
 "$kvctl" "${tls[@]:0:2}" --tls-dir "$work/certs/root" auth on >/dev/null

@@ -178,26 +178,10 @@ func TestQueueGrantsHaveNoNotes(t *testing.T) {
 
 func TestRoles(t *testing.T) {
 	s := newRecordStore(t)
-	if notes := s.mustChange(grantToRole("consul", grant(kindRead, "{consul/dc1}e"))); strings.Contains(notes, "end the prefix with a /") {
-		t.Errorf("the note on Consul's sessions is %q", notes)
-	}
-	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "consul"}})
-
-	if notes := s.mustChange(grantToRole("app", grant(kindRead, "app"))); !strings.Contains(notes, "read app also applies to apps/") {
-		t.Errorf("notes %q", notes)
-	}
-	if notes := s.mustChange(grantToRole("app", grant(kindWrite, "app/"), grant(kindWrite, "app/"), grant(kindWrite, "app-"))); notes != "" {
-		t.Errorf("notes %q for whole words", notes)
-	}
-	if notes := s.mustChange(grantToRole("web", grant(kindRead, "app/*"))); !strings.Contains(notes, "omit the * to include all keys that begin with app/") {
-		t.Errorf("notes %q for a pattern", notes)
-	}
-
+	s.mustChange(grantToRole("app", grant(kindRead, "app")))
+	s.mustChange(grantToRole("app", grant(kindWrite, "app/"), grant(kindWrite, "app/"), grant(kindWrite, "app-")))
 	s.expectRejected(grantToRole("view,admin", grant(kindRead, "a/")), "contains a comma")
-	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "web"}})
-	if notes := s.mustChange(grantToRole("all", grant(kindRead, ""))); !strings.Contains(notes, "applies to all keys") {
-		t.Errorf("notes %q for an empty prefix", notes)
-	}
+	s.mustChange(grantToRole("all", grant(kindRead, "")))
 	if got := s.load().Roles()[1].Grants; len(got) != 3 {
 		t.Fatalf("grants %v", got)
 	}

@@ -23,7 +23,7 @@ func queueOfGrant(g *kvdpb.Grant, all []*kvdpb.Grant) (p queue.Prefix, ok bool) 
 	if g.Exact || !g.Kind.AppliesToKeys() || g.Kind == kvdpb.Grant_KIND_LOCK || g.Kind == kvdpb.Grant_KIND_AUDIT {
 		return "", false
 	}
-	if delayKeyPrefix.Match(g.Prefix) {
+	if kvdpb.IsDelayPrefix(g.Prefix) {
 		return queue.OwnerOf(string(g.Prefix))
 	}
 	prefix := string(g.Prefix)

@@ -69,9 +69,6 @@ func (d *draft) changeQuota(change *kvdpb.QuotaChange) error {
 	}
 
 	state.Quotas = slices.Insert(state.Quotas, i, quota)
-	if note := prefixHint("the quota on "+kvdpb.KeyText(change.Prefix), change.Prefix); note != "" {
-		d.notes = append(d.notes, note)
-	}
 	return nil
 }
 

@@ -46,9 +46,7 @@ func TestQuotas(t *testing.T) {
 	s.expectRejected(removeQuota("shop/"), "there is no quota for shop/")
 
 	s.mustChange(quota("shop/", 5, -1))
-	if notes := s.mustChange(quota("app", 1, -1)); !strings.Contains(notes, "the quota on app also applies to apps/") {
-		t.Errorf("notes %q", notes)
-	}
+	s.mustChange(quota("app", 1, -1))
 	s.mustChange(quota("shop/", -1, 7))
 	s.mustChange(quota("shop/eu/", 3, 3))
 	want("app 1 0, shop/ 5 7, shop/eu/ 3 3")

@@ -79,7 +79,6 @@ func (d *draft) restoreQuotas(quotas []*kvdpb.Quota) error {
 			return fmt.Errorf("restore the quota on %s: %w", kvdpb.KeyText(q.GetPrefix()), err)
 		}
 	}
-	d.notes = nil // they advise on the choice of prefixes
 	return nil
 }
 

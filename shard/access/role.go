@@ -4,17 +4,13 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
-	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
@@ -60,11 +56,6 @@ func (d *draft) changeRole(change *kvdpb.RoleChange) error {
 			continue
 		}
 		role.Grants = append(role.Grants, &kvdpb.Grant{Kind: g.Kind, Prefix: g.Prefix, Exact: g.Exact})
-
-		isPrefixGrant := g.Kind.AppliesToKeys() && !g.Exact
-		if note := prefixHint(g.DisplayText(), g.Prefix); note != "" && isPrefixGrant {
-			d.notes = append(d.notes, note)
-		}
 	}
 
 	return d.put(role)
@@ -170,39 +161,4 @@ func grantTexts(grants []*kvdpb.Grant) []string {
 		texts[i] = g.DisplayText()
 	}
 	return texts
-}
-
-// apiKeyPrefix matches the prefixes below which the APIs of Consul, etcd and ZooKeeper store their data, such as
-// {consul/dc1}s for sessions. The letter at the end stands for the kind of data, and is not the beginning of a longer
-// word.
-var apiKeyPrefix = regexp.MustCompile(`^\{(consul|etcd|zookeeper)/[^}]*\}[a-z]$`)
-
-// delayKeyPrefix matches the prefixes that the permission queue-delay grants. They end in the middle of a name on purpose,
-// because the name of each delayed bucket continues them.
-var delayKeyPrefix = regexp.MustCompile(`(?s)^` + queue.Root + `.+/(` + queue.Taken + `|` + queue.Timers + `)` + queue.Delayed + `$`)
-
-// prefixHint returns a note if the prefix of a grant or quota probably matches other keys than intended: all keys, only
-// keys with a literal *, or also longer words, as the prefix app matches apps/. subject names the grant or quota.
-func prefixHint(subject string, prefix []byte) string {
-	if len(prefix) == 0 {
-		return subject + " applies to all keys, because the prefix is empty"
-	}
-	if shorter, ok := bytes.CutSuffix(prefix, []byte("*")); ok {
-		return fmt.Sprintf("%s only applies to keys with a literal * in their names: omit the * to include all keys that begin with %s",
-			subject, kvdpb.KeyText(shorter))
-	}
-	if apiKeyPrefix.Match(prefix) || delayKeyPrefix.Match(prefix) {
-		return ""
-	}
-
-	suffix := "s/"
-	last, _ := utf8.DecodeLastRune(prefix)
-	switch {
-	case unicode.IsDigit(last):
-		suffix = "0/"
-	case !unicode.IsLetter(last):
-		return ""
-	}
-	example := append(slices.Clip(prefix), suffix...)
-	return fmt.Sprintf("%s also applies to %s: end the prefix with a / if that is not intended", subject, kvdpb.KeyText(example))
 }

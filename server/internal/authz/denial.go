@@ -112,11 +112,25 @@ func (c *Caller) newClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
 
 // grantCommand returns the command that adds a permission to one of the caller's custom roles. If the user has none, the
 // command creates a role named after the user.
-func (c *Caller) grantCommand(grantArgs ...string) string {
+func (c *Caller) grantCommand(permission, target string) string {
+	command := "kvctl role grant"
+	if needsRawPrefix(permission, target) {
+		command += " --raw-prefix"
+	}
+
 	for _, name := range c.user.Roles() {
 		if !access.IsBuiltInRole(name) {
-			return shell.Command("kvctl role grant", append([]string{name}, grantArgs...)...)
+			return shell.Command(command, name, permission, target)
 		}
 	}
-	return shell.Command("kvctl role grant --user "+shell.Quote(c.user.Name), append([]string{c.user.Name}, grantArgs...)...)
+	return shell.Command(command+" --user "+shell.Quote(c.user.Name), c.user.Name, permission, target)
+}
+
+// needsRawPrefix reports whether 'kvctl role grant' accepts these arguments only with --raw-prefix.
+func needsRawPrefix(permission, target string) bool {
+	if kvdpb.IsQueuePermission(permission) || strings.HasPrefix(target, "=") {
+		return false
+	}
+	grant := &kvdpb.Grant{Kind: kvdpb.Grant_KIND_READ, Prefix: []byte(target)}
+	return grant.CheckPrefix() != nil
 }

@@ -26,7 +26,28 @@ const maxFileBytes = 256 << 10
 type document struct {
 	Users map[string]user `yaml:"users"`
 	// Roles maps each role to its key prefixes or queue names, by permission.
-	Roles map[string]map[string][]string `yaml:"roles"`
+	Roles map[string]map[string][]target `yaml:"roles"`
+}
+
+// target is a prefix, =KEY or a queue name. The form {raw: PREFIX} allows a prefix that kvdpb.CheckPrefix rejects.
+type target struct {
+	name  string
+	isRaw bool
+}
+
+// UnmarshalYAML implements yaml.Unmarshaler.
+func (t *target) UnmarshalYAML(node *yaml.Node) error {
+	if node.Kind != yaml.MappingNode {
+		return node.Decode(&t.name)
+	}
+
+	var fields map[string]*string
+	if node.Decode(&fields) != nil || len(fields) != 1 || fields["raw"] == nil {
+		return fmt.Errorf("line %d: expected a prefix or {raw: PREFIX}; quote a prefix that begins with {", node.Line)
+	}
+	t.name = *fields["raw"]
+	t.isRaw = true
+	return nil
 }
 
 type user struct {
@@ -135,14 +156,14 @@ func decode(text []byte) (doc document, _ error) {
 }
 
 // parseGrants converts the prefixes and queue names of a role to grants. A leading "=" selects one exact key.
-func parseGrants(prefixes map[string][]string) (grants []*kvdpb.Grant, _ error) {
+func parseGrants(prefixes map[string][]target) (grants []*kvdpb.Grant, _ error) {
 	for _, permission := range slices.Sorted(maps.Keys(prefixes)) {
 		if lower := strings.ToLower(permission); kvdpb.IsQueuePermission(lower) {
-			for _, name := range prefixes[permission] {
-				if name == "" {
+			for _, queue := range prefixes[permission] {
+				if queue.name == "" {
 					return nil, fmt.Errorf("%s has an empty name: list each queue by name", permission)
 				}
-				grants = append(grants, kvdpb.QueueGrants(lower, name)...)
+				grants = append(grants, kvdpb.QueueGrants(lower, queue.name)...)
 			}
 			continue
 		}
@@ -152,8 +173,12 @@ func parseGrants(prefixes map[string][]string) (grants []*kvdpb.Grant, _ error) 
 			return nil, fmt.Errorf("unknown permission %q: use read, write, create, lock, audit, queue, queue-push or queue-delay", permission)
 		}
 		for _, prefix := range prefixes[permission] {
-			key, exact := strings.CutPrefix(prefix, "=")
-			grants = append(grants, &kvdpb.Grant{Kind: kind, Prefix: []byte(key), Exact: exact})
+			key, exact := strings.CutPrefix(prefix.name, "=")
+			grant := &kvdpb.Grant{Kind: kind, Prefix: []byte(key), Exact: exact}
+			if err := grant.CheckPrefix(); err != nil && !prefix.isRaw {
+				return nil, fmt.Errorf("%w; if that is intended, write {raw: %q}", err, key)
+			}
+			grants = append(grants, grant)
 		}
 	}
 	return grants, nil

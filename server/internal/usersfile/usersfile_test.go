@@ -63,6 +63,10 @@ func TestInvalidFiles(t *testing.T) {
 		"users: {a: &u {token-file: good}, b: *u}":    "token of another user",
 		onlyRoot + "roles: {r: {rw: [a/]}}":           "unknown permission",
 		onlyRoot + "roles: {r: {queue: ['']}}":        "queue has an empty name",
+		onlyRoot + "roles: {r: {read: ['']}}":         `matches all keys: specify a longer one; if that is intended, write {raw: ""}`,
+		onlyRoot + "roles: {r: {lock: [tenant1]}}":    "also matches tenant10/",
+		onlyRoot + "roles: {r: {read: [{raw: }]}}":    "expected a prefix",
+		onlyRoot + "roles: {r: {read: [{shop}]}}":     "quote a prefix",
 		"users: {a: {token-file: [good]}}":            "token-file on line 1 is not a path",
 		"```yaml\n" + onlyRoot + "```\n":              "cannot start any token",
 		"users:\n\u00a0 root: {roles: [admin]}":       "line 2",
@@ -75,12 +79,14 @@ func TestInvalidFiles(t *testing.T) {
 	}
 }
 
-// A queue permission yields the same grants as in 'kvctl role grant'.
+// A queue permission or a raw prefix yields the same grants as in 'kvctl role grant'.
 func TestQueuePermissions(t *testing.T) {
 	for permission, want := range map[string]string{
-		"queue: [jobs]":        "read queue/{jobs}/, write queue/{jobs}/",
-		"queue-push: ['{a}b']": "read queue/{a}b/t/, create queue/{a}b/r/",
-		"queue-delay: [jobs]":  "create queue/{jobs}/p/ffffffffffffffff, create queue/{jobs}/t/ffffffffffffffff",
+		"queue: [jobs]":          "read queue/{jobs}/, write queue/{jobs}/",
+		"queue-push: ['{a}b']":   "read queue/{a}b/t/, create queue/{a}b/r/",
+		"read: [{raw: ''}]":      `read ""`,
+		"read: [{raw: tenant1}]": "read tenant1",
+		"queue-delay: [jobs]":    "create queue/{jobs}/p/ffffffffffffffff, create queue/{jobs}/t/ffffffffffffffff",
 	} {
 		initial, err := read(t, "users: {root: {roles: [admin]}, app: {roles: [r], token-file: good}}\nroles: {r: {"+permission+"}}")
 		if err != nil {
@@ -112,7 +118,7 @@ func TestRandomGrants(t *testing.T) {
 			// An empty list item must not become the empty prefix, which would cover all keys.
 			lines := []string{"users: {root: {roles: [admin]}, app: {roles: [r], token-file: good}}\nroles:\n r:"}
 			for _, k := range rng.Perm(len(kinds)) {
-				lines = append(lines, fmt.Sprintf("  %s: [%d, null]", kinds[k].DisplayName(), keys[k]))
+				lines = append(lines, fmt.Sprintf("  %s: [%d/, null]", kinds[k].DisplayName(), keys[k]))
 			}
 
 			var err error

@@ -23,7 +23,7 @@ type viewerPage struct {
 // addUser creates a user with a role of its own.
 func (p viewerPage) addUser(name string, token client.NewToken, permissions ...client.Permission) client.AccessChanged {
 	p.t.Helper()
-	_, err := p.root.Admin().UpdateRole(p.t.Context(), client.RoleChange{Name: name, Grant: permissions})
+	_, err := p.root.Admin().UpdateRole(p.t.Context(), client.RoleChange{Name: name, RawPrefixes: true, Grant: permissions})
 	noError(p.t, err)
 	user, err := p.root.Admin().UpdateUser(p.t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{name}, Token: &token})
 	noError(p.t, err)

@@ -114,8 +114,10 @@ func TestIncompleteClientLists(t *testing.T) {
 	}
 
 	c.Stop(2)
-	status = remote.runUntilOK(t, "tls", "status")
-	if want := "on the nodes that were checked"; !strings.Contains(status, want) {
-		t.Errorf("got %q with an unreachable node, want %q", status, want)
+	remote.runUntilOK(t, "put", "key", "value")
+	partial := remote.run(t, "tls", "status")
+	partial.wantStatus(t, statusFailed, "lacks the clients of unreachable nodes")
+	if want := "on the nodes that were checked"; !strings.Contains(partial.stdout, want) {
+		t.Errorf("got %q with an unreachable node, want %q", partial.stdout, want)
 	}
 }

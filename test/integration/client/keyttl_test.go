@@ -244,7 +244,7 @@ func TestIncrementAdmission(t *testing.T) {
 
 		root := c.EnableAccessControl(ctx)
 		grants := []client.Permission{{Kind: "write"}, {Kind: "lock"}, {Kind: "read", Prefix: "app/"}}
-		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "app", Grant: grants})
+		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "app", RawPrefixes: true, Grant: grants})
 		requireErrorIs(t, err, nil)
 		user, err := root.Admin().UpdateUser(ctx, client.UserChange{Name: "app", Create: true, AddRoles: []string{"app"}, Token: &client.NewToken{}})
 		requireErrorIs(t, err, nil)

@@ -110,7 +110,7 @@ func TestFailedReadFailsTransaction(t *testing.T) {
 		ctx := t.Context()
 		admin := c.EnableAccessControl(ctx)
 		grant := []client.Permission{{Kind: "read", Prefix: "own/"}, {Kind: "write", Prefix: "own/"}}
-		_, roleErr := admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "own", Grant: grant})
+		_, roleErr := admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "own", RawPrefixes: true, Grant: grant})
 		user, err := admin.Admin().UpdateUser(ctx, client.UserChange{Name: "app", Create: true, AddRoles: []string{"own"}, Token: new(client.NewToken)})
 		if err := errors.Join(roleErr, err); err != nil {
 			t.Fatal(err)

@@ -39,7 +39,7 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Permission)
 		return user.Token
 	}
 	for name, permissions := range users {
-		if _, err := c.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, Grant: permissions}); err != nil {
+		if _, err := c.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, RawPrefixes: true, Grant: permissions}); err != nil {
 			t.Fatal(err)
 		}
 		tokens[name] = add(name, name)
@@ -70,14 +70,14 @@ func TestAdvisedPermissions(t *testing.T) {
 		{Kind: "read", Prefix: "{consul/dc1}kseen"}, {Kind: "write", Prefix: "{consul/dc1}e"},
 	}})["app"]
 	for _, c := range []struct{ method, path, advice string }{
-		{http.MethodPut, "/kv/other", "read '{consul/dc1}kother'"},
-		{http.MethodPut, "/kv/seen", "write '{consul/dc1}kseen'"},
-		{http.MethodGet, "/kv/other/?recurse", "read '{consul/dc1}kother/'"},
-		{http.MethodGet, "/session/list", "read '{consul/dc1}e'"},
-		{http.MethodGet, "/agent/services", "read '{consul/dc1}s'"},
+		{http.MethodPut, "/kv/other", "--raw-prefix app read '{consul/dc1}kother'"},
+		{http.MethodPut, "/kv/seen", "--raw-prefix app write '{consul/dc1}kseen'"},
+		{http.MethodGet, "/kv/other/?recurse", "app read '{consul/dc1}kother/'"},
+		{http.MethodGet, "/session/list", "app read '{consul/dc1}e'"},
+		{http.MethodGet, "/agent/services", "app read '{consul/dc1}s'"},
 	} {
 		got := a.call(t, c.method, c.path, "", "X-Consul-Token", token).wantStatus(t, http.StatusForbidden).body
-		if _, advice, _ := strings.Cut(got, "An administrator can run: "); strings.TrimSpace(advice) != "kvctl role grant app "+c.advice {
+		if _, advice, _ := strings.Cut(got, "An administrator can run: "); strings.TrimSpace(advice) != "kvctl role grant "+c.advice {
 			t.Errorf("%s %s: %s, want %s", c.method, c.path, got, c.advice)
 		}
 	}

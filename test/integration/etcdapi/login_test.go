@@ -79,7 +79,7 @@ func startSecureNode(t *testing.T) *secureNode {
 	g.adminToken = root.Token
 	g.admin = kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}, TLSDir: filepath.Join(g.certDir, "ca.crt"), Token: g.adminToken})
 
-	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Grant: []client.Permission{
+	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", RawPrefixes: true, Grant: []client.Permission{
 		{Kind: "read", Prefix: "{etcd/default"}, {Kind: "write", Prefix: "{etcd/default"},
 	}})
 	_, err2 := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "alice", Create: true, AddRoles: []string{"app"}})

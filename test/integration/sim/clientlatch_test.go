@@ -28,7 +28,7 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		tokens := make(map[string]string)
 		for name, kinds := range map[string][]string{"mallory": {"read"}, "reader": {"read"}, "writer": {"write"}} {
-			role := client.RoleChange{Name: name}
+			role := client.RoleChange{Name: name, RawPrefixes: true}
 			for _, kind := range kinds {
 				role.Grant = append(role.Grant, client.Permission{Kind: kind, Prefix: "shop/"})
 			}

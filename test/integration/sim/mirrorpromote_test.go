@@ -17,7 +17,7 @@ import (
 // newUser creates a user with the given permissions, and returns a client for that user.
 func newUser(t *testing.T, c *Cluster, admin *client.Client, name string, permissions ...client.Permission) *client.Client {
 	t.Helper()
-	if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, Grant: permissions}); err != nil {
+	if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, RawPrefixes: true, Grant: permissions}); err != nil {
 		t.Fatal(err)
 	}
 	made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),

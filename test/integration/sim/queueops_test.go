@@ -242,7 +242,7 @@ func TestQueueOpsOverHTTP(t *testing.T) {
 // tokenWithGrants creates a user who has the view role and some permissions.
 func tokenWithGrants(t *testing.T, admin *client.Client, name string, grants ...client.Permission) string {
 	t.Helper()
-	_, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, Grant: grants})
+	_, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, RawPrefixes: true, Grant: grants})
 	noError(t, err)
 	change := client.UserChange{Name: name, Create: true, AddRoles: []string{"view", name}, Token: new(client.NewToken)}
 	user, err := admin.Admin().UpdateUser(t.Context(), change)

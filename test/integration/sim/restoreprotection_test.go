@@ -49,7 +49,7 @@ func wantNeedsCredentials(t *testing.T, c *Cluster) {
 // letAnonymousRead gives callers without credentials access to all keys.
 func letAnonymousRead(t *testing.T, admin *client.Client) {
 	t.Helper()
-	noError(t, errorOf(admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "public", Grant: []client.Permission{{Kind: "read"}}})))
+	noError(t, errorOf(admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "public", RawPrefixes: true, Grant: []client.Permission{{Kind: "read"}}})))
 	noError(t, errorOf(admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "anonymous", Create: true, AddRoles: []string{"public"}})))
 }
 

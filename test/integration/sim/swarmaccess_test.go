@@ -54,7 +54,7 @@ func (s *swarm) tokenForPrefix(user, prefix string) string {
 	}
 
 	ctx := s.deadline(recoverTimeout)
-	role := client.RoleChange{Name: user}
+	role := client.RoleChange{Name: user, RawPrefixes: true}
 	for _, kind := range []string{"read", "write", "lock"} {
 		role.Grant = append(role.Grant, client.Permission{Kind: kind, Prefix: prefix})
 	}

@@ -25,6 +25,7 @@ import (
 const (
 	endpointsEnv = "KVCTL_ENDPOINTS"
 	contextEnv   = "KVCTL_CONTEXT"
+	configEnv    = "KVCTL_CONFIG"
 	tlsDirEnv    = "KVCTL_TLS_DIR"
 	caEnv        = "KVCTL_CA"
 	tokenEnv     = "KVCTL_TOKEN" // the token itself
@@ -42,10 +43,8 @@ type target struct {
 type targetFlags struct {
 	fromFlags contexts.Context
 	context   string
-	// emptyEndpoints is set for an empty --endpoints, which must not fall back to a context's cluster.
-	emptyEndpoints bool
-	// contextErr is the error from loading the context. It is deferred until Configure, so that commands that need no cluster
-	// still work.
+	// contextErr is the error from loading the context, or for an empty setting. It is deferred until Configure, so that commands
+	// that need no cluster still work.
 	contextErr error
 	// contextsReadErr is the error from reading the contexts file when the endpoints are known without it. It is reported only
 	// if authentication fails.
@@ -97,7 +96,6 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 
 	f.setCommandPrefix(flags)
 	f.target = target{Context: f.fromFlags}
-	f.emptyEndpoints = flags.Changed("endpoints") && len(f.fromFlags.Endpoints) == 0
 	if f.context != "" {
 		f.useContext(f.context, env)
 	}
@@ -107,10 +105,10 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 	}
 
 	// An empty variable disables contexts, while an unset one selects the current context.
-	name, isSet := env[contextEnv]
-	disabled := isSet && name == ""
-	if !flags.Changed("context") && !disabled {
-		f.useContext(name, env)
+	explicit := f.target
+	usesContexts := !flags.Changed("context") && !isEmptyVariable(env, contextEnv)
+	if usesContexts {
+		f.useContext(env[contextEnv], env)
 	}
 
 	f.tokenFileOptional = f.fromFlags.TokenFile == "" && f.TokenFile != "" && f.TokenFile == env[tokenFileEnv]
@@ -129,7 +127,58 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 		f.exposedFiles = nil
 		f.tokenFileOptional = false
 	}
+	if err := f.checkEmptySettings(flags, env, explicit); err != nil {
+		f.contextErr = err
+	}
 	return err
+}
+
+// checkEmptySettings returns an error if kvctl would replace an empty value, such as that of an unset shell variable, with
+// another cluster, another user or plaintext. explicit is the target without the current context.
+func (f *targetFlags) checkEmptySettings(flags *pflag.FlagSet, env map[string]string, explicit target) error {
+	if flags.Changed("endpoints") && !hasEndpoint(f.fromFlags.Endpoints) {
+		return Usagef("--endpoints is empty: specify a value or omit the flag")
+	}
+
+	var unresolved []string // the variables for settings that no other source has named
+	if !hasEndpoint(explicit.Endpoints) {
+		if flags.Changed("context") && f.context == "" {
+			return Usagef("--context is empty: specify a value or --endpoints, or omit the flag")
+		}
+		if value, isSet := env[endpointsEnv]; isSet && !hasEndpoint(strings.Split(value, ",")) {
+			return emptyVariableError(endpointsEnv)
+		}
+		if !flags.Changed("context") {
+			unresolved = append(unresolved, contextEnv)
+		}
+	}
+	if explicit.CA == "" && explicit.TLSDir == "" && !f.UsesSocket() {
+		unresolved = append(unresolved, caEnv, tlsDirEnv)
+	}
+	// Without the context's token, the caller is just unauthenticated.
+	if f.TokenFile != "" && explicit.TokenFile == "" {
+		unresolved = append(unresolved, tokenEnv, tokenFileEnv)
+	}
+
+	for _, name := range unresolved {
+		if isEmptyVariable(env, name) {
+			return emptyVariableError(name)
+		}
+	}
+	return nil
+}
+
+func hasEndpoint(list []string) bool {
+	return slices.ContainsFunc(list, func(endpoint string) bool { return strings.TrimSpace(endpoint) != "" })
+}
+
+func isEmptyVariable(env map[string]string, name string) bool {
+	value, isSet := env[name]
+	return isSet && value == ""
+}
+
+func emptyVariableError(name string) error {
+	return Usagef("%s is empty: set a value or unset it", name)
 }
 
 // setCommandPrefix builds CommandPrefix from the flags that the user gave.
@@ -204,11 +253,6 @@ func (f *targetFlags) useContext(name string, env map[string]string) {
 		f.contextErr = err
 		return
 	}
-	if f.emptyEndpoints && len(f.Endpoints) == 0 {
-		f.contextErr = Usagef("--endpoints is empty: omit it to use the context's endpoints, %s",
-			strings.Join(settings.Endpoints, ","))
-		return
-	}
 
 	// Never send the context's token to a different cluster.
 	contextCA := settings.CA + settings.TLSDir
@@ -237,6 +281,9 @@ func (t *target) fillFrom(c contexts.Context) {
 
 // LoadContexts reads the contexts file that the environment selects.
 func LoadContexts(env map[string]string) (*contexts.File, error) {
+	if isEmptyVariable(env, configEnv) {
+		return nil, emptyVariableError(configEnv)
+	}
 	getenv := func(name string) string { return env[name] }
 	path, err := contexts.Path(getenv)
 	if err != nil {

@@ -103,13 +103,13 @@ func TestTargetPrecedence(t *testing.T) {
 		{"KVCTL_TOKEN=kvd_e", "--context dev", "d1:7400  kvd_e "},
 		{"KVCTL_CONTEXT=dev", "", "d1:7400   "},
 		{"KVCTL_CONTEXT=dev", "--context prod", "p1:7400,p2:7500 CA  TOKEN"},
-		{"KVCTL_CONTEXT=", "", "127.0.0.1:7400   "},
-		{"", "--context=", "127.0.0.1:7400   "},
+		{"KVCTL_CONTEXT= KVCTL_ENDPOINTS=e1 KVCTL_TOKEN=", "", "e1:7400   "},
+		{"", "--context= --endpoints p3", "p3:7400   "},
+		{"KVCTL_ENDPOINTS= KVCTL_CONTEXT= KVCTL_CA= KVCTL_TOKEN=", "--context prod", "p1:7400,p2:7500 CA  TOKEN"},
+		{"KVCTL_ENDPOINTS= KVCTL_TLS_DIR= KVCTL_TOKEN_FILE=", "--endpoints p3 --ca my.crt", "p3:7400 my.crt  "},
 		{"", "--endpoints unix:/a", "unix:/a   "},
 		{"KVCTL_CONTEXT=nosuch KVCTL_TOKEN_FILE=lost", "--endpoints unix:/a --ca lost", "unix:/a   "},
 		{"", "--endpoints unix:/a,p3", "unix:/a,p3:7400 CA  TOKEN"},
-		{"", "--context= --endpoints=", "127.0.0.1:7400   "},
-		{"KVCTL_ENDPOINTS=e1", "--endpoints=", "e1:7400 CA  TOKEN"},
 	} {
 		expand := strings.NewReplacer("CA", h.ca, "TOKEN", h.token, "OTHER", h.otherToken)
 		cfg, err := h.clientConfig(strings.Fields(strings.ReplaceAll(c.env, "OTHER", h.otherToken)), strings.Fields(expand.Replace(c.args))...)
@@ -123,6 +123,31 @@ func TestTargetPrecedence(t *testing.T) {
 		{`KVCTL_ENDPOINTS="e1"`, ""}, {"KVCTL_TOKEN='kvd_e'", ""}, {`KVCTL_CONFIG="other.yaml"`, ""}} {
 		if cfg, err := h.clientConfig(strings.Fields(c[0]), strings.Fields(c[1])...); err == nil {
 			t.Errorf("%s kvctl %s takes %+v", c[0], c[1], cfg)
+		}
+	}
+}
+
+// TestEmptyTargetSettings: an empty value never selects another cluster, another user or plaintext.
+func TestEmptyTargetSettings(t *testing.T) {
+	h := newHome(t)
+	h.mustRun("context", "add", "prod", "--endpoints", "p1", "--ca", h.ca, "--token-file", h.token)
+	for _, c := range []struct{ env, args, want string }{
+		{"KVCTL_ENDPOINTS=", "", "KVCTL_ENDPOINTS"},
+		{"KVCTL_ENDPOINTS=,", "", "KVCTL_ENDPOINTS"},
+		{"KVCTL_ENDPOINTS= KVCTL_CONTEXT=prod", "", "KVCTL_ENDPOINTS"},
+		{"KVCTL_CONTEXT=", "", "KVCTL_CONTEXT"},
+		{"KVCTL_CONFIG=", "", "KVCTL_CONFIG"},
+		{"KVCTL_CA=", "", "KVCTL_CA"},
+		{"KVCTL_TLS_DIR= KVCTL_CONTEXT=", "--endpoints e1", "KVCTL_TLS_DIR"},
+		{"KVCTL_TOKEN=", "", "KVCTL_TOKEN"},
+		{"KVCTL_TOKEN_FILE=", "--endpoints p2", "KVCTL_TOKEN_FILE"},
+		{"KVCTL_ENDPOINTS=e1", "--endpoints=", "--endpoints"},
+		{"", "--endpoints=,", "--endpoints"},
+		{"", "--context=", "--context"},
+	} {
+		_, err := h.clientConfig(strings.Fields(c.env), strings.Fields(c.args)...)
+		if !IsErrorType[*UsageError](err) || !strings.Contains(err.Error(), c.want+" is empty") {
+			t.Errorf("%s kvctl %s: got %v, want a usage error about %s", c.env, c.args, err, c.want)
 		}
 	}
 }

@@ -28,6 +28,7 @@ func newQuota(a *cli.App) *cobra.Command {
 func newQuotaSet(a *cli.App) *cobra.Command {
 	var keys uint64
 	var size cli.SizeFlag
+	var rawPrefix bool
 	cmd := &cobra.Command{
 		Use:   "set PREFIX",
 		Short: "Set the quota for a prefix",
@@ -37,7 +38,7 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 		Example: "  kvctl quota set shop/ --bytes 10GiB --keys 5000000",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			change := client.QuotaChange{Prefix: args[0]}
+			change := client.QuotaChange{Prefix: args[0], RawPrefix: rawPrefix}
 			if cmd.Flags().Changed("keys") {
 				change.Keys = &keys
 			}
@@ -62,6 +63,7 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 
 	cmd.Flags().Uint64Var(&keys, "keys", 0, "maximum number of keys")
 	cmd.Flags().Var(&size, "bytes", "maximum total `size` of keys and values, such as 10GiB")
+	cmd.Flags().BoolVar(&rawPrefix, "raw-prefix", false, "allow a prefix that ends in a letter, a digit or *")
 	return cmd
 }
 

@@ -90,7 +90,10 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return printAuth(a, identity, callers)
+				if err := printAuth(a, identity, callers); err != nil || identity.Mode == client.AccessOff {
+					return err
+				}
+				return checkAllListed(callers)
 			})
 		},
 	}
@@ -115,7 +118,7 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 		})
 	}
 
-	warnOfUnlistedClients(a, callers.Silent)
+	noteSocketScope(a)
 	if a.Output == cli.OutputTable {
 		return printRejected(a, denied)
 	}

@@ -2,6 +2,7 @@ package security
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -54,12 +55,17 @@ func printPlaintext(a *cli.App, callers []client.Caller) error {
 	return t.Flush()
 }
 
-// warnOfUnlistedClients prints which nodes did not report their callers.
-func warnOfUnlistedClients(a *cli.App, unreachable []string) {
+// noteSocketScope says that an admin socket reports only the clients of its own node.
+func noteSocketScope(a *cli.App) {
 	if a.UsesSocket() {
 		fmt.Fprintln(a.Stderr, "kvctl: only this node's clients are listed over a Unix socket: pass client addresses in --endpoints to check all nodes")
 	}
-	for _, node := range unreachable {
-		fmt.Fprintf(a.Stderr, "kvctl: %s is unreachable, so its clients are not listed\n", node)
+}
+
+// checkAllListed returns an error if some nodes did not report their callers.
+func checkAllListed(callers client.Callers) error {
+	if len(callers.Silent) == 0 {
+		return nil
 	}
+	return fmt.Errorf("the list lacks the clients of unreachable nodes: %s", strings.Join(callers.Silent, ", "))
 }

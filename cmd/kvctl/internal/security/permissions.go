@@ -11,13 +11,14 @@ import (
 )
 
 // permissionsHelp explains the PERMISSIONS arguments in the help of the role commands.
-const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key, or \"\" for all keys:\n\n" +
+const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a single key:\n\n" +
 	"  read P      read and watch keys\n" +
 	"  write P     put and delete keys (also reveals whether a key exists)\n" +
 	"  create P    create new keys, but not modify existing ones\n" +
 	"  lock P      acquire and list locks\n" +
 	"  audit P     record all requests for these keys in the audit log\n" +
 	"  queue NAME  push to and pop from a queue; use queue-push NAME for push-only access, plus queue-delay NAME for delays\n\n" +
+	"P ends in a separator such as /. To grant \"\" for all keys, or tenant1, which also matches tenant10/, add --raw-prefix.\n" +
 	"If P is the key of a ZooKeeper znode, the permission covers its subtree: /app includes /app/a, but not /app-billing.\n\n" +
 	"Cluster-wide permissions do not take a prefix:\n\n" +
 	"  view        view status and metrics\n" +
@@ -58,7 +59,7 @@ func parsePermissions(words []string) (permissions []client.Permission, err erro
 		name := ""
 		if takesName(kinds[0]) {
 			if len(words) == 0 {
-				return nil, cli.Usagef(`%s requires a prefix, =KEY, or "" for all keys`, strings.Join(kinds, ","))
+				return nil, cli.Usagef("%s requires a prefix or =KEY", strings.Join(kinds, ","))
 			}
 			name, words = words[0], words[1:]
 		}

@@ -28,7 +28,7 @@ func newRole(a *cli.App) *cobra.Command {
 // newRoleChange returns the grant or revoke command, depending on verb.
 func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 	var users []string
-	var subtree bool
+	var subtree, rawPrefixes bool
 	cmd := &cobra.Command{
 		Use:   verb + " NAME PERMISSIONS...",
 		Short: short,
@@ -49,7 +49,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 				}
 			}
 
-			change := client.RoleChange{Name: args[0], Grant: permissions}
+			change := client.RoleChange{Name: args[0], Grant: permissions, RawPrefixes: rawPrefixes}
 			effect := " allows "
 			if verb == "revoke" {
 				change = client.RoleChange{Name: args[0], Revoke: permissions}
@@ -80,6 +80,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 	cmd.Flags().BoolVar(&subtree, "subtree", false, "fail unless each P is the key of a ZooKeeper znode")
 	if verb == "grant" {
 		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to user `NAME`")
+		cmd.Flags().BoolVar(&rawPrefixes, "raw-prefix", false, "allow prefixes that are empty, or end in a letter, a digit or *")
 	}
 	return cmd
 }

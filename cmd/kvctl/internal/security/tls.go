@@ -69,7 +69,10 @@ func newTLSStatus(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return printTLS(a, access.RequireTLS, nodes, callers)
+				if err := printTLS(a, access.RequireTLS, nodes, callers); err != nil {
+					return err
+				}
+				return checkAllListed(callers)
 			})
 		},
 	}
@@ -112,7 +115,7 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 		})
 	}
 
-	warnOfUnlistedClients(a, callers.Silent)
+	noteSocketScope(a)
 	if a.Output == cli.OutputTable {
 		return printPlaintext(a, plaintext)
 	}
