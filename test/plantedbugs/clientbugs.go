@@ -61,8 +61,8 @@ var clientBugs = []bug{
 			+ if BUG { return nil }`}}},
 	{"released-lock-ends-session", "A session loses all its locks when another client releases one of them.",
 		testRun{pkg: "test/integration/client", pattern: "^TestOneLockReleasedByOthers$", wantMessage: "session lost"}, []edit{{"client/concurrency", `
-			- case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil):
-			+ case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil) && !BUG:`}}},
+			- case isGone && r.lock != nil && !s.pollExpired(validUntil):
+			+ case isGone && r.lock != nil && !s.pollExpired(validUntil) && !BUG:`}}},
 	{"settled-without-deleted", "A delete with a fence is settled as if it had deleted nothing.",
 		testRun{pkg: "test/integration/client", pattern: "^TestSettleFencedWrites$", wantMessage: "delete settled as .*Deleted:0"}, []edit{{"client", `
 			- case e.fenced != nil:

@@ -40,7 +40,8 @@ var progressBugs = []bug{
 			+ if BUG && len(opts) > 0 { <-ctx.Done(); return GetResult{}, ctx.Err() }`}}},
 	{"healthy-session-lost", "A session is lost at its first renewal.",
 		narrowSwarm("recipes,no-faults", "progress violation: outage .*session lost"), []edit{{"client/concurrency", `
-			  _, err := s.client.KeepAlive(ctx, id)
+			  _, err = s.client.RenewLock(ctx, r.lock.name, r.lock.token, r.lease)
+			  }
 			+ if BUG { return client.ErrLeaseNotFound }`}}},
 	{"slow-renewals", "Renewals miss their bound, but not the wider one of the dense keys in the same run.",
 		narrowSwarm("dense-keys,leases,no-faults", "progress violation: a keep-alive of leases. took"), []edit{{"client/internal/cluster", `
