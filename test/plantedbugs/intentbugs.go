@@ -42,8 +42,8 @@ var intentBugs = []bug{
 	// Shards that only other callers of a client use
 	{"txns-share-message", "Transactions with different participants share a message, and wait for each other's shards.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxnPassesDownShard$", wantMessage: "healthy shards took"}, []edit{{"client/internal/cluster", `
-			- case kind == queueTxns && cl.participants != 0:
-			+ case kind == queueTxns && cl.participants != 0 && !BUG:`}}},
+			- case (kind == queueTxns || kind == queueWrites) && cl.participants != 0:
+			+ case (kind == queueTxns || kind == queueWrites) && cl.participants != 0 && !BUG:`}}},
 	{"txn-read-shares-message", "The reads of a Transact share a message with reads of other shards.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactPassesSlowShard$", wantMessage: "Transact took"}, []edit{{"client/internal/cluster", `
 			+ if BUG { return queueSlowReads }
