@@ -1,4 +1,4 @@
-"""Queues orders, bills them in fenced transactions, and prints the invoices from a watch.
+"""Queues orders, bills them under a lock, and prints the invoices from a watch.
 
 usage: PYTHONPATH=../../client/python python3 orders.py [ENDPOINT...]
 """
@@ -18,34 +18,29 @@ def print_invoices(client: kvd.Client, after: int) -> None:
         print(invoice.key, invoice.value.decode(), flush=True)
 
 
-def bill(client: kvd.Client, lock: kvd.Lock, order: kvd.Message) -> None:
-    """Writes the invoice and acknowledges the order atomically, unless the lock has been lost."""
-    result = client.txn(
-        [
-            {"put": {"key": f"invoices/{order.value.decode()}", "text": "billed"}},
-            {"ack": {"queue": "orders", "id": order.id}},
-        ],
-        fences=[lock],
-    )
+def bill(client: kvd.Client, order: kvd.Message) -> None:
+    """Writes the invoice and acknowledges the order atomically. Under the lock, it fails once that is lost."""
+    result = client.txn([
+        {"put": {"key": f"invoices/{order.value.decode()}", "text": "billed"}},
+        {"ack": {"queue": "orders", "id": order.id}},
+    ])
     if not result["succeeded"]:
         raise RuntimeError(f"order {order.value.decode()} was redelivered to another consumer")
 
 
 def main() -> None:
     client = kvd.Client(sys.argv[1:] or ["http://127.0.0.1:7402"], os.environ.get("KVD_TOKEN", ""))
-    lock = client.lock("billing", ttl=30, wait=30)
     revision = client.put("billing/worker", b"python", ttl=60)
     watcher = threading.Thread(target=print_invoices, args=(client, revision), daemon=True)
     watcher.start()
 
     for _ in range(ORDERS):
         client.push("orders", str(client.increment("last-order")).encode())
-    while order := client.pop("orders"):
-        client.renew(lock)
-        bill(client, lock, order)
+    with client.hold("billing", wait=30):
+        while order := client.pop("orders"):
+            bill(client, order)
 
     watcher.join()
-    client.unlock(lock)
 
 
 if __name__ == "__main__":

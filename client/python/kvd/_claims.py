@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -11,6 +11,7 @@ from ._aiohttp import _LoopBell
 from ._arguments import Duration, _seconds
 from ._blocking import _ThreadBell
 from ._errors import Error
+from ._forks import _process
 from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _Bell, _run
@@ -60,15 +61,20 @@ class _Held:
     def __init__(self, lock: Lock, deadline: float = math.inf) -> None:
         self.lock = lock
         self._claim = _Claim(deadline)
+        self._process = _process()
 
     @property
     def lost(self) -> bool:
         """Turns true before the lock can expire, and then stays true. It is also true after the release."""
         return self._claim.is_set()
 
+    def _is_known_lost(self) -> bool:
+        """A copy in another process sees no renewals, so only the cluster can tell."""
+        return self._process == _process() and self.lost
+
 
 class HeldLock(_Held):
-    """A lock that Client.hold renews. Pass its attribute lock as a fence to writes."""
+    """A lock that Client.hold renews. Its attribute lock has the fencing token."""
 
     def wait_lost(self, timeout: Duration = math.inf) -> bool:
         """Blocks until the lock is lost or the timeout has passed. Returns whether it is lost."""
@@ -78,7 +84,7 @@ class HeldLock(_Held):
 
 
 class AsyncHeldLock(_Held):
-    """A lock that AsyncClient.hold renews. Pass its attribute lock as a fence to writes."""
+    """A lock that AsyncClient.hold renews. Its attribute lock has the fencing token."""
 
     async def wait_lost(self, timeout: Duration = math.inf) -> bool:
         """Waits until the lock is lost or the timeout has passed. Returns whether it is lost."""
@@ -130,13 +136,9 @@ def _mark_settled(message: Message) -> None:
 
 @asynccontextmanager
 async def _renewing(
-    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float,
-    is_released: Callable[[_Transport], Awaitable[bool]],
+    transport: _Transport, claim: _Claim, renewal: _Request, ttl: float, requested: float
 ) -> AsyncIterator[None]:
-    """Renews a claim during a with block. Its TTL has begun at some time after it was requested.
-
-    is_released runs after each periodic renewal, to detect a loss that does not make the renewal fail.
-    """
+    """Renews a claim during a with block. Its TTL has begun at some time after it was requested."""
     transport = replace(transport, cancel=(claim,), attempt_timeout=ttl * _RENEWAL_TIMEOUT)
 
     async def renew() -> float:
@@ -160,8 +162,6 @@ async def _renewing(
                 return
             renewed = await renew()
             claim.set_deadline(renewed + ttl * _LOST_AFTER)
-            if not transport.canceled and await is_released(transport):
-                claim.set()
 
     try:
         if time.monotonic() - requested > ttl * _RENEW_AFTER:

@@ -164,9 +164,17 @@ class Client:
     ) -> ContextManager[HeldLock]:
         """Acquires a lock, renews it in the background, and releases it at the end of the with block.
 
+        Every write in the block is fenced by the lock, also in tasks that it starts. For a thread, see fenced.
         Stop working when HeldLock.lost turns true. The end of the block then raises an Error with reason "lock_lost".
         """
         return _Holding(self._calls._hold(HeldLock, name, ttl, wait, owner, shared))
+
+    def fenced(self, lock: Lock | HeldLock | AsyncHeldLock) -> ContextManager[None]:
+        """Fences every write in a with block by a lock of this cluster, as hold does.
+
+        It is for the result of lock, and for a thread, which does not inherit the scope of hold.
+        """
+        return self._calls.fenced(lock)
 
     def transact(self, fn: Callable[[Transaction], _T], *, fences: Sequence[Lock] = ()) -> _T:
         """Commits the writes of fn atomically if nothing that it has read has changed, and otherwise runs it again.

@@ -62,6 +62,10 @@ class _Refused(_NotSent, _Inconclusive):
     """An attempt that the client has not made, because it would be unsafe."""
 
 
+class _Fenced(Error):
+    """A write that the client has not sent, because it is in the scope of a lock that is gone."""
+
+
 class _Dismissed(Error):
     """A request for a latch that has to be repeated. It keeps its place if it passes its age as the parameter since."""
 

@@ -1,29 +1,14 @@
 """The idempotency keys that nodes issue."""
 
-import os
 import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from ._forks import _process
+
 _KEY_LIFETIME = 10  # seconds; with RETRY_TIMEOUT, a key is in use for less than the minute that kvd guarantees
 _MAX_KEYS = 1024  # a client needs one per concurrent write
-
-_fork_depth = 0
-
-
-def _count_fork() -> None:
-    global _fork_depth
-    _fork_depth += 1
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_count_fork)
-
-
-def _process() -> tuple[int, int]:
-    """A descendant can have the same process ID, and a fork in C code may skip Python's handlers."""
-    return os.getpid(), _fork_depth
 
 
 @dataclass(frozen=True)

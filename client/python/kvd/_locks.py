@@ -5,20 +5,22 @@ import os
 import socket
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from functools import partial
-from typing import TypeVar, cast
+from typing import ContextManager, TypeVar, cast
 
 from ._arguments import _OMITTED, Duration, Json, _fence, _flag, _guard, _nonempty, _optional, _path, _seconds, _text
-from ._claims import _RENEWAL_TIMEOUT, _Held, _renewing
+from ._claims import _RENEW_AFTER, _RENEWAL_TIMEOUT, AsyncHeldLock, HeldLock, _Held, _renewing
 from ._errors import _TRANSIENT, Error, _NotSent
+from ._forks import _process
 from ._keys import _Calls
 from ._request import _Request
 from ._results import Contender, Lock, _contenders
-from ._transport import _MAX_SILENCE, _MAX_WAIT, _Transport
+from ._runtime import _CLEANUP_TIMEOUT
+from ._scopes import _Scope, _ScopeLock
+from ._transport import _MAX_SILENCE, _Transport
 
-_H = TypeVar("_H", bound=_Held)
+_H = TypeVar("_H", bound=HeldLock | AsyncHeldLock)
 
 _DEFAULT_TTL = 30  # seconds
 
@@ -41,17 +43,35 @@ class _LockCalls(_Calls):
         if _optional("owner", owner, _text) is None and not own_lease:
             owner = f"{socket.gethostname()}:{os.getpid()}"
         params = {"ttl": ttl, "lease": own_lease, "owner": owner, "shared": _flag("shared", shared)}
-
-        def acquire(wait: float) -> _Request:
-            return _Request("POST", _path("locks", name), wait=wait, **params)
-
-        # A new request joins the end of the queue, so each one waits as long as kvd allows, over several attempts.
+        path, seconds = _path("locks", name), _seconds("wait", wait)
         transport = self._transport.reporting(f"lock {name!r}")
-        return cast(Lock, await transport.wait_for(wait, acquire, undo=_unlock, max_wait=_MAX_WAIT))
+        if seconds == 0:
+            return cast(Lock, await transport.wait_for(0, lambda _: _Request("POST", path, **params), undo=_unlock))
+
+        def enqueue(_: float) -> _Request:
+            return _Request("POST", path, enqueue=True, **params)
+
+        end = time.monotonic() + seconds
+        transport = transport.within(seconds + transport.timeout_after_wait)
+        while True:
+            ticket = await transport.wait_for(max(end - time.monotonic(), 0), enqueue, undo=_unlock)
+            if not ticket.get("waiting"):
+                return cast(Lock, ticket)
+            if lock := await _await_or_withdraw(transport, ticket, _seconds("ttl", ttl or _DEFAULT_TTL), end):
+                return lock
+            # The ticket was evicted or has expired. The lock may be free, so there is a last try even without time.
+            transport = replace(transport, outlasts_outages=True)
 
     async def renew(self, lock: Lock) -> None:
-        """Restarts the TTL of a lock, or fails with "lease_not_found"."""
+        """Restarts the TTL of a lock, or fails with "not_held" or "lease_not_found" if the lock is lost."""
         await self._transport.send(_lock_renewal(lock))
+
+    def fenced(self, lock: Lock | HeldLock | AsyncHeldLock) -> ContextManager[None]:
+        """See Client.fenced."""
+        membership = self._transport.nodes.membership
+        if isinstance(lock, _Held):
+            return _Scope(_ScopeLock(_fence(lock.lock), membership, lock._is_known_lost))
+        return _Scope(_ScopeLock(_fence(lock), membership, is_lost=lambda: False))
 
     async def unlock(self, lock: Lock) -> None:
         """Releases a lock, or fails with "not_held"."""
@@ -103,20 +123,20 @@ class _LockCalls(_Calls):
         ttl = _seconds("ttl", ttl)
         requested = time.monotonic()
         held = new_held(await self.lock(name, ttl, wait, owner=owner, shared=shared))
-        renewal = _lock_renewal(held.lock)
-        is_released = partial(_is_released, held.lock)
 
         time_left = 0.0
         try:
-            async with _renewing(self._transport, held._claim, renewal, ttl, requested, is_released):
+            async with _renewing(self._transport, held._claim, _lock_renewal(held.lock), ttl, requested):
                 if held.lost:
                     raise _lock_lost(name)
                 try:
-                    yield held
+                    with self.fenced(held):
+                        yield held
                 finally:
                     time_left = held._claim.time_left()
         finally:
-            was_held = await self._transport.runtime.shielded(self._end_hold(held.lock, ttl, time_left))
+            is_child = _process() != held._process  # of a fork; the lock is still the parent's
+            was_held = is_child or await self._transport.runtime.shielded(self._end_hold(held.lock, ttl, time_left))
         if not was_held:
             raise _lock_lost(name)
 
@@ -132,18 +152,59 @@ class _LockCalls(_Calls):
         return time_left > 0
 
 
-async def _is_released(lock: Lock, transport: _Transport) -> bool:
-    """A forced release leaves the lease alive, but without its lock. After an error, the next renewal checks again."""
+async def _await_or_withdraw(transport: _Transport, ticket: Json, ttl: float, end: float) -> Lock | None:
+    """Returns None if the ticket has lost its place. After any failure, it takes the ticket out of the queue."""
+    process = _process()
     try:
-        lease = await transport.attempt(transport.nodes.current, _Request("GET", _path("leases", lock["lease"])))
-    except Error:
-        return False
-    return not lease["locks"]
+        return await _await_grant(transport, ticket, ttl, end)
+    except GeneratorExit:
+        raise
+    except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
+        if _process() != process:
+            raise
+        is_interrupted = transport.canceled or not isinstance(error, Error)
+        left = 0 if is_interrupted else min(transport.deadline - time.monotonic(), transport.timeout_after_wait)
+        cleanup = transport.for_cleanup(max(left, _CLEANUP_TIMEOUT))
+        is_withdrawn = await transport.runtime.shielded(_withdraw(cleanup, ticket))
+        if is_withdrawn or is_interrupted or getattr(error, "reason") not in ("locked", *_TRANSIENT):
+            raise
+        cause = f"the wait for lock {ticket['lock']!r} has failed, and may stay queued until its lease expires: {error}"
+        raise Error("outcome_unknown", cause) from error
 
 
-def _lock_renewal(lock: Lock) -> _Request:
-    _fence(lock)
-    return _Request("POST", _path("leases", lock["lease"])).renewal()
+async def _await_grant(transport: _Transport, ticket: Json, ttl: float, end: float) -> Lock | None:
+    """Each request renews the ticket, so it keeps its place on any node, however long it waits."""
+    # A hung node must leave time to renew on another one.
+    transport = replace(transport, attempt_timeout=max(ttl * _RENEWAL_TIMEOUT, 1))
+    failures = 0
+    while (left := end - time.monotonic()) > 0:
+        try:
+            state = await transport.send(_lock_renewal(ticket, wait=min(left, ttl * _RENEW_AFTER, _MAX_SILENCE)))
+        except Error as error:
+            if error.reason in ("not_held", "lease_not_found"):
+                return None
+            if error.reason not in _TRANSIENT or time.monotonic() >= end:
+                raise
+            await transport.within(end - time.monotonic()).back_off(failures, error)
+            failures += 1
+            continue
+        if not state.get("waiting"):
+            return cast(Lock, state)
+        failures = 0
+    raise Error("locked", f"lock {ticket['lock']!r} is still held by another client at the end of the wait")
+
+
+async def _withdraw(transport: _Transport, ticket: Json) -> bool:
+    with suppress(Error):
+        await transport.send_unless("not_held", _unlock(ticket))
+        return True
+    return False
+
+
+def _lock_renewal(lock: Json, wait: float | None = None) -> _Request:
+    """Unlike the renewal of its lease, it fails once the holder has been evicted."""
+    fence, lease = _fence(lock), _nonempty("the lease of a lock", lock.get("lease", ""))
+    return _Request("POST", _path("locks", fence["lock"]), token=fence["token"], lease=lease, wait=wait).renewal()
 
 
 def _unlock(lock: Json) -> _Request:

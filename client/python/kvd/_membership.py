@@ -18,7 +18,14 @@ class _Membership:
         self._addresses = addresses
         self._reported: dict[int, str] = {}  # outlasts a node's outage, which must not resolve a disagreement
         self._verified: set[int] = set()
+        self._replaced: frozenset[str] = frozenset()  # the clusters that the client has used before
         self.cluster: str | None = None
+
+    def may_share_cluster(self, other: "_Membership") -> bool:
+        """Errs toward True, so that neither a withheld ID nor a restore removes a fence."""
+        if self.cluster is None or other.cluster is None:
+            return True
+        return not (self._replaced | {self.cluster}).isdisjoint(other._replaced | {other.cluster})
 
     def is_verified(self, node: int) -> bool:
         return node in self._verified
@@ -57,6 +64,7 @@ class _Membership:
                 )
             if count > len(self._addresses) / 2:
                 self.doubt_all()
+                self._replaced |= {self.cluster}
                 self.cluster = successor
 
         self._verify(responses)

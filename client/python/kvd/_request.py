@@ -16,6 +16,7 @@ class _Request:
     def __init__(self, method: str, path: str, body: bytes | None = None, /, **params: Any) -> None:
         wait = params.pop("wait", None)
         self.method = method
+        self.path = path
         self.body = body
         self.grants_lease = params.get("ttl") is not None
         self.is_write = method != "GET"
@@ -25,6 +26,7 @@ class _Request:
         self.needs_own_connection = False
         self.ends_outage = True  # its success shows that the cluster is available
         self.headers: dict[str, str] = {}
+        self.fences: list[str] = []  # of the scopes around a write
         self.key: _Key | None = None
         self.was_sent = False  # an attempt of this write may have been applied
         self.status = 0  # of the latest response
@@ -64,7 +66,8 @@ class _Request:
         return 0 if self._wait_until is None else max(self._wait_until - time.monotonic(), 0)
 
     def end_wait(self) -> None:
-        self._wait_until = -math.inf
+        if self._wait_until is not None:
+            self._wait_until = -math.inf
 
     def needs_key(self) -> bool:
         """A key that has aged before its first use is replaced."""
@@ -73,6 +76,8 @@ class _Request:
     def target(self, timeout: float) -> str:
         """A timeout of 0 leaves the node's default of 10 s, which includes the upload."""
         target = self._target
+        if self.fences:
+            target += "&" + _query({"fence": self.fences})
         if self._wait_until is not None:
             target += f"&wait={_duration_text('wait', self.wait_left())}"
         if timeout and not self._has_timeout:

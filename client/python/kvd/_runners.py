@@ -7,11 +7,12 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
 from ._blocking import _max_block, _ThreadBell
+from ._forks import _exit_child, _process
 from ._runtime import _CLEANUP_TIMEOUT, _Runtime, _run
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
@@ -46,6 +47,11 @@ class _ForeignExit(SystemExit):
     """Some task has called sys.exit, and asyncio.run has therefore canceled all others."""
 
 
+def _child_ending(failure: BaseException | None) -> BaseException:
+    """A child that a handler has forked must not settle its parent's job, and has no worker to return to."""
+    return SystemExit() if failure is None else failure
+
+
 class _TaskRunner:
     uses_caller = False
 
@@ -54,9 +60,12 @@ class _TaskRunner:
         self._tasks: set[_Task] = set()  # a loop has only weak references to its tasks
 
     async def supervise(self, loop: _Loop) -> None:
+        process = _process()
         try:
             await loop.run()
         except asyncio.CancelledError:
+            if _process() != process:
+                raise
             loop.interrupt(waits_for_handlers=True)
             await self._runtime.shielded(loop.run())
             raise
@@ -77,14 +86,16 @@ class _Task:
         tasks.add(self)
 
     async def _execute(self, work: _Work) -> None:
+        process, failure = _process(), None
         try:
             await work()
         except (GeneratorExit, asyncio.CancelledError):
             raise
         except BaseException as error:
-            self._finish(error)
-        else:
-            self._finish(None)
+            failure = error
+        if _process() != process:
+            _exit_child(_child_ending(failure))
+        self._finish(failure)
 
     def _finish(self, error: BaseException | None) -> None:
         done, self._done = self._done, None
@@ -119,7 +130,8 @@ class _Call:
         self._was_aborted = False
 
     def execute(self) -> BaseException | None:
-        failure = None
+        """Returns what the work has raised. In a child that the work has forked, it raises that instead."""
+        process, failure = _process(), None
         try:
             try:
                 self._thread = threading.get_ident()
@@ -129,6 +141,8 @@ class _Call:
         except BaseException as error:
             self._end_aborts()  # the exception may have hit the first call
             failure = error
+        if _process() != process:
+            raise _child_ending(failure)
         self._done(failure)
         return failure
 
@@ -191,8 +205,14 @@ class _Threads:
         self._calls.put(call)
 
     def _serve(self) -> None:
+        process = _process()
         while call := self._calls.get():
-            self._context.copy().run(call.execute)
+            try:
+                self._context.copy().run(call.execute)
+            except BaseException as error:
+                if _process() != process:
+                    _exit_child(error)
+                raise
             del call  # an idle thread must not retain a payload
             self._idle.append(None)
         self.close()
@@ -212,7 +232,7 @@ class _ThreadRunner:
 
     def supervise(self, loop: _Loop) -> None:
         failures: list[BaseException | None] = []
-        ended = _ThreadBell()
+        ended, process = _ThreadBell(), _process()
 
         def end(failure: BaseException | None) -> None:
             self._threads.close()
@@ -225,21 +245,24 @@ class _ThreadRunner:
             with _wakeable():
                 while self._serve_next():
                     pass
-        except BaseException:  # from a signal handler, such as KeyboardInterrupt
-            loop.interrupt(waits_for_handlers=False)
-            _run(ended.wait(2 * _CLEANUP_TIMEOUT))
+        except BaseException:  # from a signal handler, such as KeyboardInterrupt, or in a forked child
+            if _process() == process:
+                loop.interrupt(waits_for_handlers=False)
+                _run(ended.wait(2 * _CLEANUP_TIMEOUT))
             raise
         if failures[0]:
             raise failures[0]
 
     def _serve_next(self) -> bool:
-        with suppress(Empty):
+        try:
             call = self._for_caller.get(timeout=_max_block(float("inf")))
-            if call is None:
-                return False
-            failure = call.execute()
-            if isinstance(failure, KeyboardInterrupt):
-                raise failure
+        except Empty:
+            return True
+        if call is None:
+            return False
+        failure = call.execute()
+        if isinstance(failure, KeyboardInterrupt):
+            raise failure
         return True
 
     def start_request(self, work: _Work, done: _Done) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from ._arguments import Json, _fences, _path
 from ._batches import _MAX_BATCH
-from ._errors import Error, _Dismissed, _NotSent
+from ._errors import Error, _Dismissed, _Fenced, _NotSent
 from ._keys import _txn_body
 from ._request import _Request
 from ._results import Lock, Message
@@ -86,7 +86,11 @@ async def _commit(
     """Returns the results of the operations, or None if a comparison has failed. It releases the latch."""
     if ops or fences or len(compares) > 1:
         request = _Request("POST", "txn", _txn_body(ops, compares, fences), latch=latch)
-        response = await transport.send(request if ops else request.repeatable())
+        try:
+            response = await transport.send(request if ops else request.repeatable())
+        except _Fenced:
+            await _release_latch(transport, latch)
+            raise
         return list(response.get("results") or []) if response["succeeded"] else None
 
     # A single read is consistent by itself.

@@ -14,11 +14,13 @@ import kvd as _settings
 from ._arguments import Duration, Json, _seconds
 from ._errors import _THROTTLED, _TRANSIENT, Error, _canceled, _Inconclusive, _Misdirected, _NotSent
 from ._errors import _response_error, _Silent, _TimedOut
+from ._forks import _process
 from ._membership import _CLUSTER_HEADER
 from ._nodes import _Nodes, _OutageLog
 from ._probes import _probed, _Prober, _Waiter
 from ._request import _Request
 from ._runtime import _CLEANUP_TIMEOUT, _TICK, _Attempt, _Event, _Read, _Response, _Runtime
+from ._scopes import _scope_fences
 from ._wakeups import _Flag, _listening, _pause
 from ._writes import _attempt_write, _new_key_request, _request_key
 
@@ -70,6 +72,10 @@ class _Transport:
         return self.timeout or _settings.RETRY_TIMEOUT
 
     @property
+    def timeout_after_wait(self) -> float:
+        return self.timeout or min(_WAIT_TIMEOUT, self.call_timeout)
+
+    @property
     def canceled(self) -> bool:
         return any(event.is_set() for event in self.cancel)
 
@@ -100,8 +106,7 @@ class _Transport:
 
     async def send(self, request: _Request) -> Json:
         wait = request.wait_left()
-        timeout = min(_WAIT_TIMEOUT, self.call_timeout) if wait and not self.timeout else self.call_timeout
-        limited = self.within(wait + timeout)
+        limited = self.within(wait + (self.timeout_after_wait if wait else self.call_timeout))
         if self.awaits_watches and not request.is_renewal:
             await limited._await_watches()
 
@@ -117,6 +122,9 @@ class _Transport:
             if request.needs_key():
                 # After a rejection, concurrent writes may still add keys of the same origin.
                 request.key = None if has_replaced_key else keys.take()
+            # A client that has a key has tried to identify its cluster. A retry must equal the attempt that was sent.
+            if request.is_write and not request.was_sent and (request.key or self.nodes.membership.cluster):
+                request.fences = _scope_fences(request, self.nodes.membership)
             attempted = request
             # A node looks up the idempotency key only after the upload, so the upload of a retry must end in time.
             attempt = partial((retrying if may_be_applied and request.body else limited).attempt, node)
@@ -179,14 +187,13 @@ class _Transport:
                 await settle(self)
 
     async def wait_for(
-        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request],
-        max_wait: float = _MAX_SILENCE,
+        self, wait: Duration, new_request: Callable[[float], _Request], undo: Callable[[Json], _Request]
     ) -> Json:
-        """Waits for a lock or a message, up to max_wait per request. undo gives back what a canceled wait has got."""
+        """Waits for a message, or a place in the queue of a lock. undo gives back what a canceled wait has got."""
         left = _seconds("wait", wait)
         end, rounds = time.monotonic() + left, 0
         while True:
-            request = new_request(min(left, max_wait))
+            request = new_request(min(left, _MAX_SILENCE))
             try:
                 result = await self._send_or_undo(request, undo)
                 if result or time.monotonic() >= end:
@@ -194,7 +201,7 @@ class _Transport:
             except Error as error:
                 # The lock may be free, so a waiter that has lost its place gets a last try even without time left.
                 lost_place = error.reason == "not_held" or (error.reason == "lease_not_found" and request.grants_lease)
-                may_continue = error.reason in ("locked", *_TRANSIENT) and time.monotonic() < end
+                may_continue = error.reason in _TRANSIENT and time.monotonic() < end
                 never_connected = isinstance(error, _NotSent) and rounds == 0
                 if never_connected or not (may_continue or (lost_place and left > 0)):
                     raise
@@ -205,12 +212,13 @@ class _Transport:
     async def _send_or_undo(self, request: _Request, undo: Callable[[Json], _Request]) -> Json:
         if self.canceled:
             raise _canceled()
+        process = _process()
         try:
             return await self.send(request)
         except GeneratorExit:
             raise
         except BaseException as error:  # includes KeyboardInterrupt and asyncio.CancelledError
-            if isinstance(error, Error) and not self.canceled:
+            if (isinstance(error, Error) and not self.canceled) or _process() != process:
                 raise
             await self.runtime.shielded(self.for_cleanup()._undo(request, undo))
             if isinstance(error, Error):

@@ -21,6 +21,7 @@ from ._request import _Request
 from ._results import _message_fields
 from ._runners import _Aborted, _Execution, _ForeignExit, _Runner
 from ._runtime import _CLEANUP_TIMEOUT
+from ._scopes import _has_lost_lock
 from ._transport import _Transport
 from ._wakeups import _listening
 
@@ -282,6 +283,10 @@ class _Worker:
             return None if is_lost else {**_RELEASE, "delay": cause._delay}
         if isinstance(error, KeyboardInterrupt):
             return _RELEASE
+        if isinstance(cause, Error) and cause.reason == "fenced" and _has_lost_lock():
+            # The worker has lost the lock around it, and would use up the attempts of all jobs.
+            self._post(partial(self._stop, cause))
+            return None if is_lost else _RELEASE
 
         # Any job can reach sys.exit. If that excused an attempt, such a job would block its queue forever.
         is_exit = isinstance(error, SystemExit)

@@ -6,7 +6,7 @@ import kvd
 
 
 def campaign(client: kvd.Client, name: str, stop: threading.Event, lead: Callable[[kvd.HeldLock], None]) -> None:
-    """Calls lead whenever this process is elected. It must fence its writes, and return after a loss or a stop."""
+    """Calls lead whenever this process is elected. Its writes are fenced. It must return after a loss or a stop."""
     while not stop.is_set():
         try:
             with client.with_options(cancel=stop).hold("app/leader", ttl=10, wait=math.inf, owner=name) as held:

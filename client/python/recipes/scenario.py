@@ -65,7 +65,7 @@ def process(job: str) -> None:
 
 
 def lead(held: kvd.HeldLock) -> None:
-    client.put("app/reign", str(held.lock["token"]), fences=[held.lock])
+    client.put("app/reign", str(held.lock["token"]))
     report(f"leader {held.lock['token']}")
     held.wait_lost(0.3)
 

@@ -24,6 +24,7 @@ class Request:
     params: dict[str, str]
     headers: dict[str, str]
     body: bytes
+    fences: list[str]
 
 
 @dataclass
@@ -58,7 +59,8 @@ class MockNode:
                 sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 url = urlsplit(self.path)
                 params = dict(parse_qsl(url.query, keep_blank_values=True))
-                request = Request(url.path.removeprefix("/v1/"), params, dict(self.headers), sent)
+                fences = [value for name, value in parse_qsl(url.query) if name == "fence"]
+                request = Request(url.path.removeprefix("/v1/"), params, dict(self.headers), sent, fences)
                 response: Response | None = node.readiness
                 if request.path == KEYS and hides_keys:
                     response = Response({"key": "issued"})

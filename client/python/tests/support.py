@@ -16,6 +16,7 @@ import kvd
 
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 PROXY = os.environ["PROXY_ENDPOINT"]
+KVCTL = [os.environ["KVCTL"], "--endpoints", os.environ["GRPC_ENDPOINT"].removeprefix("http://")]
 NAMES = ["a/b", "/a//b/", "a b+c", "100%", "%2F", ".", "..", "../x", "a?b=c&d#e", "q/pop", "ключ🔑", "a\r\nb: c"]
 
 # What the proxy does with a request: pass it on, close the connection before or after the node has executed it, or

@@ -69,6 +69,8 @@ class TestOptions(MockCase):
             return Response({"messages": [message]} if "count" in request.params else message)
         if request.path in ("queues/q/pop", "queues/q/batch/pop"):
             until(lambda: "queues/q/settle" in self.node.paths())
+        if "enqueue" in request.params:
+            return Response({**LOCK, "waiting": True}, 202)
         if request.path == "queues/q/settle":
             return Response({})
         if request.path == "queues/q/job" and not request.body:
@@ -85,6 +87,8 @@ class TestOptions(MockCase):
     def parameters(self, target: type) -> Iterator[tuple[str, dict[str, Any], list[inspect.Parameter]]]:
         """Yields each public method with valid arguments, and its parameters."""
         for method in [name for name in dir(target) if name[0] != "_"]:
+            if method == "fenced":  # it sends nothing, and test_fences covers it
+                continue
             _, *parameters = inspect.signature(getattr(target, method)).parameters.values()
             parameters = [p for p in parameters if p.kind != p.VAR_KEYWORD]
             arguments = {p.name: REQUIRED[p.name] for p in parameters if p.default is p.empty}
@@ -225,7 +229,8 @@ class TestOptions(MockCase):
             self.assertRaisesRegex(TypeError, name, self.call, self.client.txn, [], [{"key": "k", name: None}])
         for fence in None, {"lock": "l"}, {"lock": "l", "token": None}, {"lock": None, "token": 1}:
             self.assertRaises(TypeError, self.call, lambda: self.client.put("k", "", fences=[fence]))
-            self.assertRaises(TypeError, self.call, self.client.unlock, fence)
+            for method in self.client.unlock, self.client.renew, self.client.fenced:
+                self.assertRaises(TypeError, self.call, method, fence)
         self.assertEqual(self.node.requests, [])
 
     def test_unix_time_is_no_age(self) -> None:

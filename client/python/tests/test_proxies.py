@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from email.utils import formatdate
+from typing import cast
 from unittest import mock
 
 import kvd
@@ -61,7 +62,7 @@ class TestWaits(Case):
     def test_lock_waiters_keep_their_places_when_they_reconnect(self) -> None:
         holder = self.client.lock(self.name, 600)
         with mock.patch("kvd._transport._MAX_SILENCE", 1), self.assertNoLogs("kvd"), ThreadPoolExecutor() as threads:
-            first = threads.submit(self.proxied.lock, self.name, 600, math.inf)
+            first = threads.submit(self.proxied.request, "POST", f"locks/{self.name}", ttl=600, wait=200)
             until(lambda: len(self.client.contenders(self.name)) == 2)
             second = threads.submit(lambda: asyncio.run(kvd.AsyncClient([PROXY]).lock(self.name, 600, math.inf)))
             until(lambda: len(self.client.contenders(self.name)) == 3)
@@ -69,13 +70,13 @@ class TestWaits(Case):
 
             until(lambda: self.proxy.count("POST /v1/locks") >= 10)
             self.client.unlock(holder)
-            self.client.unlock(first.result(60))
+            self.client.unlock(cast(kvd.Lock, first.result(60)))
             self.assertEqual([first.result()["token"], second.result(60)["token"]], places)
 
     def test_throttled_renewal_keeps_the_lock(self) -> None:
         with self.proxied.hold(self.name, 12) as held:
             self.proxy.script = [429, 408]
-            until(lambda: self.proxy.count("POST /v1/leases") >= 3 or held.lost)
+            until(lambda: self.proxy.count("&lease=") >= 3 or held.lost)
             self.assertFalse(held.lost)
 
     def test_waits_share_probes_and_do_not_poll(self) -> None:

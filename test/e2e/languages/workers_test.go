@@ -77,6 +77,29 @@ send_webhooks(kvd.Client([os.environ["URL"]]), post)`
 	}
 }
 
+// TestPythonShutdown: with the manual's signal handler, a process pool terminates a task that hangs, and SIGTERM stops the worker.
+func TestPythonShutdown(t *testing.T) {
+	program := "import multiprocessing, os, signal, sys, threading, time\nimport kvd\n" + listings(t, "workers", "python")[1] + `
+started = multiprocessing.get_context("fork").Event()
+def hang():
+    started.set()
+    time.sleep(3600)
+def handle(job):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        pool.apply_async(hang)
+        started.wait()
+    os.kill(os.getpid(), signal.SIGTERM)
+client = kvd.Client(sys.argv[1:])
+client.push("jobs", "")
+client.work("jobs", handle, stop=stop)
+print(client.purge("jobs"))`
+
+	c := cluster.Start(t, cluster.Options{Nodes: 1})
+	if got := run(t, example(t, "../client/python"), debianPython, "-B", "-c", program, httpEndpoints(c)[0]); got != "0\n" {
+		t.Errorf("got %q jobs left, want 0", got)
+	}
+}
+
 func checkWebhooks(t *testing.T, q *concurrency.Queue) error {
 	var got strings.Builder
 	for _, state := range []concurrency.MessageState{concurrency.StateWaiting, concurrency.StateTaken, concurrency.StateDelayed, concurrency.StateDead} {
