@@ -93,8 +93,17 @@ func (a *Admin) MakeStandby(ctx context.Context) (AccessChanged, error) {
 	return a.changeAccess(ctx, "make the cluster a standby", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Standby{Standby: true}})
 }
 
-// ConnectAsMirror returns a new client with the same configuration, whose requests may change the leases of a standby. The caller
-// must close it.
+// SetSyncing starts or ends a sync of a standby, during which it denies all reads except those of mirrors. cursorRevision is the
+// revision at which the caller last wrote the mirror's cursor. It requires feature level 10.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) SetSyncing(ctx context.Context, running bool, cursorRevision uint64) (AccessChanged, error) {
+	sync := &kvdpb.StandbySync{Running: running, CursorRevision: cursorRevision}
+	return a.changeAccess(ctx, "record the sync", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Sync{Sync: sync}})
+}
+
+// ConnectAsMirror returns a new client with the same configuration, whose requests may change the leases of a standby, and read it
+// during a sync. The caller must close it.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) ConnectAsMirror() (*Client, error) {

@@ -20,7 +20,8 @@ type Differences struct {
 
 	overwritten uint64 // changed keys whose value differs
 	reverted    uint64 // overwritten keys that the source has not written since the cursor's revision
-	unmirrored  uint64 // overwritten or deleted keys that the target wrote after the source had stopped following it
+	own         uint64 // changed or deleted keys that clients have written to the target
+	firstOwn    string // one of them
 }
 
 // ErrWouldReplace means that a copy might destroy data that only the target has.
@@ -41,6 +42,12 @@ const (
 
 // Compare is a dry run: it returns what a copy would change.
 func Compare(ctx context.Context, source, target *client.Client) (Differences, error) {
+	target, err := target.Admin().ConnectAsMirror()
+	if err != nil {
+		return Differences{}, err
+	}
+	defer func() { _ = target.Close() }()
+
 	m := &mirror{source: source, target: target}
 	rev, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
@@ -64,10 +71,11 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 // A copy has four steps:
 //
 //  1. Hold the history of both clusters, so that compaction cannot interrupt the scans, and choose the source revision.
-//  2. Set every partition's cursor to StateCopying. If the process dies now, the next one compares all keys again.
+//  2. Close the target to writers (see claimTarget). Set every partition's cursor to StateCopying, and close the target to
+//     readers. If the process dies now, the next one compares all keys again.
 //  3. Scan both clusters and write the differences. If the source has a=1, b=2 and the target has b=1, c=3, the copy
 //     adds a, changes b and deletes c.
-//  4. Set every cursor to StateFollowing at the chosen revision.
+//  4. Open the target to readers, and set every cursor to StateFollowing at the chosen revision.
 func (m *mirror) copyKeys(
 	ctx context.Context, f *follow.Follower, checkLoss bool,
 ) (rev uint64, last follow.LastChanges, err error) {
@@ -99,10 +107,9 @@ func (m *mirror) copyKeys(
 	if err := m.checkCanAuthenticate(ctx); err != nil {
 		return 0, nil, err
 	}
-	if checkLoss {
-		if err := m.checkLoss(ctx, rev); err != nil {
-			return 0, nil, err
-		}
+	keysUpTo, err := m.claimTarget(ctx, rev, checkLoss)
+	if err != nil {
+		return 0, nil, m.reopenIfRejected(ctx, err)
 	}
 
 	copying := Cursor{
@@ -115,17 +122,7 @@ func (m *mirror) copyKeys(
 		Versions:     true,
 		RenewalsUpTo: rev,
 		StoredTTLs:   true,
-	}
-
-	// Once the target is read-only, only its cursor can tell the next process that it may have keys of its own.
-	if first := m.partitions[0]; first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {
-		if err := first.writeWithCursor(ctx, m.target, nil /* ops */, copying); err != nil {
-			return 0, nil, err
-		}
-		m.phase = phaseActive
-	}
-	if err := m.protectTarget(ctx); err != nil {
-		return 0, nil, err
+		KeysUpTo:     keysUpTo,
 	}
 
 	// Readers use the first partition's cursor to tell whether the whole target is consistent. So change this cursor first
@@ -136,7 +133,11 @@ func (m *mirror) copyKeys(
 		}
 		m.phase = phaseActive
 	}
+	m.closedTarget = false
 	m.history = m.history.afterCopyBegan()
+	if err := m.setSyncing(ctx, true); err != nil {
+		return 0, nil, err
+	}
 
 	// Users come first, because leases have owners.
 	m.accessPolledAt = time.Time{}
@@ -152,6 +153,14 @@ func (m *mirror) copyKeys(
 		return 0, nil, err
 	}
 	if err := m.grantLeases(ctx); err != nil {
+		return 0, nil, err
+	}
+	for _, p := range m.partitions {
+		if err := m.flushPartition(ctx, p, p.cursor); err != nil {
+			return 0, nil, err
+		}
+	}
+	if err := m.setSyncing(ctx, false); err != nil {
 		return 0, nil, err
 	}
 

@@ -74,6 +74,9 @@ type Cursor struct {
 	LastRevisions map[string]uint64 `json:"last,omitempty"`
 	// LostWrites is set by a promotion without the source. ZooKeeper trees then skip sequence numbers.
 	LostWrites bool `json:"lost_writes,omitempty"`
+	// KeysUpTo is the target's revision up to which a mirror has written or checked the keys that this cursor covers. A newer key is
+	// a client's. 0 stands for the revision of the cursor itself.
+	KeysUpTo uint64 `json:"keys_up_to,omitempty"`
 
 	// The remaining fields are valid only under CursorKey.
 
@@ -165,14 +168,17 @@ func ReadStatus(ctx context.Context, target *client.Client) (Status, error) {
 		return Status{}, ErrNotFollowing
 	}
 
+	cursorTime := client.TimeOf(c.Revision)
+	st := Status{Cursor: c, Behind: max(time.Since(cursorTime), 0)}
+	if c.State != StateFollowing { // the target may deny all other reads
+		return st, nil
+	}
+
 	now, err := follow.CurrentRevision(ctx, target)
 	if err != nil {
 		return Status{}, err
 	}
-	cursorTime := client.TimeOf(c.Revision)
-	lagByTargetClock := client.TimeOf(now).Sub(cursorTime)
-	lagByLocalClock := time.Since(cursorTime)
-	st := Status{Cursor: c, Behind: max(lagByTargetClock, lagByLocalClock, 0)}
+	st.Behind = max(st.Behind, client.TimeOf(now).Sub(cursorTime))
 	st.Consistent, err = c.isConsistent(ctx, target)
 	return st, err
 }

@@ -11,9 +11,10 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// A target is protected in two ways, and Follow fails with ErrUnprotected where it cannot establish them:
+// A target is protected in three ways. Follow fails with ErrUnprotected where it cannot establish the first or the last:
 //
 //   - It denies the writes of other clients. If it has accepted writes since the last copy, all keys are compared again.
+//   - It denies reads during a copy, from level.SyncDeniesReads on.
 //   - It requires authentication before it receives a key that its source serves only with authentication.
 //
 // Below level.Standby, a cluster can be read-only only with authentication, and not for administrators. A standby that already
@@ -77,6 +78,17 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 		m.opts.reportf(cause)
 	}
 	return nil
+}
+
+// setSyncing makes the target deny reads, or serve them again. The target denies them only while the cursor is in StateCopying, so
+// that whichever process comes next ends that.
+func (m *mirror) setSyncing(ctx context.Context, running bool) error {
+	clusterMap, err := m.target.Admin().LatestClusterMap(ctx)
+	if err != nil || clusterMap.FeatureLevel < level.SyncDeniesReads {
+		return err
+	}
+	_, err = m.target.Admin().SetSyncing(ctx, running, m.partitions[0].cursorRevision)
+	return err
 }
 
 // pollTargetMode returns an error if the target needs protectTarget again, because it has been upgraded or made writable. Failed

@@ -170,7 +170,7 @@ func (x SwitchoverChange_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SwitchoverChange_Step.Descriptor instead.
 func (SwitchoverChange_Step) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{5, 0}
 }
 
 type Grant_Kind int32
@@ -240,7 +240,7 @@ func (x Grant_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Grant_Kind.Descriptor instead.
 func (Grant_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{8, 0}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{9, 0}
 }
 
 // AccessState is stored in the meta shard as "sec/state".
@@ -260,6 +260,7 @@ type AccessState struct {
 	UsersRestored   bool          `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // The users of a backup have been added, and the restore of its keys is not complete.
 	Switchover      *Switchover   `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared.
 	Standby         bool          `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                       // Extends read_only to administrators and leases, except for mirrors. Requires feature level 9.
+	Sync            *StandbySync  `protobuf:"bytes,13,opt,name=sync,proto3" json:"sync,omitempty"`                                              // The latest sync of a standby, until read_only is cleared. Requires feature level 10.
 	Deleted         *DeletedNames `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -379,11 +380,72 @@ func (x *AccessState) GetStandby() bool {
 	return false
 }
 
+func (x *AccessState) GetSync() *StandbySync {
+	if x != nil {
+		return x.Sync
+	}
+	return nil
+}
+
 func (x *AccessState) GetDeleted() *DeletedNames {
 	if x != nil {
 		return x.Deleted
 	}
 	return nil
+}
+
+// StandbySync is the start or the end of a mirror's sync, during which a standby has only some of its source's keys.
+type StandbySync struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Running bool                   `protobuf:"varint,1,opt,name=running,proto3" json:"running,omitempty"` // Only mirrors can read.
+	// The revision at which the mirror last wrote its cursor. It orders the changes of mirrors that take over from each other.
+	CursorRevision uint64 `protobuf:"varint,2,opt,name=cursor_revision,json=cursorRevision,proto3" json:"cursor_revision,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *StandbySync) Reset() {
+	*x = StandbySync{}
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StandbySync) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StandbySync) ProtoMessage() {}
+
+func (x *StandbySync) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StandbySync.ProtoReflect.Descriptor instead.
+func (*StandbySync) Descriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StandbySync) GetRunning() bool {
+	if x != nil {
+		return x.Running
+	}
+	return false
+}
+
+func (x *StandbySync) GetCursorRevision() uint64 {
+	if x != nil {
+		return x.CursorRevision
+	}
+	return 0
 }
 
 // DeletedNames keeps the certificates of deleted users from identifying a user who gets one of their names.
@@ -399,7 +461,7 @@ type DeletedNames struct {
 
 func (x *DeletedNames) Reset() {
 	*x = DeletedNames{}
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -411,7 +473,7 @@ func (x *DeletedNames) String() string {
 func (*DeletedNames) ProtoMessage() {}
 
 func (x *DeletedNames) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -424,7 +486,7 @@ func (x *DeletedNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedNames.ProtoReflect.Descriptor instead.
 func (*DeletedNames) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *DeletedNames) GetNames() []*DeletedName {
@@ -453,7 +515,7 @@ type DeletedName struct {
 
 func (x *DeletedName) Reset() {
 	*x = DeletedName{}
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -465,7 +527,7 @@ func (x *DeletedName) String() string {
 func (*DeletedName) ProtoMessage() {}
 
 func (x *DeletedName) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -478,7 +540,7 @@ func (x *DeletedName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedName.ProtoReflect.Descriptor instead.
 func (*DeletedName) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *DeletedName) GetName() string {
@@ -509,7 +571,7 @@ type Switchover struct {
 
 func (x *Switchover) Reset() {
 	*x = Switchover{}
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -521,7 +583,7 @@ func (x *Switchover) String() string {
 func (*Switchover) ProtoMessage() {}
 
 func (x *Switchover) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -534,7 +596,7 @@ func (x *Switchover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Switchover.ProtoReflect.Descriptor instead.
 func (*Switchover) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Switchover) GetSuccessor() string {
@@ -584,7 +646,7 @@ type SwitchoverChange struct {
 
 func (x *SwitchoverChange) Reset() {
 	*x = SwitchoverChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +658,7 @@ func (x *SwitchoverChange) String() string {
 func (*SwitchoverChange) ProtoMessage() {}
 
 func (x *SwitchoverChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +671,7 @@ func (x *SwitchoverChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SwitchoverChange.ProtoReflect.Descriptor instead.
 func (*SwitchoverChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SwitchoverChange) GetStep() SwitchoverChange_Step {
@@ -645,7 +707,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -657,7 +719,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -670,7 +732,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -708,7 +770,7 @@ type QuotaUse struct {
 
 func (x *QuotaUse) Reset() {
 	*x = QuotaUse{}
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +782,7 @@ func (x *QuotaUse) String() string {
 func (*QuotaUse) ProtoMessage() {}
 
 func (x *QuotaUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +795,7 @@ func (x *QuotaUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
 func (*QuotaUse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *QuotaUse) GetQuota() *Quota {
@@ -783,7 +845,7 @@ type Role struct {
 
 func (x *Role) Reset() {
 	*x = Role{}
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +857,7 @@ func (x *Role) String() string {
 func (*Role) ProtoMessage() {}
 
 func (x *Role) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +870,7 @@ func (x *Role) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Role.ProtoReflect.Descriptor instead.
 func (*Role) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Role) GetName() string {
@@ -836,7 +898,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -848,7 +910,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -861,7 +923,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Grant) GetKind() Grant_Kind {
@@ -903,7 +965,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +977,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +990,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *User) GetName() string {
@@ -989,7 +1051,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1001,7 +1063,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1014,7 +1076,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Token) GetId() string {
@@ -1087,6 +1149,7 @@ type AccessChange struct {
 	//	*AccessChange_CompleteRestore
 	//	*AccessChange_Switchover
 	//	*AccessChange_Standby
+	//	*AccessChange_Sync
 	What isAccessChange_What `protobuf_oneof:"what"`
 	// A random ID, assigned by the receiving node, that deduplicates retries between nodes. If 0, the change is not
 	// deduplicated.
@@ -1097,7 +1160,7 @@ type AccessChange struct {
 
 func (x *AccessChange) Reset() {
 	*x = AccessChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1172,7 @@ func (x *AccessChange) String() string {
 func (*AccessChange) ProtoMessage() {}
 
 func (x *AccessChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1185,7 @@ func (x *AccessChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessChange.ProtoReflect.Descriptor instead.
 func (*AccessChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AccessChange) GetWhat() isAccessChange_What {
@@ -1276,6 +1339,15 @@ func (x *AccessChange) GetStandby() bool {
 	return false
 }
 
+func (x *AccessChange) GetSync() *StandbySync {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_Sync); ok {
+			return x.Sync
+		}
+	}
+	return nil
+}
+
 func (x *AccessChange) GetId() uint64 {
 	if x != nil {
 		return x.Id
@@ -1355,6 +1427,10 @@ type AccessChange_Standby struct {
 	Standby bool `protobuf:"varint,17,opt,name=standby,proto3,oneof"` // Sets AccessState.read_only and standby. Setting read_only to false clears both.
 }
 
+type AccessChange_Sync struct {
+	Sync *StandbySync `protobuf:"bytes,18,opt,name=sync,proto3,oneof"` // Sets AccessState.sync. It is ignored if it is outdated, or if the cluster is not a standby.
+}
+
 func (*AccessChange_Role) isAccessChange_What() {}
 
 func (*AccessChange_DeleteRole) isAccessChange_What() {}
@@ -1387,6 +1463,8 @@ func (*AccessChange_Switchover) isAccessChange_What() {}
 
 func (*AccessChange_Standby) isAccessChange_What() {}
 
+func (*AccessChange_Sync) isAccessChange_What() {}
+
 // AccessRecords contains all access control records.
 type AccessRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1403,7 +1481,7 @@ type AccessRecords struct {
 
 func (x *AccessRecords) Reset() {
 	*x = AccessRecords{}
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1493,7 @@ func (x *AccessRecords) String() string {
 func (*AccessRecords) ProtoMessage() {}
 
 func (x *AccessRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1506,7 @@ func (x *AccessRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecords.ProtoReflect.Descriptor instead.
 func (*AccessRecords) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AccessRecords) GetState() *AccessState {
@@ -1489,7 +1567,7 @@ type GetAccessRecordsRequest struct {
 
 func (x *GetAccessRecordsRequest) Reset() {
 	*x = GetAccessRecordsRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1579,7 @@ func (x *GetAccessRecordsRequest) String() string {
 func (*GetAccessRecordsRequest) ProtoMessage() {}
 
 func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1592,7 @@ func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRecordsRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetAccessRecordsRequest) GetHeader() *Header {
@@ -1536,7 +1614,7 @@ type RoleChange struct {
 
 func (x *RoleChange) Reset() {
 	*x = RoleChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1626,7 @@ func (x *RoleChange) String() string {
 func (*RoleChange) ProtoMessage() {}
 
 func (x *RoleChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1639,7 @@ func (x *RoleChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoleChange.ProtoReflect.Descriptor instead.
 func (*RoleChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RoleChange) GetName() string {
@@ -1598,7 +1676,7 @@ type QuotaChange struct {
 
 func (x *QuotaChange) Reset() {
 	*x = QuotaChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1610,7 +1688,7 @@ func (x *QuotaChange) String() string {
 func (*QuotaChange) ProtoMessage() {}
 
 func (x *QuotaChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1623,7 +1701,7 @@ func (x *QuotaChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaChange.ProtoReflect.Descriptor instead.
 func (*QuotaChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *QuotaChange) GetPrefix() []byte {
@@ -1671,7 +1749,7 @@ type UserChange struct {
 
 func (x *UserChange) Reset() {
 	*x = UserChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1761,7 @@ func (x *UserChange) String() string {
 func (*UserChange) ProtoMessage() {}
 
 func (x *UserChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1774,7 @@ func (x *UserChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserChange.ProtoReflect.Descriptor instead.
 func (*UserChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UserChange) GetName() string {
@@ -1771,7 +1849,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1861,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1874,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WhoAmIRequest) GetHeader() *Header {
@@ -1826,7 +1904,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1916,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1929,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WhoAmIResponse) GetHeader() *ResponseHeader {
@@ -1947,7 +2025,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2037,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2050,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetAccessRequest) GetHeader() *Header {
@@ -1995,7 +2073,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2007,7 +2085,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2020,7 +2098,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetAccessResponse) GetHeader() *ResponseHeader {
@@ -2068,7 +2146,7 @@ type ChangeAccessRequest struct {
 
 func (x *ChangeAccessRequest) Reset() {
 	*x = ChangeAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2080,7 +2158,7 @@ func (x *ChangeAccessRequest) String() string {
 func (*ChangeAccessRequest) ProtoMessage() {}
 
 func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2093,7 +2171,7 @@ func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangeAccessRequest) GetHeader() *Header {
@@ -2124,7 +2202,7 @@ type ChangeAccessResponse struct {
 
 func (x *ChangeAccessResponse) Reset() {
 	*x = ChangeAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2214,7 @@ func (x *ChangeAccessResponse) String() string {
 func (*ChangeAccessResponse) ProtoMessage() {}
 
 func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2227,7 @@ func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ChangeAccessResponse) GetHeader() *ResponseHeader {
@@ -2207,7 +2285,7 @@ type LateNode struct {
 
 func (x *LateNode) Reset() {
 	*x = LateNode{}
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2219,7 +2297,7 @@ func (x *LateNode) String() string {
 func (*LateNode) ProtoMessage() {}
 
 func (x *LateNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2232,7 +2310,7 @@ func (x *LateNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LateNode.ProtoReflect.Descriptor instead.
 func (*LateNode) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LateNode) GetNode() string {
@@ -2265,7 +2343,7 @@ type GetCallersRequest struct {
 
 func (x *GetCallersRequest) Reset() {
 	*x = GetCallersRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2355,7 @@ func (x *GetCallersRequest) String() string {
 func (*GetCallersRequest) ProtoMessage() {}
 
 func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2368,7 @@ func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersRequest.ProtoReflect.Descriptor instead.
 func (*GetCallersRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetCallersRequest) GetHeader() *Header {
@@ -2312,7 +2390,7 @@ type GetCallersResponse struct {
 
 func (x *GetCallersResponse) Reset() {
 	*x = GetCallersResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[25]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2402,7 @@ func (x *GetCallersResponse) String() string {
 func (*GetCallersResponse) ProtoMessage() {}
 
 func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[25]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2415,7 @@ func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersResponse.ProtoReflect.Descriptor instead.
 func (*GetCallersResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{25}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetCallersResponse) GetHeader() *ResponseHeader {
@@ -2383,7 +2461,7 @@ type Caller struct {
 
 func (x *Caller) Reset() {
 	*x = Caller{}
-	mi := &file_kvdpb_access_proto_msgTypes[26]
+	mi := &file_kvdpb_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2473,7 @@ func (x *Caller) String() string {
 func (*Caller) ProtoMessage() {}
 
 func (x *Caller) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[26]
+	mi := &file_kvdpb_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2486,7 @@ func (x *Caller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Caller.ProtoReflect.Descriptor instead.
 func (*Caller) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{26}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Caller) GetUser() string {
@@ -2469,7 +2547,7 @@ type GetQuotasRequest struct {
 
 func (x *GetQuotasRequest) Reset() {
 	*x = GetQuotasRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[27]
+	mi := &file_kvdpb_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +2559,7 @@ func (x *GetQuotasRequest) String() string {
 func (*GetQuotasRequest) ProtoMessage() {}
 
 func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[27]
+	mi := &file_kvdpb_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +2572,7 @@ func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasRequest.ProtoReflect.Descriptor instead.
 func (*GetQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{27}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetQuotasRequest) GetHeader() *Header {
@@ -2514,7 +2592,7 @@ type GetQuotasResponse struct {
 
 func (x *GetQuotasResponse) Reset() {
 	*x = GetQuotasResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[28]
+	mi := &file_kvdpb_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2526,7 +2604,7 @@ func (x *GetQuotasResponse) String() string {
 func (*GetQuotasResponse) ProtoMessage() {}
 
 func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[28]
+	mi := &file_kvdpb_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2539,7 +2617,7 @@ func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasResponse.ProtoReflect.Descriptor instead.
 func (*GetQuotasResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{28}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetQuotasResponse) GetHeader() *ResponseHeader {
@@ -2560,7 +2638,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xcd\x04\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xf6\x04\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2576,7 +2654,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
 	"switchover\x18\v \x01(\v2\x12.kvd.v1.SwitchoverR\n" +
 	"switchover\x12\x18\n" +
-	"\astandby\x18\f \x01(\bR\astandby\x12.\n" +
+	"\astandby\x18\f \x01(\bR\astandby\x12'\n" +
+	"\x04sync\x18\r \x01(\v2\x13.kvd.v1.StandbySyncR\x04sync\x12.\n" +
 	"\adeleted\x18\x14 \x01(\v2\x14.kvd.v1.DeletedNamesR\adeleted\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
@@ -2585,7 +2664,10 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\tRIGHTS_ON\x10\x02\"%\n" +
 	"\x03TLS\x12\r\n" +
 	"\tTLS_ALLOW\x10\x00\x12\x0f\n" +
-	"\vTLS_REQUIRE\x10\x01\"c\n" +
+	"\vTLS_REQUIRE\x10\x01\"P\n" +
+	"\vStandbySync\x12\x18\n" +
+	"\arunning\x18\x01 \x01(\bR\arunning\x12'\n" +
+	"\x0fcursor_revision\x18\x02 \x01(\x04R\x0ecursorRevision\"c\n" +
 	"\fDeletedNames\x12)\n" +
 	"\x05names\x18\x01 \x03(\v2\x13.kvd.v1.DeletedNameR\x05names\x12(\n" +
 	"\x10dropped_since_ms\x18\x02 \x01(\x04R\x0edroppedSinceMs\"U\n" +
@@ -2658,7 +2740,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\aends_ms\x18\x05 \x01(\x04R\x06endsMs\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xc7\x05\n" +
+	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xf2\x05\n" +
 	"\fAccessChange\x12(\n" +
 	"\x04role\x18\x01 \x01(\v2\x12.kvd.v1.RoleChangeH\x00R\x04role\x12!\n" +
 	"\vdelete_role\x18\x02 \x01(\tH\x00R\n" +
@@ -2680,7 +2762,8 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
 	"switchover\x18\x10 \x01(\v2\x18.kvd.v1.SwitchoverChangeH\x00R\n" +
 	"switchover\x12\x1a\n" +
-	"\astandby\x18\x11 \x01(\bH\x00R\astandby\x12\x0e\n" +
+	"\astandby\x18\x11 \x01(\bH\x00R\astandby\x12)\n" +
+	"\x04sync\x18\x12 \x01(\v2\x13.kvd.v1.StandbySyncH\x00R\x04sync\x12\x0e\n" +
 	"\x02id\x18\t \x01(\x06R\x02idB\x06\n" +
 	"\x04what\"\x8e\x02\n" +
 	"\rAccessRecords\x12)\n" +
@@ -2799,113 +2882,116 @@ func file_kvdpb_access_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_access_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_kvdpb_access_proto_goTypes = []any{
 	(AccessState_Rights)(0),         // 0: kvd.v1.AccessState.Rights
 	(AccessState_TLS)(0),            // 1: kvd.v1.AccessState.TLS
 	(SwitchoverChange_Step)(0),      // 2: kvd.v1.SwitchoverChange.Step
 	(Grant_Kind)(0),                 // 3: kvd.v1.Grant.Kind
 	(*AccessState)(nil),             // 4: kvd.v1.AccessState
-	(*DeletedNames)(nil),            // 5: kvd.v1.DeletedNames
-	(*DeletedName)(nil),             // 6: kvd.v1.DeletedName
-	(*Switchover)(nil),              // 7: kvd.v1.Switchover
-	(*SwitchoverChange)(nil),        // 8: kvd.v1.SwitchoverChange
-	(*Quota)(nil),                   // 9: kvd.v1.Quota
-	(*QuotaUse)(nil),                // 10: kvd.v1.QuotaUse
-	(*Role)(nil),                    // 11: kvd.v1.Role
-	(*Grant)(nil),                   // 12: kvd.v1.Grant
-	(*User)(nil),                    // 13: kvd.v1.User
-	(*Token)(nil),                   // 14: kvd.v1.Token
-	(*AccessChange)(nil),            // 15: kvd.v1.AccessChange
-	(*AccessRecords)(nil),           // 16: kvd.v1.AccessRecords
-	(*GetAccessRecordsRequest)(nil), // 17: kvd.v1.GetAccessRecordsRequest
-	(*RoleChange)(nil),              // 18: kvd.v1.RoleChange
-	(*QuotaChange)(nil),             // 19: kvd.v1.QuotaChange
-	(*UserChange)(nil),              // 20: kvd.v1.UserChange
-	(*WhoAmIRequest)(nil),           // 21: kvd.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 22: kvd.v1.WhoAmIResponse
-	(*GetAccessRequest)(nil),        // 23: kvd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),       // 24: kvd.v1.GetAccessResponse
-	(*ChangeAccessRequest)(nil),     // 25: kvd.v1.ChangeAccessRequest
-	(*ChangeAccessResponse)(nil),    // 26: kvd.v1.ChangeAccessResponse
-	(*LateNode)(nil),                // 27: kvd.v1.LateNode
-	(*GetCallersRequest)(nil),       // 28: kvd.v1.GetCallersRequest
-	(*GetCallersResponse)(nil),      // 29: kvd.v1.GetCallersResponse
-	(*Caller)(nil),                  // 30: kvd.v1.Caller
-	(*GetQuotasRequest)(nil),        // 31: kvd.v1.GetQuotasRequest
-	(*GetQuotasResponse)(nil),       // 32: kvd.v1.GetQuotasResponse
-	(*Policy)(nil),                  // 33: kvd.v1.Policy
-	(*Space)(nil),                   // 34: kvd.v1.Space
-	(*Header)(nil),                  // 35: kvd.v1.Header
-	(*ResponseHeader)(nil),          // 36: kvd.v1.ResponseHeader
+	(*StandbySync)(nil),             // 5: kvd.v1.StandbySync
+	(*DeletedNames)(nil),            // 6: kvd.v1.DeletedNames
+	(*DeletedName)(nil),             // 7: kvd.v1.DeletedName
+	(*Switchover)(nil),              // 8: kvd.v1.Switchover
+	(*SwitchoverChange)(nil),        // 9: kvd.v1.SwitchoverChange
+	(*Quota)(nil),                   // 10: kvd.v1.Quota
+	(*QuotaUse)(nil),                // 11: kvd.v1.QuotaUse
+	(*Role)(nil),                    // 12: kvd.v1.Role
+	(*Grant)(nil),                   // 13: kvd.v1.Grant
+	(*User)(nil),                    // 14: kvd.v1.User
+	(*Token)(nil),                   // 15: kvd.v1.Token
+	(*AccessChange)(nil),            // 16: kvd.v1.AccessChange
+	(*AccessRecords)(nil),           // 17: kvd.v1.AccessRecords
+	(*GetAccessRecordsRequest)(nil), // 18: kvd.v1.GetAccessRecordsRequest
+	(*RoleChange)(nil),              // 19: kvd.v1.RoleChange
+	(*QuotaChange)(nil),             // 20: kvd.v1.QuotaChange
+	(*UserChange)(nil),              // 21: kvd.v1.UserChange
+	(*WhoAmIRequest)(nil),           // 22: kvd.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),          // 23: kvd.v1.WhoAmIResponse
+	(*GetAccessRequest)(nil),        // 24: kvd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),       // 25: kvd.v1.GetAccessResponse
+	(*ChangeAccessRequest)(nil),     // 26: kvd.v1.ChangeAccessRequest
+	(*ChangeAccessResponse)(nil),    // 27: kvd.v1.ChangeAccessResponse
+	(*LateNode)(nil),                // 28: kvd.v1.LateNode
+	(*GetCallersRequest)(nil),       // 29: kvd.v1.GetCallersRequest
+	(*GetCallersResponse)(nil),      // 30: kvd.v1.GetCallersResponse
+	(*Caller)(nil),                  // 31: kvd.v1.Caller
+	(*GetQuotasRequest)(nil),        // 32: kvd.v1.GetQuotasRequest
+	(*GetQuotasResponse)(nil),       // 33: kvd.v1.GetQuotasResponse
+	(*Policy)(nil),                  // 34: kvd.v1.Policy
+	(*Space)(nil),                   // 35: kvd.v1.Space
+	(*Header)(nil),                  // 36: kvd.v1.Header
+	(*ResponseHeader)(nil),          // 37: kvd.v1.ResponseHeader
 }
 var file_kvdpb_access_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.AccessState.rights:type_name -> kvd.v1.AccessState.Rights
 	1,  // 1: kvd.v1.AccessState.tls:type_name -> kvd.v1.AccessState.TLS
-	9,  // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
-	7,  // 3: kvd.v1.AccessState.switchover:type_name -> kvd.v1.Switchover
-	5,  // 4: kvd.v1.AccessState.deleted:type_name -> kvd.v1.DeletedNames
-	6,  // 5: kvd.v1.DeletedNames.names:type_name -> kvd.v1.DeletedName
-	2,  // 6: kvd.v1.SwitchoverChange.step:type_name -> kvd.v1.SwitchoverChange.Step
-	9,  // 7: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
-	12, // 8: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
-	3,  // 9: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
-	18, // 10: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
-	20, // 11: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
-	14, // 12: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
-	0,  // 13: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
-	1,  // 14: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
-	16, // 15: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
-	19, // 16: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
-	16, // 17: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
-	8,  // 18: kvd.v1.AccessChange.switchover:type_name -> kvd.v1.SwitchoverChange
-	4,  // 19: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	11, // 20: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	13, // 21: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
-	14, // 22: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	33, // 23: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
-	34, // 24: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
-	35, // 25: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
-	12, // 26: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
-	12, // 27: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
-	14, // 28: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
-	35, // 29: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
-	36, // 30: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
-	12, // 31: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
-	0,  // 32: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
-	35, // 33: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
-	36, // 34: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	4,  // 35: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
-	11, // 36: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
-	13, // 37: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
-	14, // 38: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
-	35, // 39: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
-	15, // 40: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
-	36, // 41: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	27, // 42: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
-	35, // 43: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
-	36, // 44: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
-	30, // 45: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
-	35, // 46: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
-	36, // 47: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
-	10, // 48: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
-	21, // 49: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
-	23, // 50: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
-	25, // 51: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
-	17, // 52: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
-	28, // 53: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
-	31, // 54: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
-	22, // 55: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
-	24, // 56: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
-	26, // 57: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
-	16, // 58: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
-	29, // 59: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
-	32, // 60: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
-	55, // [55:61] is the sub-list for method output_type
-	49, // [49:55] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	10, // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
+	8,  // 3: kvd.v1.AccessState.switchover:type_name -> kvd.v1.Switchover
+	5,  // 4: kvd.v1.AccessState.sync:type_name -> kvd.v1.StandbySync
+	6,  // 5: kvd.v1.AccessState.deleted:type_name -> kvd.v1.DeletedNames
+	7,  // 6: kvd.v1.DeletedNames.names:type_name -> kvd.v1.DeletedName
+	2,  // 7: kvd.v1.SwitchoverChange.step:type_name -> kvd.v1.SwitchoverChange.Step
+	10, // 8: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
+	13, // 9: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
+	3,  // 10: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
+	19, // 11: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
+	21, // 12: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
+	15, // 13: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
+	0,  // 14: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
+	1,  // 15: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
+	17, // 16: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
+	20, // 17: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
+	17, // 18: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
+	9,  // 19: kvd.v1.AccessChange.switchover:type_name -> kvd.v1.SwitchoverChange
+	5,  // 20: kvd.v1.AccessChange.sync:type_name -> kvd.v1.StandbySync
+	4,  // 21: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	12, // 22: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	14, // 23: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
+	15, // 24: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	34, // 25: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
+	35, // 26: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
+	36, // 27: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
+	13, // 28: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
+	13, // 29: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
+	15, // 30: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
+	36, // 31: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
+	37, // 32: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
+	13, // 33: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
+	0,  // 34: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
+	36, // 35: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
+	37, // 36: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	4,  // 37: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
+	12, // 38: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
+	14, // 39: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
+	15, // 40: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
+	36, // 41: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
+	16, // 42: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
+	37, // 43: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	28, // 44: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
+	36, // 45: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
+	37, // 46: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
+	31, // 47: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
+	36, // 48: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
+	37, // 49: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
+	11, // 50: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
+	22, // 51: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
+	24, // 52: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
+	26, // 53: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
+	18, // 54: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
+	29, // 55: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
+	32, // 56: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
+	23, // 57: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
+	25, // 58: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
+	27, // 59: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
+	17, // 60: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
+	30, // 61: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
+	33, // 62: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
+	57, // [57:63] is the sub-list for method output_type
+	51, // [51:57] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_access_proto_init() }
@@ -2914,7 +3000,7 @@ func file_kvdpb_access_proto_init() {
 		return
 	}
 	file_kvdpb_kvd_proto_init()
-	file_kvdpb_access_proto_msgTypes[11].OneofWrappers = []any{
+	file_kvdpb_access_proto_msgTypes[12].OneofWrappers = []any{
 		(*AccessChange_Role)(nil),
 		(*AccessChange_DeleteRole)(nil),
 		(*AccessChange_User)(nil),
@@ -2931,16 +3017,17 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_CompleteRestore)(nil),
 		(*AccessChange_Switchover)(nil),
 		(*AccessChange_Standby)(nil),
+		(*AccessChange_Sync)(nil),
 	}
-	file_kvdpb_access_proto_msgTypes[15].OneofWrappers = []any{}
 	file_kvdpb_access_proto_msgTypes[16].OneofWrappers = []any{}
+	file_kvdpb_access_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_access_proto_rawDesc), len(file_kvdpb_access_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

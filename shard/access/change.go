@@ -124,6 +124,9 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		d.updated.State.Standby = change.Standby
 		d.updated.State.UsersRestored = false // the mirror brings the keys
 		return nil
+	case *kvdpb.AccessChange_Sync:
+		d.setSync(change.Sync)
+		return nil
 	case *kvdpb.AccessChange_Switchover:
 		return d.changeSwitchover(change.Switchover)
 
@@ -153,6 +156,7 @@ func (d *draft) setReadOnly(readOnly, demote bool) {
 	state.Demoted = readOnly && (state.Demoted || demote)
 	if !readOnly {
 		state.Standby = false
+		state.Sync = nil
 		state.Switchover = nil
 	}
 
@@ -160,6 +164,16 @@ func (d *draft) setReadOnly(readOnly, demote bool) {
 	if s := state.Switchover; s != nil {
 		s.WasReadOnly = true
 		s.WasDemoted = s.WasDemoted || demote
+	}
+}
+
+// setSync starts or ends the sync of a standby. It ignores the delayed request of a mirror that has been replaced or promoted.
+func (d *draft) setSync(sync *kvdpb.StandbySync) {
+	state := d.updated.State
+	known := state.Sync.GetCursorRevision()
+	isLatest := sync.GetCursorRevision() > known || (sync.GetCursorRevision() == known && !sync.GetRunning())
+	if state.Standby && isLatest {
+		state.Sync = sync
 	}
 }
 

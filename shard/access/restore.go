@@ -27,6 +27,7 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 		state = proto.CloneOf(state)
 		state.Demoted = false
 		state.Standby = false
+		state.Sync = nil
 		state.Switchover = nil
 	}
 	return &kvdpb.AccessRecords{

@@ -99,6 +99,9 @@ func (r *Rules) Demoted() bool { return r.records.State.GetDemoted() }
 // Standby reports whether the cluster follows another one, so that only mirrors may write.
 func (r *Rules) Standby() bool { return r.records.State.GetStandby() }
 
+// Syncing reports whether the cluster is a standby in the middle of a sync, so that only mirrors may read.
+func (r *Rules) Syncing() bool { return r.records.State.GetSync().GetRunning() }
+
 // AwaitingRestore reports whether only a restore may access data.
 func (r *Rules) AwaitingRestore() bool { return r.records.State.GetAwaitingRestore() }
 

@@ -32,4 +32,9 @@ var onlyAddsBugs = []bug{
 		[]edit{{"server/internal/authz", `
 			  func (c *Caller) ScanFilter(start, end []byte) func(key []byte) bool {
 			+ if BUG { return nil }`}}},
+	{"import-replaces-values", "An import replaces a newer value without --overwrite.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestImportOnlyAdds$", wantMessage: "newer value"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			- if f.onlyAdds() && !f.dryRun {
+			+ if f.onlyAdds() && !f.dryRun && !BUG {`}}},
 }

@@ -45,7 +45,7 @@ var standbyBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "has expired early"},
 		[]edit{{"client/mirror", `
 			+ if BUG { return nil }
-			  _, err = target.KeepAlive(ctx, lease)`}}},
+			  if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {`}}},
 	{"switchover-not-recorded", "A promotion that gives up reopens the source although another one has succeeded.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromotionGivesUpDuringAnother$", wantMessage: "two clusters accept writes"},
 		[]edit{{"client/mirror", `
@@ -67,15 +67,30 @@ var standbyBugs = []bug{
 			+ if BUG { return nil }
 			  return errNotStandby`}}},
 	{"standby-keeps-own-writes", "A standby that has accepted writes is reported as consistent.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "the target has"},
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"client/mirror", `
 			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.isLeftWritable()
 			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.isLeftWritable())`}}},
 	{"interrupted-mirror-keeps-own-writes", "A mirror that stops just after it has closed a writable standby never syncs it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgainAfterInterruption$", wantMessage: "the target has"},
 		[]edit{{"client/mirror", `
-			- if first := m.partitions[0]; first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {
-			+ if first := m.partitions[0]; !BUG && first.cursor.State == StateFollowing && m.targetMode.isLeftWritable() {`}}},
+			- if first := m.partitions[0]; first.cursor.State == StateFollowing && isWritable {
+			+ if first := m.partitions[0]; !BUG && first.cursor.State == StateFollowing && isWritable {`}}},
+	{"mirror-destroys-own-keys", "A mirror deletes the keys that clients have written to its target.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorOnlyAdds$", wantMessage: "want ErrWouldReplace"},
+		[]edit{{"client/mirror", `
+			- case diff.own > 0:
+			+ case diff.own > 0 && !BUG:`}}},
+	{"mirror-writes-to-reopened-standby", "A running mirror overwrites a key that a client has written to its reopened standby.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorSparesReopenedStandby$", wantMessage: "want ErrWouldReplace"},
+		[]edit{{"server/internal/authz", `
+			- if err == nil && !rules.ReadOnly() {
+			+ if err == nil && !rules.ReadOnly() && !BUG {`}}},
+	{"syncing-standby-serves-reads", "A standby serves a part of its source's keys during a sync.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestSyncDeniesReads$", wantMessage: "during a sync"},
+		[]edit{{"server/internal/authz", `
+			- if b.syncing && !b.maintainsStandby {
+			+ if b.syncing && !b.maintainsStandby && !BUG {`}}},
 	{"open-standby-takes-writes", "A standby without authentication accepts writes.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyIsReadOnly$/^off$", wantMessage: "put in a read-only cluster"},
 		[]edit{{"server/internal/authz", `

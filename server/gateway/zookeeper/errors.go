@@ -12,6 +12,7 @@ var ErrTreeLoading = errors.New("the ZooKeeper tree is still loading")
 var (
 	errNoCluster     = errors.New("the node has not joined a cluster yet, or was removed from it")
 	errNoCertificate = errors.New("authentication is enabled, so the node needs a certificate to serve ZooKeeper clients")
+	errSyncing       = errors.New("the standby is incomplete until its mirror has finished a sync")
 	errTreeTooLarge  = errors.New("the tree does not fit into the node's memory")
 	errWatchEnded    = errors.New("the watch on the tree was canceled")
 	errTreeDiverged  = errors.New("the in-memory tree has diverged from the stored one")

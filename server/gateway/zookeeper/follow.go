@@ -112,6 +112,10 @@ func (s *Server) runTree() error {
 			t.fail(err)
 			break
 		}
+		if s.cfg.Node.Syncing() {
+			t.fail(errSyncing)
+			break
+		}
 		t.apply(update)
 		if err := t.charge(&reservation); err != nil {
 			t.fail(err)

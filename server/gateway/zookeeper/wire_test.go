@@ -151,6 +151,7 @@ func (fakeNode) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIG
 func (fakeNode) AuditsWrites() bool               { return false }
 func (fakeNode) Vouches() bool                    { return false }
 func (fakeNode) Map() *kvdpb.ClusterMap           { return nil }
+func (fakeNode) Syncing() bool                    { return false }
 func (fakeNode) ReadOnly() bool                   { return false }
 func (fakeNode) DisksFull(string) bool            { return false }
 func (fakeNode) KeyReader(string, string, grpctls.Info) func(string) bool {

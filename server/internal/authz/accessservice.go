@@ -119,7 +119,8 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 // grantsNoAccess reports whether a change leaves the users of a cluster without authentication alone.
 func grantsNoAccess(change *kvdpb.AccessChange, rules *access.Rules) bool {
 	switch c := change.What.(type) {
-	case *kvdpb.AccessChange_ReadOnly, *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Standby, *kvdpb.AccessChange_Switchover:
+	case *kvdpb.AccessChange_ReadOnly, *kvdpb.AccessChange_Demote, *kvdpb.AccessChange_Standby, *kvdpb.AccessChange_Sync,
+		*kvdpb.AccessChange_Switchover:
 		return true
 	case *kvdpb.AccessChange_Restore:
 		return !rules.AwaitingRestore() && !c.Restore.AffectsUsers()

@@ -302,8 +302,8 @@ func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 		return c.RequireScan(req.Start, req.End)
 	}
 	for _, key := range req.Keys {
-		if denial := c.keyDenial(ReadGrant, key); denial != nil {
-			return c.permissionUnless(denial)
+		if perm := c.RequireRead(key); perm.Err() != nil {
+			return perm
 		}
 	}
 	return Permission{granted: true}
@@ -312,7 +312,7 @@ func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 // AuthorizeGets sets an error in the results of gets that the caller may not execute. It returns the other gets, and their
 // indexes if some were denied.
 func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (allowed []*kvdpb.GetOp, indexes []int) {
-	if c.unrestricted {
+	if c.unrestricted && !c.ban.syncing {
 		return ops, nil
 	}
 

@@ -1,6 +1,7 @@
 package authz
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/kvd-io/kvd/proto/keykind"
@@ -98,7 +99,8 @@ func (c *Caller) HasLogin() bool {
 
 // RequireRead requires permission to read a key.
 func (c *Caller) RequireRead(key []byte) Permission {
-	return c.permissionUnless(c.keyDenial(kvdpb.Grant_KIND_READ, key))
+	err := cmp.Or(c.enforce(c.keyDenial(kvdpb.Grant_KIND_READ, key)), c.ban.checkGet(key))
+	return Permission{granted: err == nil, denial: err}
 }
 
 // RequireLock requires permission to use a lock.
@@ -108,7 +110,7 @@ func (c *Caller) RequireLock(name []byte) Permission {
 
 // RequireReadRange requires permission to read all keys of a range.
 func (c *Caller) RequireReadRange(start, end []byte) Permission {
-	return c.permissionUnless(c.rangeDenial(kvdpb.Grant_KIND_READ, start, end))
+	return c.readPermissionUnless(c.rangeDenial(kvdpb.Grant_KIND_READ, start, end))
 }
 
 // RequireWriteRange requires permission to write all keys of a range.

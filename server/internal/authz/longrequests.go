@@ -75,6 +75,8 @@ func (a *Authenticator) Reauthorize(_ context.Context, rules *access.Rules) {
 		c := unrestrictedCaller
 		if rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 			c = r.login.enforcedCaller(rules)
+		} else if rules.Syncing() {
+			c = r.login.bannedCaller(rules)
 		}
 		if err := r.authorize(c); err != nil {
 			r.cancel(err)

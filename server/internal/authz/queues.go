@@ -23,15 +23,15 @@ func (c *Caller) RequireQueueParts(kind kvdpb.Grant_Kind, prefix queue.Prefix, p
 	for _, part := range parts {
 		if !c.MayAccessQueuePart(kind, prefix, part) {
 			from, to := prefix.Range(part)
-			return c.permissionUnless(c.newRangeDenial(kind, []byte(from), []byte(to)))
+			return c.readPermissionUnless(c.newRangeDenial(kind, []byte(from), []byte(to)))
 		}
 	}
-	return Permission{granted: true}
+	return c.readPermissionUnless(nil /* denial */)
 }
 
 // RequireScan requires permission to read all keys of a range, or those of one queue in it. The handler must apply ScanFilter.
 func (c *Caller) RequireScan(start, end []byte) Permission {
-	return c.permissionUnless(c.scanDenial(start, end))
+	return c.readPermissionUnless(c.scanDenial(start, end))
 }
 
 // RequireSameScan is RequireScan for a scan that began with the ScanFilter of an earlier caller. If that did not filter, it

@@ -36,19 +36,20 @@ var (
 type writeBan struct {
 	reason           *apierr.Error
 	maintainsStandby bool
+	syncing          bool // reads are denied too: see sync.go
 }
 
 // newWriteBan returns the ban for a caller. maintainsStandby is whether it has a valid claim to the exception for leases.
 func newWriteBan(rules *access.Rules, maintainsStandby bool) writeBan {
 	switch {
 	case rules.Standby():
-		return writeBan{errStandby, maintainsStandby}
+		return writeBan{reason: errStandby, maintainsStandby: maintainsStandby, syncing: rules.Syncing()}
 	case !rules.ReadOnly() || rules.AuthMode() == kvdpb.AccessState_RIGHTS_ON:
 		return writeBan{}
 	case rules.Demoted():
-		return writeBan{errDemoted, maintainsStandby}
+		return writeBan{reason: errDemoted, maintainsStandby: maintainsStandby}
 	default:
-		return writeBan{errReadOnly, maintainsStandby}
+		return writeBan{reason: errReadOnly, maintainsStandby: maintainsStandby}
 	}
 }
 
@@ -68,7 +69,7 @@ func (b writeBan) checkKey(key []byte) error {
 	return b.check()
 }
 
-// checkTxn returns an error if either branch of a transaction has a banned write.
+// checkTxn returns an error if either branch of a transaction has a banned write, or if reads are denied.
 func (b writeBan) checkTxn(req *kvdpb.TxnRequest) error {
 	if b.reason == nil {
 		return nil
@@ -82,7 +83,7 @@ func (b writeBan) checkTxn(req *kvdpb.TxnRequest) error {
 			return b.reason
 		}
 	}
-	return nil
+	return b.checkRead()
 }
 
 func isZooKeeperSession(key []byte) bool {

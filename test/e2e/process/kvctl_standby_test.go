@@ -1,18 +1,23 @@
 package process
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"net/http"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/go-zookeeper/zk"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
@@ -41,6 +46,70 @@ func TestOpenStandbyDeniesEveryAPI(t *testing.T) {
 	m.runOK(t, "--context", "west", "mirror", "promote", "--writers-stopped")
 	checkAPIs(t, west, true /* writable */)
 	checkAPIs(t, east, false /* writable */)
+}
+
+// TestSyncingStandbyDeniesEveryAPI: during a sync, no gateway serves a read, and all of them do again afterwards.
+func TestSyncingStandbyDeniesEveryAPI(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2, Etcd: true, Consul: true, ZooKeeper: true})
+	checkAPIs(t, c, true /* writable */)
+	node := c.Node(0)
+	cl, err := client.New(client.Config{Endpoints: c.Endpoints(), Timeout: cluster.WaitTimeout})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cl.Close()
+	conn, err := etcdclient.New(node.EtcdAddr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	session := dialZooKeeper(t, c)
+	if _, _, err := session.Get("/order-0000000000"); err != nil {
+		t.Fatal(err)
+	}
+
+	_, standbyErr := cl.Admin().MakeStandby(t.Context())
+	_, syncErr := cl.Admin().SetSyncing(t.Context(), true, 1)
+	const cursor = "{zookeeper/default}" + kvdpb.MirrorCursorKey
+	_, writeErr := cl.Txn(t.Context(), client.Txn{
+		If:   []client.Compare{client.IfModRevision(cursor, client.Equal, 0)},
+		Then: []client.Op{client.OpPut(cursor, []byte(`{"state":"copies"}`), client.AllowReserved())},
+	})
+	if err := errors.Join(standbyErr, syncErr, writeErr); err != nil {
+		t.Fatal(err)
+	}
+
+	// The gateways wait for the sync until their requests time out.
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+	defer cancel()
+	var reads sync.WaitGroup
+	web, consul := "http://"+node.HTTPAddr+"/v1/", "http://"+node.ConsulAddr+"/v1/"
+	for _, url := range []string{
+		web + "keys/stock", web + "keys?prefix=s", web + "queues/jobs",
+		consul + "kv/stock", consul + "kv/stock?stale", consul + "catalog/service/shop", consul + "health/service/shop", consul + "agent/services",
+	} {
+		reads.Go(func() {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+			if resp, err := http.DefaultClient.Do(req); err == nil {
+				_ = resp.Body.Close()
+				if resp.StatusCode < http.StatusInternalServerError {
+					t.Errorf("%s returned %s during a sync, want no result", url, resp.Status)
+				}
+			}
+		})
+	}
+	if got, err := conn.KV.Range(ctx, &etcdpb.RangeRequest{Key: []byte("stock"), Serializable: true}); err == nil {
+		t.Errorf("etcd returned %v during a sync, want an error", got)
+	}
+	reads.Wait()
+	eventually(t, func() bool { return session.State() != zk.StateHasSession })
+	session.Close()
+
+	if _, err := cl.Admin().SetSyncing(t.Context(), false, 1); err != nil {
+		t.Fatal(err)
+	}
+	checkAPIs(t, c, false /* writable */)
 }
 
 // checkAPIs writes through each gateway, and then reads what this call or an earlier one has written.

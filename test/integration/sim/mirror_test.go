@@ -131,7 +131,7 @@ func TestMirror(t *testing.T) {
 		put(t, to, "old", "gone soon")
 		last := put(t, from, "kvd/mine", "1")
 
-		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{})
+		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{AllowReplace: true})
 		defer func() { m.stop() }()
 		m.awaitCopied(last)
 		compareKeys(t, from, to)

@@ -148,7 +148,7 @@ func TestMirrorWrongCluster(t *testing.T) {
 		m := startMirror(t, from, to, mirror.Options{})
 		time.Sleep(time.Minute)
 		m.stop()
-		if _, err := m.reportsAndError(); !errors.Is(err, mirror.ErrWouldReplace) || !strings.Contains(err.Error(), "10 of its 10") {
+		if _, err := m.reportsAndError(); !errors.Is(err, mirror.ErrWouldReplace) || !strings.Contains(err.Error(), "10 of these keys") {
 			t.Errorf("the mirror ended with %v", err)
 		}
 		if after := allKeys(t, to); !maps.Equal(after, before) {

@@ -273,9 +273,12 @@ func TestPromoteAfterReplace(t *testing.T) {
 			t.Errorf("the mirror ended with %v, and the target has %v", err, allKeys(t, to))
 		}
 
-		// A mirror in the other direction works even if most keys have changed.
+		// After such a promotion, any key of the former source may be one that was never mirrored.
 		put(t, to, "a", "2")
 		back := startMirror(t, to, from, mirror.Options{})
+		back.awaitRejection()
+		back.options.AllowReplace = true
+		back.start()
 		back.awaitCopied(put(t, to, "b", "1"))
 		compareKeys(t, to, from)
 		back.stop()

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -22,9 +23,15 @@ func writeToStandby(t *testing.T, standby *client.Client, ops ...client.Op) {
 	for range maxAttempts {
 		cursor, err := standby.Get(t.Context(), mirror.CursorKey)
 		noError(t, err)
+		var next mirror.Cursor
+		noError(t, json.Unmarshal(cursor.Value, &next))
+		next.KeysUpTo = 0
+		cursor.Value, err = json.Marshal(next)
+		noError(t, err)
+
 		res, err := standby.Txn(t.Context(), client.Txn{
 			If:   []client.Compare{client.IfModRevision(cursor.Key, client.Equal, cursor.ModRevision)},
-			Then: append(ops, client.OpPut(cursor.Key, cursor.Value)),
+			Then: append(ops, client.OpPut(cursor.Key, cursor.Value, client.AllowReserved())),
 		})
 		noError(t, err)
 		if res.Succeeded {
@@ -114,7 +121,7 @@ func testStandbyIsReadOnly(t *testing.T, mode client.AccessMode) {
 	}
 }
 
-// A mirror closes a standby that an operator has made writable, and does not report it as consistent while it has keys of its own.
+// A mirror closes a standby that an operator has made writable, unless that has keys of its own.
 func TestStandbyClosesAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, from := startAtLevel(t, level.Newest)
@@ -124,7 +131,6 @@ func TestStandbyClosesAgain(t *testing.T) {
 		defer func() { m.stop() }()
 
 		noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), false)))
-		put(t, to, "stray", "1")
 		time.Sleep(30 * time.Second)
 		if isWritable(t, to) {
 			t.Fatal("the standby accepts writes, want it to be read-only")
@@ -140,7 +146,7 @@ func TestStandbyClosesAgain(t *testing.T) {
 	})
 }
 
-// A mirror that stops just after it has closed a writable standby still removes the standby's own keys in its next run.
+// A mirror that stops just after it has closed a writable standby still restores the keys that clients have deleted in its next run.
 func TestStandbyClosesAgainAfterInterruption(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, from := startAtLevel(t, level.Newest)
@@ -150,7 +156,7 @@ func TestStandbyClosesAgainAfterInterruption(t *testing.T) {
 		m := startSyncedMirror(t, from, to)
 		m.stop()
 		noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), false)))
-		put(t, to, "stray", "1")
+		noError(t, errorOf(to.Delete(t.Context(), "stock")))
 
 		// The observer learns of the change before the mirror does.
 		west.Net.SetLatency("observer", "n1", 0)
@@ -205,6 +211,9 @@ func TestStandbyBeforeUpgrade(t *testing.T) {
 		}
 
 		noError(t, errorOf(to.Admin().FinishUpgrade(ctx)))
+		m.awaitRejection()
+		noError(t, errorOf(open.Delete(ctx, "stray")))
+		m.start()
 		time.Sleep(30 * time.Second)
 		noError(t, checkDeniesWrites(ctx, open, "a", 1))
 		compareKeys(t, from, to)

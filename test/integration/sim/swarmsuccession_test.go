@@ -195,6 +195,7 @@ func startSwitchover(s *swarm) {
 	s.changeTTLKeysDuringFaults(prefix)
 	s.expireKeysDuringFaults(m)
 	s.writeToStandbyDuringFaults(m, prefix)
+	s.readStandbyDuringFaults(m)
 	s.duringFaults(func(ctx context.Context) {
 		for sleepFor(ctx, durationBelow(rng, time.Minute)) {
 			m.stop()

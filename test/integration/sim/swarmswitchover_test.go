@@ -24,6 +24,44 @@ func (s *swarm) writeToStandbyDuringFaults(m *runningMirror, prefix string) {
 	})
 }
 
+// readStandbyDuringFaults checks that no reader sees a part of a sync. A writer points a key at a record that it has just put into
+// another partition. A sync copies the pointer first, so only during one does the standby have a pointer without its record.
+func (s *swarm) readStandbyDuringFaults(m *runningMirror) {
+	const pointer, records = "synced/latest", "{consul/synced}k"
+	cl, rng := s.connect("synced"), s.random("synced")
+	write := func(ctx context.Context, record string) {
+		ctx, cancel := context.WithTimeout(ctx, s.callTimeout())
+		defer cancel()
+		if _, err := cl.Put(ctx, record, nil, client.AllowReserved()); err == nil {
+			_, _ = cl.Put(ctx, pointer, []byte(record))
+		}
+	}
+	s.duringFaults(func(ctx context.Context) {
+		for i := 0; sleepFor(ctx, durationBelow(rng, 5*time.Second)); i++ {
+			write(ctx, fmt.Sprint(records, i))
+		}
+	})
+
+	s.duringFaults(func(ctx context.Context) {
+		for update, err := range m.target.Watch(ctx, client.Prefix(pointer)) {
+			if err != nil {
+				return
+			}
+			for _, e := range update.Events {
+				if _, err := m.target.Get(ctx, string(e.KV.Value)); errors.Is(err, client.ErrNotFound) {
+					s.report(fmt.Errorf("the standby has served a pointer to %q, but not that record", e.KV.Value))
+				}
+			}
+		}
+	})
+
+	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
+		_, pointerErr := cl.Delete(ctx, pointer)
+		_, recordsErr := cl.DeletePrefix(ctx, records)
+		return errors.Join(pointerErr, recordsErr)
+	})
+}
+
 // promoteAmongRivals promotes a standby while other promotions give up: one of the same standby, and one of a standby whose
 // mirror has stopped. None of them may reopen the source once the standby has taken over.
 func (s *swarm) promoteAmongRivals(ctx context.Context, source, standby, rival *client.Client) (mirror.Promotion, error) {

@@ -50,6 +50,7 @@ var outcomes = []cli.Outcome{
 		Status:  cli.ExitConditionFailed,
 		Advice:  "nothing was changed: use --dry-run to preview the changes",
 	},
+	{Matches: cli.MatchesAny(mirror.ErrUnmirrorable), Status: cli.ExitConditionFailed, Advice: "then start the mirror again"},
 	{
 		Matches: cli.MatchesAny(mirror.ErrCycle),
 		Status:  cli.ExitConditionFailed,

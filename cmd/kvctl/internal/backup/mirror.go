@@ -73,7 +73,9 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			"The command runs until stopped and is meant to be run as a service close to the standby. For high availability, run\n" +
 			"a second instance, which takes over if the first fails.\n\n" +
 			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
-			"keys are compared again.\n\n" +
+			"keys are compared again. During such a sync, the standby denies reads.\n\n" +
+			"If a sync would overwrite or delete a key that a client has written to this cluster, the command fails instead,\n" +
+			"unless you pass --replace.\n\n" +
 			"The standby becomes read-only for all other clients. If the source requires authentication, the standby must require\n" +
 			"it too: give it the source's users with 'kvctl backup restore --access'.\n\n" +
 			"Requires the backup role on the source and the admin role on the standby. To replicate users, the standby's\n" +
