@@ -79,15 +79,22 @@ class _LockCalls(_Calls):
 
     async def locks(self) -> dict[str, list[Contender]]:
         """Returns the holders of all locks that the user may see."""
-        return {lock["lock"]: _contenders(lock) for lock in (await self._transport.call("GET", "locks"))["locks"]}
+        calls = _LockCalls(self._transport.within(self._transport.timeout))
+        holders = {}
+        for lock in (await calls._transport.call("GET", "locks"))["locks"]:
+            contenders = await calls.contenders(lock["lock"]) if lock.get("more") else _contenders(lock)
+            holders[lock["lock"]] = [contender for contender in contenders if contender.held]
+        return holders
 
     async def contenders(self, name: str) -> Sequence[Contender]:
-        """Returns the holders of a lock, followed by its waiters in order. Above 1,000, it fails with "truncated"."""
-        state = await self._transport.call("GET", _path("locks", name))
-        contenders = _contenders(state)
-        if state.get("more") or state.get("waiting", 0) > sum(not contender.held for contender in contenders):
-            raise Error("truncated", f"lock {name!r} has more contenders than the {len(contenders)} that kvd lists")
-        return contenders
+        """Returns the holders of a lock, followed by its waiters in order."""
+        transport, path = self._transport.within(self._transport.timeout), _path("locks", name)
+        contenders: list[Contender] = []
+        while True:
+            page = await transport.call("GET", path, after=contenders[-1].token if contenders else None)
+            contenders += _contenders(page)
+            if not page.get("more"):
+                return contenders
 
     async def leader(self, name: str) -> Contender | None:
         """Returns the first holder of a lock."""

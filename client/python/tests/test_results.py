@@ -165,13 +165,18 @@ class TestMocked(MockCase):
         self.assert_fails("truncated", lambda: client.history("k", limit=2))
         self.assertEqual(len(client.history("k", limit=1)), 1)
 
-    def test_incomplete_lock_and_lease(self) -> None:
-        holder = {"owner": "", "token": 1, "held": True, "shared": False}
-        signs: list[kvd.Json] = [{"more": True}, {"waiting": 1}]
-        for sign in signs:
-            client = self.connect(MockNode(self, lambda _: Response({"queue": [holder], "left_s": 1, **sign})))
-            self.assert_fails("truncated", client.contenders, "l")
-            self.assertEqual(client.leader("l").token, 1)
+    def test_locks_read_every_page(self) -> None:
+        def serve(request: Request) -> Response:
+            token = int(request.params.get("after", 0)) + 1
+            ticket = {"owner": "", "token": token, "held": token < 3, "shared": True}
+            lock = {"lock": "l", "queue": [ticket], "more": token < 3}
+            return Response({"locks": [lock]} if request.path == "locks" else lock)
+
+        client = self.connect(MockNode(self, serve))
+        self.assertEqual([contender.token for contender in client.contenders("l")], [1, 2, 3])
+        self.assertEqual([holder.token for holder in client.locks()["l"]], [1, 2])
+
+    def test_lease_that_cannot_continue_fails(self) -> None:
         self.assert_fails("truncated", self.connect(MockNode(self, lambda _: Response({"more": True}))).get_lease, "1")
 
     def test_unrecorded_rejection_of_a_retry_is_not_final(self) -> None:
