@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// leadFunc must fence its writes with the token, and return when ctx is done.
+// leadFunc must write with ctx, and return when that is done.
 type leadFunc func(ctx context.Context, token uint64) error
 
 // campaign calls lead whenever this process is elected. A lost session cannot be reused, so each term has its own.

@@ -559,7 +559,7 @@ var bugs = append([]bug{
 	selectionBugs, permissionBugs,
 	txnBugs, readBugs, roundBugs, intentBugs, turnBugs, waiterBugs, leaseBugs, ttlBugs, queueBugs, growthBugs, storeBugs, repairBugs,
 	counterBugs, wholeBugs, issuedKeyBugs, watchEndBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
-	migrationBugs,
+	migrationBugs, fenceBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, sampleBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
 	kvctlBugs, protectionBugs, jobBugs, workerBugs, txnJobBugs, nextJobBugs, pipelineBugs,
 )...)
