@@ -97,7 +97,7 @@ func (c *Cluster) ConnectEtcd(host string) (nodes []*etcdclient.Conn) {
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, name := range c.Names() {
+	for _, name := range c.GatewayNodes() {
 		conn, err := etcdclient.New(net.JoinHostPort(name, EtcdPort), options...)
 		if err != nil {
 			c.t.Fatal(err)

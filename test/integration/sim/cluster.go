@@ -67,7 +67,9 @@ type Config struct {
 	// Joiners is how many of the nodes do not bootstrap the cluster. They are the last ones, and join when the test
 	// calls StartNode.
 	Joiners int
-	Dir     string // holds data and logs; default: a temporary directory
+	// HideJoiners keeps them out of GatewayNodes, whose clients would see an outage until they have joined.
+	HideJoiners bool
+	Dir         string // holds data and logs; default: a temporary directory
 	// Disks has a disk for the data of each node, by name. If it is nil, the data is in Dir.
 	Disks map[string]*disk.Disk
 	// DiskSizes simulates disks of these sizes, by node. By default, nodes see the free space of this host.
@@ -223,6 +225,14 @@ func Start(t testing.TB, cfg Config) *Cluster {
 // Names returns the names of all nodes, whether they run or not, except for those that never come back. The network
 // has a host with the same name for each node.
 func (c *Cluster) Names() []string { return slices.Sorted(maps.Keys(c.peers)) }
+
+// GatewayNodes returns the nodes to which clients of the HTTP API and of the gateways send requests.
+func (c *Cluster) GatewayNodes() []string {
+	if c.cfg.HideJoiners {
+		return slices.Sorted(maps.Keys(c.initialPeers))
+	}
+	return c.Names()
+}
 
 // NamesExcept returns the names of all nodes except one.
 func (c *Cluster) NamesExcept(name string) []string {

@@ -85,7 +85,7 @@ func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 		return cfg
 	}
 
-	for _, node := range s.cluster.Names() {
+	for _, node := range s.cluster.GatewayNodes() {
 		cfg.Addrs = append(cfg.Addrs, net.JoinHostPort(node, apiPorts[api]))
 	}
 	cfg.Dial = s.cluster.ClientHost(host).Dial

@@ -42,7 +42,7 @@ type gatewayUser struct {
 func gatewayUserKey(number int) string { return fmt.Sprint("gateway", number%gatewayUsers) }
 
 func startGatewayLogins(s *swarm) {
-	nodes := s.cluster.Names()
+	nodes := s.cluster.GatewayNodes()
 	for i := range gatewayUsers {
 		name := gatewayUserKey(i)
 		s.cluster.ClientHost(name)

@@ -122,7 +122,7 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		var sending sync.WaitGroup
 		shortAttempts := 0
 		for i := range responses {
-			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
+			node, delay := oneOf(c.rng, s.cluster.GatewayNodes()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			patience := cmp.Or(c.patience, 3*time.Second)
 			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), patience, patience)
 			if timeout < time.Second {

@@ -73,7 +73,7 @@ func (c *retryingClient) renew(ctx context.Context, grant keyedResponse) {
 func (c *retryingClient) waitForHandover(ctx context.Context, name string, holder keyedResponse) {
 	s := c.swarm
 	release := keyedRequest{token: s.cluster.Token, line: "DELETE locks/" + name + "?token=" + holder.field("token")}
-	node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, 2*time.Second)
+	node, delay := oneOf(c.rng, s.cluster.GatewayNodes()...), durationBelow(c.rng, 2*time.Second)
 	var releasing sync.WaitGroup
 	defer releasing.Wait()
 	releasing.Go(func() {
@@ -111,7 +111,7 @@ func (c *retryingClient) waitForHandover(ctx context.Context, name string, holde
 func (c *retryingClient) abandonWait(ctx context.Context, name string, holder keyedResponse) {
 	s := c.swarm
 	wait := c.newRequest(acquireLine(name) + "&wait=2s")
-	_, _ = wait.send(timeoutContext(s.t, durationBelow(c.rng, time.Second)), s.cluster, oneOf(c.rng, s.cluster.Names()...))
+	_, _ = wait.send(timeoutContext(s.t, durationBelow(c.rng, time.Second)), s.cluster, oneOf(c.rng, s.cluster.GatewayNodes()...))
 	if !sleepFor(ctx, 4*time.Second+s.scaled(2*time.Second)) {
 		return
 	}

@@ -40,6 +40,7 @@ func addSlowJoiner(s *swarm) {
 	s.config.Nodes = max(s.config.Nodes, 4)
 	s.config.Shards = 4
 	s.config.Joiners = 1
+	s.config.HideJoiners = true
 	joiner := fmt.Sprint("n", s.config.Nodes)
 
 	var replayed sync.Map // by shard

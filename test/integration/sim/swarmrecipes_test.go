@@ -45,7 +45,7 @@ func startHTTPRecipes(s *swarm) {
 // sendOnce sends a request without an idempotency key. The status is 0 if the connection fails.
 func (c *retryingClient) sendOnce(line string) keyedResponse {
 	s := c.swarm
-	resp, err := keyedRequest{token: s.cluster.Token, line: line}.send(s.deadline(s.callTimeout()), s.cluster, oneOf(c.rng, s.cluster.Names()...))
+	resp, err := keyedRequest{token: s.cluster.Token, line: line}.send(s.deadline(s.callTimeout()), s.cluster, oneOf(c.rng, s.cluster.GatewayNodes()...))
 	if err != nil {
 		return keyedResponse{}
 	}

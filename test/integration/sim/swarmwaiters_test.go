@@ -36,7 +36,7 @@ var _ = registerFeatures(
 func (s *swarm) httpCaller() httpCaller {
 	s.cluster.ClientHost(keyedHost)
 	return httpCaller{send: func(ctx context.Context, line string) (keyedResponse, error) {
-		names := s.cluster.Names()
+		names := s.cluster.GatewayNodes()
 		return keyedRequest{token: s.cluster.Token, line: line}.send(ctx, s.cluster, names[rand.N(len(names))])
 	}}
 }
