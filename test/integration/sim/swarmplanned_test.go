@@ -26,8 +26,9 @@ var _ = registerFeatures(feature{
 	constant:   true,
 	background: true,
 	needs:      []string{noFaults},
-	excludes:   []string{"slot-moves"}, // they may stall a shard for longer
-	configure:  addSlowJoiner,
+	// A slot move may stall a shard for longer, and a new node has no cached address to bridge a DNS outage.
+	excludes:  []string{"slot-moves", "dns-faults"},
+	configure: addSlowJoiner,
 	start: func(s *swarm) {
 		s.duringFaults(s.drainNodes)
 		s.duringFaults(s.boundStalls)
