@@ -202,6 +202,7 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
       ...methods("renew unlock", lock),
       ...methods("work", "q", work),
       ...methods("ack nack release renewMessage", "q", message),
+      ...methods("fenced", { lock: "l", token: 1 }, work),
       ...methods("request", "GET", "cluster", {}, undefined),
       // After a shorthand, there is no place for options.
       ...methods("watch watchRevisions pop lock", "k", 1),

@@ -70,7 +70,7 @@ func TestTypeScriptPage(t *testing.T) {
 	testClientPage(t, "typescript", "ts", want, func(t *testing.T, dir, install, program string) string {
 		run(t, dir, "sh", "-c", install)
 		if strings.HasSuffix(install, "> kvd.ts") {
-			program = strings.Replace(program, `from "kvd"`, `from "./kvd.js"`, 1)
+			program = strings.ReplaceAll(program, `from "kvd"`, `from "./kvd.js"`)
 		}
 		writeFile(t, filepath.Join(dir, "app.mts"), []byte(program))
 		compileTypeScript(t, dir, "app.mts")
