@@ -172,7 +172,11 @@ func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 		if _, err := admin.Put(t.Context(), "there", []byte("1")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "writer", RawPrefixes: true, Grant: []client.Permission{{Kind: "write"}}}); err != nil {
+		if _, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{
+			Name:        "writer",
+			Grant:       []client.Permission{{Kind: "write"}},
+			RawPrefixes: true,
+		}); err != nil {
 			t.Fatal(err)
 		}
 		user, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "ann", Create: true, AddRoles: []string{"writer"}, Token: new(client.NewToken)})

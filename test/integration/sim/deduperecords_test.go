@@ -89,7 +89,11 @@ func TestNewClientIDNeedsNoShare(t *testing.T) {
 	withSettledCluster(t, cfg, func(t *testing.T, f *Cluster, _ *client.Client, _ *client.Map) {
 		ctx := t.Context()
 		root := f.EnableAccessControl(ctx)
-		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "app", RawPrefixes: true, Grant: []client.Permission{{Kind: "read"}, {Kind: "write"}, {Kind: "lock"}}})
+		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{
+			Name:        "app",
+			Grant:       []client.Permission{{Kind: "read"}, {Kind: "write"}, {Kind: "lock"}},
+			RawPrefixes: true,
+		})
 		noError(t, err)
 		user, err := root.Admin().UpdateUser(ctx, client.UserChange{Name: "app", Create: true, AddRoles: []string{"app"}, Token: &client.NewToken{}})
 		noError(t, err)

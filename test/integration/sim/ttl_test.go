@@ -274,7 +274,11 @@ func TestTTLOfOtherUser(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
 		ctx := t.Context()
 		root := c.EnableAccessControl(ctx)
-		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "app", RawPrefixes: true, Grant: []client.Permission{{Kind: "read"}, {Kind: "write"}, {Kind: "lock"}}})
+		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{
+			Name:        "app",
+			Grant:       []client.Permission{{Kind: "read"}, {Kind: "write"}, {Kind: "lock"}},
+			RawPrefixes: true,
+		})
 		noError(t, err)
 		connect := func(name string) *client.Client {
 			user, err := root.Admin().UpdateUser(ctx, client.UserChange{Name: name, Create: true, AddRoles: []string{"app"}, Token: &client.NewToken{}})
