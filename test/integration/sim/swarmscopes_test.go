@@ -23,7 +23,7 @@ const (
 	pathStalledHolder = "write of a stalled holder was fenced"
 	pathDelayedWrite  = "holder lost its lock while its write was delayed"
 
-	scopedLock = "{" + lockScopes + "}/lock"
+	scopedLock = lockScopes + "/{scope}/lock"
 )
 
 var _ = registerFeatures(
@@ -31,7 +31,7 @@ var _ = registerFeatures(
 )
 
 // scopedCounters are on the lock's shard, and on any.
-var scopedCounters = []string{"{" + lockScopes + "}/n", lockScopes + "/a", lockScopes + "/b", lockScopes + "/c", lockScopes + "/d"}
+var scopedCounters = []string{lockScopes + "/{scope}/n", lockScopes + "/a", lockScopes + "/b", lockScopes + "/c", lockScopes + "/d"}
 
 func startLockScopes(s *swarm) {
 	s.slowWork = append(s.slowWork, lockScopes)
