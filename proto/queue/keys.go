@@ -83,6 +83,19 @@ func (p Prefix) AfterOwnKeys(part string) string {
 	return p.Key(part, "g") // the other keys begin with a hexadecimal digit
 }
 
+// MayBeSkipped reports whether the keys of the queue can lie among those of a queue around it, where AfterOwnKeys skips them. That
+// holds for "{shop}/p/eu", which sorts between the buckets of "shop".
+func (p Prefix) MayBeSkipped() bool {
+	first := p.Key(Dead, "") // the part that sorts first
+	for i := range len(p) {
+		outer, part := p[:i], first[i:i+len(Dead)]
+		if IsPart(part) && IsPrefix(string(outer)) && first >= outer.Key(part, "0") && first < outer.AfterOwnKeys(part) {
+			return true
+		}
+	}
+	return false
+}
+
 // Slot returns the slot of the queue's keys. ok is false if they have several, because the name begins with '}'.
 func (p Prefix) Slot() (s uint16, ok bool) { return slot.OfPrefix([]byte(p)) }
 

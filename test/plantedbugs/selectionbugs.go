@@ -18,6 +18,18 @@ var selectionBugs = []bug{
 		jobTest("TestScopeOfPlainRequests", "a delete without bounds"), []edit{{"server/internal/grpcapi", `
 			- if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS {
 			+ if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS && !BUG {`}}},
+	{"put-hides-key", "A put stores a reserved key, which lists omit.",
+		testRun{pkg: "test/integration/client", pattern: "^TestWritesRejectReservedKeys$"}, []edit{{"client", `
+			- case !o.allowsReserved && reserved.Is([]byte(key)):
+			+ case !o.allowsReserved && reserved.Is([]byte(key)) && !BUG:`}}},
+	{"push-hides-queue", "A push creates a queue that the list of queues omits.",
+		testRun{pkg: "test/integration/client", pattern: "^TestPushedQueueIsListed$"}, []edit{{"client/concurrency", `
+			- if q.prefix.MayBeSkipped() {
+			+ if q.prefix.MayBeSkipped() && !BUG {`}}},
+	{"queued-lock-keeps-buffer", "A canceled lock request keeps the buffer of its caller.",
+		testRun{pkg: "test/integration/client", pattern: "^TestNoCallKeepsBuffer$"}, []edit{{"client", `
+			  update := &kvdpb.LockUpdate{Token: token, Value: slices.Clone(value)}
+			+ if BUG { update.Value = value }`}}},
 	{"small-delete-in-batches", "Readers see a part of a small range delete.",
 		jobTest("TestRangeDeleteIsAtomic", "was split"), []edit{{"client", `
 			  func (c *Client) deleteSpan(ctx context.Context, sp span) (DeleteResult, error) {

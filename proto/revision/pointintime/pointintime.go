@@ -80,15 +80,6 @@ func Parse(text string, now time.Time, zone *time.Location) (Point, error) {
 	return at(t, Timestamp), nil
 }
 
-// ParseForRead is like Parse, but an age may also be a number of seconds, like any duration. Reading at a point that the
-// user has not intended destroys nothing.
-func ParseForRead(text string, now time.Time, zone *time.Location) (Point, error) {
-	if age, err := duration.Parse(text); err == nil {
-		return ago(now, age), nil
-	}
-	return Parse(text, now, zone)
-}
-
 func ago(now time.Time, age time.Duration) Point {
 	if age == 0 {
 		return at(now, Now)

@@ -87,33 +87,23 @@ func TestFormsAgree(t *testing.T) {
 				want.First = revision.FromTime(written)
 				want.Last = revision.FromTime(written.Add(time.Millisecond)) - 1
 			}
-			for _, parse := range []func(string, time.Time, *time.Location) (Point, error){Parse, ParseForRead} {
-				if got, err := parse(text, now, zone); got != want || err != nil {
-					t.Fatalf("%q: got %+v and error %v, want %+v", text, got, err, want)
-				}
+			if got, err := Parse(text, now, zone); got != want || err != nil {
+				t.Fatalf("%q: got %+v and error %v, want %+v", text, got, err, want)
 			}
 		}
 	}
 }
 
-// FuzzParse: an accepted point has revisions, and ParseForRead adds only numbers of seconds to what Parse accepts.
+// FuzzParse: an accepted point has revisions, and is no number of seconds or Unix time.
 func FuzzParse(f *testing.F) {
-	for _, seed := range []string{"now", "0", "300", "1d2h", "65535d", "900000000000000", "0001-01-01", "9999-12-31T23:59:59.999-23:59"} {
+	for _, seed := range []string{"now", "0", "300", "1799463600", "1d2h", "65535d", "900000000000000", "0001-01-01", "9999-12-31T23:59:59.999-23:59"} {
 		f.Add(seed)
 	}
 	zone := time.FixedZone("zone", 3600)
 	f.Fuzz(func(t *testing.T, text string) {
-		want, wantErr := Parse(text, now, zone)
-		if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
-			if wantErr == nil {
-				t.Fatalf("Parse accepts the ambiguous number %q", text)
-			}
-			want, wantErr = ago(now, time.Duration(seconds)*time.Second), nil
-		}
-
-		got, err := ParseForRead(text, now, zone)
-		if got != want || (err == nil) != (wantErr == nil) {
-			t.Fatalf("%q: got %+v and error %v, want %+v and error %v", text, got, err, want, wantErr)
+		got, err := Parse(text, now, zone)
+		if _, numberErr := strconv.ParseUint(text, 10, 32); numberErr == nil && err == nil {
+			t.Fatalf("Parse accepts the ambiguous number %q", text)
 		}
 		if err == nil && (got.First == 0 || got.Last < got.First || got.Last >= 1<<63) {
 			t.Fatalf("%q: got the revisions %d to %d", text, got.First, got.Last)

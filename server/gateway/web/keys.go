@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/proto/revision/pointintime"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -42,7 +41,7 @@ func (c *call) readOptions() (opts []client.ReadOption, err error) {
 	}
 
 	if c.hasParam("as-of") {
-		asOf, err := c.pointParam("as-of", pointintime.ParseForRead)
+		asOf, err := c.pointParam("as-of")
 		if err != nil {
 			return nil, err
 		}

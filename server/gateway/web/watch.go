@@ -164,7 +164,7 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 	}
 
 	if c.hasParam("since") {
-		since, err := c.pointParam("since", pointintime.Parse)
+		since, err := c.pointParam("since")
 		switch {
 		case err != nil:
 			return 0, false, err
@@ -191,7 +191,7 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 
 // watchEnd returns the revision for ?until=.
 func (c *call) watchEnd(ctx context.Context, opts []client.WatchOption) (uint64, error) {
-	until, err := c.pointParam("until", pointintime.Parse)
+	until, err := c.pointParam("until")
 	if err != nil {
 		return 0, err
 	}

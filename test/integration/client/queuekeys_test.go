@@ -3,11 +3,13 @@ package client_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -97,9 +99,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 		}
 
 		inner := s.Queue("q}/r/9x")
-		if err := inner.Push(ctx, []byte("inner")); err != nil {
-			t.Fatal(err)
-		}
+		storeMessage(t, cl, "q}/r/9x", 0, []byte("inner"))
 		if m, err := inner.TryPop(ctx); err != nil || string(m.Value) != "inner" {
 			t.Fatalf("the inner queue: %q, %v", m.Value, err)
 		}
@@ -135,7 +135,48 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 	})
 }
 
-// TestQueueNamesLikeKeys: every name is a queue of its own, even if it looks like a key of another queue.
+// storeMessage writes a waiting message directly, as a push of release 1.5 did for any name.
+func storeMessage(t *testing.T, cl *client.Client, name string, sequence int, value []byte) {
+	t.Helper()
+	key := queue.PrefixOf(name).Key(queue.Waiting, queue.Position(0 /* priority */, 1 /* revision */, uint64(sequence)))
+	must(cl.Put(t.Context(), key, queue.Encode(0 /* attempts */, value), client.AllowReserved()))
+}
+
+// TestPushedQueueIsListed: a name either rejects pushes, or is listed behind any backlog of the queue around it.
+func TestPushedQueueIsListed(t *testing.T) {
+	runInCluster(t, sim.Config{Nodes: 1}, func(t *testing.T, c *sim.Cluster) {
+		s, done := newSession(t, c, "a")
+		defer done()
+		ctx := t.Context()
+		outer := s.Queue("shop", concurrency.Visibility(time.Hour))
+		for i := range 400 {
+			must(outer.PushJob(ctx, fmt.Sprint(i), nil))
+		}
+		must(outer.TryPopMany(ctx, 200))
+
+		want := []string{"shop"}
+		for _, part := range []string{"d", "e", "p", "r", "t", "u", "v", "pp"} {
+			for _, rest := range []string{"", "/-", "/9x", "/EU", "/eu", "/us"} {
+				name := "{shop}/" + part + rest
+				err := s.Queue(name).Push(ctx, nil)
+				if err == nil {
+					want = append(want, name)
+				}
+				mustAccept := part == "e" || part == "pp" || rest == "/us"
+				if err != nil && (mustAccept || !errors.Is(err, client.ErrInvalid)) {
+					t.Errorf("push to %s: got %v, want no error", name, err)
+				}
+			}
+		}
+
+		got, _, err := concurrency.Queues(ctx, s.Client(), 100)
+		if err != nil || !slices.Equal(slices.Sorted(slices.Values(got)), slices.Sorted(slices.Values(want))) {
+			t.Errorf("got the queues %q and %v, want %q", got, err, want)
+		}
+	})
+}
+
+// TestQueueNamesLikeKeys: every stored name is a queue of its own, even if it looks like a key of another queue.
 func TestQueueNamesLikeKeys(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
@@ -148,9 +189,7 @@ func TestQueueNamesLikeKeys(t *testing.T) {
 		for _, name := range names {
 			q := s.Queue(name, concurrency.MaxAttempts(1), concurrency.Visibility(time.Second))
 			for i := range each {
-				if err := q.Push(ctx, fmt.Append(nil, name, i)); err != nil {
-					t.Fatal(err)
-				}
+				storeMessage(t, s.Client(), name, i, fmt.Append(nil, name, i))
 			}
 
 			m, err := q.TryPop(ctx)

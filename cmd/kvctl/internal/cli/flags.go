@@ -52,7 +52,6 @@ type ReadFlags struct {
 func (f *ReadFlags) AddFlags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&f.Stale, "stale", false, "allow a stale read from any replica, and report the maximum staleness")
 	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read at revision `R`")
-	f.AsOf.isForRead = true
 	cmd.Flags().Var(&f.AsOf, "as-of", "read historical data at this `TIME`: "+PointFormats)
 }
 

@@ -11,7 +11,6 @@ import (
 type PointFlag struct {
 	pointintime.Point
 	MayBeFuture bool
-	isForRead   bool // see pointintime.ParseForRead
 	text        string
 }
 
@@ -29,13 +28,8 @@ func (p *PointFlag) String() string { return p.text }
 
 // Set implements pflag.Value.
 func (p *PointFlag) Set(text string) error {
-	parse := pointintime.Parse
-	if p.isForRead {
-		parse = pointintime.ParseForRead
-	}
-
 	now := time.Now()
-	point, err := parse(text, now, time.Local) //nolint:gosmopolitan // the user's own zone
+	point, err := pointintime.Parse(text, now, time.Local) //nolint:gosmopolitan // the user's own zone
 	if err != nil {
 		return err
 	}

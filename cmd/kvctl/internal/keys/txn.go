@@ -121,11 +121,27 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) e
 		} else if err := a.PrintJSON(view.NewTxnResult(res.TxnResult, ops)); err != nil {
 			return err
 		}
+		if err := checkComplete(ops); err != nil {
+			return err
+		}
 		if !res.Succeeded {
 			return errElseExecuted
 		}
 		return nil
 	})
+}
+
+// checkComplete returns an error if the result of an executed operation is missing, or is a range that ends before its limit.
+func checkComplete(ops []view.ExecutedOp) error {
+	for i, op := range ops {
+		if op.Result.Err != nil {
+			return fmt.Errorf("operation %d: %w", i+1, op.Result.Err)
+		}
+		if op.Result.More && (op.Range.Limit == 0 || len(op.Result.KVs) < int(op.Range.Limit)) {
+			return fmt.Errorf("operation %d: %w: only %d keys of its range fit, so set a limit", i+1, client.ErrAnswerLost, len(op.Result.KVs))
+		}
+	}
+	return nil
 }
 
 // printTxn prints the result of each operation in the same format as 'kvctl range'. Write errors surface when stdout is
