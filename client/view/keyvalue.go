@@ -18,9 +18,9 @@ import (
 type KeyValue struct {
 	Key       *string `json:"key,omitempty"`        // the key if it is UTF-8
 	KeyBase64 string  `json:"key_base64,omitempty"` // the key if it is not UTF-8
-	// Value is in base64. It is absent if the command returns no values.
+	// Value repeats ValueBase64, only in kvctl; see WithValueField.
 	Value *string `json:"value,omitempty"`
-	// ValueBase64 is Value under the name that transactions use, in which "value" is plain text.
+	// ValueBase64 is absent if the request returns no values.
 	ValueBase64 *string `json:"value_base64,omitempty"`
 	// Text is the value as text, if it is UTF-8.
 	Text           *string `json:"text,omitempty"`
@@ -57,9 +57,7 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 		return out
 	}
 
-	value := base64.StdEncoding.EncodeToString(kv.Value)
-	out.Value = &value
-	out.ValueBase64 = &value
+	out.ValueBase64 = new(base64.StdEncoding.EncodeToString(kv.Value))
 	out.Text = TextOrNil(kv.Value)
 	return out
 }

@@ -24,7 +24,7 @@ type Ticket struct {
 	Limit       int     `json:"limit,omitempty"` // the maximum number of holders of a semaphore
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
-	Value       string  `json:"value"` // base64-encoded
+	Value       *string `json:"value,omitempty"` // only in kvctl; see WithValueField
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"`
 }
@@ -44,16 +44,15 @@ func NewLock(l *client.LockState) Lock {
 
 	for i, h := range l.Queue {
 		out.Queue[i] = Ticket{
-			Token:  h.Token,
-			Held:   h.Granted,
-			Shared: h.Shared,
-			Limit:  h.Limit,
-			Owner:  PrintableName(h.Owner),
-			Lease:  LeaseID(h.Lease),
-			Value:  base64.StdEncoding.EncodeToString(h.Value),
-			Text:   TextOrNil(h.Value),
+			Token:       h.Token,
+			Held:        h.Granted,
+			Shared:      h.Shared,
+			Limit:       h.Limit,
+			Owner:       PrintableName(h.Owner),
+			Lease:       LeaseID(h.Lease),
+			ValueBase64: base64.StdEncoding.EncodeToString(h.Value),
+			Text:        TextOrNil(h.Value),
 		}
-		out.Queue[i].ValueBase64 = out.Queue[i].Value
 	}
 	return out
 }

@@ -12,7 +12,7 @@ import (
 // Message is a message taken from a queue.
 type Message struct {
 	ID          string  `json:"id"`
-	Value       string  `json:"value"` // base64-encoded
+	Value       *string `json:"value,omitempty"` // only in kvctl; see WithValueField
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
 	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
@@ -24,11 +24,9 @@ type Message struct {
 
 // NewMessage converts a message that was taken.
 func NewMessage(m *concurrency.Message) Message {
-	value := base64.StdEncoding.EncodeToString(m.Value)
 	return Message{
 		ID:          m.ID,
-		Value:       value,
-		ValueBase64: value,
+		ValueBase64: base64.StdEncoding.EncodeToString(m.Value),
 		Text:        TextOrNil(m.Value),
 		Attempts:    m.Attempts,
 		PushID:      m.PushID(),

@@ -684,7 +684,6 @@ components:
       properties:
         key: {type: string, description: Absent if the key is not UTF-8}
         key_base64: {type: string}
-        value: {type: string, description: "Base64-encoded, unlike in a transaction. Prefer text or value_base64"}
         value_base64: {type: string}
         text: {type: string, description: "The value, if it is UTF-8"}
         create_revision: {type: integer, format: int64}
@@ -993,7 +992,6 @@ components:
               limit: {type: integer, format: int64, description: The maximum number of holders of a semaphore}
               owner: {type: string}
               lease: {type: string}
-              value: {type: string, description: Base64-encoded}
               value_base64: {type: string}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
@@ -1015,10 +1013,9 @@ components:
           items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
     Message:
       type: object
-      required: [id, value, attempts]
+      required: [id, value_base64, attempts]
       properties:
         id: {type: string}
-        value: {type: string, description: Base64-encoded}
         value_base64: {type: string}
         text: {type: string}
         attempts: {type: integer, format: int64}
@@ -1068,7 +1065,6 @@ components:
         push_id: {type: string, description: The ID that the push returned}
         state: {type: string, description: "One of waiting, delayed, taken and dead"}
         expired: {type: boolean, description: The visibility timeout of a taken message has expired}
-        value: {type: string, description: Base64-encoded}
         value_base64: {type: string}
         text: {type: string}
         size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}

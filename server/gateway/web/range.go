@@ -21,7 +21,7 @@ const (
 	scanBytes = 2 * maxPageBytes
 	// shardScanBytes is reserved per shard at first. The reservation grows once the page exceeds half of this size.
 	shardScanBytes = 1 << 20
-	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears twice in base64, and as text.
+	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text, each with a copy.
 	viewCopies = 4
 )
 

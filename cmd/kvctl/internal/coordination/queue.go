@@ -162,7 +162,7 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 func printMessage(a *cli.App, m *concurrency.Message) error {
 	headers := []string{"ID", "ATTEMPTS", "PRIORITY", "VALUE", "NAME", "REASON"}
 	cells := []any{m.ID, m.Attempts, m.Priority, cli.FormatCell(string(m.Value)), cli.FormatCell(m.Name), cli.FormatCell(m.Reason)}
-	return a.PrintRow(view.NewMessage(m), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
+	return a.PrintRow(view.NewMessage(m).WithValueField(), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {

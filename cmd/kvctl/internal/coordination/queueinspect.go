@@ -127,7 +127,7 @@ func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error 
 }
 
 func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
-	out := view.NewMessages(page)
+	out := view.NewMessages(page).WithValueField()
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(out)
 	}

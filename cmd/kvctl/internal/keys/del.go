@@ -205,7 +205,7 @@ func delFolder(ctx context.Context, c *client.Client, name string, contents []cl
 func printDel(a *cli.App, res client.DeleteResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
+		return a.PrintJSON(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev).WithValueField()})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"DELETED", "REVISION"}, []any{res.Deleted, res.Revision}, withPrev, res.Prev)
 	case withPrev:

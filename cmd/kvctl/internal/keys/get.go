@@ -72,7 +72,7 @@ func printGet(a *cli.App, res client.GetResult, stale bool) error {
 		if stale {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
-		return a.PrintJSON(out)
+		return a.PrintJSON(out.WithValueField())
 	case cli.OutputTable:
 		t := a.NewTable(keyHeaders(true /* withValue */)...)
 		t.AddRow(keyCells(res.KV, true /* withValue */)...)

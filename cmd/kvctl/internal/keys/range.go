@@ -337,7 +337,7 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 
 	// Scripts edit the value in this output and pass it to 'kvctl import', so it must appear only once.
 	object := view.NewKeyValue(kv, !w.flags.keysOnly)
-	object.ValueBase64 = nil
+	object.Value, object.ValueBase64 = object.ValueBase64, nil
 	line, err := cli.MarshalJSON(object)
 	if err != nil {
 		return err

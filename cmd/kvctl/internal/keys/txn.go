@@ -118,7 +118,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) e
 		ops := spec.Executed(res)
 		if a.Output != cli.OutputJSON {
 			printTxn(a, res.TxnResult, ops)
-		} else if err := a.PrintJSON(view.NewTxnResult(res.TxnResult, ops)); err != nil {
+		} else if err := a.PrintJSON(view.NewTxnResult(res.TxnResult, ops).WithValueField()); err != nil {
 			return err
 		}
 		if err := checkComplete(ops); err != nil {

@@ -259,7 +259,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 
 		for i, e := range update.Events {
 			event := watchEvent{
-				Event: view.NewEvent(e, update.Initial),
+				Event: view.NewEvent(e, update.Initial).WithValueField(),
 				Time:  client.TimeOf(e.KV.ModRevision).Format(view.TimeFormat),
 				Last:  isLast(update, i),
 			}

@@ -25,10 +25,10 @@ const maxKeptResponses = 25
 
 /**
  * decoded adds the value's bytes to a version of a key. For a znode, the bytes and the text cover only the znode's data.
- * @type {(name: string, kv: { value?: string }) => Version}
+ * @type {(name: string, kv: { value_base64?: string }) => Version}
  */
 export function decoded(name, kv) {
-  const stored = bytesOf(kv.value), data = isZnode(name) && !isMetadata(name) ? znodeData(stored) : stored
+  const stored = bytesOf(kv.value_base64), data = isZnode(name) && !isMetadata(name) ? znodeData(stored) : stored
   return { ...kv, data, text: textOf(data) }
 }
 

@@ -34,21 +34,21 @@ async function getLock(signal, name) {
 
 // A large value costs as much as many tickets.
 const bytesPerTicket = 1000
-const wholeLock = wholeList(getLock, ({ queue }) => queue.reduce((n, t) => n + 1 + t.value.length / bytesPerTicket, 0))
+const wholeLock = wholeList(getLock, ({ queue }) => queue.reduce((n, t) => n + 1 + t.value_base64.length / bytesPerTicket, 0))
 
 const maxInlineValue = 100
 
 /** @type {(ticket: Ticket) => HTMLElement} */
 function valueCell(ticket) {
   if (ticket.text?.length <= maxInlineValue) return h("code", { class: "message" }, ticket.text)
-  const data = bytesOf(ticket.value)
+  const data = bytesOf(ticket.value_base64)
   return h("details", {}, h("summary", {}, count(data.length, "byte")), valueView(data, "value"))
 }
 
 // A token is the revision of its request.
 const ticketColumns = [
   text("Owner", t => t.owner, owner => h("span", { class: "name", title: owner }, owner)),
-  text("Value", t => t.text ?? t.value, (_, t) => valueCell(t)),
+  text("Value", t => t.text ?? t.value_base64, (_, t) => valueCell(t)),
   text("Mode", modeOf),
   text("Fencing token", t => t.token, token => h("code", {}, token)),
   text("Lease", t => t.lease, leaseLink),

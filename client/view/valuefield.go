@@ -1,0 +1,77 @@
+package view
+
+// In kvctl's JSON output, the field "value" repeats "value_base64". The HTTP API omits it, because a transaction reads that field as
+// plain text: writing it back would store the encoding. The constructors therefore leave it out, and kvctl calls WithValueField.
+
+// WithValueField returns a copy that has the field "value", if the key has a value. kv may be nil.
+func (kv *KeyValue) WithValueField() *KeyValue {
+	if kv == nil {
+		return nil
+	}
+	out := *kv
+	out.Value = out.ValueBase64
+	return &out
+}
+
+// WithValueField adds the field "value" to both versions.
+func (e Event) WithValueField() Event {
+	e.Value = e.ValueBase64
+	e.Prev = e.Prev.WithValueField()
+	return e
+}
+
+// WithValueField adds the field "value".
+func (v Version) WithValueField() Version {
+	v.Value = v.ValueBase64
+	return v
+}
+
+// WithValueField adds the field "value".
+func (m Message) WithValueField() Message {
+	m.Value = new(m.ValueBase64)
+	return m
+}
+
+// WithValueField adds the field "value" to the messages, in place.
+func (page Messages) WithValueField() Messages {
+	for i := range page.Messages {
+		m := &page.Messages[i].Message
+		*m = m.WithValueField()
+	}
+	return page
+}
+
+// WithValueField adds the field "value" to the tickets, in place.
+func (l Lock) WithValueField() Lock {
+	for i := range l.Queue {
+		l.Queue[i].Value = new(l.Queue[i].ValueBase64)
+	}
+	return l
+}
+
+// WithValueField adds the field "value" to the tickets of all locks, in place.
+func (list Locks) WithValueField() Locks {
+	for i := range list.Locks {
+		list.Locks[i] = list.Locks[i].WithValueField()
+	}
+	return list
+}
+
+// WithValueField adds the field "value" to the keys in all results, in place.
+func (t TxnResult) WithValueField() TxnResult {
+	for _, r := range t.Results {
+		switch {
+		case r.Put != nil:
+			r.Put.Prev = r.Put.Prev.WithValueField()
+		case r.Get != nil:
+			r.Get.KV = r.Get.KV.WithValueField()
+		case r.Delete != nil:
+			r.Delete.Prev = r.Delete.Prev.WithValueField()
+		case r.Range != nil:
+			for i := range r.Range.KVs {
+				r.Range.KVs[i] = *r.Range.KVs[i].WithValueField()
+			}
+		}
+	}
+	return t
+}
