@@ -25,8 +25,8 @@ var kvctlBugs = []bug{
 	{"skipped-file-selects-role", "A credentials file that the SDK skips makes a backup use the host's role.",
 		testRun{pkg: "client/archive/s3", pattern: "^TestSkippedCredentials$", wantMessage: "HOST/env"},
 		[]edit{{"client/archive/s3", `
-			- if fallsBackToHost || (!found && !isBlank) {
-			+ if !BUG && (fallsBackToHost || (!found && !isBlank)) {`}}},
+			- if s.usesHostRole() && s.profile.CredentialSource == "" {
+			+ if s.usesHostRole() && s.profile.CredentialSource == "" && !BUG {`}}},
 	{"import-ignores-ttl-column", "An import makes the keys of a file with a ttl column permanent.",
 		testRun{pkg: "cmd/kvctl/internal/keyfile", pattern: "^TestExpiryColumns$", wantMessage: "got 0001"},
 		[]edit{{"cmd/kvctl/internal/keyfile", `
