@@ -30,7 +30,7 @@ func envName(setting string) string {
 
 // otherEnvRE matches KVD_ variables that are not settings: scripts/cluster.sh uses some, and kvctl sets others for the
 // commands that it runs.
-var otherEnvRE = regexp.MustCompile(`^KVD_(CLUSTER_(DIR|PORT)|(LOCK|QUEUE|WATCH)_.+)$`)
+var otherEnvRE = regexp.MustCompile(`^KVD_(CLUSTER_(DIR|PORT)|FENCES|(LOCK|QUEUE|WATCH)_.+)$`)
 
 // serviceEnv matches the suffixes of the variables that Kubernetes sets for a service.
 const serviceEnv = `(SERVICE_(HOST|PORT(_.+)?)|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)`

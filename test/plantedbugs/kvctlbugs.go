@@ -7,6 +7,11 @@ var kvctlBugs = []bug{
 		[]edit{{"cmd/kvctl/internal/cli", `
 			- j.tree.interruptBackground()
 			+ if !BUG { j.tree.interruptBackground() }`}}},
+	{"kvctl-ignores-scope", "The kvctl calls of a command under a lock write without its fence.",
+		testRun{pkg: "cmd/kvctl", pattern: "^TestEveryWriteIsFenced$", wantMessage: "the command has changed"},
+		[]edit{{"cmd/kvctl/internal/cli", `
+			- cmd.SetContext(client.WithFences(cmd.Context(), fences...))
+			+ if !BUG { cmd.SetContext(client.WithFences(cmd.Context(), fences...)) }`}}},
 	{"waiter-exits-in-outage", "kvctl exits if it loses its session while it only waits for a lock.",
 		testRun{pkg: "cmd/kvctl/internal/coordination", pattern: "^TestWaiterSurvivesOutage$", wantMessage: "session lost"},
 		[]edit{{"cmd/kvctl/internal/coordination", `

@@ -34,6 +34,8 @@ type Result struct {
 	Misses int64 `json:"misses,omitempty"`
 	// ErrorSamples holds up to maxErrorKinds distinct error messages.
 	ErrorSamples []string `json:"error_samples,omitempty"`
+	// LastError is the error of the last operation that failed, or nil.
+	LastError error `json:"-"`
 }
 
 // Latency is a latency distribution in microseconds.
@@ -54,6 +56,7 @@ type recorder struct {
 	errors    int64
 	misses    int64
 	samples   []string
+	lastError error
 }
 
 func newRecorder() *recorder {
@@ -76,6 +79,7 @@ func (r *recorder) addError(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.errors++
+	r.lastError = err
 	if len(r.samples) >= maxErrorKinds {
 		return
 	}
@@ -109,6 +113,7 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 		Errors:       r.errors,
 		Misses:       r.misses,
 		ErrorSamples: r.samples,
+		LastError:    r.lastError,
 		Seconds:      math.Round(elapsed.Seconds()*1e3) / 1e3,
 	}
 

@@ -67,8 +67,9 @@ type App struct {
 
 	// Global flags.
 	targetFlags
-	Timeout time.Duration
-	Output  string
+	Timeout  time.Duration
+	Output   string
+	unfenced bool
 
 	trace bool // see AddTraceFlag
 
@@ -119,6 +120,7 @@ func (a *App) run(ctx context.Context, args []string) int {
 	}
 
 	if err != nil {
+		err = explainFences(cmd.Context(), err)
 		if cmd.Name() == helpCommand {
 			cmd = root // point to the root help, which lists the commands
 		}
@@ -154,7 +156,12 @@ func (a *App) newRoot() *cobra.Command {
 		SilenceErrors:     true,
 		SilenceUsage:      true,
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
-		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return a.checkFlags(cmd.Flags()) },
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+			if err := a.checkFlags(cmd.Flags()); err != nil {
+				return err
+			}
+			return a.enterLockScope(cmd)
+		},
 	}
 
 	a.addFlags(root, a.Stderr)
@@ -163,6 +170,7 @@ func (a *App) newRoot() *cobra.Command {
 		"command timeout (default 5s; 10m for range, multi-key del, check disk and check consistency; none for watch, import "+
 			"and export); applies per request for bench, lock, elect, queue and lease keep-alive")
 	flags.StringVarP(&a.Output, "output", "o", OutputText, "output `format`: text, json or table")
+	flags.BoolVar(&a.unfenced, "unfenced", false, "write without the fences of an enclosing 'kvctl lock' or 'kvctl elect' (env "+fencesEnv+")")
 	completeContexts := func(*cobra.Command, []string, string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.contextNames()
 	}

@@ -30,7 +30,7 @@ type Outcome struct {
 var errorOutcomes = []Outcome{
 	{
 		Matches: MatchesAny(concurrency.ErrLockLost, concurrency.ErrSessionLost),
-		Advice:  "another client may now hold the lock: writes that pass the old token to --fence are rejected",
+		Advice:  "another client may now hold the lock: writes under it, or with its token in --fence, are rejected",
 	},
 
 	// An unknown outcome wraps the error of the last attempt, which says nothing about earlier ones.
@@ -60,6 +60,11 @@ var errorOutcomes = []Outcome{
 		Matches: MatchesAny(client.ErrOutOfBounds),
 		Status:  ExitConditionFailed,
 		Advice:  "nothing was written: inspect the counter with 'kvctl get'",
+	},
+	{
+		Matches: IsErrorType[*scopeError],
+		Status:  ExitConditionFailed,
+		Advice:  "the lock was lost or released: stop any work that depends on it, or pass --unfenced to write without it",
 	},
 	{
 		Matches: MatchesAny(client.ErrFenced),

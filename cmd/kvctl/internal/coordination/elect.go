@@ -35,7 +35,7 @@ func newElect(a *cli.App) *cobra.Command {
 		Long: "Campaign in election NAME, publishing VALUE to observers. Once elected, the command prints a fencing token and\n" +
 			"remains leader until interrupted. It exits with status 1 if leadership is lost.\n\n" +
 			"If COMMAND is given, kvctl runs it as the leader instead, then resigns and exits with its exit status. COMMAND runs\n" +
-			"exactly as under 'kvctl lock'.\n\n" +
+			"exactly as under 'kvctl lock', so the writes of its kvctl calls are fenced.\n\n" +
 			"With --observe, print the current leader and every leader change until interrupted. Each line contains the\n" +
 			"tab-separated token, owner and value, or \"nobody\" if there is no leader. They are quoted as in 'kvctl range'.\n" +
 			"With -o json, each line is an object, and its leader field is null if there is no leader. Pass both VALUE and\n" +

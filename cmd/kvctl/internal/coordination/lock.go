@@ -33,19 +33,18 @@ func newLock(a *cli.App) *cobra.Command {
 		Long: "Acquire lock NAME, hold it while COMMAND runs, and exit with COMMAND's exit status. If the lock cannot be acquired\n" +
 			"immediately (--try) or in time (--wait), kvctl exits with status 3 without running COMMAND. If COMMAND is omitted,\n" +
 			"kvctl prints the fencing token and holds the lock until interrupted.\n\n" +
-			"COMMAND runs with KVD_LOCK_NAME and KVD_LOCK_TOKEN set. The lock is lost if it is force-released or cannot be\n" +
-			"renewed within --ttl. In that case, COMMAND receives SIGTERM, followed by SIGKILL after 5% of --ttl, and kvctl exits\n" +
-			"with status 1.\n\n" +
+			"Every write of a kvctl that COMMAND calls is fenced: it is rejected with status 3 once the lock is lost or released,\n" +
+			"even if COMMAND has stalled and not noticed. KVD_FENCES carries the fences, and --unfenced ignores them. Other\n" +
+			"programs find the lock in KVD_LOCK_NAME, and its fencing token in KVD_LOCK_TOKEN.\n\n" +
+			"The lock is lost if it is force-released or cannot be renewed within --ttl. In that case, COMMAND receives SIGTERM,\n" +
+			"followed by SIGKILL after 5% of --ttl, and kvctl exits with status 1.\n\n" +
 			"Signals are forwarded to COMMAND and the processes that it has started, and the lock is then held until all of\n" +
 			"them have exited. Ctrl-Z suspends them with kvctl. If COMMAND fails, those that remain are terminated before the\n" +
 			"lock is released. If kvctl itself is killed with SIGKILL, these processes can outlive the lock.\n\n" +
-			"A stalled COMMAND can wake up and keep writing after another process has acquired the lock. To guard against this,\n" +
-			"pass the fencing token with every write. The following write is rejected once the lock is lost:\n\n" +
-			"  kvctl put KEY VALUE --fence $KVD_LOCK_NAME=$KVD_LOCK_TOKEN\n\n" +
 			"If the lock name collides with a subcommand, use --name:\n\n" +
 			"  kvctl lock --name list -- COMMAND",
 		Example: "  kvctl lock nightly --try -- ./backup.sh\n" +
-			"  kvctl lock nightly --wait 20s -- sh -c 'kvctl put report done --fence nightly=$KVD_LOCK_TOKEN'",
+			"  kvctl lock nightly --wait 20s -- sh -c './report.sh | kvctl put report -'",
 		ValidArgsFunction: completeLocks(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args); err != nil {
@@ -201,7 +200,10 @@ const graceDivisor = 20
 func runLocked(ctx context.Context, a *cli.App, held *concurrency.Held, command []string, ttl time.Duration) error {
 	var runErr error
 	err := held.Do(context.WithoutCancel(ctx), func(lockCtx context.Context, token uint64) error {
-		env := append(a.SubprocessEnv("KVD_LOCK_"), "KVD_LOCK_NAME="+held.Name(), "KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10))
+		env := append(a.SubprocessEnv("KVD_LOCK_"),
+			"KVD_LOCK_NAME="+held.Name(),
+			"KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10),
+			cli.FencesVariable(lockCtx)) // it replaces an inherited value, whose fences it includes
 		runErr = a.RunSubprocess(ctx, lockCtx, cli.Subprocess{Args: command, Env: env, Grace: ttl / graceDivisor})
 		return nil
 	})

@@ -196,6 +196,9 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 	if err := errors.Join(printBench(a, res, f), a.Stdout.Flush()); err != nil {
 		return err
 	}
+	if errors.Is(res.LastError, client.ErrFenced) {
+		return res.LastError
+	}
 	if res.Ops == 0 {
 		return errNoneSucceeded
 	}
@@ -255,6 +258,9 @@ func loadKeys(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Co
 	res, err := runBench(ctx, a, target, cfg, "load")
 	if err != nil {
 		return err
+	}
+	if errors.Is(res.LastError, client.ErrFenced) {
+		return res.LastError
 	}
 	if res.Errors > 0 || res.Ops < cfg.Total {
 		return fmt.Errorf("%w: %d of %d: %s", errNotLoaded, res.Ops, cfg.Keys, strings.Join(res.ErrorSamples, "; "))

@@ -16,7 +16,7 @@ import (
 type fenceFlags []client.Fence
 
 func (f *fenceFlags) addFlags(cmd *cobra.Command) {
-	cmd.Flags().Var(f, "fence", "write only if the lock is still held with this fencing token, given as `NAME=TOKEN` (repeatable)")
+	cmd.Flags().Var(f, "fence", "write only if the lock is still held with this fencing token, given as `NAME=TOKEN` (repeatable; implied under 'kvctl lock')")
 }
 
 // Type implements pflag.Value.

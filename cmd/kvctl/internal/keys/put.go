@@ -39,7 +39,7 @@ func newPut(a *cli.App) *cobra.Command {
 			"  kvctl put counter --if-revision 8412345678901 -- -5\n" +
 			"  kvctl put session/17 alice --ttl 30s\n" +
 			"  kvctl put 'services/{web}/1' 10.0.0.7:80 --lease $LEASE\n" +
-			"  kvctl put report done --fence nightly=$KVD_LOCK_TOKEN",
+			"  kvctl lock nightly -- kvctl put report done",
 		Args:              cli.UsageArgs(cli.CheckKeyAndValueArgs),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
