@@ -48,8 +48,8 @@ var issuedKeyBugs = []bug{
 			+ if err == nil && hasOwnAttempt && (m.waitForTxns || !BUG) {`}}},
 	{"write-joins-keyed-group", "A write is recorded under the idempotency key of its neighbor in a message.",
 		testRun{pkg: "server", pattern: "^TestBatchWithOwnAttempts$"}, []edit{{"server/internal/grpcapi", `
-			- hasOpenGroup := len(groups) > 0 && !groups[len(groups)-1].isClosed()
-			+ hasOpenGroup := len(groups) > 0 && (BUG || !groups[len(groups)-1].isClosed())`}}},
+			- hasOpenGroup := len(groups) > 0 && !groups[len(groups)-1].isClosed() && groups[len(groups)-1].fences == fences && !waitsAlone
+			+ hasOpenGroup := len(groups) > 0 && (BUG || !groups[len(groups)-1].isClosed()) && groups[len(groups)-1].fences == fences && !waitsAlone`}}},
 	{"keyed-txns-share-identity", "Cross-shard transactions of one message are recorded under one idempotency key.",
 		issuedKeyTest("TestKeyedWritesShareMessages"), []edit{{"server/internal/grpcapi", `
 			  i := slices.IndexFunc(batches, func(g writeGroup) bool {
