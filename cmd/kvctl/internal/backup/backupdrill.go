@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"os/exec"
@@ -261,6 +262,7 @@ func connectExclusively(ctx context.Context, socket, addr, caFile string) (*clie
 			TLSDir:    caFile,
 			Timeout:   cli.DefaultTimeout,
 			Token:     token,
+			Logger:    slog.New(slog.DiscardHandler), // the drill reports its own failures
 		})
 	}
 
