@@ -29,10 +29,15 @@ func TestQueuePermissionOpensOneQueue(t *testing.T) {
 
 		nested := []string{"{shop}/a", "{shop}/payroll", "{shop}/r", "{shop}/p/7f"}
 		for _, name := range nested {
-			pushNamed(t, adminSession.Queue(name), "salaries", true)
+			pushNamed(t, adminSession.Queue("staging"), "salaries", true)
+			renameQueue(t, admin, "staging", name) // only earlier releases could push to the last name
 			path := "queues/" + url.PathEscape(name)
 			for _, line := range []string{"POST " + path, "POST " + path + "/pop", "GET " + path, "POST " + path + "/cancel?name=salaries"} {
-				keyedRequest{token: token, line: line}.want(t, c, "n1", http.StatusForbidden)
+				want := http.StatusForbidden
+				if line == "POST "+path && queue.PrefixOf(name).MayBeSkipped() { // no user can push to it
+					want = http.StatusBadRequest
+				}
+				keyedRequest{token: token, line: line}.want(t, c, "n1", want)
 			}
 		}
 		var others []string

@@ -60,11 +60,35 @@ func storeBacklog(t *testing.T, cl *client.Client, name string, revision uint64,
 	noError(t, err)
 }
 
+// storeAllStates returns a queue with one message in each state. Its name may be one to which only earlier releases could push.
+func storeAllStates(t *testing.T, s *concurrency.Session, name string) *concurrency.Queue {
+	t.Helper()
+	fillAllStates(t, s, "staging", 1)
+	renameQueue(t, s.Client(), "staging", name)
+	return s.Queue(name)
+}
+
+// renameQueue moves the keys of a queue to the prefix of another.
+func renameQueue(t *testing.T, cl *client.Client, from, to string) {
+	t.Helper()
+	prefix := concurrency.QueuePrefix(from)
+	for kv, err := range cl.Range(t.Context(), client.Prefix(prefix)) {
+		noError(t, err)
+		expiry := client.WithLease(kv.Lease)
+		if kv.Expiry != nil && !kv.Expiry.Leased {
+			expiry = client.WithTTL(kv.Expiry.TTL)
+		}
+		key := concurrency.QueuePrefix(to) + kv.Key[len(prefix):]
+		noError(t, errorOf(cl.Put(t.Context(), key, kv.Value, expiry, client.AllowReserved())))
+		noError(t, errorOf(cl.Delete(t.Context(), kv.Key)))
+	}
+}
+
 // TestQueueOpsList: the pages of each state have each of its messages once, and none of a queue whose keys lie in between.
 func TestQueueOpsList(t *testing.T) {
 	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		q, _ := fillAllStates(t, s, "jobs", 4)
-		fillAllStates(t, s, "{jobs}/p/8", 1)
+		storeAllStates(t, s, "{jobs}/p/8")
 		for _, state := range []concurrency.MessageState{"waiting", "delayed", "taken", "dead"} {
 			first, err := q.List(t.Context(), state, 2, "" /* token */)
 			noError(t, err)
@@ -137,7 +161,7 @@ func TestQueueOpsPurge(t *testing.T) {
 	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
 		cl := s.Client()
 		q, _ := fillAllStates(t, s, "jobs", 1)
-		nested, _ := fillAllStates(t, s, "{jobs}/p/8", 1)
+		nested := storeAllStates(t, s, "{jobs}/p/8")
 		storeBacklog(t, cl, "jobs", 1 /* revision */, 4500)
 
 		if n, err := q.Purge(t.Context()); n != 4504 || err != nil {

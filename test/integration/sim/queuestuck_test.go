@@ -109,7 +109,7 @@ func TestDepthSources(t *testing.T) {
 				}
 
 				all, _ := fillAllStates(t, s, "all", 2)
-				fillAllStates(t, s, "{all}/p/8", 1)
+				storeAllStates(t, s, "{all}/p/8")
 				due, expired, hidden := s.Queue("due"), s.Queue("expired", concurrency.Visibility(time.Second)), s.Queue("hidden")
 				enqueueJob(t, due, "job", concurrency.PushDelay(time.Second))
 				enqueueJob(t, hidden, "later", concurrency.PushDelay(time.Hour))

@@ -231,13 +231,13 @@ func TestExamples(t *testing.T) {
 	tried := map[string]bool{}
 	for _, line := range strings.Split(strings.TrimSpace(`
 PUT /keys/{key}
-PUT /keys/{key} prev
+PUT /keys/{key} prev=true
 GET /keys/{key}
 GET /keys/{key} stale=true
 POST /keys/{key}
 POST /keys/{key} ensure_ttl
 PATCH /keys/{key}
-PATCH /keys/{key} prev
+PATCH /keys/{key} prev=true
 GET /keys
 GET /keys prefix
 GET /keys limit=1
@@ -309,7 +309,7 @@ POST /queues/{name}/pause
 POST /queues/{name}/resume
 POST /queues/{name}/purge
 GET /queues/{name}
-DELETE /keys/{key} prev
+DELETE /keys/{key} prev=true
 DELETE /keys prefix
 GET /cluster
 GET /plan
