@@ -136,9 +136,6 @@ func (s scopeScene) runOK(fences, command, stdin string) string {
 // TestEveryWriteIsFenced: a writing command succeeds while the lock in its environment is held. Afterward it changes nothing, and
 // its error names the lock and the opt-out, with which it succeeds again.
 func TestEveryWriteIsFenced(t *testing.T) {
-	if testing.Short() {
-		t.Skip("runs each writing command against a node")
-	}
 	node := kvdtest.Start(t, kvdtest.Shards(2))
 	ended := scopeScene{t, node}.runOK("", "lock nightly -- printenv KVD_FENCES", "")
 	cluster, _, _ := strings.Cut(ended, ":")
