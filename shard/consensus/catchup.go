@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -102,8 +103,7 @@ func (c *catchUp) await(ctx context.Context) error {
 	for {
 		err := c.round(ctx, catchUpRound)
 		if errors.Is(err, errBacklog) && c.throttles {
-			c.resumeWrites = c.engine.peers.BeginTransfer()
-			err = c.round(ctx, throttledRound)
+			err = c.roundWithoutWrites(ctx)
 		}
 		if !errors.Is(err, errBacklog) || ctx.Err() != nil {
 			return err
@@ -114,6 +114,14 @@ func (c *catchUp) await(ctx context.Context) error {
 			return err
 		}
 	}
+}
+
+// roundWithoutWrites holds back new entries for a round. It abandons a slow query, because the writes would wait for it too.
+func (c *catchUp) roundWithoutWrites(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, throttledRound, errBacklog)
+	defer cancel()
+	c.resumeWrites = c.engine.peers.BeginTransfer()
+	return c.round(ctx, throttledRound)
 }
 
 // round fails with errBacklog unless the successor reaches the current target within limit. The last query may take longer.
@@ -151,14 +159,15 @@ func (c *catchUp) target() (uint64, error) {
 	return c.group.cfg.Log.LastCommandIndex(commit)
 }
 
-func (c *catchUp) queryApplied(ctx context.Context) (err error) {
+func (c *catchUp) queryApplied(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, timing.PeerTimeout, errSilentSuccessor)
 	defer cancel()
-	c.applied, err = c.group.cfg.AppliedIndexOn(ctx, member.Parse(c.successor).Node)
-	if err != nil && ctx.Err() != nil {
-		return context.Cause(ctx)
+	applied, err := c.group.cfg.AppliedIndexOn(ctx, member.Parse(c.successor).Node)
+	if err != nil {
+		return cmp.Or(context.Cause(ctx), err)
 	}
-	return err
+	c.applied = applied
+	return nil
 }
 
 // checkProgress starts to throttle if the backlog has not shrunk in the last catchUpPeriod. It fails if the successor has

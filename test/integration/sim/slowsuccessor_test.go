@@ -196,3 +196,42 @@ func TestUnresponsiveSuccessor(t *testing.T) {
 		s.awaitLeader(s.leader)
 	})
 }
+
+// TestSuccessorFailsWhileThrottling: a leader that holds back writes for its successor does not wait for an unresponsive one.
+func TestSuccessorFailsWhileThrottling(t *testing.T) {
+	// The partition begins at each point of a cycle of throttling.
+	for offset := time.Duration(0); offset < 500*time.Millisecond; offset += 200 * time.Millisecond {
+		withSlowSuccessors(t, Config{}, func(s *slowSuccessors) {
+			target := s.followers[0]
+			s.entryTime.Store(target, 30*time.Millisecond)
+			defer s.keepWriting(10 * time.Millisecond)()
+			time.Sleep(5 * time.Second)
+
+			partition := time.AfterFunc(3*time.Second+offset, func() { s.Net.Partition([]string{target}, s.NamesExcept(target)) })
+			defer partition.Stop()
+			defer s.Net.Heal()
+			if err := s.Node(s.leader).MoveLeader(s.t.Context(), "k", target); err == nil {
+				s.t.Error("the transfer succeeded, want an error")
+			}
+		})
+	}
+}
+
+// TestRemovalPassesOverSlowVoter: a voter that never catches up does not keep a leader from leaving the cluster.
+func TestRemovalPassesOverSlowVoter(t *testing.T) {
+	for slow := range 2 {
+		withSlowSuccessors(t, Config{Nodes: 4, Joiners: 1}, func(s *slowSuccessors) {
+			s.StartNode("n4")
+			s.WaitReady(recoverTimeout, "n4")
+			time.Sleep(30 * time.Second)
+			s.leader = s.leaderOfShard(1)
+			others := s.NamesExcept(s.leader)
+			s.entryTime.Store(others[slow], time.Second)
+			defer s.keepWriting(10 * time.Millisecond)()
+			time.Sleep(time.Second)
+
+			s.setState(client.NodeDecommissioned, s.leader)
+			s.awaitLeader(slices.Delete(others, slow, slow+1)...)
+		})
+	}
+}
