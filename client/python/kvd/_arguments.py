@@ -27,7 +27,7 @@ _INTEGER_PARAMS = ("add", "min", "max", "revision", "limit", "priority", "max_at
 # In a transaction, None omits these, as it does for the options of the same names.
 _OPTIONAL_FIELDS = ("ttl", "ensure_ttl", "limit", "priority", "delay", "at")
 # The parameters that restrict a write.
-_GUARD_PARAMS = ("fence", "lease", "min", "max", "key", "prefix", "start", "end", "token")
+_GUARD_PARAMS = ("fence", "lease", "lock", "name", "min", "max", "key", "prefix", "start", "end", "token")
 
 
 class _Omitted:
@@ -94,11 +94,11 @@ def _duration_text(name: str, duration: Duration) -> str:
     return f"{math.ceil(seconds * 1000)}ms"
 
 
-def _point_in_time(name: str, point: datetime | Duration | None) -> str | None:
+def _point_in_time(name: str, point: datetime | Duration) -> str:
     """Converts a revision, a timestamp, an age or "now". No age is as large as a revision."""
     if isinstance(point, datetime):
         return point.astimezone().isoformat()
-    if point is None or (isinstance(point, str) and re.match(r"now$|\d{4}-", point)):
+    if isinstance(point, str) and re.match(r"now$|\d{4}-", point):
         return point
     number = _seconds(name, point)
     if _MIN_UNIX_TIME <= number < _MIN_REVISION and re.fullmatch(_NUMBER, str(point)):

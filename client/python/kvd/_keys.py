@@ -57,7 +57,7 @@ class _Calls:
 
 class _KeyCalls(_Calls):
     async def get(
-        self, key: str, *, revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False
+        self, key: str, *, revision: int = _OMITTED, as_of: datetime | Duration = _OMITTED, stale: bool = False
     ) -> KeyValue | None:
         """Returns None if the key does not exist. as_of is a revision, a timestamp or an age."""
         request = _Request("GET", "keys", key=_text("key", key), **_snapshot(revision, as_of, stale))
@@ -92,7 +92,7 @@ class _KeyCalls(_Calls):
 
     async def count(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
-        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+        revision: int = _OMITTED, as_of: datetime | Duration = _OMITTED, stale: bool = False,
     ) -> int:
         """Returns the number of keys that list would return."""
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
@@ -120,7 +120,7 @@ class _KeyCalls(_Calls):
     async def list(
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
         limit: int | None = None, token: str | None = None, reverse: bool = False, keys_only: bool = False,
-        revision: int | None = None, as_of: datetime | Duration | None = None, stale: bool = False,
+        revision: int = _OMITTED, as_of: datetime | Duration = _OMITTED, stale: bool = False,
     ) -> Listing:
         """Returns the keys with a prefix, or from start to before end, in order and from one snapshot."""
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
@@ -258,8 +258,12 @@ def _span(prefix: str, start: str | None = None, end: str | None = None) -> dict
     return {"prefix": _text("prefix", prefix) or None, **bounds}
 
 
-def _snapshot(revision: int | None, as_of: datetime | Duration | None, stale: bool) -> dict[str, Any]:
-    return {"revision": revision, "as-of": _point_in_time("as_of", as_of), "stale": _flag("stale", stale)}
+def _snapshot(revision: int, as_of: datetime | Duration, stale: bool) -> dict[str, Any]:
+    return {
+        "revision": _guard("revision", revision, _integer),
+        "as-of": _guard("as_of", as_of, _point_in_time),
+        "stale": _flag("stale", stale),
+    }
 
 
 def _put(

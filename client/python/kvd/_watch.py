@@ -22,7 +22,7 @@ class _WatchCalls(_Calls):
         self, prefix: str = "", after: int | None = None, *,
         key: str = _OMITTED, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
-        since: datetime | Duration | None = None, until: datetime | Duration | None = None,
+        since: datetime | Duration = _OMITTED, until: datetime | Duration = _OMITTED,
     ) -> AsyncGenerator[_Change, None]:
         """Yields the changes of watch_revisions one by one."""
         return _changes(self.watch_revisions(
@@ -34,7 +34,7 @@ class _WatchCalls(_Calls):
         self, prefix: str = "", after: int | None = None, *,
         key: str = _OMITTED, start: str | None = None, end: str | None = None,
         initial: bool = False, prev: bool = False, wait: Duration = math.inf,
-        since: datetime | Duration | None = None, until: datetime | Duration | None = None,
+        since: datetime | Duration = _OMITTED, until: datetime | Duration = _OMITTED,
     ) -> AsyncGenerator[Revision, None]:
         """Yields every later revision once, whole and in order. Once connected, it retries until a permanent error.
 
@@ -43,7 +43,7 @@ class _WatchCalls(_Calls):
         if it has not delivered the initial keys or reached until by then. since and until are inclusive, and are a
         revision, a timestamp, an age or "now".
         """
-        starts = bool(_flag("initial", initial)) + (after is not None) + (since is not None)
+        starts = bool(_flag("initial", initial)) + (after is not None) + (since is not _OMITTED)
         if starts > 1:
             raise ValueError("after, since and initial are mutually exclusive")
         after = _optional("after", after, _integer)
@@ -54,7 +54,7 @@ class _WatchCalls(_Calls):
         transport = self._transport.reporting(f"watch of {only or start or prefix!r}")
         span = _span(prefix, start, end)
         params = span | {"key": only, "prev": _flag("prev", prev)}
-        params |= {"since": _point_in_time("since", since), "until": _point_in_time("until", until)}
+        params |= {"since": _guard("since", since, _point_in_time), "until": _guard("until", until, _point_in_time)}
         if starts:
             return _stream(transport, seconds, params, after, initial, has_connected=False)
 

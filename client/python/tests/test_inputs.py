@@ -48,11 +48,10 @@ OVERRIDES[("work", "timeout")] = 1e-9
 # It shows only at a stop, which test_worker covers.
 TESTED_ELSEWHERE = [("work", "grace")]
 
-# The only parameters that take None. It must never remove a restriction from a write.
+# The only parameters that take None. It must never remove a restriction from a write, or move a read in time.
 TAKE_NONE = {
-    "ttl", "ensure_ttl", "limit", "token", "as_of", "after", "since", "until", "owner", "priority", "delay", "at",
+    "ttl", "ensure_ttl", "limit", "token", "after", "owner", "priority", "delay", "at",
     "visibility", "max_attempts", "max_backoff", "timeout", "stop", "cancel", "body", "grant_lease lock",
-    *(f"{read} revision" for read in ("get", "list", "count")),
     *(f"{read} {bound}" for read in ("list", "count", "watch", "watch_revisions") for bound in ("start", "end")),
 }
 # The only parameters that take "". For a read, an empty prefix or bound leaves the range open.
@@ -221,7 +220,7 @@ class TestOptions(MockCase):
         self.assertEqual(self.node.requests, [])
 
     def test_guards_in_raw_requests_reject_none(self) -> None:
-        for name in "fence", "lease", "min", "max", "end":
+        for name in "fence", "lease", "lock", "name", "min", "max", "end":
             self.assertRaisesRegex(TypeError, name, self.call, lambda: self.client.request("PUT", "k", **{name: None}))
         for name in "lease", "min", "max":
             self.assertRaisesRegex(TypeError, name, self.call, self.client.txn, [{"put": {"key": "k", name: None}}])
