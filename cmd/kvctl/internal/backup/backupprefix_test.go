@@ -180,3 +180,29 @@ func TestRestoreOfQueueIncludesCompanion(t *testing.T) {
 		}
 	})
 }
+
+// A restore fails rather than omit a key that --into turns into a reserved one.
+func TestPrefixRestoreIntoReservedKeys(t *testing.T) {
+	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+		for _, test := range []struct {
+			name     string
+			flags    prefixFlags
+			wantErr  error
+			wantKeys int
+		}{
+			{"no flag", prefixFlags{}, errBecomesReserved, 0},
+			{"overwrite", prefixFlags{overwrite: true}, errBecomesReserved, 0},
+			{"internal", prefixFlags{internal: true}, nil, 2},
+		} {
+			test.flags.prefix = "k/"
+			test.flags.into = "queue/k/"
+			err := restorePrefix(t.Context(), app, c, &test.flags, 1, "", backupOf("k/", "k/a", "k/{42}/status"))
+			if !errors.Is(err, test.wantErr) {
+				t.Errorf("%s: got %v, want %v", test.name, err, test.wantErr)
+			}
+			if got := takeValues(t, c, "queue/k/a", "queue/k/{42}/status"); len(got) != test.wantKeys {
+				t.Errorf("%s: got %v, want %d keys", test.name, got, test.wantKeys)
+			}
+		}
+	})
+}

@@ -30,6 +30,11 @@ var outcomes = []cli.Outcome{
 		Advice:  "pass --internal to import them, which delivers their jobs again, or --internal=false to skip them",
 	},
 	{
+		Matches: cli.MatchesAny(errBecomesReserved),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "choose another prefix, or pass --internal to write such keys",
+	},
+	{
 		Matches: cli.MatchesAny(errKeysDiffer),
 		Status:  cli.ExitConditionFailed,
 		Advice:  "keep such keys with --create-only, or replace them with --overwrite",

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"strings"
 
@@ -139,6 +140,9 @@ func (f *prefixFlags) skipsLeased(kv *client.KeyValue) bool {
 	return kv.Expiry == nil && (kv.Lease != 0 || internalkeys.IsEphemeral(*kv))
 }
 
+// errBecomesReserved rejects a restore that could only omit a key, or write it where lists omit it.
+var errBecomesReserved = errors.New("--into leads to a reserved key")
+
 // wantedKeys yields the old keys with f.into in place of f.prefix. They have an Expiry only if they are restored with a TTL.
 func (f *prefixFlags) wantedKeys(
 	ctx context.Context, c *client.Client, old iter.Seq2[*line.KeyVersion, error],
@@ -160,6 +164,11 @@ func (f *prefixFlags) wantedKeys(
 			}
 
 			key := f.into + strings.TrimPrefix(version.Key, f.prefix)
+			if !selects(f.into, key, f.internal) {
+				yield(client.KeyValue{}, fmt.Errorf("%w: %.100q would become %.100q", errBecomesReserved, version.Key, key))
+				return
+			}
+
 			kv := client.KeyValue{Key: key, Value: version.Value, Lease: version.Lease}
 			if expiry != nil && expiry.Left() > 0 {
 				kv.Expiry = expiry
