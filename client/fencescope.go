@@ -123,6 +123,31 @@ func (c *Client) fencesFor(ctx context.Context, explicit []Fence) ([]Fence, erro
 	return fences, nil
 }
 
+// CheckScope fails like a write if the scope of ctx has ended. A call that reads or waits before it writes would otherwise report
+// only that ctx is canceled.
+func (in Internal) CheckScope(ctx context.Context) error {
+	_, err := in.client.fencesFor(ctx, nil /* explicit */)
+	return err
+}
+
+// ScopeLoss returns ErrFenced if no write in the scope of ctx can succeed any more, and nil if one can or that is unknown. It queries
+// the locks.
+func (in Internal) ScopeLoss(ctx context.Context) error {
+	c := in.client
+	fences, err := c.fencesFor(ctx, nil /* explicit */)
+	if err == nil && len(fences) > 0 {
+		_, err = c.Transact(ctx, func(tx *Tx) error {
+			tx.fences = fences
+			return nil
+		})
+		err = nameLocks(ctx, err)
+	}
+	if !errors.Is(err, ErrFenced) {
+		return nil
+	}
+	return err
+}
+
 const optOutAdvice = "to write without the lock, pass client.Unfenced(ctx)"
 
 // scopeEndedError also matches the error of ctx, which the end of a scope cancels.

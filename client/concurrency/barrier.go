@@ -20,6 +20,10 @@ func (s *Session) Barrier(name string) Barrier { return Barrier{s, name} }
 // Hold creates the barrier. It exists until Release, or until the session ends. Errors: client.ErrConditionFailed if
 // the barrier exists, ErrSessionLost, ErrSessionClosed, and any error from client.Put.
 func (b Barrier) Hold(ctx context.Context) error {
+	if err := b.session.client.Internal().CheckScope(ctx); err != nil {
+		return fmt.Errorf("barrier: %w", err)
+	}
+
 	lease, err := b.session.Lease(ctx)
 	if err == nil {
 		_, err = b.session.client.Put(ctx, b.name, []byte(b.session.owner), client.CreateOnly(), client.WithLease(lease))

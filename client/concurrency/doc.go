@@ -19,7 +19,7 @@
 // It reports the loss shortly before the cluster releases the locks.
 //
 // However, a process can be paused indefinitely between checking its lock and making the write that the lock protects.
-// Fence the write with client.WithFence or [Held.Fence], so that the cluster rejects it if the lock has been lost.
+// So the cluster rejects a write with the context of Do, Lead, Once or [Held.Context] if the lock has been lost.
 // External systems can do the same with the fencing token: it increases with each holder, so they must reject any token
 // lower than the highest they have seen.
 package concurrency

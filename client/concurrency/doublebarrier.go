@@ -94,6 +94,9 @@ func (b DoubleBarrier) Enter(ctx context.Context) error {
 	}
 	defer s.calls.leave()
 
+	if err := s.client.Internal().CheckScope(ctx); err != nil {
+		return fmt.Errorf("barrier: %w", err)
+	}
 	lease, err := s.Lease(ctx)
 	if err != nil {
 		return fmt.Errorf("barrier: %w", err)
@@ -118,7 +121,8 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 	if !ok {
 		return fmt.Errorf("barrier: %w", ErrNotEntered)
 	}
-	err := b.leaveAndWait(ctx, key)
+	// The others wait for this participant, whether or not it still holds a lock.
+	err := b.leaveAndWait(client.Unfenced(ctx), key)
 	if err == nil {
 		b.session.recordLeft(key)
 	}

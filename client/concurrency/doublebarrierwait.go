@@ -63,7 +63,7 @@ func (b DoubleBarrier) enterAndWait(ctx context.Context, enterID []byte, lease u
 	if quiet.Count > group.Count {
 		// Make the other groups count events, because they do not see this one. Enter must not return the error of this write,
 		// which undoEnter would attribute to the participant's key.
-		_, _ = b.session.client.Put(ctx, b.signalKey(), nil /* value */, client.WithLease(lease), client.AllowReserved())
+		_, _ = b.session.client.Put(client.Unfenced(ctx), b.signalKey(), nil /* value */, client.WithLease(lease), client.AllowReserved())
 	}
 	if group.Count >= uint64(b.size) {
 		return count, nil

@@ -17,6 +17,7 @@ import (
 // The context of fn is canceled if the message cannot be renewed, or the session is lost or closed. Session.Close waits
 // for fn and for the acknowledgment. If the session has already ended, fn does not run, and Do calls Release. It also
 // does so if fn fails during a shutdown: after ctx was canceled or the session was closed. A deadline of ctx is not a shutdown.
+// Neither does fn use up an attempt if it fails with client.ErrFenced because a lock in the scope of ctx is gone.
 //
 // Do joins the errors of fn and Ack. ErrNotTaken means that another consumer has received the message.
 func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) error) (err error) {
@@ -47,11 +48,12 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	// Requeue the message unless fn succeeds. This also covers a panic in fn, and runtime.Goexit.
 	result := errHandlerExited
 	defer func() {
+		hasLostLock := q.scopeLoss(ctx, result) != nil
 		stopRenewing()
 		renewing.Wait()
 		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		stopping := errors.Is(ctx.Err(), context.Canceled) || errors.Is(q.session.Err(), ErrSessionClosed)
+		stopping := hasLostLock || errors.Is(ctx.Err(), context.Canceled) || errors.Is(q.session.Err(), ErrSessionClosed)
 		if endErr := q.settleOne(cleanupCtx, q.outcomeOf(m, result, stopping)); isFailure(endErr) {
 			err = errors.Join(err, endErr)
 		}

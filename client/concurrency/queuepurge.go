@@ -35,6 +35,9 @@ func (q *Queue) Purge(ctx context.Context) (n int, err error) {
 	if err := q.check(); err != nil {
 		return 0, err
 	}
+	if err := q.checkScope(ctx); err != nil {
+		return 0, err
+	}
 
 	// Dead letters move to the companion, so it comes second.
 	n, err = q.purge(ctx)

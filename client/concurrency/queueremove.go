@@ -72,6 +72,10 @@ func (q *Queue) CancelMany(ctx context.Context, ids []string, opts ...CancelOpti
 	if err := q.check(); err != nil {
 		return res, err
 	}
+	if err := q.checkScope(ctx); err != nil {
+		return res, err
+	}
+
 	c := &cancellation{cancelOptions: newCancelOptions(opts), queue: q, ids: slices.Compact(slices.Sorted(slices.Values(ids)))}
 	for _, id := range c.ids {
 		switch keys := q.listedKeys(id); {

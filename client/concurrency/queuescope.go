@@ -2,6 +2,7 @@ package concurrency
 
 import (
 	"context"
+	"fmt"
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
@@ -18,6 +19,29 @@ type pushBatchers struct {
 type scopeBatcher struct {
 	batcher[*pushRequest]
 	callers int
+}
+
+// checkScope is the first step of a call that writes in the caller's scope, but not with its first request.
+func (q *Queue) checkScope(ctx context.Context) error {
+	if err := q.session.client.Internal().CheckScope(ctx); err != nil {
+		return fmt.Errorf("queue %q: %w", q.name, err)
+	}
+	return nil
+}
+
+// scopeLoss returns client.ErrFenced if a handler has failed because a lock around its consumer is gone. That is not the job's fault.
+func (q *Queue) scopeLoss(ctx context.Context, handlerErr error) error {
+	if client.LockScopeOf(ctx) == nil {
+		return nil
+	}
+	for cause := range causes(handlerErr) {
+		if cause == client.ErrFenced { //nolint:errorlint // errors.Is would not return from a cycle
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
+			defer cancel()
+			return q.session.client.Internal().ScopeLoss(ctx)
+		}
+	}
+	return nil
 }
 
 // pushBatched pushes a message that has no delay.

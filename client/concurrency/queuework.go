@@ -60,7 +60,8 @@ func OnError(report func(Message, error)) WorkOption {
 // without waiting for their handlers. Session.Close has the same effect without a grace, and Work then returns ErrSessionClosed.
 //
 // Work outlasts outages and the loss of the session. It stops in the same way, and returns the error, only if a retry cannot help, as
-// after client.ErrInvalid, client.ErrDenied, client.ErrUnauthenticated and client.ErrClosed.
+// after client.ErrInvalid, client.ErrDenied, client.ErrUnauthenticated and client.ErrClosed. That includes a handler's
+// client.ErrFenced if a lock in the scope of ctx is gone.
 func (q *Queue) Work(ctx context.Context, handle func(context.Context, Message) error, opts ...WorkOption) error {
 	o := workOptions{concurrency: 1, grace: DefaultGrace}
 	for _, opt := range opts {

@@ -317,6 +317,10 @@ func (w *worker) start(values context.Context, job *heldJob, begun func()) {
 		}()
 		begun()
 		err = w.handle(ctx, job.Message)
+		if loss := w.source.scopeLoss(ctx, err); loss != nil {
+			// Every job would fail in the same way, and use up its attempts.
+			w.post(func() { w.stop(fmt.Errorf("queue %q: %w", w.source.name, loss)) })
+		}
 	}()
 }
 

@@ -179,3 +179,22 @@ func TestEveryWriteIsFenced(t *testing.T) {
 		})
 	}
 }
+
+// TestWorkerOutlivesLock: a worker whose commands are fenced exits, instead of turning its queue into dead letters.
+func TestWorkerOutlivesLock(t *testing.T) {
+	s := scopeScene{t, kvdtest.Start(t)}
+	ended := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	script := filepath.Join(t.TempDir(), "fenced.sh")
+	if err := os.WriteFile(script, []byte("exit 3"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	s.runOK("", "queue push jobs first", "")
+
+	status, _, stderr := s.run(ended, "queue work jobs --max-attempts 1 -- sh "+script, "")
+	if status != cli.ExitConditionFailed || !strings.Contains(stderr, `lock "nightly"`) {
+		t.Errorf("got status %d and %s, want status 3 and the lock", status, stderr)
+	}
+	if got := s.runOK("", "queue pop jobs", ""); !strings.HasSuffix(got, "first") {
+		t.Errorf("got %q, want the job", got)
+	}
+}

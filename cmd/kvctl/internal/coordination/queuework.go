@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -63,8 +64,8 @@ func newQueueWork(a *cli.App) *cobra.Command {
 			if f.dead {
 				opts = append(opts, concurrency.DeadLetters())
 			}
-			return withQueue(a, cmd, f.name, opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				return f.work(ctx, a, q.Queue)
+			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
+				return f.work(ctx, a, s.Client(), s.PriorityQueue(f.name, opts...).Queue)
 			})
 		},
 	}
@@ -89,7 +90,7 @@ func (f *workFlags) check(cmd *cobra.Command, args []string) error {
 }
 
 // work returns nil after a signal, and otherwise the error that has stopped the worker.
-func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) error {
+func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *concurrency.Queue) error {
 	// By default, SIGQUIT would kill kvctl and leave the commands' processes running.
 	ctx, stopSignals := signal.NotifyContext(ctx, syscall.SIGQUIT)
 	defer stopSignals()
@@ -115,6 +116,11 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) 
 		err := f.runJob(ctx, jobCtx, a, &m)
 		if cli.IsErrorType[*cli.StartError](err) {
 			stop(err) // every job would fail, and Work releases those that fail in a shutdown
+		} else if a.Program.ExitStatus(err) == cli.ExitConditionFailed {
+			// Likewise if a lock around this worker is gone, and fences the command's writes.
+			if loss := c.Internal().ScopeLoss(jobCtx); loss != nil {
+				stop(loss)
+			}
 		}
 		return err
 	}
@@ -133,7 +139,8 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, q *concurrency.Queue) 
 	}
 
 	err := q.Work(ctx, handle, concurrency.Concurrency(f.concurrency), concurrency.Grace(workGrace), concurrency.OnError(report))
-	if cause := context.Cause(ctx); cli.IsErrorType[*cli.StartError](cause) || errors.Is(cause, syscall.EPIPE) {
+	cause := context.Cause(ctx)
+	if cli.IsErrorType[*cli.StartError](cause) || errors.Is(cause, syscall.EPIPE) || errors.Is(cause, client.ErrFenced) {
 		return cause
 	}
 	return err
