@@ -27,7 +27,7 @@ func (c Config) withDefaultUsers() Config {
 	if c.InitialUsers != "" || c.ClusterKeyFile == "" || c.Insecure {
 		return c
 	}
-	// readInitialUsers reports any other error.
+	// loadInitialUsers reports any other error.
 	file := ca.UsersFile(c.ClusterKeyFile)
 	if _, err := os.Lstat(file); !errors.Is(err, fs.ErrNotExist) {
 		c.InitialUsers = file
@@ -35,33 +35,38 @@ func (c Config) withDefaultUsers() Config {
 	return c
 }
 
-// loadInitialUsers returns the users of a new cluster, and why the node must not bootstrap one, if so. A node that has a cluster
-// does not need the files, which operators remove because they hold tokens.
+// loadInitialUsers returns the users of a new cluster, and why the node must not bootstrap one, if so. Both errors are of type
+// *ConfigError. A node that has or joins a cluster does not need the files, which operators remove because they hold tokens.
 func (n *Node) loadInitialUsers() (users access.Initial, bootstrapVeto, err error) {
-	users, err = n.cfg.readInitialUsers()
+	c := n.cfg
+	var readErr error
 	switch {
-	case err == nil:
-		return users, n.checkNewCluster(), nil
-	case shard.HasCluster(n.cfg.FS, n.cfg.DataDir):
+	case c.InitialUsers != "":
+		users, readErr = usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock())
+		if readErr == nil {
+			return users, nil, nil
+		}
+		err = configErrorf("initial-users", "%v", readErr)
+	case c.AwaitRestore:
+		err = configErrorf("await-restore", "requires --initial-users, with the administrator who runs the restore")
+	default:
+		return access.Initial{}, n.checkNewCluster(), nil
+	}
+
+	if shard.HasCluster(c.FS, c.DataDir) || (c.hasPeers() && errors.Is(readErr, fs.ErrNotExist)) {
 		return access.Initial{}, err, nil
 	}
 	return access.Initial{}, nil, err
 }
 
-// readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
-func (c Config) readInitialUsers() (access.Initial, error) {
-	switch {
-	case c.InitialUsers == "" && c.AwaitRestore:
-		return access.Initial{}, configErrorf("await-restore", "requires --initial-users, with the administrator who runs the restore")
-	case c.InitialUsers == "":
-		return access.Initial{}, nil
+// hasPeers reports whether InitialCluster names another node, whose cluster this one could join.
+func (c Config) hasPeers() bool {
+	for name := range c.InitialCluster {
+		if name != c.Name {
+			return true
+		}
 	}
-
-	users, err := usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock())
-	if err != nil {
-		return access.Initial{}, configErrorf("initial-users", "%v", err)
-	}
-	return users, nil
+	return false
 }
 
 // checkCertificates returns a *ConfigError if the node needs protection, but has no certificates.
@@ -79,13 +84,10 @@ func (n *Node) checkCertificates() error {
 		"copy DIR to every node, and pass --cluster-key-file DIR/cluster.key")
 }
 
-// checkNewCluster returns a *ConfigError if the node must not bootstrap a cluster, because other hosts could use it without
-// credentials.
+// checkNewCluster returns a *ConfigError if a node without users must not bootstrap a cluster, because other hosts could use it
+// without credentials.
 func (n *Node) checkNewCluster() error {
-	switch {
-	case n.cfg.InitialUsers != "":
-		return nil
-	case n.cfg.ClusterKeyFile != "":
+	if n.cfg.ClusterKeyFile != "" {
 		return n.errorIfExposed("a new cluster needs users, but " + ca.UsersFile(n.cfg.ClusterKeyFile) + " does not exist: copy all " +
 			"files that 'kvctl cert create-key --users' writes to every node, or pass --initial-users")
 	}

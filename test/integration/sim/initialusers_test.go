@@ -103,6 +103,39 @@ func TestInitialUsers(t *testing.T) {
 	})
 }
 
+// Once the token files are gone, a member is rebuilt and a new node joins, but no cluster is bootstrapped.
+func TestJoinWithoutTokenFiles(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg := Config{Nodes: 4, Joiners: 1, Shards: 1}
+		token := withInitialUsers(t, &cfg, false)
+		c := Start(t, cfg)
+		defer c.Close()
+		c.Token = token
+		c.WaitReady(time.Minute, "n1", "n2", "n3")
+		noError(t, os.Remove(filepath.Join(filepath.Dir(cfg.InitialUsers), "root.token")))
+
+		noError(t, c.crashAndWipe("n3"))
+		c.StartNode("n3")
+		c.StartNode("n4")
+		c.WaitReady(time.Minute, c.Names()...)
+		if code := httpsStatus(t, c, http.MethodPut, "n4:"+HTTPPort+"/v1/keys/k"); code != http.StatusOK {
+			t.Errorf("put: got status %d, want 200", code)
+		}
+
+		for _, name := range c.Names() {
+			noError(t, c.crashAndWipe(name))
+		}
+		for _, name := range c.Names() {
+			c.StartNode(name)
+		}
+		time.Sleep(10 * time.Second)
+		for _, name := range c.Names() {
+			wantConfigFailure(t, c, name, "root.token")
+			c.Crash(name)
+		}
+	})
+}
+
 // wantClosedToClients checks that even an administrator gets no data from a cluster.
 func wantClosedToClients(t *testing.T, c *Cluster, admin *client.Client, etcd etcdpb.KVClient) {
 	t.Helper()
