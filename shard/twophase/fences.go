@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/shard/consensus"
 	"github.com/kvd-io/kvd/shard/latch"
@@ -43,6 +44,10 @@ type GroupResult struct {
 // ExecuteFenced executes groups while the other shards hold their locks. It never waits for a key or a lock: a write gets the
 // outcome fsm.Blocked or the error ErrSendAlone instead.
 func (t *Txns) ExecuteFenced(ctx context.Context, groups []FencedGroup) []GroupResult {
+	if results, ok := t.recordedResults(groups); ok {
+		return results
+	}
+
 	txn := t.newFencedTxn(groups)
 	txn.Group = new(logpb.Group)
 	txn.Impatient = true
@@ -65,6 +70,25 @@ func (t *Txns) ExecuteFencedInTurn(ctx context.Context, g FencedGroup) GroupResu
 	txn.Parts[t.cfg.Shard].Then = []*logpb.Write{g.Commands[0].AsWrite()}
 	out, err := t.Execute(ctx, txn)
 	return t.fencedResults(ctx, txn.fenced, out, err)[0]
+}
+
+// recordedResults returns the results of earlier attempts, if these have executed all writes. Such a retry needs no other shard.
+func (t *Txns) recordedResults(groups []FencedGroup) (results []GroupResult, ok bool) {
+	for _, g := range groups {
+		if t.cfg.Clock.Since(g.FirstRev) < timing.RetryLookup {
+			return nil, false
+		}
+		var res GroupResult
+		for _, c := range g.Commands {
+			out, isRecorded := t.cfg.Replica.RecordedOutcome(g.ClientId, c.Seq)
+			if !isRecorded {
+				return nil, false
+			}
+			res.Outcomes = append(res.Outcomes, out)
+		}
+		results = append(results, res)
+	}
+	return results, true
 }
 
 // newFencedTxn returns a transaction with the fences of all groups, and an empty part on this shard.

@@ -1,6 +1,7 @@
 package twophase
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"sync/atomic"
@@ -10,6 +11,8 @@ import (
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
@@ -21,6 +24,7 @@ type remoteLock struct {
 }
 
 func (s *shards) acquireRemoteLock(t *testing.T) remoteLock {
+	synctest.Wait() // until the resolver runs, it drops aborts, and the participant has to query the anchor
 	l := remoteLock{shards: s, t: t, fence: &logpb.Fence{Name: s.KeyOnShard(2, 9)}}
 	l.fence.Token = l.execute(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 60_000}}}).Token
 	return l
@@ -112,6 +116,24 @@ func TestFencedRetryKeepsOutcome(t *testing.T) {
 		synctest.Wait()
 		l.release()
 		expectCodes(t, l.createKeys(0, 1), fsm.OK, fsm.Fenced)
+	})
+}
+
+// TestFencedRetryWithoutLockShard: a retry gets its recorded outcome even while the lock's shard is down.
+func TestFencedRetryWithoutLockShard(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		groups := []FencedGroup{s.acquireRemoteLock(t).creation(0, 1)}
+		expectCodes(t, s.coordinators[1].ExecuteFenced(t.Context(), groups)[0], fsm.OK, fsm.OK)
+		clock := s.Shard(1).Clock()
+		clock.ObserveIssued(clock.Now() + revision.FromDuration(time.Second)) // the client's attempt times out
+		s.Shard(2).Serve = func(ctx context.Context, _ *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		expectCodes(t, s.coordinators[1].ExecuteFenced(ctx, groups)[0], fsm.OK, fsm.OK)
 	})
 }
 
