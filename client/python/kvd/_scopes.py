@@ -2,8 +2,8 @@
 
 import json
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
 from typing import ContextManager
@@ -85,6 +85,17 @@ def _effective_scopes() -> list[_Scope]:
     for scope in _open_scopes.get():
         effective = [*effective, scope] if scope.lock else []
     return effective
+
+
+@contextmanager
+def _also_within(scopes: Iterable[_Scope]) -> Iterator[None]:
+    """Adds the scopes in which writes were buffered, for the request that sends them."""
+    entry = _open_scopes.set((*_open_scopes.get(), *scopes))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            _open_scopes.reset(entry)
 
 
 def _has_lost_lock() -> bool:

@@ -12,6 +12,7 @@ from ._keys import _txn_body
 from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _T
+from ._scopes import _also_within
 from ._transaction import _TransactionState
 from ._transport import _Transport
 
@@ -38,7 +39,7 @@ async def _transact(
             raise
         else:
             returned = time.monotonic()
-            with state.restating_bounds():
+            with state.restating_bounds(), _also_within(state.scopes):
                 results = await _commit(transport, state.ops(), state.compares, fences, latch)
             if results is not None:
                 state.record_commit(results)

@@ -19,6 +19,7 @@ from ._keys import _KeyCalls, _check_size, _expiry, _limit
 from ._ranges import _KeyRange
 from ._results import JobInfo, JobState, KeyValue, Message
 from ._runtime import _T, _run
+from ._scopes import _effective_scopes, _Scope
 from ._sharedreads import _SharedReads
 from ._transport import _Transport
 from ._txjobs import _JobName, _TransactionJobs, _checked_job, _checked_jobs
@@ -44,17 +45,20 @@ class _TransactionState:
         self._stored = _SharedReads(self._fetch, is_async)
         self.jobs = _TransactionJobs(transport, self.compares, is_async)
         self.acks: list[tuple[str, Message]] = []
+        self.scopes: dict[_Scope, None] = {}  # of the writes, in order
         self._lock = threading.Lock()  # orders the calls of other threads before or after the end
         self._reads: list[Coroutine[Any, Any, Any]] = []
         self._has_ended = False
         self.is_unfinished = False  # the function has left work behind, so its writes may be incomplete
 
     @contextmanager
-    def active(self) -> Iterator["_TransactionState"]:
+    def active(self, is_write: bool = True) -> Iterator["_TransactionState"]:
         with self._lock:
             if self._has_ended:
                 self.is_unfinished = True
                 raise RuntimeError("the transaction has ended: use it only until its function returns")
+            if is_write:
+                self.scopes |= dict.fromkeys(_effective_scopes())
             yield self
 
     @contextmanager
@@ -87,7 +91,7 @@ class _TransactionState:
                 self.check_size()
                 return result
 
-        with self.active():
+        with self.active(is_write=False):
             read = run()
             self._reads.append(read)
         return read

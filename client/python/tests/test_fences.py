@@ -105,6 +105,14 @@ class TestCalls(MockCase):
             for body in json.dumps({"then": reads, "else": [PUT]}), json.dumps({"Then": [PUT]}), "then: []":
                 self.assertEqual(self.fences("request", "POST", "txn", body), [["l=1"]], body)
 
+    def test_scope_inside_a_transaction_does_not_lose_its_fence(self) -> None:
+        def write(tx: kvd.Transaction) -> None:
+            with self.client.fenced(LOCK):
+                tx.put("k", "")
+
+        with self.assertRaisesRegex(kvd.Error, "the scope of lock 'l' has ended"):
+            invoke(self.client, "transact", write)
+
     def test_scopes_nest_until_the_opt_out(self) -> None:
         inner, explicit = (kvd.Lock(lock=name, token=2, lease="2") for name in ("a=b&c", "e"))
         with self.client.fenced(LOCK), self.client.fenced(inner):
