@@ -119,6 +119,7 @@ func (m *mirror) copyKeys(
 		State:        StateCopying,
 		Lease:        formatLease(m.lease.Load()),
 		Access:       m.mirrorsAccess(),
+		Standby:      m.targetMode.canBeStandby(),
 		Versions:     true,
 		RenewalsUpTo: rev,
 		StoredTTLs:   true,

@@ -58,9 +58,17 @@ func (t targetMode) isLeftWritable() bool {
 	return !t.ReadOnly && canBeReadOnly(t.Mode, t.featureLevel)
 }
 
+// wasWritableSince reports whether the target may have accepted writes after a cursor was written, even if it is read-only again.
+func (t targetMode) wasWritableSince(c Cursor) bool {
+	return t.isLeftWritable() || (c.Standby && !t.Standby)
+}
+
+// canBeStandby reports whether protectTarget puts the target into standby mode.
+func (t targetMode) canBeStandby() bool { return t.featureLevel >= level.Standby }
+
 // needsChange reports whether the target could deny more writes than it does.
 func (t targetMode) needsChange() bool {
-	return t.isLeftWritable() || (!t.Standby && t.featureLevel >= level.Standby)
+	return t.isLeftWritable() || (!t.Standby && t.canBeStandby())
 }
 
 // protectTarget makes the target read-only.
@@ -160,7 +168,7 @@ func (m *mirror) ensureAuthentication(ctx context.Context) error {
 // cursor before it reads the mode, so at least one of the two notices the other.
 func (m *mirror) makeReadOnly(ctx context.Context) error {
 	var changeErr error
-	if m.targetMode.featureLevel >= level.Standby {
+	if m.targetMode.canBeStandby() {
 		_, changeErr = m.target.Admin().MakeStandby(ctx)
 	} else {
 		_, changeErr = m.target.Admin().SetReadOnly(ctx, true)

@@ -69,8 +69,8 @@ var standbyBugs = []bug{
 	{"standby-keeps-own-writes", "A standby that has accepted writes is reported as consistent.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"client/mirror", `
-			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.isLeftWritable()
-			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.isLeftWritable())`}}},
+			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.wasWritableSince(cursor)
+			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.wasWritableSince(cursor))`}}},
 	{"interrupted-mirror-keeps-own-writes", "A mirror that stops just after it has closed a writable standby never syncs it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgainAfterInterruption$", wantMessage: "the target has"},
 		[]edit{{"client/mirror", `

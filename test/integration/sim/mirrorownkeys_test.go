@@ -275,3 +275,36 @@ func TestOutdatedSyncIsIgnored(t *testing.T) {
 		step(true, 30, false)
 	})
 }
+
+// What clients have done to a reopened standby also counts after an operator has made it read-only again.
+func TestMirrorComparesReclosedStandby(t *testing.T) {
+	whileReopened := func(t *testing.T, to *client.Client, m *runningMirror, write func()) {
+		m.start()
+		m.awaitCopied(0)
+		m.stop()
+		noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), false)))
+		write()
+		noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), true)))
+	}
+
+	t.Run("put", func(t *testing.T) {
+		withSlowMirror(t, level.Newest, func(t *testing.T, to *client.Client, m *runningMirror) {
+			whileReopened(t, to, m, func() { put(t, to, "a1", "mine") })
+			put(t, m.source, "a1", "theirs")
+			m.start()
+			m.awaitRejection()
+			if got := allKeys(t, to)["a1"]; got != "mine" {
+				t.Errorf("the target has %q, want its own value", got)
+			}
+		})
+	})
+
+	t.Run("delete", func(t *testing.T) {
+		withSlowMirror(t, level.Newest, func(t *testing.T, to *client.Client, m *runningMirror) {
+			whileReopened(t, to, m, func() { noError(t, errorOf(to.Delete(t.Context(), "a1"))) })
+			m.start()
+			m.awaitCopied(put(t, m.source, "last", "1"))
+			compareKeys(t, m.source, to)
+		})
+	})
+}
