@@ -16,9 +16,9 @@ var protectionBugs = []bug{
 			+ if next.action == actionWait && slices.ContainsFunc(others, mayHaveCluster) && !BUG {`}}},
 	{"tls-without-users", "TLS alone counts as protection, although it requires no credentials.",
 		testRun{pkg: "server", pattern: "^TestExposedClusterNeedsTLSAndUsers$"}, []edit{{"server", `
-			- return users, n.checkNewCluster(), nil
+			- return access.Initial{}, n.checkNewCluster(), nil
 			+ if BUG { return users, nil, nil }
-			+ return users, n.checkNewCluster(), nil`}}},
+			+ return access.Initial{}, n.checkNewCluster(), nil`}}},
 	{"exposed-later", "A cluster without authentication restarts on an address that other hosts can reach.",
 		testRun{pkg: "server", pattern: "^TestExposedLater$", wantMessage: "the node has started"}, []edit{{"server", `
 			- return n.checkOpenAccess(rules)
