@@ -18,8 +18,8 @@ import (
 type KeyValue struct {
 	Key       *string `json:"key,omitempty"`        // the key if it is UTF-8
 	KeyBase64 string  `json:"key_base64,omitempty"` // the key if it is not UTF-8
-	// Value repeats ValueBase64, only in kvctl; see WithValueField.
-	Value *string `json:"value,omitempty"`
+	// Value accompanies ValueBase64. It is null, unless WithValueField makes it repeat that.
+	Value **string `json:"value,omitempty"`
 	// ValueBase64 is absent if the request returns no values.
 	ValueBase64 *string `json:"value_base64,omitempty"`
 	// Text is the value as text, if it is UTF-8.
@@ -57,6 +57,7 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 		return out
 	}
 
+	out.Value = new(*string)
 	out.ValueBase64 = new(base64.StdEncoding.EncodeToString(kv.Value))
 	out.Text = TextOrNil(kv.Value)
 	return out

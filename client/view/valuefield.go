@@ -2,6 +2,8 @@ package view
 
 // In kvctl's JSON output, the field "value" repeats "value_base64". The HTTP API omits it, because a transaction reads that field as
 // plain text: writing it back would store the encoding. The constructors therefore leave it out, and kvctl calls WithValueField.
+//
+// For a key, they set it to null instead. The Python client of 1.5 fails on that, but would take a missing field for an empty value.
 
 // WithValueField returns a copy that has the field "value", if the key has a value. kv may be nil.
 func (kv *KeyValue) WithValueField() *KeyValue {
@@ -9,20 +11,26 @@ func (kv *KeyValue) WithValueField() *KeyValue {
 		return nil
 	}
 	out := *kv
-	out.Value = out.ValueBase64
+	out.repeatValue()
 	return &out
+}
+
+func (kv *KeyValue) repeatValue() {
+	if kv.ValueBase64 != nil {
+		kv.Value = new(kv.ValueBase64)
+	}
 }
 
 // WithValueField adds the field "value" to both versions.
 func (e Event) WithValueField() Event {
-	e.Value = e.ValueBase64
+	e.repeatValue()
 	e.Prev = e.Prev.WithValueField()
 	return e
 }
 
 // WithValueField adds the field "value".
 func (v Version) WithValueField() Version {
-	v.Value = v.ValueBase64
+	v.repeatValue()
 	return v
 }
 

@@ -48,7 +48,9 @@ func showHistory(ctx context.Context, c *call) error {
 		}
 		versions = append(versions, v)
 	}
-	return streamList(c, "versions", versions, size, view.NewVersion, summary)
+	hasValueField := c.hasValueField()
+	convert := func(v client.KeyVersion) view.Version { return withValueField(hasValueField, view.NewVersion(v)) }
+	return streamList(c, "versions", versions, size, convert, summary)
 }
 
 // historyReadBytes is reserved for the versions that the next request to the shard returns.

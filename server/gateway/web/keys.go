@@ -103,7 +103,7 @@ func getKey(ctx context.Context, c *call) error {
 		if c.hasParam("stale") {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
-		return c.respond(out)
+		return c.respond(withValueField(c.hasValueField(), &out))
 	}
 
 	contentType := "application/octet-stream"
@@ -297,7 +297,12 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 		return err
 	}
 	c.Header().Set("ETag", formatETag(res.Revision))
-	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
+	return c.respond(view.PutResponse{Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
+}
+
+// prevKeyValue converts the version that a write has replaced, which may be nil.
+func (c *call) prevKeyValue(prev *client.KeyValue) *view.KeyValue {
+	return withValueField(prev != nil && c.hasValueField(), view.PrevKeyValue(prev))
 }
 
 // resolveOutcomeTimeout bounds the attempt to determine the outcome of a write whose response was lost.
@@ -357,7 +362,7 @@ func deleteKey(ctx context.Context, c *call) error {
 	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
 		return err
 	}
-	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
+	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
 }
 
 // int64Param parses a required parameter.

@@ -684,6 +684,7 @@ components:
       properties:
         key: {type: string, description: Absent if the key is not UTF-8}
         key_base64: {type: string}
+        value: {type: [string, "null"], description: "Null from feature level 10 on. Read text or value_base64"}
         value_base64: {type: string}
         text: {type: string, description: "The value, if it is UTF-8"}
         create_revision: {type: integer, format: int64}

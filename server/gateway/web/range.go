@@ -148,7 +148,10 @@ func (c *call) streamPage(page client.Page, withValues bool) error {
 	if c.hasParam("stale") {
 		summary.StalenessMS = view.MillisecondsPtr(page.Staleness)
 	}
-	convert := func(kv client.KeyValue) view.KeyValue { return view.NewKeyValue(kv, withValues) }
+	hasValueField := c.hasValueField()
+	convert := func(kv client.KeyValue) view.KeyValue {
+		return *withValueField(hasValueField, new(view.NewKeyValue(kv, withValues)))
+	}
 	return streamList(c, "kvs", page.KVs, size, convert, summary)
 }
 

@@ -82,13 +82,13 @@ func executeTxn(ctx context.Context, c *call) error {
 			if err := charge(size.streamingBytes()); err != nil {
 				return err
 			}
-			c.streamTxnResult(res.TxnResult, parsed.Executed(res))
+			c.streamTxnResult(res.TxnResult, parsed.Executed(res), c.hasValueField())
 			return nil
 		}
 		if err := charge(c.encodingBytes(size.total)); err != nil {
 			return err
 		}
-		return c.respond(view.NewTxnResult(res.TxnResult, parsed.Executed(res)))
+		return c.respond(withValueField(c.hasValueField(), view.NewTxnResult(res.TxnResult, parsed.Executed(res))))
 	})
 }
 

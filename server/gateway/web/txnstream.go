@@ -21,7 +21,7 @@ func sizeOfResults(results []client.OpResult) (size pageSize) {
 }
 
 // streamTxnResult sends a view.TxnResult, and encodes one key at a time. Encoding all at once takes over ten times their size.
-func (c *call) streamTxnResult(res client.TxnResult, ops []view.ExecutedOp) {
+func (c *call) streamTxnResult(res client.TxnResult, ops []view.ExecutedOp, hasValueField bool) {
 	c.statusSent = true
 	c.body = nil
 	c.offerNextKey()
@@ -32,13 +32,13 @@ func (c *call) streamTxnResult(res client.TxnResult, ops []view.ExecutedOp) {
 		kvs := op.Result.KVs
 		op.Result.Count = max(op.Result.Count, uint64(len(kvs)))
 		op.Result.KVs = nil
-		result := view.NewTxnResult(res, []view.ExecutedOp{op}).Results[0]
+		result := withValueField(hasValueField, view.NewTxnResult(res, []view.ExecutedOp{op})).Results[0]
 		if result.Range == nil {
 			writeJSON(out, result)
 			return
 		}
 		writeWithArray(out, result, kvs, func(kv client.KeyValue) {
-			writeJSON(out, view.NewKeyValue(kv, !op.Range.KeysOnly))
+			writeJSON(out, withValueField(hasValueField, new(view.NewKeyValue(kv, !op.Range.KeysOnly))))
 		})
 	})
 	_ = out.WriteByte('\n')

@@ -29,7 +29,7 @@ func TestStreamedTxnResult(t *testing.T) {
 	request := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/v1/txn", http.NoBody)
 	c := &call{Exchange: gateway.NewMemory(nil /* budget */, "http").NewExchange(recorder, request, nil /* slots */)}
 	defer c.Release()
-	c.streamTxnResult(res, ops)
+	c.streamTxnResult(res, ops, false /* hasValueField */)
 
 	if got, want := recorder.Body.String(), string(encodeJSON(view.NewTxnResult(res, ops))); got != want {
 		t.Errorf("got %s, want %s", got, want)

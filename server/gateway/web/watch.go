@@ -229,7 +229,7 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 		if !u.Initial && endsRevision {
 			id = strconv.FormatUint(e.KV.ModRevision, 10)
 		}
-		event := view.NewEvent(e, u.Initial)
+		event := withValueField(s.w.hasValueField(), view.NewEvent(e, u.Initial))
 		if err := s.send(id, event.Type, event); err != nil {
 			return err
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -21,10 +22,10 @@ import (
 // A write that is applied twice makes the counts differ, or leaves a message or a lock behind.
 var writerCommands = map[string][]string{
 	"python": {debianPython, "-c", `
-import sys, kvd
+import os, sys, kvd
 db, rounds = kvd.Client(sys.argv[1:]), 0
 while not db.get("stop"):
-    lock = db.lock("python", 600, 30)
+    lock = db.lock("python", 600, int(os.environ["WAIT"]))
     db.push("orders", "")
     db.ack("orders", db.pop("orders", 30, visibility=600))
     db.increment("python")
@@ -33,12 +34,12 @@ while not db.get("stop"):
 print(rounds)`},
 
 	"asyncio": {debianPython, "-c", `
-import asyncio, sys, kvd
-db = kvd.AsyncClient(sys.argv[1:])
-async def write():
+import asyncio, os, sys, kvd
+db, wait = kvd.AsyncClient(sys.argv[1:]), int(os.environ["WAIT"])
+async def write(own):
     rounds = 0
     while not await db.get("stop"):
-        lock = await db.lock("asyncio", 600, 60)
+        lock = await db.lock("asyncio" if wait else own, 600, wait)
         await db.increment("asyncio")
         await db.unlock(lock)
         await db.push("orders", "")
@@ -47,7 +48,7 @@ async def write():
     return rounds
 async def main():
     async with db:
-        print(sum(await asyncio.gather(write(), write(), write())))
+        print(sum(await asyncio.gather(write("a"), write("b"), write("c"))))
 asyncio.run(main())`},
 
 	"typescript": {"node", "--input-type=module", "-e", `
@@ -55,7 +56,7 @@ import { Client } from "./kvd.mjs";
 const db = new Client(process.argv.slice(1));
 let rounds = 0;
 for (; !(await db.get("stop")); rounds++) {
-  const lock = await db.lock("typescript", 600);
+  const lock = await db.lock("typescript", 600, Number(process.env.WAIT));
   await db.push("orders", "");
   await db.ack("orders", await db.pop("orders", { wait: 30, visibility: 600 }));
   await db.increment("typescript");
@@ -78,8 +79,8 @@ type writers struct {
 	all    []*writer
 }
 
-// startWriters starts all writers with the given single-file clients.
-func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte) *writers {
+// startWriters starts all writers with the given single-file clients. They wait for their locks for up to lockWait.
+func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte, lockWait time.Duration) *writers {
 	dir := t.TempDir()
 	writeFile(t, filepath.Join(dir, "kvd.py"), python)
 	writeFile(t, filepath.Join(dir, "kvd.mjs"), javaScript)
@@ -95,6 +96,7 @@ func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte) *
 			w.program.Args = append(w.program.Args, w.proxies.start(t, node))
 		}
 		w.program.Dir = dir
+		w.program.Env = append(w.program.Environ(), fmt.Sprint("WAIT=", lockWait.Seconds()))
 		w.program.Stdout = &w.stdout
 		w.program.Stderr = &w.stderr
 		if err := w.program.Start(); err != nil {
@@ -111,8 +113,8 @@ func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte) *
 	return ws
 }
 
-func startCurrentWriters(t *testing.T, c *cluster.Cluster) *writers {
-	return startWriters(t, c, singlePythonFile(t), []byte(readCheckoutFile(t, "client/typescript/lib/kvd.mjs")))
+func startCurrentWriters(t *testing.T, c *cluster.Cluster, lockWait time.Duration) *writers {
+	return startWriters(t, c, singlePythonFile(t), []byte(readCheckoutFile(t, "client/typescript/lib/kvd.mjs")), lockWait)
 }
 
 // keys returns how many of its successful writes have had an issued key, and how many another one.
@@ -172,7 +174,7 @@ func (ws *writers) finish() {
 
 // TestIssuedKeys: despite lost responses, the blocking, asyncio and TypeScript clients write exactly once, and use only issued keys.
 func TestIssuedKeys(t *testing.T) {
-	ws := startCurrentWriters(t, cluster.Start(t, cluster.Options{}))
+	ws := startCurrentWriters(t, cluster.Start(t, cluster.Options{}), time.Minute)
 	for range 3 {
 		ws.awaitWrites()
 	}
@@ -184,42 +186,92 @@ func TestIssuedKeys(t *testing.T) {
 	}
 }
 
-// TestReleasedClients: the clients of the latest release write exactly once to the current nodes.
+// startReleasedNodes starts a cluster of the latest release.
+func startReleasedNodes(t *testing.T) *cluster.Cluster {
+	c := cluster.New(t, cluster.Options{})
+	for node := range 3 {
+		c.Node(node).Program = cluster.BuildLatest(t)
+		c.StartNode(node)
+	}
+	c.WaitHealthy(cluster.WaitTimeout)
+	return c
+}
+
+func upgradeNode(c *cluster.Cluster, node int) {
+	c.Stop(node)
+	c.Node(node).Program = ""
+	c.StartNode(node)
+	c.WaitHealthy(cluster.WaitTimeout)
+}
+
+func finishUpgrade(t *testing.T, c *cluster.Cluster) {
+	kvctl := filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl")
+	run(t, t.TempDir(), kvctl, "--endpoints", strings.Join(c.Endpoints(), ","), "upgrade", "finish")
+}
+
+// readsOfReleasedPython prints what each kind of read returns, or the type of its error.
+const readsOfReleasedPython = `
+import sys, kvd
+db = kvd.Client(sys.argv[1:])
+db.put("v", "hello")
+db.put("large", "x" * 200_000)
+for read in (
+    lambda: db.get("v"),
+    lambda: db.list("v").kvs[0],
+    lambda: db.history("v")[0][1],
+    lambda: next(iter(db.watch(key="v", initial=True)))[1],
+    lambda: db.get_many(["v", "missing"])["v"],
+    lambda: db.get_many(["v", "large"])["v"],
+    lambda: db.get_and_put("v", "hello"),
+    lambda: db.transact(lambda tx: tx.get("v")),
+):
+    try:
+        print(read().text)
+    except TypeError:
+        print("TypeError")`
+
+// TestReleasedClients: the clients of the latest release write exactly once through a rolling upgrade, and read the right values. Once
+// that is finalized, the Python client fails instead of returning empty values.
 func TestReleasedClients(t *testing.T) {
-	c := cluster.Start(t, cluster.Options{})
+	c := startReleasedNodes(t)
 	dir := t.TempDir()
 	run(t, "../../..", "git", "archive", "--output", filepath.Join(dir, "clients.tar"), cluster.LatestRelease, "client/python", "client/typescript/lib")
 	run(t, dir, "tar", "-xf", "clients.tar")
 	python := run(t, dir, "python3", "client/python/bundle.py")
 	javaScript := run(t, dir, "cat", "client/typescript/lib/kvd.mjs")
 
-	ws := startWriters(t, c, []byte(python), []byte(javaScript))
-	ws.awaitWrites()
+	ws := startWriters(t, c, []byte(python), []byte(javaScript), time.Minute)
+	for node := range 3 {
+		upgradeNode(c, node)
+		ws.awaitWrites()
+	}
 	ws.finish()
+
+	writeFile(t, filepath.Join(dir, "kvd.py"), []byte(python))
+	checkReads := func(want string) {
+		t.Helper()
+		got := strings.Fields(run(t, dir, debianPython, "-c", readsOfReleasedPython, "http://"+c.Node(0).HTTPAddr))
+		if !slices.Equal(got, slices.Repeat([]string{want}, strings.Count(readsOfReleasedPython, "\n    lambda"))) {
+			t.Errorf("the reads returned %q, want %s from each", got, want)
+		}
+	}
+	checkReads("hello")
+	finishUpgrade(t, c)
+	checkReads("TypeError")
 }
 
 // TestClientsDuringUpgrade: the current clients write exactly once to nodes of the latest release and during a rolling upgrade.
 func TestClientsDuringUpgrade(t *testing.T) {
-	released := cluster.BuildLatest(t)
-	c := cluster.New(t, cluster.Options{})
-	for node := range 3 {
-		c.Node(node).Program = released
-		c.StartNode(node)
-	}
-	c.WaitHealthy(cluster.WaitTimeout)
-	ws := startCurrentWriters(t, c)
+	c := startReleasedNodes(t)
+	ws := startCurrentWriters(t, c, 0 /* lockWait */) // a wait needs the current nodes
 	ws.awaitWrites()
 
 	for node := range 3 {
-		c.Stop(node)
-		c.Node(node).Program = ""
-		c.StartNode(node)
-		c.WaitHealthy(cluster.WaitTimeout)
+		upgradeNode(c, node)
 		ws.awaitWrites()
 	}
 
-	kvctl := filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl")
-	run(t, t.TempDir(), kvctl, "--endpoints", strings.Join(c.Endpoints(), ","), "upgrade", "finish")
+	finishUpgrade(t, c)
 	ws.awaitWrites()
 	ws.finish()
 }

@@ -65,7 +65,7 @@ func scenarioPrograms(t *testing.T) map[string][]string {
 		programs[prefix+"python"] = []string{installPython(t, python), "-B", filepath.Join(python, "recipes/scenario.py")}
 		programs[prefix+"typescript"] = []string{"node", filepath.Join(source, "client/typescript/dist/recipes/scenario.js")}
 	}
-	// The Python client of 1.5 reads the field "value" of HTTP responses, so it must be upgraded before the nodes.
+	// The Python client of 1.5 needs a cluster whose upgrade is not finalized; see TestReleasedClients.
 	delete(programs, "released-python")
 	return programs
 }

@@ -101,8 +101,8 @@ func endHistory(a *cli.App, versions []view.Version, more bool) error {
 			value := ""
 			if v.Text != nil {
 				value = cli.FormatCell(*v.Text)
-			} else if v.Value != nil {
-				value = *v.Value
+			} else if v.ValueBase64 != nil {
+				value = *v.ValueBase64
 			}
 			t.AddRow(v.Time, v.ModRevision, v.Version, v.Type, value)
 		}

@@ -336,8 +336,8 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 	}
 
 	// Scripts edit the value in this output and pass it to 'kvctl import', so it must appear only once.
-	object := view.NewKeyValue(kv, !w.flags.keysOnly)
-	object.Value, object.ValueBase64 = object.ValueBase64, nil
+	object := new(view.NewKeyValue(kv, !w.flags.keysOnly)).WithValueField()
+	object.ValueBase64 = nil
 	line, err := cli.MarshalJSON(object)
 	if err != nil {
 		return err
