@@ -398,7 +398,8 @@ func (x *AccessState) GetDeleted() *DeletedNames {
 type StandbySync struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Running bool                   `protobuf:"varint,1,opt,name=running,proto3" json:"running,omitempty"` // Only mirrors can read.
-	// The revision at which the mirror last wrote its cursor. It orders the changes of mirrors that take over from each other.
+	// The revision at which the mirror last wrote its cursor. It orders the changes of mirrors that take over from each
+	// other.
 	CursorRevision uint64 `protobuf:"varint,2,opt,name=cursor_revision,json=cursorRevision,proto3" json:"cursor_revision,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1428,7 +1429,7 @@ type AccessChange_Standby struct {
 }
 
 type AccessChange_Sync struct {
-	Sync *StandbySync `protobuf:"bytes,18,opt,name=sync,proto3,oneof"` // Sets AccessState.sync. It is ignored if it is outdated, or if the cluster is not a standby.
+	Sync *StandbySync `protobuf:"bytes,18,opt,name=sync,proto3,oneof"` // Sets AccessState.sync, unless it is outdated or the cluster is not a standby.
 }
 
 func (*AccessChange_Role) isAccessChange_What() {}

@@ -82,7 +82,7 @@ func TestDocRules(t *testing.T) {
 		{"README.md", "`client.WithFence(lock, token)`, `ErrOutcomeUnknown`, `KVD_DATA_DIR`, `node.json`, `--data-dir DIR`, `fsm/*.go`", ""},
 		{"README.md", "`TestNothingOfTheKind`", "TestNothingOfTheKind"},
 		{"README.md", "`Client.Pot`", "Client.Pot"},
-		{"README.md", "`client.WithFences(lock)`", "client.WithFences"},
+		{"README.md", "`client.WithFense(lock)`", "client.WithFense"},
 		{"README.md", "`client/dock.go`", "client/dock.go"},
 		{"README.md", "`nobody.json`", "nobody.json"},
 		{"README.md", "`--data-dire`", "--data-dire"},
@@ -259,6 +259,8 @@ var externalNames = map[string]bool{
 	"LimitNOFILE":    true, // systemd
 	"grpc.health.v1": true,
 	"errors.Is":      true,
+	"slog.Default":   true,
+	"slog.New":       true,
 
 	"--etcd-compaction-interval": true, // kube-apiserver
 
@@ -283,6 +285,11 @@ var externalNames = map[string]bool{
 	"kvd.Error":         true,
 	"KvdError":          true,
 	"ssl.SSLContext":    true,
+	"asyncio.to_thread": true,
+	"held.lock.token":   true,
+	"tls.ca":            true,
+	"TypeError":         true,
+	"Date":              true,
 }
 
 // checkNames checks the names in backticks: tests, files, identifiers, flags and metrics. Other texts, and single words
