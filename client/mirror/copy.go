@@ -107,6 +107,11 @@ func (m *mirror) copyKeys(
 	if err := m.checkCanAuthenticate(ctx); err != nil {
 		return 0, nil, err
 	}
+	if checkLoss {
+		if err := m.checkOwnAccess(ctx); err != nil {
+			return 0, nil, m.reopenIfRejected(ctx, err)
+		}
+	}
 	keysUpTo, err := m.claimTarget(ctx, rev, checkLoss)
 	if err != nil {
 		return 0, nil, m.reopenIfRejected(ctx, err)

@@ -81,6 +81,11 @@ var standbyBugs = []bug{
 		[]edit{{"client/mirror", `
 			- case diff.own > 0:
 			+ case diff.own > 0 && !BUG:`}}},
+	{"mirror-destroys-own-access", "A first mirror deletes the users and quotas of its target.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorSparesOwnAccess$", wantMessage: "want ErrWouldReplace"},
+		[]edit{{"client/mirror", `
+			- if me.Standby || isOnlySeeded(pair.target.State) {
+			+ if me.Standby || isOnlySeeded(pair.target.State) || BUG {`}}},
 	{"mirror-writes-to-reopened-standby", "A running mirror overwrites a key that a client has written to its reopened standby.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorSparesReopenedStandby$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"server/internal/authz", `

@@ -75,7 +75,8 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 			"After an interruption, replication resumes where it left off. If the source has already compacted that history, all\n" +
 			"keys are compared again. During such a sync, the standby denies reads.\n\n" +
 			"If a sync would overwrite or delete a key that a client has written to this cluster, the command fails instead,\n" +
-			"unless you pass --replace.\n\n" +
+			"unless you pass --replace. The first sync also spares the users, roles, tokens and quotas that were set up in this\n" +
+			"cluster after its bootstrap.\n\n" +
 			"The standby becomes read-only for all other clients. If the source requires authentication, the standby must require\n" +
 			"it too: give it the source's users with 'kvctl backup restore --access'.\n\n" +
 			"Requires the backup role on the source and the admin role on the standby. To replicate users, the standby's\n" +
