@@ -124,7 +124,6 @@ func (m *mirror) copyKeys(
 		State:        StateCopying,
 		Lease:        formatLease(m.lease.Load()),
 		Access:       m.mirrorsAccess(),
-		Standby:      m.targetMode.canBeStandby(),
 		Versions:     true,
 		RenewalsUpTo: rev,
 		StoredTTLs:   true,

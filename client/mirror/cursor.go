@@ -84,8 +84,6 @@ type Cursor struct {
 	Opening bool `json:"opening,omitempty"`
 	// RolledBack is set once the source has lost changes that the target has. The evidence does not survive a compaction.
 	RolledBack bool `json:"rolled_back,omitempty"`
-	// Standby is true if the target was in standby mode, which ends only when it is made writable.
-	Standby bool `json:"standby,omitempty"`
 	// Versions is true if the keys have the same versions as in the source.
 	Versions bool `json:"versions,omitempty"`
 	// RenewalsUpTo is the source's revision up to which TTLs include all renewals. If it is 0, TTLs are not mirrored.

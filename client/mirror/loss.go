@@ -27,18 +27,21 @@ const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operati
 
 // claimTarget makes the target read-only for a copy of the source at rev, and returns the copy's Cursor.KeysUpTo.
 //
-// With checkLoss, it compares a writable target twice: first without closing it, because it may be the wrong cluster and in use,
-// and again once its keys cannot change.
+// With checkLoss, it compares a writable or reopened target twice: first without closing it, because it may be the wrong cluster and
+// in use, and again once its keys cannot change.
 func (m *mirror) claimTarget(ctx context.Context, rev uint64, checkLoss bool) (keysUpTo uint64, err error) {
 	isWritable := m.targetMode.isLeftWritable()
-	if checkLoss && isWritable {
+	first := m.partitions[0]
+	wasReopened := first.cursor.State == StateFollowing && m.targetMode.needsChange()
+	closesFirst := isWritable || wasReopened
+	if checkLoss && closesFirst {
 		if err := m.checkLoss(ctx, rev); err != nil {
 			return 0, err
 		}
 	}
 
 	// Once the target is read-only, only its cursor can tell the next process that it may have keys of its own.
-	if first := m.partitions[0]; first.cursor.State == StateFollowing && isWritable {
+	if wasReopened {
 		unchecked := first.cursor
 		unchecked.State = StateCopying
 		unchecked.Consistent = false
@@ -48,7 +51,7 @@ func (m *mirror) claimTarget(ctx context.Context, rev uint64, checkLoss bool) (k
 		m.phase = phaseActive
 	}
 	m.closedTarget = m.closedTarget || isWritable
-	if isWritable {
+	if closesFirst {
 		if err := m.protectTarget(ctx); err != nil {
 			return 0, err
 		}
@@ -68,10 +71,10 @@ func (m *mirror) claimTarget(ctx context.Context, rev uint64, checkLoss bool) (k
 		}
 	}
 
-	if isWritable {
+	if closesFirst {
 		return keysUpTo, nil
 	}
-	// A target that was read-only already changes its mode only after the check.
+	// Any other target was read-only already, and changes its mode only after the check.
 	return keysUpTo, m.protectTarget(ctx)
 }
 

@@ -58,15 +58,11 @@ func (t targetMode) isLeftWritable() bool {
 	return !t.ReadOnly && canBeReadOnly(t.Mode, t.featureLevel)
 }
 
-// wasWritableSince reports whether the target may have accepted writes after a cursor was written, even if it is read-only again.
-func (t targetMode) wasWritableSince(c Cursor) bool {
-	return t.isLeftWritable() || (c.Standby && !t.Standby)
-}
-
 // canBeStandby reports whether protectTarget puts the target into standby mode.
 func (t targetMode) canBeStandby() bool { return t.featureLevel >= level.Standby }
 
-// needsChange reports whether the target could deny more writes than it does.
+// needsChange reports whether the target could deny more writes than it does. It may then have accepted some, even if it is read-only
+// now: reopening ends the standby mode, and only a mirror restores that.
 func (t targetMode) needsChange() bool {
 	return t.isLeftWritable() || (!t.Standby && t.canBeStandby())
 }

@@ -69,13 +69,13 @@ var standbyBugs = []bug{
 	{"standby-keeps-own-writes", "A standby that has accepted writes is reported as consistent.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"client/mirror", `
-			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.wasWritableSince(cursor)
-			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.wasWritableSince(cursor))`}}},
+			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.needsChange()
+			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.needsChange())`}}},
 	{"interrupted-mirror-keeps-own-writes", "A mirror that stops just after it has closed a writable standby never syncs it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgainAfterInterruption$", wantMessage: "the target has"},
 		[]edit{{"client/mirror", `
-			- if first := m.partitions[0]; first.cursor.State == StateFollowing && isWritable {
-			+ if first := m.partitions[0]; !BUG && first.cursor.State == StateFollowing && isWritable {`}}},
+			- if wasReopened {
+			+ if wasReopened && !BUG {`}}},
 	{"mirror-destroys-own-keys", "A mirror deletes the keys that clients have written to its target.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorOnlyAdds$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"client/mirror", `
@@ -89,8 +89,8 @@ var standbyBugs = []bug{
 	{"mirror-writes-to-reopened-standby", "A running mirror overwrites a key that a client has written to its reopened standby.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorSparesReopenedStandby$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"server/internal/authz", `
-			- if err == nil && !rules.ReadOnly() {
-			+ if err == nil && !rules.ReadOnly() && !BUG {`}}},
+			- if err == nil && !rules.Standby() {
+			+ if err == nil && !rules.Standby() && !BUG {`}}},
 	{"syncing-standby-serves-reads", "A standby serves a part of its source's keys during a sync.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSyncDeniesReads$", wantMessage: "during a sync"},
 		[]edit{{"server/internal/authz", `

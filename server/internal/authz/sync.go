@@ -48,14 +48,14 @@ func (c *Caller) RequireLoginToRead() Permission {
 	return Permission{granted: err == nil, denial: err}
 }
 
-// CheckMirrorWrite rejects a mirror's write of keys to a cluster that has been made writable, because it could overwrite what clients
-// have written since. The mirror may still write its cursor alone.
+// CheckMirrorWrite rejects a mirror's write of keys to a cluster that has been made writable, even if it is read-only again, because
+// it could overwrite what clients have written meanwhile. The mirror may still write its cursor alone.
 func (a *Authenticator) CheckMirrorWrite(ctx context.Context, req *kvdpb.TxnRequest) error {
 	if len(req.Then) < 2 || !req.MovesMirrorCursor() || !a.Login(ctx).maintainsStandby {
 		return nil
 	}
 	rules, err := a.rules.CurrentRules(ctx)
-	if err == nil && !rules.ReadOnly() {
+	if err == nil && !rules.Standby() {
 		return errNotStandby
 	}
 	return err

@@ -308,3 +308,38 @@ func TestMirrorComparesReclosedStandby(t *testing.T) {
 		})
 	})
 }
+
+// A mirror spares the keys of a standby that was reopened only briefly, whether it is running or finds a cursor of release 1.5.
+func TestMirrorSparesBrieflyReopenedStandby(t *testing.T) {
+	for _, running := range []bool{true, false} {
+		t.Run(fmt.Sprint("running=", running), func(t *testing.T) {
+			withSlowMirror(t, level.Newest, func(t *testing.T, to *client.Client, m *runningMirror) {
+				m.start()
+				st := m.awaitCopied(0)
+				if !running {
+					m.stop()
+					time.Sleep(time.Second) // for its last write
+					cursor, err := to.Get(t.Context(), mirror.CursorKey)
+					noError(t, err)
+					released := fmt.Appendf(nil, `{"from":%q,"revision":%d,"state":"follows","whole":true,"versions":true}`, st.SourceID, st.Revision)
+					noError(t, errorOf(to.Txn(t.Context(), client.Txn{
+						If:   []client.Compare{client.IfModRevision(cursor.Key, client.Equal, cursor.ModRevision)},
+						Then: []client.Op{client.OpPut(cursor.Key, released, client.AllowReserved())},
+					})))
+				}
+
+				noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), false)))
+				put(t, to, "a1", "mine")
+				noError(t, errorOf(to.Admin().SetReadOnly(t.Context(), true)))
+				put(t, m.source, "a1", "theirs")
+				if !running {
+					m.start()
+				}
+				m.awaitRejection()
+				if got := allKeys(t, to)["a1"]; got != "mine" {
+					t.Errorf("the target has %q, want its own value", got)
+				}
+			})
+		})
+	}
+}
