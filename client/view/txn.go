@@ -233,7 +233,8 @@ func decodeKey(text, encoded *string) (string, error) {
 	return string(key), err
 }
 
-func parseOptionalLease(text *string) (uint64, error) {
+// parseComparedLease returns the lease of a compare, in which an empty ID or 0 stands for a key without one.
+func parseComparedLease(text *string) (uint64, error) {
 	if text == nil || *text == "" || *text == "0" {
 		return 0, nil
 	}
@@ -302,7 +303,7 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 		out = client.IfModRevision(key, relation, uint64(*c.ModRevision))
 		targets++
 	}
-	lease, err := parseOptionalLease(c.Lease)
+	lease, err := parseComparedLease(c.Lease)
 	if c.Lease != nil {
 		out = client.IfLease(key, relation, lease)
 		targets++
@@ -424,17 +425,18 @@ func (p *Put) toClient() (op client.Op, err error) {
 
 // expiryOption returns the option for the fields lease, ttl and keep_ttl.
 func (p *Put) expiryOption() (client.PutOption, error) {
-	lease, err := parseOptionalLease(p.Lease)
+	hasLease := p.Lease != nil
 	hasTTL := p.TTL != nil
 	switch {
-	case err != nil:
-		return nil, err
-	case (lease != 0 && hasTTL) || (p.KeepTTL && (lease != 0 || hasTTL)):
+	case (hasLease && hasTTL) || (p.KeepTTL && (hasLease || hasTTL)):
 		return nil, errors.New("lease, ttl and keep_ttl are mutually exclusive")
 	case p.KeepTTL:
 		return client.KeepTTL(), nil
+	case hasLease:
+		lease, err := ParseLease(*p.Lease)
+		return client.WithLease(lease), err
 	case !hasTTL:
-		return client.WithLease(lease), nil
+		return client.WithLease(0), nil
 	}
 
 	ttl, err := duration.Parse(*p.TTL)
