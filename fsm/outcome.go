@@ -162,6 +162,8 @@ type Outcome struct {
 	More bool
 	// Repeated is set for the recorded outcome of an earlier attempt.
 	Repeated bool
+	// HadFences is set for a recorded outcome if its command was executed in a group with fences.
+	HadFences bool
 }
 
 // CorrectForLayout changes LeaseNotFound to WrongShard if the layout has changed since the leases of a write were attached.
@@ -177,8 +179,11 @@ func (o *Outcome) CorrectForLayout(layout, currentLayout uint64) {
 	}
 }
 
-// moreFlag is the bit in a dedupe record's code that stores Outcome.More.
-const moreFlag = 0x80
+// These bits in a dedupe record's code store Outcome.More and Outcome.HadFences. The latter occurs only from level.WriteFences on.
+const (
+	moreFlag   = 0x80
+	fencesFlag = 0x40
+)
 
 // toRecord returns the dedupe record of the outcome. It has no NextKey: if a DeleteRange is repeated from its start, it
 // finds the same remaining keys.
@@ -199,6 +204,9 @@ func (o *Outcome) toRecord(seq, firstRev uint64, slot uint16) dedupe.Record {
 	if o.More {
 		r.Code |= moreFlag
 	}
+	if o.HadFences {
+		r.Code |= fencesFlag
+	}
 	return r
 }
 
@@ -217,11 +225,12 @@ func (o *Outcome) mustRecord() bool {
 // fits.
 func outcomeOf(record dedupe.Record, c *logpb.Command) Outcome {
 	o := Outcome{
-		Code:         Code(record.Code &^ moreFlag),
+		Code:         Code(record.Code &^ (moreFlag | fencesFlag)),
 		Revision:     record.Revision,
 		DeletedCount: record.Count,
 		More:         record.Code&moreFlag != 0,
 		Repeated:     true,
+		HadFences:    record.Code&fencesFlag != 0,
 	}
 	if o.Code.RejectsIncrement() || o.Code == Redirected {
 		o.Increment = record.Count

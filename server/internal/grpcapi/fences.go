@@ -151,7 +151,8 @@ func (m *message) proposeFenced(groups []writeGroup, layout uint64, ops []*kvdpb
 func (m *message) completeRecordedTxn(op *kvdpb.WriteOp, out *fsm.Outcome) error {
 	needsVersion := op.GetDelete() != nil || op.GetPut().GetPrev() || out.Code == fsm.ElseExecuted
 	wasExecuted := out.Code == fsm.OK || out.Code == fsm.ElseExecuted
-	if !out.Repeated || len(op.Fences()) == 0 || out.PrevRevision != 0 || !needsVersion || !wasExecuted {
+	ranAsTxn := out.Repeated && len(op.Fences()) > 0 && !out.HadFences
+	if !ranAsTxn || out.PrevRevision != 0 || !needsVersion || !wasExecuted {
 		return nil
 	}
 
