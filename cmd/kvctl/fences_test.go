@@ -69,7 +69,7 @@ var unfencedCommands = map[string][]string{
 		"txn resolve", "compact", "node", "shard", "rebalance", "plan", "policy", "quota", "upgrade", "recover", "etcd", "kubernetes", "ui",
 		"user", "role", "token", "auth", "tls", "backup create", "backup follow", "backup forget", "backup drill", "mirror",
 	},
-	"uses the ZooKeeper protocol, which has no fences": {"zookeeper copy"},
+	"needs --unfenced under a lock": {"zookeeper copy"},
 }
 
 // TestEveryCommandIsClassified: a new command has to be listed as fenced, or with the reason why it is not.
@@ -184,10 +184,7 @@ func TestEveryWriteIsFenced(t *testing.T) {
 func TestWorkerOutlivesLock(t *testing.T) {
 	s := scopeScene{t, kvdtest.Start(t)}
 	ended := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
-	script := filepath.Join(t.TempDir(), "fenced.sh")
-	if err := os.WriteFile(script, []byte("exit 3"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	script := exitScript(t, cli.ExitConditionFailed)
 	s.runOK("", "queue push jobs first", "")
 
 	status, _, stderr := s.run(ended, "queue work jobs --max-attempts 1 -- sh "+script, "")
@@ -196,5 +193,62 @@ func TestWorkerOutlivesLock(t *testing.T) {
 	}
 	if got := s.runOK("", "queue pop jobs", ""); !strings.HasSuffix(got, "first") {
 		t.Errorf("got %q, want the job", got)
+	}
+}
+
+// TestPopOutlivesLock: a command that exits with status 3 uses up an attempt, unless a lock around it is gone.
+func TestPopOutlivesLock(t *testing.T) {
+	s := scopeScene{t, kvdtest.Start(t)}
+	ended := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	cluster, _, _ := strings.Cut(ended, ":")
+	token := (&flagScene{t: t, node: s.node}).run(t.Context(), "lock nightly --ttl 1h &")
+	held := fmt.Sprintf("%s:%s:nightly", cluster, strings.TrimSpace(token))
+
+	for queue, c := range map[string]struct {
+		fences     string
+		exit       int
+		isReleased bool
+	}{
+		"fenced":   {ended, cli.ExitConditionFailed, true},
+		"failed":   {ended, cli.ExitFailed, false},
+		"held":     {held, cli.ExitConditionFailed, false},
+		"unlocked": {"", cli.ExitConditionFailed, false},
+	} {
+		s.runOK("", "queue push "+queue+" first", "")
+		status, _, stderr := s.run(c.fences, "queue pop "+queue+" --max-attempts 1 -- sh "+exitScript(t, c.exit), "")
+		if status != c.exit {
+			t.Errorf("%s: got status %d and %s, want status %d", queue, status, stderr, c.exit)
+		}
+		_, next, _ := s.run("", "queue pop "+queue, "")
+		if got := strings.Contains(next, "first"); got != c.isReleased {
+			t.Errorf("%s: the job is available again: %v, want %v", queue, got, c.isReleased)
+		}
+	}
+}
+
+// exitScript returns the path of a shell script that exits with a status.
+func exitScript(t *testing.T, status int) string {
+	t.Helper()
+	script := filepath.Join(t.TempDir(), "exit.sh")
+	if err := os.WriteFile(script, fmt.Append(nil, "exit ", status), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return script
+}
+
+// TestZooKeeperCopyUnderLock: a copy cannot be fenced, so under a lock it starts only with the opt-out.
+func TestZooKeeperCopyUnderLock(t *testing.T) {
+	s := scopeScene{t, kvdtest.Start(t)}
+	fences := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+
+	// The missing file ends a copy that has started, before it connects.
+	node := s.node.Endpoints()[0]
+	logins := filepath.Join(t.TempDir(), "missing")
+	command := fmt.Sprintf("zookeeper copy %s/a %s/b --from-logins %s", node, node, logins)
+	if status, _, stderr := s.run(fences, command, ""); status != cli.ExitUsage || !strings.Contains(stderr, "--unfenced") {
+		t.Errorf("got status %d and %s, want status 2 and --unfenced", status, stderr)
+	}
+	if _, _, stderr := s.run(fences, command+" --unfenced", ""); !strings.Contains(stderr, logins) {
+		t.Errorf("with --unfenced: got %s, want the error about %s", stderr, logins)
 	}
 }

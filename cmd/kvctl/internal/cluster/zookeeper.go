@@ -14,6 +14,7 @@ import (
 	"github.com/go-zookeeper/zk"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/textfile"
 	"github.com/kvd-io/kvd/proto/secure"
@@ -58,6 +59,10 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			}
 
 			ctx := cmd.Context()
+			if client.LockScopeOf(ctx) != nil {
+				return cli.Usagef("cannot copy under a lock, because the ZooKeeper protocol has no fences: " +
+					"pass --unfenced to copy even if the lock is lost")
+			}
 			if a.Timeout > 0 {
 				var cancel context.CancelFunc
 				ctx, cancel = context.WithTimeout(ctx, a.Timeout)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
@@ -69,13 +70,14 @@ func newQueuePop(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withQueue(a, cmd, f.name, f.options(), func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
+				q := s.PriorityQueue(f.name, f.options()...)
 				m, err := popMessage(ctx, q, wait)
 				switch {
 				case err != nil:
 					return err
 				case len(f.command) > 0:
-					return runForMessage(ctx, a, q, m, &f)
+					return runForMessage(ctx, a, s.Client(), q, m, &f)
 				}
 				return printMessage(a, &m)
 			})
@@ -123,7 +125,7 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 var errMessageLost = errors.New("lost the message: the command has acknowledged or requeued it, or it was redelivered after its visibility timeout")
 
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
-func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *consumerFlags) error {
+func runForMessage(ctx context.Context, a *cli.App, c *client.Client, q concurrency.PriorityQueue, m concurrency.Message, f *consumerFlags) error {
 	doCtx, reportShutdown := context.WithCancel(context.WithoutCancel(ctx))
 	defer reportShutdown()
 
@@ -142,8 +144,7 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 		if errors.Is(runErr, context.Cause(deliveryCtx)) {
 			runErr = fmt.Errorf("terminated the command, because the message could not be renewed: %w", runErr)
 		}
-		// As in a shutdown, a command that cannot start is not the message's fault.
-		if cli.IsErrorType[*cli.StartError](runErr) || notify.Pause(ctx, shutdownSignalDelay) != nil {
+		if workerFault(deliveryCtx, a, c, runErr) != nil || notify.Pause(ctx, shutdownSignalDelay) != nil {
 			reportShutdown()
 		}
 		return stderr.explain(runErr)

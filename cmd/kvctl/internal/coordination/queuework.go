@@ -114,13 +114,8 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *c
 		defer context.AfterFunc(graceCtx, func() { abort(errGraceOver) })()
 
 		err := f.runJob(ctx, jobCtx, a, &m)
-		if cli.IsErrorType[*cli.StartError](err) {
-			stop(err) // every job would fail, and Work releases those that fail in a shutdown
-		} else if a.Program.ExitStatus(err) == cli.ExitConditionFailed {
-			// Likewise if a lock around this worker is gone, and fences the command's writes.
-			if loss := c.Internal().ScopeLoss(jobCtx); loss != nil {
-				stop(loss)
-			}
+		if fault := workerFault(jobCtx, a, c, err); fault != nil {
+			stop(fault) // Work releases the jobs that fail in a shutdown
 		}
 		return err
 	}
@@ -144,6 +139,18 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *c
 		return cause
 	}
 	return err
+}
+
+// workerFault returns the cause of a command's error if every job would fail in the same way, and so must not use up an attempt:
+// the command cannot start, or a lock around this kvctl is gone and fences its writes. Otherwise it returns nil.
+func workerFault(ctx context.Context, a *cli.App, c *client.Client, commandErr error) error {
+	switch {
+	case cli.IsErrorType[*cli.StartError](commandErr):
+		return commandErr
+	case a.Program.ExitStatus(commandErr) == cli.ExitConditionFailed:
+		return c.Internal().ScopeLoss(ctx)
+	}
+	return nil
 }
 
 // runJob runs the command for a job. ctx ends with a signal, and jobCtx when the job is aborted.
