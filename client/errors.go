@@ -87,7 +87,7 @@ var (
 	ErrOnlySocket = cluster.ErrOnlySocket
 	// ErrMixedClusters means that Config.Endpoints lead to nodes of different clusters. A new client that notices this
 	// executes nothing until they agree, and its errors are also ErrUnavailable. Status and Health check the endpoints
-	// each time.
+	// each time. It also means that the client's cluster is unreachable, and that its only address leads to another one.
 	ErrMixedClusters = cluster.ErrMixedClusters
 	// ErrInternal indicates a bug in kvd.
 	ErrInternal = errors.New("internal kvd error")

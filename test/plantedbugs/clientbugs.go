@@ -2,6 +2,11 @@ package main
 
 // clientBugs are bugs in the responses that the client library gives after lost responses, moved slots and lost locks.
 var clientBugs = []bug{
+	{"one-address-switches-cluster", "While its cluster is down, a client switches to another one behind the same load balancer.",
+		testRun{pkg: "test/integration/client", pattern: "^TestOneAddressNeverSwitches$", wantMessage: "want ErrMixedClusters"},
+		[]edit{{"client/internal/cluster", `
+			- if 2*len(found[id]) > total && len(different) >= minAddrs {
+			+ if 2*len(found[id]) > total && (BUG || len(different) >= minAddrs) {`}}},
 	{"old-cluster-gets-requests", "A cluster whose nodes may ignore a TTL gets a put that has one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestOldClusterGetsNoRequest$"}, []edit{{"client/internal/cluster", `
 			- if !table.servesData() {

@@ -17,7 +17,7 @@ import (
 //	got only errors as replies     true             0                  refreshes also query the endpoints
 //	got no reply at all            true             set                the same, and Config.ConnectTimeout runs
 //
-// A successful refresh does not clear the errors. permanentErr counts only until there is a map, and mapErr only explains a
+// A successful refresh clears only mixedErr. permanentErr counts only until there is a map, and mapErr only explains a
 // failure. A client that has only admin sockets never refreshes, and has both errors from the start.
 type reachability struct {
 	refreshFailing   atomic.Bool
@@ -27,6 +27,7 @@ type reachability struct {
 
 	mapErr       atomic.Pointer[error] // error from the last failed request for the map
 	permanentErr atomic.Pointer[error] // the endpoints fail with a non-retryable error (see isPermanent)
+	mixedErr     atomic.Pointer[error] // see recordMixedAddress
 }
 
 func (r *reachability) beginRefresh() { r.gotReply.Store(false) }
@@ -34,6 +35,15 @@ func (r *reachability) beginRefresh() { r.gotReply.Store(false) }
 func (r *reachability) recordSuccess() {
 	r.refreshFailing.Store(false)
 	r.unreachableSince.Store(0)
+	r.mixedErr.Store(nil)
+}
+
+// mixedAddressErr returns ErrMixedClusters while the client's only address leads to another cluster, and nil otherwise.
+func (r *reachability) mixedAddressErr() error {
+	if err := r.mixedErr.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 // recordFailure records a failed refresh. began is its start, relative to Cluster.started. permanentErr is the result of
@@ -102,6 +112,9 @@ func (n *Node) connectError() error {
 func (c *Cluster) failFast(began time.Time) error {
 	if err := c.reachability.permanentErr.Load(); err != nil && c.table.Load() == nil {
 		return permanentError(*err)
+	}
+	if err := c.reachability.mixedAddressErr(); err != nil {
+		return err
 	}
 
 	since := time.Duration(c.reachability.unreachableSince.Load())

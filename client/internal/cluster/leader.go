@@ -204,6 +204,9 @@ func (r *Retry) Route(slotID uint16, pinned *Shard) (*Shard, *Replica, error) {
 		if table.ClusterEra != r.ClusterEra || shardIsStale {
 			return nil, nil, ErrClusterReplaced
 		}
+		if err := r.cluster.reachability.mixedAddressErr(); err != nil {
+			return nil, nil, err
+		}
 		r.forWholeShard = pinned != nil
 		if r.forWholeShard && table.shards[sh.ID] == nil {
 			return nil, nil, errShardGone

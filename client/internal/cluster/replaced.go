@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -18,6 +19,9 @@ import (
 //  4. If the majority is confirmed, switchCluster runs the OnReplaced callbacks and begins a new era. The callbacks run
 //     without mu, so it checks the majority once more after them.
 //
+// A majority at a single address proves nothing, because that may be a load balancer in front of both clusters. The client then
+// keeps its cluster, and fails operations with ErrMixedClusters until that responds again.
+//
 // Operations of an earlier era fail instead of retrying, because their revisions, lease IDs and deduplication records belong
 // to the old cluster.
 
@@ -25,8 +29,10 @@ import (
 // endpoints alone. If most of them belong to another cluster then, that one has replaced the client's.
 const minOutageForReplacement = 10 * time.Second
 
-// soleAddressProbes is how many new connections to the client's only address must all lead to another cluster. That address may be
-// a load balancer in front of both.
+// minReplacementAddrs is at how many different addresses another cluster must respond before the client switches to it.
+const minReplacementAddrs = 2
+
+// soleAddressProbes is how many new connections to the client's only address must all lead to another cluster before operations fail.
 const soleAddressProbes = 16
 
 // pastEras holds the highest revisions that the client knew in earlier eras. Both are 0 in the first era. A rollback raises only
@@ -65,7 +71,7 @@ func (c *Cluster) Era() uint32 {
 func (c *Cluster) checkReplaced(outageStart time.Duration) bool {
 	byEndpoints := time.Since(c.started)-outageStart >= minOutageForReplacement
 	c.mu.Lock()
-	_, resp := c.findReplacementMap(byEndpoints)
+	_, resp := c.findReplacementMap(byEndpoints, 1 /* minAddrs */)
 	if resp != nil {
 		clear(c.foreignMaps) // some may be outdated; ownClusterResponds collects them again
 	}
@@ -81,13 +87,32 @@ func (c *Cluster) checkReplaced(outageStart time.Duration) bool {
 			return true
 		}
 	}
-	return c.switchCluster(byEndpoints)
+	if c.switchCluster(byEndpoints) {
+		return true
+	}
+	c.recordMixedAddress(byEndpoints)
+	return false
 }
 
-// replacementProbes returns how often the client looks for its own cluster before it switches to another one.
+// recordMixedAddress makes operations fail if another cluster has a majority that switchCluster has not accepted.
+func (c *Cluster) recordMixedAddress(byEndpoints bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	addr, resp := c.findReplacementMap(byEndpoints, 1 /* minAddrs */)
+	if resp == nil {
+		return
+	}
+
+	err := permanentError(fmt.Errorf("%w: %s has led to cluster %s, and now leads to %s: put only one cluster behind an address, "+
+		"or create a new client if the cluster was replaced", ErrMixedClusters, addr, c.table.Load().ClusterID(), resp.Map.ClusterId))
+	c.reachability.mixedErr.Store(&err)
+}
+
+// replacementProbes returns how often the client looks for its own cluster before it switches to another one, or fails.
 func (c *Cluster) replacementProbes() int {
 	nodes := c.AllNodes()
-	if slices.ContainsFunc(nodes, func(n *Node) bool { return n.addr != nodes[0].addr }) {
+	hasSeveralAddrs := slices.ContainsFunc(nodes, func(n *Node) bool { return n.addr != nodes[0].addr })
+	if hasSeveralAddrs || c.reachability.mixedErr.Load() != nil {
 		return 1
 	}
 	return soleAddressProbes
@@ -96,7 +121,7 @@ func (c *Cluster) replacementProbes() int {
 // switchCluster switches to the cluster that findReplacementMap returns, and reports whether there was one.
 func (c *Cluster) switchCluster(byEndpoints bool) bool {
 	c.mu.Lock()
-	_, resp := c.findReplacementMap(byEndpoints)
+	_, resp := c.findReplacementMap(byEndpoints, minReplacementAddrs)
 	c.mu.Unlock()
 	if resp == nil {
 		return false
@@ -105,7 +130,7 @@ func (c *Cluster) switchCluster(byEndpoints bool) bool {
 	c.notifyReplaced()
 	c.mu.Lock()
 	old := c.table.Load()
-	addr, resp := c.findReplacementMap(byEndpoints)
+	addr, resp := c.findReplacementMap(byEndpoints, minReplacementAddrs)
 	if resp == nil || c.closed { // a node of the client's own cluster has responded in the meantime
 		c.mu.Unlock()
 		return false
@@ -161,8 +186,8 @@ func (c *Cluster) ownClusterResponds() bool {
 
 // findReplacementMap returns the map of another cluster that occupies a majority of the node addresses or, if byEndpoints
 // is set, of the endpoint addresses. A minority may be a misconfiguration, and the client must not write to another
-// cluster just because its own is unreachable. The caller holds mu.
-func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb.GetMapResponse) {
+// cluster just because its own is unreachable. The majority must have minAddrs different addresses. The caller holds mu.
+func (c *Cluster) findReplacementMap(byEndpoints bool, minAddrs int) (addr string, resp *kvdpb.GetMapResponse) {
 	t := c.table.Load()
 	if t == nil || len(c.foreignMaps) == 0 {
 		return "", nil
@@ -174,31 +199,32 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 			nodeAddrs = append(nodeAddrs, n.addr)
 		}
 	}
-	addr, resp = c.majorityMap(nodeAddrs, len(t.Nodes))
+	addr, resp = c.majorityMap(nodeAddrs, len(t.Nodes), minAddrs)
 	if resp != nil || !byEndpoints {
 		return addr, resp
 	}
 
 	endpointAddrs := c.endpointAddrs()
-	return c.majorityMap(endpointAddrs, len(endpointAddrs))
+	return c.majorityMap(endpointAddrs, len(endpointAddrs), minAddrs)
 }
 
-// majorityMap looks for another cluster that has responded at more than total/2 of addrs. It returns the newest map in that
-// majority and its address, or a nil map if there is no such cluster. The caller holds mu.
-func (c *Cluster) majorityMap(addrs []string, total int) (string, *kvdpb.GetMapResponse) {
-	count := make(map[string]int)     // number of addresses, by cluster ID
-	newest := make(map[string]string) // address with the newest map, by cluster ID
+// majorityMap looks for another cluster that has responded at more than total/2 of addrs, and at minAddrs different ones. It
+// returns the newest map in that majority and its address, or a nil map if there is no such cluster. The caller holds mu.
+func (c *Cluster) majorityMap(addrs []string, total, minAddrs int) (string, *kvdpb.GetMapResponse) {
+	found := make(map[string][]string) // addresses, by cluster ID
+	newest := make(map[string]string)  // address with the newest map, by cluster ID
 	for _, addr := range addrs {
 		resp := c.foreignMaps[addr]
 		if resp == nil {
 			continue
 		}
 		id := resp.Map.ClusterId
-		count[id]++
-		if count[id] == 1 || c.foreignMaps[newest[id]].Map.Epoch < resp.Map.Epoch {
+		found[id] = append(found[id], addr)
+		if len(found[id]) == 1 || c.foreignMaps[newest[id]].Map.Epoch < resp.Map.Epoch {
 			newest[id] = addr
 		}
-		if 2*count[id] > total {
+		different := slices.Compact(slices.Sorted(slices.Values(found[id])))
+		if 2*len(found[id]) > total && len(different) >= minAddrs {
 			return newest[id], c.foreignMaps[newest[id]]
 		}
 	}

@@ -46,18 +46,20 @@ func TestOldNodesAreClosedFirst(t *testing.T) {
 
 		cfg := newTestConfig("seed:1", badnet.UnreachableDialer(&dials))
 		cfg.Logger = logged
+		cfg.Endpoints = append(cfg.Endpoints, "seed:2")
 		c := newCluster(t, cfg)
 		defer c.Close()
-		if err := c.applyMap("seed:1", badnet.ClusterMap(1, "seed:1")); err != nil {
+		if err := c.applyMap("seed:1", badnet.ClusterMap(1, "seed:1", "seed:2")); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
 
 		old = c.table.Load().Nodes["n1"]
-		other := badnet.ClusterMap(1, "seed:1")
+		other := badnet.ClusterMap(1, "seed:1", "seed:2")
 		other.Map.ClusterId = "other"
 		c.mu.Lock()
 		c.foreignMaps["seed:1"] = other
+		c.foreignMaps["seed:2"] = other
 		c.mu.Unlock()
 
 		c.switchCluster(false)

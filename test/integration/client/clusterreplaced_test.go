@@ -26,6 +26,19 @@ func acknowledgeWrites(revision uint64, keys *[]string) func(*kvdpb.BatchRequest
 	}
 }
 
+// startAt serves one fake node at the addresses of several, so that it stands for a whole cluster.
+func (f *fakeNetwork) startAt(n *fakeNode, names ...string) (end func()) {
+	var ends []func()
+	for _, name := range names {
+		ends = append(ends, f.startNode(name, n))
+	}
+	return func() {
+		for _, end := range ends {
+			end()
+		}
+	}
+}
+
 // TestReplacedCluster stops a cluster while a write is in progress, and starts another cluster at the same addresses.
 // The client switches to the new cluster. It must not send it any write that began in the old one, and has to report
 // these writes as failed.
@@ -33,10 +46,10 @@ func TestReplacedCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		const oldRevision = 1 << 40
 		var before, after []string // keys that were written
-		old := &fakeNode{clusterMap: newClusterMap("old", 1, 2, "n1")}
+		old := &fakeNode{clusterMap: newClusterMap("old", 1, 2, "n1", "n2")}
 		old.onBatch = acknowledgeWrites(oldRevision, &before)
-		end := f.startNode("n1", old)
-		cl, done := f.connect(client.Config{}, "n1")
+		end := f.startAt(old, "n1", "n2")
+		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
 		first, err := cl.Put(ctx, "first", nil)
@@ -78,9 +91,9 @@ func TestReplacedCluster(t *testing.T) {
 		})
 		time.Sleep(time.Second)
 
-		replacement := &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1")}
+		replacement := &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1", "n2")}
 		replacement.onBatch = acknowledgeWrites(2*oldRevision, &after)
-		defer f.startNode("n1", replacement)()
+		defer f.startAt(replacement, "n1", "n2")()
 		waiting.Wait()
 
 		if replaced != 1 {
@@ -113,8 +126,8 @@ func TestReplacedCluster(t *testing.T) {
 // ErrClusterReplaced.
 func TestReplacedDuringWatch(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		end := f.startNode("n1", &fakeNode{clusterMap: newClusterMap("old", 1, 2, "n1")})
-		cl, done := f.connect(client.Config{}, "n1")
+		end := f.startAt(&fakeNode{clusterMap: newClusterMap("old", 1, 2, "n1", "n2")}, "n1", "n2")
+		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
 		s, err := concurrency.NewSession(cl)
 		if err != nil {
@@ -126,7 +139,7 @@ func TestReplacedDuringWatch(t *testing.T) {
 		go func() { watched <- firstError(cl.Watch(timeoutContext(t, time.Minute), client.FromRevision(5))) }()
 		time.Sleep(time.Second)
 		end()
-		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1")})()
+		defer f.startAt(&fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1", "n2")}, "n1", "n2")()
 
 		if err := <-watched; !errors.Is(err, client.ErrClusterReplaced) || !errors.Is(err, client.ErrCompacted) {
 			t.Errorf("the watch ended with %v", err)
@@ -197,13 +210,13 @@ func TestNodeJoinedOtherCluster(t *testing.T) {
 	})
 }
 
-// TestNodeBecomesOtherCluster turns the only node of a cluster into one of another cluster while its connections stay
-// open. The node then rejects writes that were meant for the first cluster, and the client gets the map of the second
+// TestNodeBecomesOtherCluster turns the nodes of a cluster into those of another cluster while their connections stay
+// open. They then reject writes that were meant for the first cluster, and the client gets the map of the second
 // one.
 func TestNodeBecomesOtherCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		var first, second []string // keys written to each cluster
-		n := &fakeNode{clusterMap: newClusterMap("first", 1, 2, "n1")}
+		n := &fakeNode{clusterMap: newClusterMap("first", 1, 2, "n1", "n2")}
 		n.onBatch = func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
 			id, keys := n.clusterMap.Map.ClusterId, &first
 			if req.Header.Cluster != kvdpb.ClusterHash(id) {
@@ -214,14 +227,14 @@ func TestNodeBecomesOtherCluster(t *testing.T) {
 			}
 			return acknowledgeWrites(1<<40, keys)(req)
 		}
-		defer f.startNode("n1", n)()
-		cl, done := f.connect(client.Config{}, "n1")
+		defer f.startAt(n, "n1", "n2")()
+		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "one", nil); err != nil {
 			t.Fatal(err)
 		}
 
-		n.withLock(func() { n.clusterMap = newClusterMap("second", 1, 2, "n1") })
+		n.withLock(func() { n.clusterMap = newClusterMap("second", 1, 2, "n1", "n2") })
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "two", nil); !errors.Is(err, client.ErrClusterReplaced) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("a write that began in the first cluster: %v", err)
 		}
@@ -297,25 +310,24 @@ func TestOwnClusterBrieflyDown(t *testing.T) {
 	})
 }
 
-// TestReplacedAtNewAddresses: the endpoint now leads to a new cluster at other addresses. The client switches to it
+// TestReplacedAtNewAddresses: the endpoints now lead to a new cluster at other addresses. The client switches to it
 // after its own cluster has been down for a while.
 func TestReplacedAtNewAddresses(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		var oldKeys, newKeys []string
-		start := func(name, cluster string, keys *[]string, nodes ...string) func() {
-			return f.startNode(name, &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, nodes...), onBatch: acknowledgeWrites(1<<40, keys)})
+		start := func(cluster, node string, keys *[]string) func() {
+			n := &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, node), onBatch: acknowledgeWrites(1<<40, keys)}
+			return f.startAt(n, "endpoint1", "endpoint2", node)
 		}
-		end, stop := start("endpoint", "old", &oldKeys, "n1"), start("n1", "old", &oldKeys, "n1")
-		cl, done := f.connect(client.Config{}, "endpoint")
+		end := start("old", "n1", &oldKeys)
+		cl, done := f.connect(client.Config{}, "endpoint1", "endpoint2")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "first", nil); err != nil {
 			t.Fatal(err)
 		}
 
 		end()
-		stop()
-		defer start("endpoint", "new", &newKeys, "n2")()
-		defer start("n2", "new", &newKeys, "n2")()
+		defer start("new", "n2", &newKeys)()
 
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "second", nil); !errors.Is(err, client.ErrClusterReplaced) {
 			t.Errorf("a write that began before the switch: %v", err)

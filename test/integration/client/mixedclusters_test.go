@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 // TestEndpointsOfTwoClusters: a new client with endpoints of two clusters writes to neither, even when one of them goes
@@ -89,6 +90,61 @@ func TestOneEndpointOfTwoClusters(t *testing.T) {
 			}
 			if len(west) > 0 {
 				t.Errorf("advertised as %v: got the keys %q in the second cluster, want none", advertised, west)
+			}
+		})
+	}
+}
+
+// TestOneAddressNeverSwitches: while its cluster is down, a client does not switch to another one that it finds at a single
+// address, which may be a load balancer in front of both. It fails instead, until its own cluster is back.
+func TestOneAddressNeverSwitches(t *testing.T) {
+	for _, advertised := range []string{"n1", "lb"} {
+		withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
+			var east, west []string
+			newNode := func(cluster string, keys *[]string) *fakeNode {
+				return &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, advertised), onBatch: acknowledgeWrites(5, keys)}
+			}
+			first := newNode("east", &east)
+			stop := f.startAt(first, "lb", "n1")
+			cl, done := f.connect(client.Config{}, "lb")
+			defer done()
+			if _, err := cl.Put(timeoutContext(t, time.Minute), "before", nil); err != nil {
+				t.Fatal(err)
+			}
+			watched := make(chan error, 1)
+			go func() { watched <- firstError(cl.Watch(timeoutContext(t, time.Minute), client.FromRevision(5))) }()
+			first.withLock(func() { first.onBatch = func(*kvdpb.BatchRequest) *kvdpb.BatchResponse { return nil } })
+			written := make(chan error, 1)
+			go func() {
+				_, err := cl.Put(timeoutContext(t, time.Minute), "in flight", nil)
+				written <- err
+			}()
+			time.Sleep(time.Second)
+
+			stop()
+			stop = f.startNode("lb", newNode("west", &west))
+			if err := <-watched; !errors.Is(err, client.ErrMixedClusters) {
+				t.Errorf("advertised as %s: the watch got %v, want ErrMixedClusters", advertised, err)
+			}
+			if err := <-written; !errors.Is(err, client.ErrOutcomeUnknown) {
+				t.Errorf("advertised as %s: the put in flight got %v, want ErrOutcomeUnknown", advertised, err)
+			}
+			for range 3 {
+				_, err := cl.Put(timeoutContext(t, time.Minute), "during", nil)
+				if !errors.Is(err, client.ErrMixedClusters) || errors.Is(err, client.ErrOutcomeUnknown) {
+					t.Errorf("advertised as %s: a put got %v, want ErrMixedClusters and a known outcome", advertised, err)
+				}
+				time.Sleep(10 * time.Second)
+			}
+
+			stop()
+			defer f.startAt(newNode("east", &east), "lb", "n1")()
+			time.Sleep(5 * time.Second)
+			if _, err := cl.Put(timeoutContext(t, time.Minute), "after", nil); err != nil {
+				t.Errorf("advertised as %s: after the first cluster has returned: %v", advertised, err)
+			}
+			if len(west) > 0 {
+				t.Errorf("advertised as %s: got the keys %q in the second cluster, want none", advertised, west)
 			}
 		})
 	}

@@ -25,15 +25,15 @@ func (l foreignLeases) Revoke(_ context.Context, req *kvdpb.LeaseRevokeRequest) 
 func TestUnlockInReplacedCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		start := func(cluster string, result *kvdpb.WriteResult) (end func()) {
-			n := &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, "n1"), leases: foreignLeases{t: t}}
+			n := &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, "n1", "n2"), leases: foreignLeases{t: t}}
 			n.onBatch = func(*kvdpb.BatchRequest) *kvdpb.BatchResponse {
 				return &kvdpb.BatchResponse{Header: &kvdpb.ResponseHeader{Revision: 1 << 40}, Writes: []*kvdpb.WriteResult{result}}
 			}
-			return f.startNode("n1", n)
+			return f.startAt(n, "n1", "n2")
 		}
 
 		end := start("old", &kvdpb.WriteResult{Lock: &kvdpb.LockResult{Token: 5, Lease: 1, Granted: true}})
-		cl, done := f.connect(client.Config{}, "n1")
+		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
 		s, err := concurrency.NewSession(cl, concurrency.TTL(time.Minute))
 		if err != nil {
