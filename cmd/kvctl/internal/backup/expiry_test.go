@@ -154,7 +154,8 @@ func TestExportNeedsLeases(t *testing.T) {
 		root := cluster.EnableAccessControl(ctx)
 		lease := must[uint64](t)(root.Grant(ctx, time.Hour))
 		must[client.PutResult](t)(root.Put(ctx, "coupon", nil, client.WithLease(lease)))
-		must[client.AccessChanged](t)(root.Admin().UpdateRole(ctx, client.RoleChange{Name: "reader", Grant: []client.Permission{{Kind: "read"}}}))
+		must[client.AccessChanged](t)(root.Admin().UpdateRole(ctx,
+			client.RoleChange{Name: "reader", RawPrefixes: true, Grant: []client.Permission{{Kind: "read"}}}))
 		user := must[client.AccessChanged](t)(root.Admin().UpdateUser(ctx,
 			client.UserChange{Name: "reader", Create: true, AddRoles: []string{"reader"}, Token: new(client.NewToken)}))
 		reader := cluster.Connect("reader", client.Config{Token: user.Token})
@@ -175,5 +176,6 @@ func TestExportNeedsLeases(t *testing.T) {
 				t.Errorf("exported %q with --with-leased, want the key", out)
 			}
 		}
+		time.Sleep(time.Minute) // the client cleans up the denied history hold in the background
 	})
 }
