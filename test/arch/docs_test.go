@@ -286,6 +286,7 @@ var externalNames = map[string]bool{
 	"KvdError":          true,
 	"ssl.SSLContext":    true,
 	"asyncio.to_thread": true,
+	"client.fenced":     true,
 	"held.lock.token":   true,
 	"tls.ca":            true,
 	"TypeError":         true,

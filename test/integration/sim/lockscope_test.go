@@ -324,6 +324,7 @@ func TestFencedRetryAcrossUpgrade(t *testing.T) {
 			t.Errorf("the swap got status %d, want 412", got)
 		}
 		noError(t, errorOf(cl.Admin().FinishUpgrade(t.Context())))
+		first[1].body = strings.Replace(first[1].body, `"value":"Mw=="`, `"value":null`, 1) // see level.NoValueField
 		if again := sendAll(); !slices.Equal(again, first) {
 			t.Errorf("the retries got %v, want %v", again, first)
 		}
