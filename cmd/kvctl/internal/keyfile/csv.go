@@ -142,7 +142,7 @@ func (p *rowParser) parse(row []string, lineNumber int) (Entry, error) {
 		return Entry{}, err
 	}
 	if p.reader.atEnd() {
-		if err := p.indexes.checkLastRow(row, p.width, p.reader.text.lines.unterminated); err != nil {
+		if err := p.file.checkLastRow(p.indexes, row, p.width, p.reader.text.lines.unterminated); err != nil {
 			return Entry{}, err
 		}
 	}
@@ -205,42 +205,40 @@ func (p columnIndexes) rejectUnmarkedBase64(row []string) error {
 
 // checkLastRow returns an error if the last row may be truncated. unterminated means that the row lacks a trailing
 // newline, which many tools omit.
-func (p columnIndexes) checkLastRow(row []string, width int, unterminated bool) error {
+func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unterminated bool) error {
 	completeCells := len(row)
 	encodedColumns := ""
 	if unterminated {
 		completeCells--
 	}
-	if p[base64Column] >= 0 && p[base64Column] < len(row) {
-		encodedColumns = row[p[base64Column]]
+	if indexes[base64Column] >= 0 && indexes[base64Column] < len(row) {
+		encodedColumns = row[indexes[base64Column]]
 	}
 
 	for i, name := range columns[:base64Column] {
-		cell := row[p[i]]
+		cell := row[indexes[i]]
 		_, err := decodeBase64(name, cell)
 		maybeBase64 := cell != "" && err == nil
-		markerMayBeLost := p[base64Column] >= completeCells
+		markerMayBeLost := indexes[base64Column] >= completeCells
 		switch {
 		case unterminated && len(row) < width:
 			return errors.New("the file is truncated")
 		case markerMayBeLost && maybeBase64 && !slices.Contains(strings.Fields(encodedColumns), name):
-			return mayBeTruncatedf("cannot tell whether the %s %.40q is base64", name, cell)
-		case p[i] == completeCells:
-			return mayBeTruncatedf("no newline follows the %s %.40q", name, cell)
+			return fmt.Errorf("the file may be truncated: cannot tell whether the %s %.40q is base64; if the file is complete, append an empty line",
+				name, cell)
+		case indexes[i] == completeCells:
+			f.addNote("no newline at end of file: the %s %.40q may be truncated", name, cell)
 		}
 	}
 
-	if p[expiresColumn] != completeCells || !unterminated {
+	if indexes[expiresColumn] != completeCells || !unterminated {
 		return nil
 	}
 	if strings.TrimSpace(row[completeCells]) == "" {
-		return mayBeTruncatedf("cannot tell whether the last key has a TTL")
+		return errors.New("the file may be truncated: cannot tell whether the last key has a TTL; if the file is complete, append an empty line")
 	}
-	return mayBeTruncatedf("no newline follows the TTL %.40q", row[completeCells])
-}
-
-func mayBeTruncatedf(format string, args ...any) error {
-	return fmt.Errorf("the file may be truncated: %s; if the file is complete, append an empty line", fmt.Sprintf(format, args...))
+	f.addNote("no newline at end of file: the TTL %.40q may be truncated", row[completeCells])
+	return nil
 }
 
 // rowReader is a csv.Reader whose errors account for the lines skipped before it started.

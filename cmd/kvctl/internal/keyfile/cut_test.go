@@ -6,6 +6,7 @@ import (
 	"encoding/csv"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -15,7 +16,8 @@ import (
 )
 
 // TestTruncatedFiles: a truncated file never yields a key or value that the complete file does not have. It is an
-// error, unless it ends after a complete line.
+// error, unless it ends after a complete line. A CSV file without the column base64 may lack the last line end, which
+// is only mentioned in a note.
 func TestTruncatedFiles(t *testing.T) {
 	rng := seeded.Rand(t)
 	pieces := []string{"a", "true", "\"", ",", "\n", "\x00", "\xff", "é", " ", "=", "\t", "[", "{\"key\":\"a\",\"text\":\"\"}"}
@@ -70,7 +72,7 @@ func TestTruncatedFiles(t *testing.T) {
 	}
 }
 
-// readAll returns the keys of a file up to its first error.
+// readAll returns the keys of a file, and an error or a note.
 func readAll(data []byte) (entries []string, err error) {
 	f, err := keyfile.Open("-", bytes.NewReader(data), keyfile.Options{})
 	if err != nil {
@@ -81,6 +83,11 @@ func readAll(data []byte) (entries []string, err error) {
 			return entries, err
 		}
 		entries = append(entries, e.Key+"="+string(e.Value))
+	}
+	// The random values may end with a space, which is no sign of truncation.
+	notes := slices.DeleteFunc(f.Notes(), func(note string) bool { return strings.Contains(note, "trailing spaces") })
+	if len(notes) > 0 {
+		return entries[:len(entries)-1], fmt.Errorf("%s", notes)
 	}
 	return entries, nil
 }

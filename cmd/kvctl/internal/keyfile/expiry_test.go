@@ -83,7 +83,7 @@ func TestExpirySpellings(t *testing.T) {
 // TestDoubtfulTTL: neither truncation nor a field of another format changes a TTL silently.
 func TestDoubtfulTTL(t *testing.T) {
 	for data, want := range map[string]string{
-		"key,value,ttl\na,1,36":                        `line 2: the file may be truncated: no newline follows the TTL "36"`,
+		"key,value,ttl\na,1,36":                        `the TTL "36" may be truncated`,
 		`{"key":"a","text":"1","ttl":5}`:               `unknown field "ttl"`,
 		`{"key":"a","flags":0,"value":"MQ==","ttl":5}`: `"ttl" may hold a TTL`,
 	} {
