@@ -46,9 +46,10 @@ func TestContexts(t *testing.T) {
 
 	k.runOK(t, "put", "shop/7", "v")
 	wantEqual(t, "value", k.runOK(t, "get", "shop/7"), "v")
-	for _, args := range [][]string{{"put", "stock/7", "v"}, {"get", "stock/7"}, {"watch", "--prefix", "stock/7"}, {"incr", "stock/7"}, {"del", "stock/7"}} {
+	for _, args := range [][]string{{"put", "stock/7", "v"}, {"get", "stock/7"}, {"incr", "stock/7"}, {"del", "stock/7"}} {
 		k.run(t, args...).wantStatus(t, statusFailed, "cart may not", "stock/7", "kvctl role grant shop")
 	}
+	k.run(t, "watch", "--prefix", "stock/7").wantStatus(t, statusFailed, "cart may not", "kvctl role grant --raw-prefix shop read stock/7")
 	k.run(t, "status").wantStatus(t, statusFailed, "cart may not", "view")
 	k.runOK(t, "--context", "root", "put", "stock/7", "v")
 	k.run(t, "debug", "zip", filepath.Join(dir, "cart.zip")).wantStatus(t, statusOK)

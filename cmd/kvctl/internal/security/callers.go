@@ -1,6 +1,7 @@
 package security
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -62,10 +63,12 @@ func noteSocketScope(a *cli.App) {
 	}
 }
 
+var errCallersMissing = errors.New("the list lacks the clients of unreachable nodes")
+
 // checkAllListed returns an error if some nodes did not report their callers.
 func checkAllListed(callers client.Callers) error {
 	if len(callers.Silent) == 0 {
 		return nil
 	}
-	return fmt.Errorf("the list lacks the clients of unreachable nodes: %s", strings.Join(callers.Silent, ", "))
+	return fmt.Errorf("%w: %s", errCallersMissing, strings.Join(callers.Silent, ", "))
 }

@@ -23,6 +23,7 @@ var Group = cli.Group{
 // outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
 	{Matches: cli.MatchesAny(errNoUser), Status: cli.ExitNotFound, Advice: "see 'kvctl user list'"},
+	{Matches: cli.MatchesAny(errCallersMissing), Advice: "run it again once 'kvctl status' shows them as ready"},
 	{Matches: cli.MatchesAny(errNoRole), Status: cli.ExitNotFound, Advice: "see 'kvctl role list'"},
 	// Because Command is set, the underlying error determines the exit status.
 	{
