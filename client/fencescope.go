@@ -70,10 +70,11 @@ func (s *LockScope) Fences() (fences []ClusterFence) {
 //
 // Experimental: see [Internal].
 func WithFences(ctx context.Context, fences ...ClusterFence) context.Context {
+	scope := LockScopeOf(ctx)
 	for _, f := range fences {
-		ctx = (&LockScope{fence: f, outer: LockScopeOf(ctx)}).Enter(ctx)
+		scope = &LockScope{fence: f, outer: scope}
 	}
-	return ctx
+	return scope.Enter(ctx)
 }
 
 // Fenced returns a context that is also in the scope of a lock that this client has acquired. Once hasEnded returns true, writes

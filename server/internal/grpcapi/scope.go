@@ -66,8 +66,6 @@ func (s *service) scopeOfDelete(ctx context.Context, req *kvdpb.DeleteRangeReque
 }
 
 // requireLevel returns an error if the cluster is below the level of a feature.
-//
-//nolint:unparam // the features share a level, but each has its own constant
 func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature string) error {
 	m := s.shardNode.Map()
 	switch {

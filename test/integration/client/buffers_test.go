@@ -19,7 +19,7 @@ import (
 
 // bufferScene is what the calls of bufferCalls work on.
 type bufferScene struct {
-	ctx     context.Context //nolint:containedctx // the context of one call
+	ctx     context.Context
 	cl      *client.Client
 	tx      *client.Tx
 	session *concurrency.Session
