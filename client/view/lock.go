@@ -24,7 +24,7 @@ type Ticket struct {
 	Limit       int     `json:"limit,omitempty"` // the maximum number of holders of a semaphore
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
-	Value       *string `json:"value,omitempty"` // only in kvctl; see WithValueField
+	Value       *string `json:"value"` // null, unless WithValueField sets it
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"`
 }

@@ -116,7 +116,7 @@ func showLock(ctx context.Context, c *call) error {
 	// Read even after a wait, which also ends without news if this node is partitioned.
 	return c.withLockState(ctx, after, func(state client.LockState) error {
 		state.Name = c.resourceName
-		return c.respond(view.NewLock(&state))
+		return c.respond(withValueField(c.hasValueField(), view.NewLock(&state)))
 	})
 }
 

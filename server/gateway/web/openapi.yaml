@@ -993,6 +993,7 @@ components:
               limit: {type: integer, format: int64, description: The maximum number of holders of a semaphore}
               owner: {type: string}
               lease: {type: string}
+              value: {type: [string, "null"], description: "Null from feature level 10 on. Read text or value_base64"}
               value_base64: {type: string}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
