@@ -34,7 +34,7 @@ func HasUnknown(m protoreflect.Message) bool {
 
 // HasUnknown skips the batch's operations, because each is checked separately.
 func (x *BatchRequest) HasUnknown() bool {
-	return len(x.unknownFields) > 0 || x.Header.hasUnknown()
+	return len(x.unknownFields) > 0 || x.Header.hasUnknown() || fencesHaveUnknown(x.KeepAliveLocks)
 }
 
 // HasUnknown does not inspect a transaction, which is still encoded at this point.
