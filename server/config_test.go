@@ -18,6 +18,7 @@ func TestShardConfig(t *testing.T) {
 		"Certificates":      "opened by the server",
 		"InitialUsers":      "read from a file by the server",
 		"BootstrapVeto":     "depends on the ports that the server has opened",
+		"CheckStoredAccess": "a method of the node",
 		"ShrinkLimits":      "taken from the context of Open",
 		"Meter":             "shared with the memory budget by the server",
 	}

@@ -214,7 +214,7 @@ func (s *Shop) closeRound(ctx context.Context, session *concurrency.Session, r *
 		if _, err := session.Queue(r.queue).Purge(ctx); err != nil {
 			return err
 		}
-		end := []client.Op{client.OpPut(r.prefixes[0]+shopEndKey, nil), client.OpPut(r.prefixes[1]+shopEndKey, nil)}
+		end := []client.Op{client.OpPut(r.prefixes[0]+shopEndKey, nil), client.OpPut(r.prefixes[1]+shopEndKey, nil, client.AllowReserved())}
 		_, err := cl.Txn(ctx, client.Txn{Then: end})
 		return err
 	})

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // firstError returns the error of the first iteration, if any.
@@ -94,6 +95,7 @@ func TestSettleRejectedWrite(t *testing.T) {
 						return &kvdpb.SettleResponse{Otherwise: true, Result: &kvdpb.WriteResult{Revision: 7}}
 					},
 				}
+				n.clusterMap.Map.FeatureLevel = level.WriteFences - 1 // at which a fenced put is a transaction too
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()

@@ -2,7 +2,6 @@ package client_test
 
 import (
 	"context"
-	"errors"
 	"testing"
 	"time"
 
@@ -66,7 +65,7 @@ func TestSettleFencedWrites(t *testing.T) {
 		if _, err := other.Admin().Compact(t.Context(), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
-		if s := mustSettle(t, unknown); !s.Executed || s.Revision == 0 || !errors.Is(s.Err, client.ErrAnswerLost) {
+		if s := mustSettle(t, unknown); !s.Executed || s.Revision == 0 || s.Deleted != 1 || s.Err != nil {
 			t.Errorf("after the history was dropped, the delete settled as %+v", s)
 		}
 	})

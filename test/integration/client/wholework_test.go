@@ -110,7 +110,7 @@ func TestInapplicableOptions(t *testing.T) {
 		for name, err := range map[string]error{
 			"Put, EnsureTTL":            errOf(cl.Put(ctx, "k", nil, client.EnsureTTL(time.Minute))),
 			"IncrementWith, CreateOnly": errOf(cl.IncrementWith(ctx, "k", 1, client.CreateOnly())),
-			"SetTTL, WithFence":         errOf(cl.SetTTL(ctx, "k", time.Minute, client.WithFence("lock", 1))),
+			"SetTTL, WithLease":         errOf(cl.SetTTL(ctx, "k", time.Minute, client.WithLease(1))),
 			"RemoveTTL, KeepTTL":        errOf(cl.RemoveTTL(ctx, "k", client.KeepTTL())),
 			"Range, PageToken":          firstError(cl.Range(ctx, client.PageToken("token"))),
 			"Watch, Key and Prefix":     firstError(cl.Watch(ctx, client.Key("k"), client.Prefix("k"))),

@@ -66,6 +66,7 @@ func largeDeleteKeys() int { return unlessShort(limits.MaxSpaceDeleteKeys, limit
 
 func putNumberedKeys(t *testing.T, cl *client.Client, prefix string, keys, valueBytes int, opts ...client.PutOption) {
 	t.Helper()
+	opts = append(opts, client.AllowReserved())
 	var txn client.Txn
 	for i := range keys {
 		txn.Then = append(txn.Then, client.OpPut(fmt.Sprintf("%s%06d", prefix, i), make([]byte, valueBytes), opts...))
@@ -283,7 +284,7 @@ func (d *etcdDir) startWriter(count int) (stop func() []uint64) {
 	var writing sync.WaitGroup
 	writing.Go(func() {
 		for i := 0; i < count && notify.Pause(ctx, time.Millisecond) == nil; i++ {
-			res, err := d.app.Put(timeoutContext(d.t, recoverTimeout), fmt.Sprint(d.prefix, "new", i), []byte("v"))
+			res, err := d.app.Put(timeoutContext(d.t, recoverTimeout), fmt.Sprint(d.prefix, "new", i), []byte("v"), client.AllowReserved())
 			if err != nil {
 				d.t.Errorf("concurrent put: %v", err)
 				return

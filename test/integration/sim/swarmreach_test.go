@@ -236,11 +236,11 @@ func unreached(counts map[string]int) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(counts)), func(name string) bool { return counts[name] > 0 })
 }
 
-// TestSuggestionsReachAllPairs checks that a fraction of an hour's runs can bring all features together.
+// TestSuggestionsReachAllPairs checks that one run per feature, a fraction of an hour, can bring all features together.
 func TestSuggestionsReachAllPairs(t *testing.T) {
 	r := newReach()
 	clear(r.paths)
-	for seed := range uint64(100) {
+	for seed := range uint64(len(features)) {
 		run := newActivity()
 		drawn := featureFilter{}.draw(seed, r.suggest(randomStream(seed)))
 		run.windows[0] = make(map[string]bool)

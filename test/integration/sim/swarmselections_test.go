@@ -47,7 +47,7 @@ func startSelections(s *swarm) {
 			var err error
 			switch rng.IntN(4) {
 			case 0:
-				fill := client.Txn{Then: []client.Op{client.OpPut(reservedKey(number), nil)}}
+				fill := client.Txn{Then: []client.Op{client.OpPut(reservedKey(number), nil, client.AllowReserved())}}
 				for i := range selectedKeys {
 					fill.Then = append(fill.Then, client.OpPut(fmt.Sprint(prefix, i), nil))
 				}
@@ -112,7 +112,7 @@ func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client
 	for next := 0; next < keys; {
 		var fill client.Txn
 		for i := next; i < min(next+1000, keys); i++ {
-			fill.Then = append(fill.Then, client.OpPut(key(i), nil))
+			fill.Then = append(fill.Then, client.OpPut(key(i), nil, client.AllowReserved()))
 		}
 		_, err := cl.Txn(s.deadline(10*time.Second), fill)
 		if err == nil {
@@ -134,7 +134,7 @@ func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client
 	}
 	hasBegun := errors.Is(err, client.ErrNotFound)
 	isUnderWay := len(deleted) == 0
-	_, putErr := cl.Put(deleteCtx, key(keys-1), nil)
+	_, putErr := cl.Put(deleteCtx, key(keys-1), nil, client.AllowReserved())
 	if deleteErr := <-deleted; !hasBegun || putErr != nil || deleteErr != nil {
 		return
 	}

@@ -216,7 +216,7 @@ func TestPushAdmission(t *testing.T) {
 		}
 
 		// Mirrors and restores copy keys this way.
-		noError(t, errorOf(cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(unplaced("copy"), nil)}})))
+		noError(t, errorOf(cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut(unplaced("copy"), nil, client.AllowReserved())}})))
 		if _, err := cl.Get(ctx, unplaced("copy")); err != nil {
 			t.Errorf("got %v for a copied message, want its key unchanged", err)
 		}

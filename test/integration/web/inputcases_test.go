@@ -74,6 +74,8 @@ var inputCases = map[string]struct {
 	"acquireLock": {"locks/free?ttl=1h", map[string]string{
 		"lease": "locks/free?ttl=2h -> locks/free?lease=$LEASE", "ttl": "locks/free?ttl=1h -> locks/free?ttl=5h",
 		"wait": "locks/held?ttl=10s -> locks/held?ttl=10s&wait=1s", "owner": "owner=me", "shared": "shared",
+		"enqueue": "locks/held?ttl=10s -> locks/held?ttl=10s&enqueue",
+		"token":   "locks/free?lease=$LEASE -> locks/free?lease=$LEASE&token=1",
 	}},
 	"releaseLock": {"locks/held?token=$TOKEN", map[string]string{"token": "locks/held?token=$TOKEN -> locks/held?token=1"}},
 

@@ -55,7 +55,7 @@ func TestPointsInTime(t *testing.T) {
 		t.Errorf("got Watch-Until %q, want %s", got, first)
 	}
 
-	for asOf, status := range map[string]int{first: 200, hourAgo: 404, "1h": 404, "3600": 404, "2026-01-01T10:00": 400} {
+	for asOf, status := range map[string]int{first: 200, hourAgo: 404, "1h": 404, "3600s": 404, "3600": 400, "2026-01-01T10:00": 400} {
 		got := call(t, http.MethodGet, addr, "/v1/keys/k?as-of="+asOf, "").wantStatus(t, status)
 		if status == http.StatusOK && got.body != "old" {
 			t.Errorf("as-of=%s: got %q, want the first value", asOf, got.body)

@@ -115,9 +115,13 @@ func (h httpJobs) submit(ctx context.Context, order string, priority int, delay 
 	return h.callHTTP(ctx, httpRequest{method: http.MethodPost, path: "txn", body: txn}, nil)
 }
 
-func (h httpJobs) pop(ctx context.Context) (m concurrency.Message, err error) {
-	err = h.callQueue(ctx, http.MethodPost, fmt.Sprintf("/pop?wait=%v&visibility=%v&max_attempts=%d", jobWait, sessionTTL, maxJobAttempts), &m)
-	return m, err
+func (h httpJobs) pop(ctx context.Context) (concurrency.Message, error) {
+	var m struct {
+		ID, Text string
+		Attempts int
+	}
+	err := h.callQueue(ctx, http.MethodPost, fmt.Sprintf("/pop?wait=%v&visibility=%v&max_attempts=%d", jobWait, sessionTTL, maxJobAttempts), &m)
+	return concurrency.Message{ID: m.ID, Value: []byte(m.Text), Attempts: m.Attempts}, err
 }
 
 func (h httpJobs) nack(ctx context.Context, id string, delay time.Duration) error {
