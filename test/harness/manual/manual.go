@@ -23,7 +23,6 @@ const commit = "dce86e32"
 // intendedBreaks has what the manual shows and no longer works, as Results names it. Each value is a phrase of the step in
 // the changelog that tells users what to do instead.
 var intendedBreaks = map[string]string{
-	"value of HTTP Lock":         "HTTP responses no longer have the field `value`",
 	"value of HTTP Message":      "HTTP responses no longer have the field `value`",
 	"value of HTTP FoundMessage": "HTTP responses no longer have the field `value`",
 }
