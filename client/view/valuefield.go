@@ -1,9 +1,9 @@
 package view
 
-// In kvctl's JSON output, the field "value" repeats "value_base64". The HTTP API omits it, because a transaction reads that field as
-// plain text: writing it back would store the encoding. The constructors therefore leave it out, and kvctl calls WithValueField.
+// The field "value" repeats "value_base64", but a transaction reads it as plain text: writing it back would store the encoding. So
+// only WithValueField sets it, for kvctl's JSON output, and for HTTP responses below level.NoValueField.
 //
-// For a key or a ticket, they set it to null instead. The Python client of 1.5 fails on that, but would take a missing field for an empty value.
+// Otherwise keys and tickets have null, on which the Python client of 1.5 fails. It would take a missing field for an empty value.
 
 // WithValueField returns a copy that has the field "value", if the key has a value. kv may be nil.
 func (kv *KeyValue) WithValueField() *KeyValue {

@@ -83,8 +83,8 @@ func (p Prefix) AfterOwnKeys(part string) string {
 	return p.Key(part, "g") // the other keys begin with a hexadecimal digit
 }
 
-// MayBeSkipped reports whether the keys of the queue can lie among those of a queue around it, where AfterOwnKeys skips them. That
-// holds for "{shop}/p/eu", which sorts between the buckets of "shop".
+// MayBeSkipped reports whether the queue's keys can sort within the range that AfterOwnKeys skips for a parent queue. That
+// is true for "{shop}/p/eu", which sorts between the buckets of "shop".
 func (p Prefix) MayBeSkipped() bool {
 	first := p.Key(Dead, "") // the part that sorts first
 	for i := range len(p) {
