@@ -223,13 +223,14 @@ func (s *eventStream) sendStart(first client.Update) error {
 // sendUpdate sends an update. Only the last change of each revision has an ID, because a browser that reconnects after
 // it continues with the next revision.
 func (s *eventStream) sendUpdate(u client.Update) error {
+	hasValueField := s.w.hasValueField()
 	for i, e := range u.Events {
 		id := ""
 		endsRevision := i+1 == len(u.Events) || u.Events[i+1].KV.ModRevision != e.KV.ModRevision
 		if !u.Initial && endsRevision {
 			id = strconv.FormatUint(e.KV.ModRevision, 10)
 		}
-		event := withValueField(s.w.hasValueField(), view.NewEvent(e, u.Initial))
+		event := withValueField(hasValueField, view.NewEvent(e, u.Initial))
 		if err := s.send(id, event.Type, event); err != nil {
 			return err
 		}
