@@ -16,7 +16,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/server/audit"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/raftlog"

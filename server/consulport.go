@@ -3,7 +3,7 @@ package server
 import (
 	"net"
 
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // directDialTimeout is how long a gateway tries a peer's advertised client address before it goes through the peer port.

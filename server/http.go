@@ -16,8 +16,8 @@ import (
 
 	"github.com/kvd-io/kvd/internal/drain"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 

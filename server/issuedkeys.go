@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // UserID returns the ID of the user who has these credentials, or 0 if there is none or authentication is disabled. ok is false if

@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/internal/memory"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
 

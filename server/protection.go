@@ -6,9 +6,9 @@ import (
 	"net"
 	"os"
 
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/server/internal/usersfile"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/access"

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/server"
 )
 

@@ -3,8 +3,8 @@ package server
 import (
 	"net"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/socket"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // validateZooKeeper checks the ZooKeeper-specific settings. validateAddresses checks the listen address itself.

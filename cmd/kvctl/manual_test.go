@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/backup"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cluster"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/coordination"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/refpage"
 )
 
@@ -26,55 +26,55 @@ var jsonResponses = []struct {
 	commands []jsonResponse
 }{
 	{"Keys", []jsonResponse{
-		{"get", "", view.KeyValue{}},
-		{"put", "", view.PutResponse{}},
-		{"del", "", view.DeleteResponse{}},
-		{"incr", "", view.IncrementResponse{}},
-		{"ttl", "", view.KeyValue{}},
-		{"ttl", "KEY DURATION", view.PutResponse{}},
-		{"range", "", view.Page{}},
-		{"ls", "", view.Folder{}},
-		{"history", "", view.History{}},
-		{"watch", "", view.Event{}},
-		{"txn", "", view.TxnResult{}},
-		{"txn list", "txns", view.TxnInfo{}},
+		{"get", "", jsonapi.KeyValue{}},
+		{"put", "", jsonapi.PutResponse{}},
+		{"del", "", jsonapi.DeleteResponse{}},
+		{"incr", "", jsonapi.IncrementResponse{}},
+		{"ttl", "", jsonapi.KeyValue{}},
+		{"ttl", "KEY DURATION", jsonapi.PutResponse{}},
+		{"range", "", jsonapi.Page{}},
+		{"ls", "", jsonapi.Folder{}},
+		{"history", "", jsonapi.History{}},
+		{"watch", "", jsonapi.Event{}},
+		{"txn", "", jsonapi.TxnResult{}},
+		{"txn list", "txns", jsonapi.TxnInfo{}},
 	}},
 	{"Leases, locks and queues", []jsonResponse{
-		{"lease grant", "", view.Lease{}},
-		{"lease ttl", "", view.LeaseDetails{}},
-		{"lock show", "", view.Lock{}},
-		{"lock list", "locks", view.Lock{}},
-		{"queue push", "", view.PushResponse{}},
-		{"queue put", "", view.PutJobResponse{}},
-		{"queue pop", "", view.Message{}},
-		{"queue list", "", view.Queues{}},
-		{"queue depth", "", view.Depth{}},
-		{"queue show", "", view.Job{}},
-		{"queue pause", "", view.Paused{}},
+		{"lease grant", "", jsonapi.Lease{}},
+		{"lease ttl", "", jsonapi.LeaseDetails{}},
+		{"lock show", "", jsonapi.Lock{}},
+		{"lock list", "locks", jsonapi.Lock{}},
+		{"queue push", "", jsonapi.PushResponse{}},
+		{"queue put", "", jsonapi.PutJobResponse{}},
+		{"queue pop", "", jsonapi.Message{}},
+		{"queue list", "", jsonapi.Queues{}},
+		{"queue depth", "", jsonapi.Depth{}},
+		{"queue show", "", jsonapi.Job{}},
+		{"queue pause", "", jsonapi.Paused{}},
 		{"queue cancel", "", coordination.CanceledJSON{}},
-		{"queue purge", "", view.Purged{}},
-		{"queue dead list", "", view.Messages{}},
-		{"queue dead retry", "", view.EndedDeadLetters{}},
+		{"queue purge", "", jsonapi.Purged{}},
+		{"queue dead list", "", jsonapi.Messages{}},
+		{"queue dead retry", "", jsonapi.EndedDeadLetters{}},
 	}},
 	{"Cluster", []jsonResponse{
 		{"check health", "", cluster.HealthJSON{}},
 		{"check ready", "", cluster.ReadyJSON{}},
 		{"check disk", "", cluster.DiskJSON{}},
 		{"check consistency", "", cluster.ConsistencyJSON{}},
-		{"status", "", view.Status{}},
-		{"top", "", view.Top{}},
-		{"plan", "", view.Plan{}},
-		{"node list", "nodes", view.Member{}},
-		{"shard list", "shards", view.MemberShard{}},
-		{"policy", "", view.Policy{}},
-		{"quota list", "quotas", view.Quota{}},
+		{"status", "", jsonapi.Status{}},
+		{"top", "", jsonapi.Top{}},
+		{"plan", "", jsonapi.Plan{}},
+		{"node list", "nodes", jsonapi.Member{}},
+		{"shard list", "shards", jsonapi.MemberShard{}},
+		{"policy", "", jsonapi.Policy{}},
+		{"quota list", "quotas", jsonapi.Quota{}},
 		{"upgrade status", "", cluster.UpgradeJSON{}},
 	}},
 	{"Users and backups", []jsonResponse{
-		{"whoami", "", view.Login{}},
-		{"user list", "users", view.User{}},
-		{"role list", "roles", view.Role{}},
-		{"token list", "tokens", view.Token{}},
+		{"whoami", "", jsonapi.Login{}},
+		{"user list", "users", jsonapi.User{}},
+		{"role list", "roles", jsonapi.Role{}},
+		{"token list", "tokens", jsonapi.Token{}},
 		{"backup list", "", backup.ListJSON{}},
 	}},
 }
@@ -95,7 +95,7 @@ func fieldLines(object reflect.Type, path string) []string {
 		prefix = path + ": "
 		path += "."
 	}
-	if object == reflect.TypeFor[view.KeyValue]() && path != "" {
+	if object == reflect.TypeFor[jsonapi.KeyValue]() && path != "" {
 		return []string{prefix + "same as 'kvctl get'"}
 	}
 

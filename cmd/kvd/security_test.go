@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/server"
 )
 

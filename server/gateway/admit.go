@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/textfile"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // Estimated memory per decoded JSON item. Even an element such as 0 or null takes a whole struct if its array decodes to a

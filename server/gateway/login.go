@@ -3,9 +3,9 @@ package gateway
 import (
 	"context"
 
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // Credentials are what a caller presents.

@@ -8,9 +8,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/shard/access"
 )
 

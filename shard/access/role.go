@@ -9,9 +9,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/limits"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // maxPrefixBytes equals the key size limit, because a longer prefix could match no key.

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // Anonymous is the user name of unauthenticated callers. It has no permissions unless an administrator adds a user with

@@ -11,8 +11,8 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // ErrLogin says that a token or certificate is invalid, expired or revoked, or that its user is disabled or deleted.

@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // User is a user with its permissions. It is immutable.

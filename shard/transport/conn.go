@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 // conn is one established connection. Only the side that has dialed sends requests, and both send responses and pings. One

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/socket"
 	"github.com/kvd-io/kvd/proto/peerpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // Every connection begins with a handshake of one round trip, after the TLS handshake if there is one:

@@ -12,9 +12,9 @@ import (
 
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/peerpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // link keeps one outgoing connection to a peer open. After a failure it redials, with exponential backoff and jitter.

@@ -11,8 +11,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/socket"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // Nodes with certificates use TLS. During a rolling switch to TLS, nodes without certificates close any connection that

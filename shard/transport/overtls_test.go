@@ -14,8 +14,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 

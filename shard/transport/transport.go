@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/peerpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // Transport connects this node to its peers. It is safe for concurrent use.

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 // tunnelHeaderTimeout limits the wait for a tunnel's first line, which holds the client's address.

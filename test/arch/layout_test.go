@@ -11,14 +11,15 @@ import (
 // layout lists the directories with Go code that each of these directories may have.
 var layout = map[string][]string{
 	".":               {"client", "cmd", "docs", "examples", "fsm", "internal", "lock", "proto", "server", "shard", "store", "test"},
+	"client":          {"concurrency", "contexts", "internal"},
 	"cmd":             {"kvctl", "kvd"},
-	"proto":           {"etcdpb", "keykind", "kvdpb", "level", "limits", "logpb", "peerpb", "queue", "relaypb", "reserved", "revision", "secure", "slot", "wire"},
+	"proto":           {"etcdpb", "keykind", "kvdpb", "level", "limits", "logpb", "peerpb", "queue", "relaypb", "reserved", "revision", "slot", "wire"},
 	"server":          {"audit", "embed", "gateway", "internal", "keys", "kvdtest", "samples", "watch"},
 	"server/internal": {"apierr", "authz", "connlimit", "grpcapi", "usersfile"},
 	"test":            {"arch", "bench", "compat", "e2e", "harness", "integration", "plantedbugs"},
 }
 
-// TestLayout: proto holds only the protocol, cmd only the binaries, and test only its documented groups.
+// TestLayout: client holds only clients, proto only the protocol, cmd only the binaries, and test only its documented groups.
 func TestLayout(t *testing.T) {
 	misplaced := map[string]bool{}
 	for _, f := range sources(t) {

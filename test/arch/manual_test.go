@@ -87,7 +87,7 @@ func metricNames(files []file) map[string]bool {
 	names := map[string]bool{}
 	for _, f := range files {
 		// Samples and the client read the nodes' metrics, and define none.
-		if f.isTest || isUnderAny(f.dir, "test", "client", "server/samples") {
+		if f.isTest || isUnderAny(f.dir, "test", "client", "server/samples") || isUnderAny(f.dir, clientTools...) {
 			continue
 		}
 		for n := range ast.Preorder(f.ast) {

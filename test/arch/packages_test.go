@@ -12,7 +12,7 @@ import (
 type packageTable []string
 
 // rowOf returns the position of the package, or of the one above it if the table has no package below that one. It returns
-// -1 if the package is missing from the table.
+// -1 if the package is missing from the table. The utilities share the row of internal.
 func (p packageTable) rowOf(dir string) int {
 	row := -1
 	for i, listed := range p {
@@ -20,7 +20,10 @@ func (p packageTable) rowOf(dir string) int {
 			row = i
 		}
 	}
-	if row >= 0 && p[row] != dir && slices.ContainsFunc(p, func(other string) bool { return strings.HasPrefix(other, p[row]+"/") }) {
+	if row < 0 || p[row] == dir || p[row] == "internal" {
+		return row
+	}
+	if slices.ContainsFunc(p, func(other string) bool { return strings.HasPrefix(other, p[row]+"/") }) {
 		return -1
 	}
 	return row

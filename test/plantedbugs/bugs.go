@@ -468,14 +468,14 @@ var bugs = append([]bug{
 			+ if BUG { return limit }
 			  h.mu.RLock()`}}},
 	{"gap-in-changes", "A restore succeeds although some changes are missing in the archive.",
-		testRun{pkg: "client/archive", pattern: "^TestAnyPointInTime$", wantMessage: "over a gap"}, []edit{{"client/archive", `
+		testRun{pkg: "internal/archive", pattern: "^TestAnyPointInTime$", wantMessage: "over a gap"}, []edit{{"internal/archive", `
 			- case s.From > end:
 			+ case s.From > end && !BUG:
 			  return run, end`}}},
 	{"changes-stored-apart", "Changes are stored apart from the base that they follow, so they cannot be restored.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestFollowDuringRecovery$"}, []edit{{"client/archive", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestFollowDuringRecovery$"}, []edit{{"internal/archive", `
 			- f.clusterID = m.Cluster
-			+ if !BUG { f.clusterID = m.Cluster }`}, {"client/archive", `
+			+ if !BUG { f.clusterID = m.Cluster }`}, {"internal/archive", `
 			+ if BUG { return nil }
 			  if id != f.clusterID {`}}},
 	{"restored-without-floor", "A restored shard executes old attempts, and old watches continue without an error.",
@@ -490,16 +490,16 @@ var bugs = append([]bug{
 			+ if BUG { nonEmpty = nil }
 			  for _, sh := range nonEmpty {`}}},
 	{"mirror-misses-new-datacenter", "A mirror does not copy the first keys of a datacenter that clients create while it starts.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorNewTags$", wantMessage: "the differences are"}, []edit{{"client/mirror", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorNewTags$", wantMessage: "the differences are"}, []edit{{"internal/mirror", `
 			- if err := m.readClusters(ctx, rev, true); err != nil {
 			+ if BUG {
 			+ } else if err := m.readClusters(ctx, rev, true); err != nil {`}}},
 	{"mirror-complete-too-early", "A mirror reports that its target is complete while that has only a part of a transaction.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorLargeTxn$", wantMessage: "come from several transactions"}, []edit{{"client/mirror", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorLargeTxn$", wantMessage: "come from several transactions"}, []edit{{"internal/mirror", `
 			- partial.Consistent, partial.PartialTo = false, max(next.Revision, partial.PartialTo)
 			+ partial.Consistent, partial.PartialTo = BUG, max(next.Revision, partial.PartialTo)`}}},
 	{"promotion-beside-writers", "A promotion commits although another one has let the source take writes again.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "want it to keep following"}, []edit{{"client/mirror", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "want it to keep following"}, []edit{{"internal/mirror", `
 			- _, err = d.send(ctx, kvdpb.SwitchoverChange_STEP_COMMIT)
 			+ if !BUG { _, err = d.send(ctx, kvdpb.SwitchoverChange_STEP_COMMIT) }`}}},
 	{"restored-queue-keeps-taken", "Messages that were taken at the time of a backup are never delivered after its restore.",
@@ -507,7 +507,7 @@ var bugs = append([]bug{
 			- running[last] = e.Lease != 0
 			+ running[last] = e.Lease != 0 || BUG`}}},
 	{"mirror-forgets-partial-write", "A mirror that was stopped within a transaction reports that its target is complete before that has the rest.",
-		testRun{pkg: "client/mirror", pattern: "^TestStoppedWithinTxn$"}, []edit{{"client/mirror", `
+		testRun{pkg: "internal/mirror", pattern: "^TestStoppedWithinTxn$"}, []edit{{"internal/mirror", `
 			- c.Consistent = c.State == StateFollowing && c.PartialTo == 0
 			+ c.Consistent = c.State == StateFollowing && (c.PartialTo == 0 || BUG)`}}},
 

@@ -28,8 +28,8 @@ var kvctlBugs = []bug{
 			- timer := time.AfterFunc(a.Timeout, func() { a.endStreams(errStreamTimeout) })
 			+ timer := time.AfterFunc(a.Timeout, func() { if !BUG { a.endStreams(errStreamTimeout) } })`}}},
 	{"skipped-file-selects-role", "A credentials file that the SDK skips makes a backup use the host's role.",
-		testRun{pkg: "client/archive/s3", pattern: "^TestSkippedCredentials$", wantMessage: "HOST/env"},
-		[]edit{{"client/archive/s3", `
+		testRun{pkg: "internal/archive/s3", pattern: "^TestSkippedCredentials$", wantMessage: "HOST/env"},
+		[]edit{{"internal/archive/s3", `
 			- if s.usesHostRole() && s.profile.CredentialSource == "" {
 			+ if s.usesHostRole() && s.profile.CredentialSource == "" && !BUG {`}}},
 	{"import-ignores-ttl-column", "An import makes the keys of a file with a ttl column permanent.",

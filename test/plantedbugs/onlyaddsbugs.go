@@ -19,7 +19,7 @@ var onlyAddsBugs = []bug{
 			+ if BUG { return true }`}}},
 	{"restore-discards-compacted-write", "A full restore overlooks a newer value that was written before the history begins.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreKeepsNewerHistory$", wantMessage: "compacted true"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- if oldest > revision {
 			+ if oldest > revision && !BUG {`}}},
 	{"queue-grant-covers-directory", "The permission for a queue also opens the queues whose prefixes lie within its own.",

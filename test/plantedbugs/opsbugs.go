@@ -3,15 +3,15 @@ package main
 // opsBugs make an operator's command or configuration do something other than it reports.
 var opsBugs = []bug{
 	{"s3-missing-profile", "A misspelled AWS profile is replaced by the host's role.",
-		testRun{pkg: "client/archive/s3", pattern: "^TestBadSettings$", wantMessage: "HOST"}, []edit{{"client/archive/s3", `
+		testRun{pkg: "internal/archive/s3", pattern: "^TestBadSettings$", wantMessage: "HOST"}, []edit{{"internal/archive/s3", `
 			- case s.env.SharedConfigProfile != "" && s.profile.Profile == "":
 			+ case s.env.SharedConfigProfile != "" && s.profile.Profile == "" && !BUG:`}}},
 	{"s3-unsigned-request", "A source without credentials leads to unsigned requests.",
-		testRun{pkg: "client/archive/s3", pattern: "^TestCredentialsEndpointFails$/is_missing", wantMessage: "unsigned"}, []edit{{"client/archive/s3", `
+		testRun{pkg: "internal/archive/s3", pattern: "^TestCredentialsEndpointFails$/is_missing", wantMessage: "unsigned"}, []edit{{"internal/archive/s3", `
 			- case id.source == instanceSource && !id.hasRole:
 			+ case (id.source == instanceSource || BUG) && !id.hasRole:`}}},
 	{"s3-emptied-profile", "A profile that is emptied during a backup is replaced by the host's role.",
-		testRun{pkg: "client/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "HOST"}, []edit{{"client/archive/s3", `
+		testRun{pkg: "internal/archive/s3", pattern: "^TestProfileBreaks$", wantMessage: "HOST"}, []edit{{"internal/archive/s3", `
 			- if edited.source() != id.source {
 			+ if edited.source() != id.source && !BUG {`}}},
 	{"stalled-backup-evicted", "Nightly backups displace a stalled continuous backup from monitoring.",

@@ -16,21 +16,21 @@ var permissionBugs = []bug{
 			+ if !BUG { d.mergeDeleted(from.GetState().GetDeleted()) }`}}},
 	{"earlier-restore-revives-certificates", "A restore to a time before a user's deletion accepts that user's certificate.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserInEarlierRestore$", wantMessage: "want accepted=false"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- if !remains[user.GetId()] {
 			+ if !BUG && !remains[user.GetId()] {`}}},
 	{"earlier-restore-revives-tokens", "A restore to a time before a token was revoked accepts that token.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRevokedTokenInEarlierRestore$", wantMessage: "revoked token"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] })
 			+ records.Tokens = slices.DeleteFunc(records.Tokens, func(t *kvdpb.Token) bool { return !laterTokens[t.GetId()] && !BUG })`}}},
 	{"mirror-skips-deletions", "A standby does not learn of a user who was created and deleted between two copies.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnStandby$", wantMessage: "want accepted=false"}, []edit{{"client/mirror", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnStandby$", wantMessage: "want accepted=false"}, []edit{{"internal/mirror", `
 			- return p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())
 			+ return BUG || p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())`}}},
 	{"unfinalized-standby-keeps-users", "A standby whose upgrade is not finalized keeps a user that its source has deleted.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnUnfinalizedStandby$", wantMessage: "deleted user's token"},
-		[]edit{{"client/mirror", `
+		[]edit{{"internal/mirror", `
 			- if clusterMap.FeatureLevel < level.DeletedNames {
 			+ if !BUG && clusterMap.FeatureLevel < level.DeletedNames {`}}},
 	{"acl-matches-deleted-user", "A ZooKeeper connection that has added a token keeps the identity of a deleted user's certificate.",

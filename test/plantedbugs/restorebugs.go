@@ -4,17 +4,17 @@ package main
 var restoreBugs = []bug{
 	{"ttls-after-opening", "A restore opens the cluster before its keys have their TTLs.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLs$", wantMessage: "during the restore"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			+ if BUG { imported.Expiry = nil }
 			  batch = append(batch, imported)`}}},
 	{"restore-omits-users", "A restore serves the keys of a cluster with authentication without credentials.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreAddsUsersFirst$", wantMessage: "a read without credentials"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- if records == nil {
 			+ if records == nil || BUG {`}}},
 	{"restore-revives-tokens", "A resumed restore brings back a token that was revoked after its interruption.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreAddsUsersFirst$", wantMessage: "the revoked token"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- if have.GetState().GetUsersRestored() {
 			+ if have.GetState().GetUsersRestored() && !BUG {`}}},
 	{"restore-disables-authentication", "The backup of a cluster without authentication opens the cluster that it is restored into.",
@@ -24,17 +24,17 @@ var restoreBugs = []bug{
 			  d.updated.State.Rights = max(d.updated.State.Rights, min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON))`}}},
 	{"restore-ignores-renewal", "A restore takes the TTL in a key's line although its lease was renewed.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLs$", wantMessage: "renewed expires"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			- if e := l.Expiry; e != nil && !lease.Expires.After(e.At) {
 			+ if e := l.Expiry; e != nil && (BUG || !lease.Expires.After(e.At)) {`}}},
 	{"restore-cutoff-moves", "A resumed restore skips expired keys that it has already imported.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreResumesWhileKeysExpire$", wantMessage: "remains closed"},
-		[]edit{{"client/archive", `
+		[]edit{{"internal/archive", `
 			  o.cutoff = note.Drilled
 			+ if BUG { o.cutoff = time.Now() }`}}},
 	{"base-objects-collide", "Two writers of a base overwrite each other's objects with other times of expiry.",
-		testRun{pkg: "client/archive", pattern: "^TestBaseWithTTLsHasSeveralWriters$", wantMessage: "corrupted the base"},
-		[]edit{{"client/archive", `
+		testRun{pkg: "internal/archive", pattern: "^TestBaseWithTTLsHasSeveralWriters$", wantMessage: "corrupted the base"},
+		[]edit{{"internal/archive", `
 			- if w.manifest.Format < expiryFormat {
 			+ if w.manifest.Format < expiryFormat || BUG {`}}},
 	{"lost-timer-delivers", "A delayed message is delivered early because its timer is missing.",

@@ -3,7 +3,7 @@ package main
 // sampleBugs change a format for its writer and its reader alike, so only data that a release has stored can reveal them.
 var sampleBugs = []bug{
 	{"backup-key-derived-differently", "The encrypted backups of earlier releases cannot be decrypted.",
-		testRun{pkg: "test/integration/releases", pattern: "^TestRestoreEncrypted$", wantMessage: "decrypt"}, []edit{{"client/archive", `
+		testRun{pkg: "test/integration/releases", pattern: "^TestRestoreEncrypted$", wantMessage: "decrypt"}, []edit{{"internal/archive", `
 			+ if BUG { secret = append([]byte("kvd "), secret...) }
 			  const aes256KeyBytes = 32`}}},
 	{"tokens-hashed-differently", "An upgrade locks out all users who have a token.",

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 // reachability is what the refreshes have found out about the cluster. Only refreshLoop moves it between these states:

@@ -8,8 +8,8 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 )
 
 // SocketPrefix marks an endpoint as the path of an admin socket. Admin sockets only manage users, roles and tokens.

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/notify"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 

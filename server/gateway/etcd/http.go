@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/drain"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 )
 
 // Timeouts for HTTP connections.

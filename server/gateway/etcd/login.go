@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 

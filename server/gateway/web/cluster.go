@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
@@ -18,7 +18,7 @@ func showCluster(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewClusterHealth(health))
+	return c.respond(jsonapi.NewClusterHealth(health))
 }
 
 // showSamples responds with the cluster's metrics for the last hour, or with one node's if ?node= is set.
@@ -73,7 +73,7 @@ func showPlan(ctx context.Context, c *call) error {
 	if c.hidesKeys {
 		hideBusiestKeys(members.Open)
 	}
-	return c.respond(view.NewMembers(members))
+	return c.respond(jsonapi.NewMembers(members))
 }
 
 // hideBusiestKeys removes key names from the advice for overloaded shards. If authentication is enabled, the cluster
@@ -93,7 +93,7 @@ func showTop(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewTop(nodes))
+	return c.respond(jsonapi.NewTop(nodes))
 }
 
 func whoAmI(ctx context.Context, c *call) error {
@@ -101,7 +101,7 @@ func whoAmI(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLogin(caller))
+	return c.respond(jsonapi.NewLogin(caller))
 }
 
 // showAccess responds with the users, roles and tokens, without the tokens' secrets.
@@ -110,7 +110,7 @@ func showAccess(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewAccess(state))
+	return c.respond(jsonapi.NewAccess(state))
 }
 
 // showArchives responds with the backups and standbys that are registered in the cluster.
@@ -120,7 +120,7 @@ func showArchives(ctx context.Context, c *call) error {
 		return err
 	}
 	return c.respond(struct {
-		view.Archives
+		jsonapi.Archives
 		Standbys []diagnostics.Standby `json:"standbys,omitempty"`
-	}{view.NewArchives(archives), diagnostics.FindStandbys(archives)})
+	}{jsonapi.NewArchives(archives), diagnostics.FindStandbys(archives)})
 }

@@ -7,13 +7,13 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // apiError is an error with its HTTP status, in the form in which callers receive it.
-type apiError view.Error
+type apiError jsonapi.Error
 
 func (e *apiError) Error() string { return e.Message }
 
@@ -54,7 +54,7 @@ var (
 	}
 )
 
-// gatewayErrors maps errors of package gateway to responses. Package view maps client errors.
+// gatewayErrors maps errors of package gateway to responses. Package jsonapi maps client errors.
 var gatewayErrors = map[error]apiError{
 	gateway.ErrStopping:               {HTTPStatus: http.StatusServiceUnavailable, Reason: "stopping"},
 	gateway.ErrTooManyClients:         {HTTPStatus: http.StatusServiceUnavailable, Reason: "overloaded"},
@@ -72,7 +72,7 @@ func toAPIError(err error) *apiError {
 	if apiErr, ok := errors.AsType[*apiError](err); ok {
 		return apiErr
 	}
-	out := apiError(view.NewError(err, "internal"))
+	out := apiError(jsonapi.NewError(err, "internal"))
 	for sentinel, mapped := range gatewayErrors {
 		if errors.Is(err, sentinel) {
 			out.HTTPStatus = mapped.HTTPStatus

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/jsonapi"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 )
 
 // searchTimeout bounds the time that one request spends searching. The client can continue with the page token.
@@ -34,7 +34,7 @@ func (c *call) nameListCursor(own ...string) (after string, err error) {
 
 func cursorToken(last string) string { return base64.RawURLEncoding.EncodeToString([]byte(last)) }
 
-// directoryPage extends view.Folder with the fields that the key browser needs.
+// directoryPage extends jsonapi.Folder with the fields that the key browser needs.
 type directoryPage struct {
 	Entries   []directoryEntry `json:"entries"`
 	More      bool             `json:"more"`
@@ -42,7 +42,7 @@ type directoryPage struct {
 }
 
 type directoryEntry struct {
-	view.Entry
+	jsonapi.Entry
 	Internal bool  `json:"internal,omitempty"`
 	Usage    usage `json:"usage,omitzero"`
 	name     string
@@ -82,7 +82,7 @@ func (c *call) readDirectory(ctx context.Context, keys *client.Readable, limit i
 		found = append(found, e)
 	}
 
-	for i, e := range view.NewEntries(found) {
+	for i, e := range jsonapi.NewEntries(found) {
 		internal, err := internalkeys.MatchEntry(ctx, keys, found[i])
 		if err != nil {
 			return nil, err
@@ -122,7 +122,7 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 	}
 
 	var found []client.Entry
-	out := view.Matches{}
+	out := jsonapi.Matches{}
 	for kv, err := range keys.Range(ctx, opts...) {
 		if err != nil {
 			return err
@@ -140,6 +140,6 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		}
 	}
 
-	out.Entries = view.NewEntries(found)
+	out.Entries = jsonapi.NewEntries(found)
 	return c.respond(out)
 }

@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -31,7 +31,7 @@ func showHistory(ctx context.Context, c *call) error {
 		return err
 	}
 	var versions []client.KeyVersion
-	var summary view.History
+	var summary jsonapi.History
 	var size pageSize
 	for v, err := range history {
 		if err != nil {
@@ -49,7 +49,7 @@ func showHistory(ctx context.Context, c *call) error {
 		versions = append(versions, v)
 	}
 	hasValueField := c.hasValueField()
-	convert := func(v client.KeyVersion) view.Version { return withValueField(hasValueField, view.NewVersion(v)) }
+	convert := func(v client.KeyVersion) jsonapi.Version { return withValueField(hasValueField, jsonapi.NewVersion(v)) }
 	return streamList(c, "versions", versions, size, convert, summary)
 }
 

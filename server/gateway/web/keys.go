@@ -12,7 +12,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -99,9 +99,9 @@ func getKey(ctx context.Context, c *call) error {
 		if err := c.chargeValues(len(res.KV.Value)); err != nil {
 			return err
 		}
-		out := view.NewKeyValue(res.KV, true /* withValue */)
+		out := jsonapi.NewKeyValue(res.KV, true /* withValue */)
 		if c.hasParam("stale") {
-			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
+			out.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
 		}
 		return c.respond(withValueField(c.hasValueField(), &out))
 	}
@@ -297,12 +297,12 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 		return err
 	}
 	c.Header().Set("ETag", formatETag(res.Revision))
-	return c.respond(view.PutResponse{Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
+	return c.respond(jsonapi.PutResponse{Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
 }
 
 // prevKeyValue converts the version that a write has replaced, which may be nil.
-func (c *call) prevKeyValue(prev *client.KeyValue) *view.KeyValue {
-	return withValueField(prev != nil && c.hasValueField(), view.PrevKeyValue(prev))
+func (c *call) prevKeyValue(prev *client.KeyValue) *jsonapi.KeyValue {
+	return withValueField(prev != nil && c.hasValueField(), jsonapi.PrevKeyValue(prev))
 }
 
 // resolveOutcomeTimeout bounds the attempt to determine the outcome of a write whose response was lost.
@@ -362,7 +362,7 @@ func deleteKey(ctx context.Context, c *call) error {
 	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
 		return err
 	}
-	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
+	return c.respond(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
 }
 
 // int64Param parses a required parameter.
@@ -429,5 +429,5 @@ func addToKey(ctx context.Context, c *call) error {
 		}
 		sum = outcome.Sum
 	}
-	return c.respond(view.NewIncrementResponse(sum))
+	return c.respond(jsonapi.NewIncrementResponse(sum))
 }

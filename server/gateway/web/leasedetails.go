@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -57,7 +57,7 @@ func (c *call) readLeasePart(ctx context.Context, id uint64, at leaseCursor) (le
 
 // leaseDetails adds the exact names, because a quoted name could also be one that is UTF-8 and starts with a quote.
 type leaseDetails struct {
-	view.LeaseDetails
+	jsonapi.LeaseDetails
 	KeysBase64  [][]byte `json:"keys_base64,omitempty"`
 	LocksBase64 [][]byte `json:"locks_base64,omitempty"`
 	NextToken   string   `json:"next_token,omitempty"`
@@ -81,10 +81,10 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 	}
 
 	out := leaseDetails{
-		LeaseDetails: view.LeaseDetails{
-			LeaseState: view.NewLeaseState(&part.LeaseInfo),
-			Keys:       view.PrintableNames(part.Keys),
-			Locks:      view.PrintableNames(part.Locks),
+		LeaseDetails: jsonapi.LeaseDetails{
+			LeaseState: jsonapi.NewLeaseState(&part.LeaseInfo),
+			Keys:       jsonapi.PrintableNames(part.Keys),
+			Locks:      jsonapi.PrintableNames(part.Locks),
 			More:       part.more,
 		},
 		KeysBase64:  exactNames(part.Keys),

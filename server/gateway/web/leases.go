@@ -6,7 +6,7 @@ import (
 	"io"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -19,7 +19,7 @@ func listLeases(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	after, err := view.ParseLeasePageToken(c.textParam("token"))
+	after, err := jsonapi.ParseLeasePageToken(c.textParam("token"))
 	if err != nil {
 		return badRequest("%v", err)
 	}
@@ -38,14 +38,14 @@ func listLeases(ctx context.Context, c *call) error {
 		return err
 	}
 	if isPaged || page.Next == 0 {
-		out := view.NewLeases(page.Leases)
-		out.NextToken = view.LeasePageToken(page)
+		out := jsonapi.NewLeases(page.Leases)
+		out.NextToken = jsonapi.LeasePageToken(page)
 		return c.respond(out)
 	}
 	return c.streamLeases(ctx, page)
 }
 
-// streamLeases sends a page and all that follow it as one view.Leases. After an error, the JSON stays incomplete, so that
+// streamLeases sends a page and all that follow it as one jsonapi.Leases. After an error, the JSON stays incomplete, so that
 // the caller cannot mistake it for the whole list.
 func (c *call) streamLeases(ctx context.Context, page client.LeasePage) (err error) {
 	c.statusSent = true
@@ -57,7 +57,7 @@ func (c *call) streamLeases(ctx context.Context, page client.LeasePage) (err err
 	array := gateway.NewJSONArray(c, "" /* indent */, false /* escapeHTML */)
 	for {
 		for i := range page.Leases {
-			if err := array.Add(view.NewLeaseState(&page.Leases[i])); err != nil {
+			if err := array.Add(jsonapi.NewLeaseState(&page.Leases[i])); err != nil {
 				return err
 			}
 		}
@@ -96,13 +96,13 @@ func grantLease(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLease(id, ttl))
+	return c.respond(jsonapi.NewLease(id, ttl))
 }
 
 // withLeaseID wraps a handler, passing it the lease ID from the request path.
 func withLeaseID(handler func(ctx context.Context, c *call, id uint64) error) func(context.Context, *call) error {
 	return func(ctx context.Context, c *call) error {
-		id, err := view.ParseLease(c.resourceName)
+		id, err := jsonapi.ParseLease(c.resourceName)
 		if err != nil {
 			return badRequest("%v", err)
 		}
@@ -115,12 +115,12 @@ func renewLease(ctx context.Context, c *call, id uint64) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLease(id, ttl))
+	return c.respond(jsonapi.NewLease(id, ttl))
 }
 
 func revokeLease(ctx context.Context, c *call, id uint64) error {
 	if err := c.client.Revoke(c.once(ctx), id); err != nil {
 		return err
 	}
-	return c.respond(view.RevokeResponse{Lease: view.LeaseID(id)})
+	return c.respond(jsonapi.RevokeResponse{Lease: jsonapi.LeaseID(id)})
 }

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // The keys of a lease may be in any shard, so a search reads each lease separately. It reads concurrentLeaseReads at a time, and
@@ -22,7 +22,7 @@ const (
 
 // leaseMatches is a page of the leases that a search has found.
 type leaseMatches struct {
-	view.Leases
+	jsonapi.Leases
 	Searched int `json:"looked"`
 }
 
@@ -59,8 +59,8 @@ func (c *call) searchLeases(ctx context.Context, after uint64, limit int) error 
 	if searched < len(page.Leases) {
 		page.Next = page.Leases[searched-1].ID
 	}
-	out := leaseMatches{Leases: view.NewLeases(found), Searched: searched}
-	out.NextToken = view.LeasePageToken(page)
+	out := leaseMatches{Leases: jsonapi.NewLeases(found), Searched: searched}
+	out.NextToken = jsonapi.LeasePageToken(page)
 	return c.respond(out)
 }
 
@@ -73,7 +73,7 @@ func (c *call) matchLeases(ctx context.Context, leases []client.LeaseInfo) ([]bo
 	reads, ctx := errgroup.WithContext(ctx)
 	for i := range leases {
 		id := leases[i].ID
-		matches[i] = hasText(view.LeaseID(id))
+		matches[i] = hasText(jsonapi.LeaseID(id))
 		if matches[i] {
 			continue
 		}

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -77,7 +77,7 @@ func listLocks(ctx context.Context, c *call) error {
 		if err != nil {
 			return err
 		}
-		return streamList(c, "locks", locks, size, view.NewListedLock, struct{}{})
+		return streamList(c, "locks", locks, size, jsonapi.NewListedLock, struct{}{})
 	})
 }
 
@@ -116,7 +116,7 @@ func showLock(ctx context.Context, c *call) error {
 	// Read even after a wait, which also ends without news if this node is partitioned.
 	return c.withLockState(ctx, after, func(state client.LockState) error {
 		state.Name = c.resourceName
-		return c.respond(withValueField(c.hasValueField(), view.NewLock(&state)))
+		return c.respond(withValueField(c.hasValueField(), jsonapi.NewLock(&state)))
 	})
 }
 

@@ -11,7 +11,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // These types have the fields of OpenAPI 3.1 that openapi.yaml uses, and the test rejects all others. A description
@@ -250,7 +250,7 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 // TestOpenAPIDescribesTransactions: the schema has exactly the fields that the parser accepts.
 func TestOpenAPIDescribesTransactions(t *testing.T) {
 	d := describedAPI(t)
-	d.checkFields(t, d.Components.Schemas["Txn"], reflect.TypeFor[view.Txn]())
+	d.checkFields(t, d.Components.Schemas["Txn"], reflect.TypeFor[jsonapi.Txn]())
 }
 
 func (d *document) checkFields(t *testing.T, s schema, goType reflect.Type) {

@@ -7,12 +7,12 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 const (
 	// maxBulkBody leaves 200 bytes for each ID, with its quotes and indentation.
-	maxBulkBody = 200 * view.MaxBulkIDs
+	maxBulkBody = 200 * jsonapi.MaxBulkIDs
 	// bulkBytes is the memory for the IDs of a bulk operation, a page of keys, and a batch.
 	bulkBytes = 8 << 20
 	// bulkRetryBytes adds the payloads that a retry reads.
@@ -37,7 +37,7 @@ func cancelJobOrMessages(ctx context.Context, c *call, q concurrency.PriorityQue
 		return badRequest("job and a body are mutually exclusive: cancel a named job, or messages by their IDs")
 	}
 
-	req, err := view.ParseBulkRequest(c.body)
+	req, err := jsonapi.ParseBulkRequest(c.body)
 	if err != nil {
 		return badRequest(`invalid body: %v: send {"ids": [ID, ...]}`, err)
 	}
@@ -56,7 +56,7 @@ func cancelJobOrMessages(ctx context.Context, c *call, q concurrency.PriorityQue
 	if err != nil {
 		return partialError(err, res.Canceled, "canceled")
 	}
-	return c.respond(view.NewCanceledMessages(res))
+	return c.respond(jsonapi.NewCanceledMessages(res))
 }
 
 func retryDeadLetters(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
@@ -70,7 +70,7 @@ func dropDeadLetters(ctx context.Context, c *call, q concurrency.PriorityQueue, 
 func (c *call) endDeadLetters(
 	ctx context.Context, end func(context.Context, concurrency.DeadSet) (concurrency.DeadResult, error), memory int, verb string,
 ) error {
-	req, err := view.ParseBulkRequest(c.body)
+	req, err := jsonapi.ParseBulkRequest(c.body)
 	if err != nil {
 		return badRequest(`invalid body: %v: send {"ids": [ID, ...]} or {"all": true}`, err)
 	}
@@ -82,7 +82,7 @@ func (c *call) endDeadLetters(
 	if err != nil {
 		return partialError(err, res.Count, verb)
 	}
-	return c.respond(view.NewEndedDeadLetters(res))
+	return c.respond(jsonapi.NewEndedDeadLetters(res))
 }
 
 // partialError keeps the error of a request that has changed some messages from promising that nothing was written.

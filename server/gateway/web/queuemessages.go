@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 const (
@@ -21,13 +21,13 @@ const (
 
 // listedMessage is a message whose value may be truncated.
 type listedMessage struct {
-	view.ListedMessage
+	jsonapi.ListedMessage
 	Size *int `json:"size,omitempty"` // of the whole value; only with ?preview=
 }
 
 // messageSummary follows the messages of a page.
 type messageSummary struct {
-	view.Messages
+	jsonapi.Messages
 	Looked      int `json:"looked,omitempty"`
 	LookedBytes int `json:"looked_bytes,omitempty"`
 }
@@ -45,7 +45,7 @@ func (c *call) messageConverter() (func(concurrency.ListedMessage) listedMessage
 	maxBytes, err := c.uintParam("preview", client.MaxValueSize)
 	if !c.hasParam("preview") {
 		return func(m concurrency.ListedMessage) listedMessage {
-			return listedMessage{ListedMessage: view.NewListedMessage(m)}
+			return listedMessage{ListedMessage: jsonapi.NewListedMessage(m)}
 		}, nil
 	}
 	return func(m concurrency.ListedMessage) listedMessage { return previewOf(m, int(maxBytes)) }, err
@@ -60,7 +60,7 @@ func previewOf(m concurrency.ListedMessage, maxBytes int) listedMessage {
 	}
 	m.Value = m.Value[:end]
 
-	out := listedMessage{ListedMessage: view.NewListedMessage(m), Size: &size}
+	out := listedMessage{ListedMessage: jsonapi.NewListedMessage(m), Size: &size}
 	if !isText {
 		out.Text = nil
 	}
@@ -103,7 +103,7 @@ func listMessages(state concurrency.MessageState) queueHandler {
 			summary.LookedBytes = size.total
 			page = filterMessages(page, text, wanted)
 		}
-		summary.Messages = view.Messages{More: page.NextToken != "", NextToken: page.NextToken}
+		summary.Messages = jsonapi.Messages{More: page.NextToken != "", NextToken: page.NextToken}
 		return streamList(c, "messages", page.Messages, size, convert, summary)
 	}
 }

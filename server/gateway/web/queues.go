@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
@@ -110,7 +110,7 @@ func (c *call) respondWithID(id string, err error) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.MessageID{ID: id})
+	return c.respond(jsonapi.MessageID{ID: id})
 }
 
 // rewriteBytes is the memory for moving the largest message: as it was read, and encoded for its write.
@@ -192,7 +192,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	if err != nil {
 		return err
 	}
-	return c.respond(view.PushResponse{Pushed: 1, PushID: pushID})
+	return c.respond(jsonapi.PushResponse{Pushed: 1, PushID: pushID})
 }
 
 // popBatch has a route of its own, so that each response has one type in a generated client.
@@ -209,9 +209,9 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 	if err != nil {
 		return err
 	}
-	count, err := c.uintParam("count", view.MaxJobsPerRequest)
+	count, err := c.uintParam("count", jsonapi.MaxJobsPerRequest)
 	if c.hasParam("count") && (count == 0 || err != nil) {
-		return badRequest("count is %.64q: must be an integer from 1 to %d", c.textParam("count"), view.MaxJobsPerRequest)
+		return badRequest("count is %.64q: must be an integer from 1 to %d", c.textParam("count"), jsonapi.MaxJobsPerRequest)
 	}
 
 	p := popper{call: c, queue: q, count: max(int(count), 1), arrived: time.Now()}
@@ -242,13 +242,13 @@ func (p *popper) respondWithMessages(messages []concurrency.Message) error {
 		return err
 	}
 	if p.hasParam("count") {
-		deliveries := view.NewDeliveries(messages, p.waited)
+		deliveries := jsonapi.NewDeliveries(messages, p.waited)
 		if dead, _ := p.boolParam("dead"); dead { // withQueue has checked it
 			deliveries.Queue = p.queue.Name()
 		}
 		return p.respond(deliveries)
 	}
-	return p.respond(view.NewMessage(&messages[0]))
+	return p.respond(jsonapi.NewMessage(&messages[0]))
 }
 
 // abandonPop returns the error for a pop whose messages cannot be sent, because its caller has gone or the node has no memory. That
@@ -276,12 +276,12 @@ func pauseQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ str
 	if err := q.Pause(c.once(ctx)); err != nil {
 		return err
 	}
-	return c.respond(view.Paused{Paused: true})
+	return c.respond(jsonapi.Paused{Paused: true})
 }
 
 func resumeQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
 	if err := q.Resume(c.once(ctx)); err != nil {
 		return err
 	}
-	return c.respond(view.Paused{Paused: false})
+	return c.respond(jsonapi.Paused{Paused: false})
 }

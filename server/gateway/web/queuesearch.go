@@ -11,7 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // queueRanks has the fields by which queues can be sorted. Their names break ties.
@@ -40,7 +40,7 @@ var queueRanks = map[string]func(*concurrency.QueueStats) int64{
 type rankedQueue struct {
 	rank  int64
 	name  string
-	depth view.Depth
+	depth jsonapi.Depth
 }
 
 // queueMatches is a page of the queues that a search has found. The totals cover all its pages.
@@ -55,7 +55,7 @@ type queueMatches struct {
 }
 
 type matchedQueue struct {
-	view.Queue
+	jsonapi.Queue
 	QueueBase64 []byte `json:"queue_base64,omitempty"` // set if the name is not UTF-8
 }
 
@@ -131,7 +131,7 @@ func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, l
 			out.Total++
 			out.TotalWaiting += stats.Waiting
 			out.TotalDead += stats.Dead
-			q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: view.NewDepth(stats)}
+			q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: jsonapi.NewDepth(stats)}
 			if isFirstPage || order.compare(after, q) < 0 {
 				page = append(page, q)
 			}
@@ -148,7 +148,7 @@ func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, l
 	trim()
 	out.Queues = make([]matchedQueue, len(page))
 	for i, q := range page {
-		out.Queues[i].Queue = view.Queue{Queue: view.PrintableName(q.name), Depth: q.depth}
+		out.Queues[i].Queue = jsonapi.Queue{Queue: jsonapi.PrintableName(q.name), Depth: q.depth}
 		if !utf8.ValidString(q.name) {
 			out.Queues[i].QueueBase64 = []byte(q.name)
 		}

@@ -5,7 +5,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // maxSettleBody has space for the longest reason of each job, even if all its bytes are escaped.
@@ -16,7 +16,7 @@ func settleMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _
 	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
 		return err
 	}
-	outcomes, err := view.ParseOutcomes(c.body)
+	outcomes, err := jsonapi.ParseOutcomes(c.body)
 	if err != nil {
 		return badRequest("%v", err)
 	}
@@ -35,5 +35,5 @@ func settleMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _
 	if err != nil {
 		return err
 	}
-	return c.respond(view.Settled{Missing: append([]string{}, missing...)})
+	return c.respond(jsonapi.Settled{Missing: append([]string{}, missing...)})
 }

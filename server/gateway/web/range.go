@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/server/gateway"
 )
@@ -103,7 +103,7 @@ func listKeys(ctx context.Context, c *call) error {
 		if err != nil {
 			return err
 		}
-		return c.respond(view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision})
+		return c.respond(jsonapi.Page{KVs: []jsonapi.KeyValue{}, Count: res.Count, Revision: res.Revision})
 	}
 
 	opts = append(opts, client.Limit(int(limit)), client.PageToken(c.textParam("token")))
@@ -138,19 +138,19 @@ func (c *call) scanQuota(limit int) client.RangeOption {
 	})
 }
 
-// streamPage sends a view.Page, and encodes one key at a time.
+// streamPage sends a jsonapi.Page, and encodes one key at a time.
 func (c *call) streamPage(page client.Page, withValues bool) error {
 	var size pageSize
 	for i := range page.KVs {
 		size.add(gateway.SizeOf(&page.KVs[i]))
 	}
-	summary := view.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
+	summary := jsonapi.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
 	if c.hasParam("stale") {
-		summary.StalenessMS = view.MillisecondsPtr(page.Staleness)
+		summary.StalenessMS = jsonapi.MillisecondsPtr(page.Staleness)
 	}
 	hasValueField := c.hasValueField()
-	convert := func(kv client.KeyValue) view.KeyValue {
-		return *withValueField(hasValueField, new(view.NewKeyValue(kv, withValues)))
+	convert := func(kv client.KeyValue) jsonapi.KeyValue {
+		return *withValueField(hasValueField, new(jsonapi.NewKeyValue(kv, withValues)))
 	}
 	return streamList(c, "kvs", page.KVs, size, convert, summary)
 }
@@ -213,7 +213,7 @@ func deleteKeys(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision})
+	return c.respond(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision})
 }
 
 func deletedKeysNote(n uint64) string { return fmt.Sprintf(" (%d keys were already deleted)", n) }

@@ -18,10 +18,10 @@ import (
 	"github.com/kvd-io/kvd/internal/admission"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/share"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 

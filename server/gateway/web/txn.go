@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
@@ -22,7 +22,7 @@ const maxTxnBody = 2 * client.MaxTxnBytes
 const maxReservedValues = 4
 
 // parseTxn parses the body, which has the format of 'kvctl txn -f'.
-func (c *call) parseTxn(ctx context.Context) (parsed *view.Txn, txn concurrency.JobTxn, err error) {
+func (c *call) parseTxn(ctx context.Context) (parsed *jsonapi.Txn, txn concurrency.JobTxn, err error) {
 	// ParseTxn also accepts YAML, which needs a hundred times its length in memory.
 	if text := bytes.TrimSpace(c.body); len(text) > 0 && text[0] != '{' {
 		return nil, txn, badRequest("the transaction is not a JSON object: see /v1/openapi.yaml")
@@ -34,7 +34,7 @@ func (c *call) parseTxn(ctx context.Context) (parsed *view.Txn, txn concurrency.
 		return nil, txn, err
 	}
 
-	parsed, err = view.ParseTxn(c.body)
+	parsed, err = jsonapi.ParseTxn(c.body)
 	if err != nil {
 		return nil, txn, badRequest("%v", err)
 	}
@@ -88,7 +88,7 @@ func executeTxn(ctx context.Context, c *call) error {
 		if err := charge(c.encodingBytes(size.total)); err != nil {
 			return err
 		}
-		return c.respond(withValueField(c.hasValueField(), view.NewTxnResult(res.TxnResult, parsed.Executed(res))))
+		return c.respond(withValueField(c.hasValueField(), jsonapi.NewTxnResult(res.TxnResult, parsed.Executed(res))))
 	})
 }
 

@@ -5,7 +5,7 @@ import (
 	"bytes"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -20,25 +20,25 @@ func sizeOfResults(results []client.OpResult) (size pageSize) {
 	return size
 }
 
-// streamTxnResult sends a view.TxnResult, and encodes one key at a time. Encoding all at once takes over ten times their size.
-func (c *call) streamTxnResult(res client.TxnResult, ops []view.ExecutedOp, hasValueField bool) {
+// streamTxnResult sends a jsonapi.TxnResult, and encodes one key at a time. Encoding all at once takes over ten times their size.
+func (c *call) streamTxnResult(res client.TxnResult, ops []jsonapi.ExecutedOp, hasValueField bool) {
 	c.statusSent = true
 	c.body = nil
 	c.offerNextKey()
 	c.Header().Set("Content-Type", "application/json")
 
 	out := bufio.NewWriter(c)
-	writeWithArray(out, view.NewTxnResult(res, nil /* ops */), ops, func(op view.ExecutedOp) {
+	writeWithArray(out, jsonapi.NewTxnResult(res, nil /* ops */), ops, func(op jsonapi.ExecutedOp) {
 		kvs := op.Result.KVs
 		op.Result.Count = max(op.Result.Count, uint64(len(kvs)))
 		op.Result.KVs = nil
-		result := withValueField(hasValueField, view.NewTxnResult(res, []view.ExecutedOp{op})).Results[0]
+		result := withValueField(hasValueField, jsonapi.NewTxnResult(res, []jsonapi.ExecutedOp{op})).Results[0]
 		if result.Range == nil {
 			writeJSON(out, result)
 			return
 		}
 		writeWithArray(out, result, kvs, func(kv client.KeyValue) {
-			writeJSON(out, withValueField(hasValueField, new(view.NewKeyValue(kv, !op.Range.KeysOnly))))
+			writeJSON(out, withValueField(hasValueField, new(jsonapi.NewKeyValue(kv, !op.Range.KeysOnly))))
 		})
 	})
 	_ = out.WriteByte('\n')

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/revision/pointintime"
 	"github.com/kvd-io/kvd/server/gateway"
 )
@@ -116,7 +116,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 	if !c.statusSent {
 		s.sendHeaders()
 	}
-	return s.send("" /* id */, "end", view.Progress{Type: "end", Revision: s.until})
+	return s.send("" /* id */, "end", jsonapi.Progress{Type: "end", Revision: s.until})
 }
 
 func (s *eventStream) sendHeaders() {
@@ -195,7 +195,7 @@ func (c *call) watchEnd(ctx context.Context, opts []client.WatchOption) (uint64,
 	if err != nil {
 		return 0, err
 	}
-	return view.WatchEnd(ctx, c.client, until, opts)
+	return jsonapi.WatchEnd(ctx, c.client, until, opts)
 }
 
 // eventStream writes server-sent events.
@@ -230,7 +230,7 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 		if !u.Initial && endsRevision {
 			id = strconv.FormatUint(e.KV.ModRevision, 10)
 		}
-		event := withValueField(hasValueField, view.NewEvent(e, u.Initial))
+		event := withValueField(hasValueField, jsonapi.NewEvent(e, u.Initial))
 		if err := s.send(id, event.Type, event); err != nil {
 			return err
 		}
@@ -240,7 +240,7 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 	sentID := len(u.Events) > 0 && !u.Initial
 	if u.Revision != 0 && !sentID {
 		id := strconv.FormatUint(u.Revision, 10)
-		return s.send(id, "progress", view.Progress{Type: "progress", Revision: u.Revision})
+		return s.send(id, "progress", jsonapi.Progress{Type: "progress", Revision: u.Revision})
 	}
 	return nil
 }

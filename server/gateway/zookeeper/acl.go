@@ -12,9 +12,9 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 )
 
 // TestRestoreKnowsRecords: package internalkeys reads and writes the same format as the gateway.

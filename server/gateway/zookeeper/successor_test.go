@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 

@@ -11,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 )
 
 // FuzzZnodeData: a record yields its data, and one that is truncated before its data counts as data itself.

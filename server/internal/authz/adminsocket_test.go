@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // TestOnlySocketCallersBecomeAdmins: the admin socket's interceptor grants nothing to a request from another port.

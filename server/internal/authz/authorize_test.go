@@ -3,8 +3,8 @@ package authz
 import (
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/shard/access"
 )
 

@@ -13,8 +13,8 @@ import (
 
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 

@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // TestBusyStreamEndsWithItsToken: a stream is canceled once when its token expires, even if one of its own requests, such as

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/shard/access"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/archive/s3"
-	"github.com/kvd-io/kvd/client/archive/storetest"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/archive/s3"
+	"github.com/kvd-io/kvd/internal/archive/storetest"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 

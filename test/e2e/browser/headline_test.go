@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
@@ -55,18 +55,18 @@ func setNodesDown(c *diagnostics.Cluster, ids ...string) {
 func apiResponse(c *diagnostics.Cluster, path string) any {
 	switch path {
 	case "cluster":
-		return view.NewClusterHealth(c.Health)
+		return jsonapi.NewClusterHealth(c.Health)
 	case "findings":
 		return diagnostics.Diagnose(c)
 	case "samples":
 		return diagnostics.SummarizeHour(c.Nodes)
 	case "plan":
 		if c.Members != nil {
-			return view.NewMembers(*c.Members)
+			return jsonapi.NewMembers(*c.Members)
 		}
 		return nil
 	case "archives":
-		return map[string]any{"archives": view.NewArchives(c.Archives).Archives, "standbys": diagnostics.FindStandbys(c.Archives)}
+		return map[string]any{"archives": jsonapi.NewArchives(c.Archives).Archives, "standbys": diagnostics.FindStandbys(c.Archives)}
 	case "whoami":
 		return map[string]string{"mode": "off"}
 	}

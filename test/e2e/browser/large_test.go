@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 	"github.com/kvd-io/kvd/test/harness/testnode"
 )
@@ -68,7 +68,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		h.Status.Nodes = append(h.Status.Nodes, client.NodeStatus{ID: node(i), Alive: alive, Version: "v2", ClientAddr: node(i) + ".kvd.svc:7400"})
 		m := client.Member{ID: node(i), State: "in", Zone: fmt.Sprint("zone-", i%3), Replicas: 30, Wanted: 30, Leads: 10, Bytes: 1 << 30}
 		if !alive {
-			m.State = view.StateUnreachable
+			m.State = jsonapi.StateUnreachable
 			m.Heard = time.Minute
 			m.Note = "its replicas will be replaced in 9 minutes"
 		}
@@ -98,12 +98,12 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 	for i := range names {
 		names[i] = client.Entry{Name: fmt.Sprintf("user-%07d/", i), Folder: true}
 	}
-	directory := view.Folder{Entries: view.NewEntries(names), More: true, NextToken: "more"}
+	directory := jsonapi.Folder{Entries: jsonapi.NewEntries(names), More: true, NextToken: "more"}
 	responses := map[string]any{
-		"cluster": view.NewClusterHealth(h), "plan": view.NewMembers(members), "samples": diagnostics.SummarizeHour(samples),
+		"cluster": jsonapi.NewClusterHealth(h), "plan": jsonapi.NewMembers(members), "samples": diagnostics.SummarizeHour(samples),
 		"findings": diagnostics.Diagnose(&diagnostics.Cluster{Health: h, Nodes: samples, Members: &members}),
-		"archives": view.Archives{Archives: []view.Archive{}}, "whoami": map[string]string{"mode": "off"},
-		"keys": directory, "usage": directory, "top": view.NewTop(nil),
+		"archives": jsonapi.Archives{Archives: []jsonapi.Archive{}}, "whoami": map[string]string{"mode": "off"},
+		"keys": directory, "usage": directory, "top": jsonapi.NewTop(nil),
 	}
 	return fakeNode(t, func(path string) any { return responses[path] })
 }

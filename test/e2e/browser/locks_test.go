@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 )
@@ -69,7 +69,7 @@ func TestLockPage(t *testing.T) {
 		grant := requestLock(t, cl, name, client.LockRequest{Owner: owner, Shared: owner == "batch-1:7"})
 		grants = append(grants, grant)
 		tokens = append(tokens, fmt.Sprint(grant.Token))
-		leases = append(leases, view.LeaseID(grant.Lease))
+		leases = append(leases, jsonapi.LeaseID(grant.Lease))
 	}
 	for i := range 3 {
 		requestLock(t, cl, "uploads", client.LockRequest{Owner: fmt.Sprint("worker-", i), Shared: true, Limit: 2})
@@ -143,15 +143,15 @@ func TestLockPage(t *testing.T) {
 // TestLockOnOlderLeader: if a leader lists no tickets after the first ones, the page says what it covers.
 func TestLockOnOlderLeader(t *testing.T) {
 	t.Parallel()
-	first := view.Lock{Lock: "l", Queue: []view.Ticket{{Token: 1, Held: true, Lease: "1"}, {Token: 2, Lease: "2"}}, Waiting: 1500, More: true}
-	rest := view.Lock{Lock: "l", Queue: []view.Ticket{}, Waiting: 1500, More: true}
+	first := jsonapi.Lock{Lock: "l", Queue: []jsonapi.Ticket{{Token: 1, Held: true, Lease: "1"}, {Token: 2, Lease: "2"}}, Waiting: 1500, More: true}
+	rest := jsonapi.Lock{Lock: "l", Queue: []jsonapi.Ticket{}, Waiting: 1500, More: true}
 	var requests atomic.Int64
 	node := fakeNode(t, func(path string) any {
 		switch path {
 		case "whoami":
 			return map[string]any{"mode": "off", "rights": []string{}}
 		case "locks":
-			return []view.Lock{rest, first}[requests.Add(1)%2]
+			return []jsonapi.Lock{rest, first}[requests.Add(1)%2]
 		}
 		return nil
 	})
@@ -173,11 +173,11 @@ func TestLeasePage(t *testing.T) {
 		noError(t, err)
 	}
 
-	id := view.LeaseID(grant.Lease)
+	id := jsonapi.LeaseID(grant.Lease)
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
 	page.awaitInTable("Leases", "lock other")
 	page.filterTable("Leases", "othe")
-	page.awaitCells("Leases", "Lease", view.LeaseID(other.Lease))
+	page.awaitCells("Leases", "Lease", jsonapi.LeaseID(other.Lease))
 	page.filterTable("Leases", "Alice")
 	page.awaitCells("Leases", "Used for", "key login/alice and 2 more")
 	page.click(id)
@@ -226,14 +226,14 @@ func TestLocksOfOtherUsers(t *testing.T) {
 	page.awaitText("No locks that you may see.")
 	page.awaitText("No leases that you may see.")
 	page.checkFit("locks of others")
-	page.eval(`location.hash = "#/lease/` + view.LeaseID(ofRoot.Lease) + `"`)
+	page.eval(`location.hash = "#/lease/` + jsonapi.LeaseID(ofRoot.Lease) + `"`)
 	page.awaitText("No such lease that you may see")
 	if text := page.text(); strings.Contains(text, "expired") {
 		t.Errorf("a live lease is called expired:\n%s", text)
 	}
 	page.eval(`location.hash = "#/lock/app%2Freaders"`)
 	page.awaitText("Permission required")
-	for _, text := range []string{"app/readers", "secret", view.LeaseID(ofRoot.Lease)} {
+	for _, text := range []string{"app/readers", "secret", jsonapi.LeaseID(ofRoot.Lease)} {
 		page.searchAll(text)
 		page.awaitText("› " + text)
 		page.awaitText("or key that you may see has this text")
@@ -241,7 +241,7 @@ func TestLocksOfOtherUsers(t *testing.T) {
 	page.close()
 
 	page = open(aliceToken, "waits")
-	page.awaitCells("Leases", "Lease", view.LeaseID(ofAlice.Lease))
+	page.awaitCells("Leases", "Lease", jsonapi.LeaseID(ofAlice.Lease))
 	page.filterTable("Leases", "secret")
 	page.awaitInTable("Leases", "No rows match the filter.")
 	page.click("app/readers")

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 )
@@ -68,7 +68,7 @@ func TestManyLocksAndLeases(t *testing.T) {
 	page.filterTable("Locks", "}09999")
 	page.awaitCells("Locks", "Lock", "{all}09999")
 	page.filterTable("Leases", "needle")
-	page.awaitCells("Leases", "Lease", view.LeaseID(last.Lease))
+	page.awaitCells("Leases", "Lease", jsonapi.LeaseID(last.Lease))
 
 	page.goTo(ui + "lock/" + url.PathEscape(busy))
 	page.awaitInTable("Waiters", "1–25 of 9,999")
@@ -76,7 +76,7 @@ func TestManyLocksAndLeases(t *testing.T) {
 	page.awaitCells("Waiters", "Place", "9,999")
 	page.checkFit("many waiters")
 
-	page.click(view.LeaseID(lease))
+	page.click(jsonapi.LeaseID(lease))
 	page.awaitInTable("Keys", "1–25 of 9,999")
 	page.awaitInTable("Locks", "1–25 of 10,000")
 	page.filterTable("Keys", "09999")
@@ -84,9 +84,9 @@ func TestManyLocksAndLeases(t *testing.T) {
 	page.filterTable("Locks", "09999")
 	page.awaitCells("Locks", "Lock", "{all}09999")
 
-	page.searchAll(view.LeaseID(last.Lease)[2:])
+	page.searchAll(jsonapi.LeaseID(last.Lease)[2:])
 	page.awaitCells("Keys", "Key", "needle")
-	page.searchAll(view.LeaseID(last.Lease)[:4]) // the slot, which all leases share
+	page.searchAll(jsonapi.LeaseID(last.Lease)[:4]) // the slot, which all leases share
 	page.awaitInTable("Leases", "1–25")
 	page.pageTable("Leases")
 	page.awaitInTable("Leases", "26–50")
@@ -119,17 +119,17 @@ func TestLargeLease(t *testing.T) {
 	}
 
 	ui := "http://" + c.Node(0).HTTPAddr + "/ui/#/"
-	page := startBrowser(t).openTab(ui + "lease/" + view.LeaseID(large))
+	page := startBrowser(t).openTab(ui + "lease/" + jsonapi.LeaseID(large))
 	page.awaitInTable("Keys", "1–25 of 1,100")
 	page.awaitInTable("Locks", "1–25 of 1,101")
 
 	page.goTo(ui + "waits")
 	for _, first := range []uint64{longest, large} {
 		page.click("Expires in")
-		page.awaitTrue(tableJS("Leases") + `.querySelector("[data-head=Lease]")?.innerText === ` + quoteJS(view.LeaseID(first)))
+		page.awaitTrue(tableJS("Leases") + `.querySelector("[data-head=Lease]")?.innerText === ` + quoteJS(jsonapi.LeaseID(first)))
 	}
 	page.pageTable("Leases")
 	page.awaitInTable("Leases", "26–41 of 41")
 	page.filterTable("Leases", "}1099-")
-	page.awaitCells("Leases", "Lease", view.LeaseID(large))
+	page.awaitCells("Leases", "Lease", jsonapi.LeaseID(large))
 }

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
@@ -447,7 +447,7 @@ func TestListRecovers(t *testing.T) {
 		if page := waiting.Load(); page != nil && path == "queues/jobs/waiting" {
 			return page
 		}
-		return map[string]any{"whoami": map[string]string{"mode": "off"}, "queues/jobs": view.Depth{Waiting: 1}}[path]
+		return map[string]any{"whoami": map[string]string{"mode": "off"}, "queues/jobs": jsonapi.Depth{Waiting: 1}}[path]
 	})
 
 	page := startBrowser(t).openTab(node.URL + "/ui/#/queue/jobs")

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 )
@@ -42,7 +42,7 @@ func TestSearch(t *testing.T) {
 	// The exact match comes first, and then the queues with dead letters.
 	rows := slices.Concat(queues[:1], []string{"a-billing-59 (1 dead letter)"}, queues[1:60])
 	noError(t, session.Close(ctx))
-	lease := view.LeaseID(requestLock(t, cl, "billing/nightly", client.LockRequest{}).Lease)
+	lease := jsonapi.LeaseID(requestLock(t, cl, "billing/nightly", client.LockRequest{}).Lease)
 	for _, key := range []string{"app/billing/rate", "billing", "gone"} {
 		_, err := cl.Put(ctx, key, nil)
 		noError(t, err)

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/lock"
 )
 
@@ -58,7 +58,7 @@ func grantedLeases(ctx context.Context, n *node) error {
 		if err != nil {
 			return err
 		}
-		var list view.Leases
+		var list jsonapi.Leases
 		err = json.Unmarshal(data, &list)
 		return wantCount("leases", len(list.Leases), granted, err)
 	})

@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/contexts"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 

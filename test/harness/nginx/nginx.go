@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/loopback"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 

@@ -20,7 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"

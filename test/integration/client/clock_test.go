@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/shard/hlc"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )

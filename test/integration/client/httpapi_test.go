@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/web"
 	"github.com/kvd-io/kvd/test/harness/seeded"
@@ -91,7 +91,7 @@ func TestHTTPIncrementSettled(t *testing.T) {
 				settled++
 			}
 			sum++
-			var got view.IncrementResponse
+			var got jsonapi.IncrementResponse
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || got.Number != sum {
 				t.Errorf("increment %d returns %s, %v", sum, w.Body, err)
 			}
@@ -116,7 +116,7 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for _, holder := range []string{"ttl=1m", fmt.Sprintf("lease=%v", view.LeaseID(lease))} {
+		for _, holder := range []string{"ttl=1m", fmt.Sprintf("lease=%v", jsonapi.LeaseID(lease))} {
 			path := "/v1/locks/door?" + holder
 			if w := api.call(t, 1000, http.MethodPost, path, ""); w.Code != http.StatusServiceUnavailable {
 				t.Errorf("%s: the response was lost, and the caller gets %d: %s", holder, w.Code, w.Body)
@@ -126,7 +126,7 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 			if w.Code != http.StatusOK {
 				t.Fatalf("%s: the second call gets %d: %s", holder, w.Code, w.Body)
 			}
-			var got view.LockResponse
+			var got jsonapi.LockResponse
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil {
 				t.Fatal(err)
 			}

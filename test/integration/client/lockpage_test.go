@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -28,7 +28,7 @@ func TestLockPageFromOlderLeader(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if page := view.NewLock(&state); len(page.Queue) != want || !page.More {
+			if page := jsonapi.NewLock(&state); len(page.Queue) != want || !page.More {
 				t.Errorf("after token %d: got %+v, want %d tickets and more", after, page, want)
 			}
 		}

@@ -9,10 +9,10 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/reserved"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // TestRestore: a new cluster gets all keys, messages and users from the backup of any release.

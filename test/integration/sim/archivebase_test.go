@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // blockingStore is an archive store. Once the channel `blocked` is closed, writes of bases hang. A base has all keys of

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/follow"
 )
 
 // expectRestorable writes a key, calls wait with its revision, and checks that the newest restore point has it.

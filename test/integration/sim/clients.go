@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )

@@ -25,9 +25,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 )

@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/mirror"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
 

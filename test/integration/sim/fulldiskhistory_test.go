@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // The size of a disk with a reserve of 640 MiB, and amounts of free space on it.

@@ -24,9 +24,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/ca"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 

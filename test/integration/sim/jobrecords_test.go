@@ -15,10 +15,10 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/mirror"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/jsonapi"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -212,7 +212,7 @@ func TestConsumeDeadLetters(t *testing.T) {
 				for i := range 3 {
 					giveUpOnJob(t, q, "job", fmt.Sprint(i))
 				}
-				var got view.Deliveries
+				var got jsonapi.Deliveries
 				pop := keyedRequest{key: "k", line: "POST queues/" + url.PathEscape(name) + "/batch/pop?count=2&dead=true"}
 				first := pop.want(t, c, "n1", http.StatusOK)
 				noError(t, json.Unmarshal([]byte(first.body), &got))

@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/etcdpb"
@@ -341,10 +341,10 @@ func TestLeasePages(t *testing.T) {
 				if token != "" {
 					target += "&token=" + token
 				}
-				var page view.Leases
+				var page jsonapi.Leases
 				noError(t, json.Unmarshal([]byte(requestPort(t, c, http.MethodGet, target, "")), &page))
 				for _, l := range page.Leases {
-					id, err := view.ParseLease(l.Lease.Lease)
+					id, err := jsonapi.ParseLease(l.Lease.Lease)
 					noError(t, err)
 					got = append(got, id)
 				}

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // TestMirrorCopiesAgain breaks the stream of changes: the source compacts its history or is set back to a snapshot, or keys

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // withStandby runs a test once a mirror has copied the Consul datacenter "old" to the cluster west.

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/follow"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/follow"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // promotionSide is a source or target. Its slow client has a host of its own, for network faults.

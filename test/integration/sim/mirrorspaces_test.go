@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // TestMirrorSpaceTags copies a keyspace of the etcd API that has different tags in the two clusters. Once the target has

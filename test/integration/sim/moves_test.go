@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/check"

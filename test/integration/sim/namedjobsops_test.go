@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/harness/check"

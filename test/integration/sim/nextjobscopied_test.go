@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // TestNextJobIsCopied: a next job survives a restore, a failover to a standby and a slot move, and its delay continues meanwhile.

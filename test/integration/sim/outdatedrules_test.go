@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // TestNewTokenOnRestartedNode: a node has fetched a new token from a peer, and loses it in a crash. Until it has the token again,

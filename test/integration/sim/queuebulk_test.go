@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 )
@@ -275,7 +275,7 @@ func TestQueueBulkExactlyOnce(t *testing.T) {
 
 		storeBacklog(t, cl, "jobs", 1 /* revision */, messages)
 		m, ids := popJob(t, q, ""), backlogPushIDs(messages)
-		sendRepeatedly("cancel", jsonObject{"ids": ids}, view.CanceledMessages{Canceled: messages - 1, InFlight: ids[:1]}, func() {
+		sendRepeatedly("cancel", jsonObject{"ids": ids}, jsonapi.CanceledMessages{Canceled: messages - 1, InFlight: ids[:1]}, func() {
 			noError(t, q.Release(ctx, m.ID))
 		})
 		wantQueueDepth(t, q, concurrency.Depth{Waiting: 1})
@@ -283,10 +283,10 @@ func TestQueueBulkExactlyOnce(t *testing.T) {
 		noError(t, err)
 
 		ids = storeDeadLetters(t, cl, "jobs", messages, nil /* payload */, func(i int) string { return fmt.Sprint(i) })
-		sendRepeatedly("dead/drop", jsonObject{"ids": ids[300:]}, view.EndedDeadLetters{Count: messages - 300, NameInUse: []string{}}, func() {})
+		sendRepeatedly("dead/drop", jsonObject{"ids": ids[300:]}, jsonapi.EndedDeadLetters{Count: messages - 300, NameInUse: []string{}}, func() {})
 		_, err = q.PushJob(ctx, "7", nil)
 		noError(t, err)
-		sendRepeatedly("dead/retry", jsonObject{"all": true}, view.EndedDeadLetters{Count: 299, NameInUse: ids[7:8]}, func() {
+		sendRepeatedly("dead/retry", jsonObject{"all": true}, jsonapi.EndedDeadLetters{Count: 299, NameInUse: ids[7:8]}, func() {
 			_, err := q.CancelJob(ctx, "7")
 			noError(t, errors.Join(err, q.Nack(ctx, popJob(t, q, "").ID)))
 		})
@@ -298,7 +298,7 @@ func TestQueueBulkExactlyOnce(t *testing.T) {
 func TestQueueBulkBadInput(t *testing.T) {
 	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 		id := storeDeadLetters(t, s.Client(), "jobs", 1, nil /* payload */, nil /* name */)[0]
-		tooMany := `{"ids": [` + strings.Repeat(`"`+id+`",`, view.MaxBulkIDs) + `"` + id + `"]}`
+		tooMany := `{"ids": [` + strings.Repeat(`"`+id+`",`, jsonapi.MaxBulkIDs) + `"` + id + `"]}`
 		for _, path := range []string{"cancel", "dead/retry", "dead/drop"} {
 			for _, body := range []string{
 				"", "{}", `{"all": false}`, `{"ids": null}`, `{"id": "` + id + `"}`, `{"ids": [], "all": true}`, `{"ids": ["` + id + `", ""]}`, tooMany,

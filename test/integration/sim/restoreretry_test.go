@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // TestRestoreWhileArchiveGrows interrupts a restore. Then it deletes a key in the old cluster, and the archive stores

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // TestRestoreTwice checks that the history of deleted keys does not hide their restored versions. The first restore puts the

@@ -12,7 +12,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/test/harness/corrupt"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 var (
@@ -242,7 +242,7 @@ func TestSettleRetry(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 				outcomes, missing := mixedOutcomes(t, s, 3, make([]byte, size), true /* withMissing */)
-				want, _ := json.Marshal(view.Settled{Missing: missing})
+				want, _ := json.Marshal(jsonapi.Settled{Missing: missing})
 				req := keyedRequest{key: "k", line: "POST queues/jobs/settle " + settleBody(outcomes)}
 				for run := range 3 {
 					if got := req.want(t, c, "n1", http.StatusOK).body; strings.TrimSpace(got) != string(want) {
@@ -377,7 +377,7 @@ func TestPopManyOverHTTP(t *testing.T) {
 		})
 
 		req := keyedRequest{key: "k", line: "POST queues/jobs/batch/pop?count=3&wait=40s"}
-		var runs [2]view.Deliveries
+		var runs [2]jsonapi.Deliveries
 		for i := range runs {
 			noError(t, json.Unmarshal([]byte(req.want(t, c, "n1", http.StatusOK).body), &runs[i]))
 			var got []string

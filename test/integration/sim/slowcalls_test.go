@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -98,7 +98,7 @@ func TestSlowCalls(t *testing.T) {
 			time.Sleep(time.Second) // heartbeats measure the delay
 			time.AfterFunc(test.listAfter, func() {
 				nodes, err := app.Admin().Top(timeoutContext(t, 10*time.Second))
-				top := view.NewTop(nodes)
+				top := jsonapi.NewTop(nodes)
 				if len(top.UnderWay) != 1 || top.UnderWay[0].Op != "put" || top.UnderWay[0].Key != "k" ||
 					top.UnderWay[0].Step != test.slowest || top.UnderWay[0].Node != leader || top.UnderWay[0].FollowerStep != test.follower {
 					t.Errorf("with slow %s, the calls in progress are %+v, %v", test.name, top.UnderWay, err)

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
@@ -138,8 +138,8 @@ func (o *saleOrder) sendOverHTTP(ctx context.Context, web *retryingClient) error
 
 	resp, ok := web.write(ctx, `POST txn {"then":[`+strings.Join(ops, ",")+`]}`)
 	var body struct {
-		view.TxnResult
-		Error view.Error
+		jsonapi.TxnResult
+		Error jsonapi.Error
 	}
 	switch err := json.Unmarshal([]byte(resp.body), &body); {
 	case !ok:

@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/harness/history"
@@ -126,7 +126,7 @@ func (r *batchRound) push(ctx context.Context) (err error) {
 
 // pop expects the next messages for their first attempt.
 func (r *batchRound) pop(ctx context.Context, req keyedRequest, count int) error {
-	var got view.Deliveries
+	var got jsonapi.Deliveries
 	if err := r.post(ctx, req, &got); err != nil {
 		return err
 	}
@@ -197,7 +197,7 @@ func (r *batchRound) settle(ctx context.Context) error {
 	}
 	r.rng.Shuffle(len(outcomes), func(i, j int) { outcomes[i], outcomes[j] = outcomes[j], outcomes[i] })
 
-	var got view.Settled
+	var got jsonapi.Settled
 	if err := r.post(ctx, r.request("settle "+settleBody(outcomes)), &got); err != nil {
 		return err
 	}

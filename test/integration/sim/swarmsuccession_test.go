@@ -14,10 +14,10 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/follow"
-	"github.com/kvd-io/kvd/client/mirror"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/follow"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 

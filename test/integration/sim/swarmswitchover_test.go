@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // writeToStandbyDuringFaults tries all kinds of writes to the mirrored keys and their leases, from the mirror's first write on.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // withThreeSites runs a test with administrators of three clusters that have authentication enabled.

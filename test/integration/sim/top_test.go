@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // scrapeMetrics returns the metrics of all nodes, as the holder of a token gets them.
@@ -78,8 +78,8 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want := []view.AllShardLoad{{Prefix: "public/", RequestsPerSecond: 0.2, Watches: 2}, {Others: true, RequestsPerSecond: 0.1, Watches: 1}}
-		if got := view.NewTop(nodes).AllShards; !slices.Equal(got, want) {
+		want := []jsonapi.AllShardLoad{{Prefix: "public/", RequestsPerSecond: 0.2, Watches: 2}, {Others: true, RequestsPerSecond: 0.1, Watches: 1}}
+		if got := jsonapi.NewTop(nodes).AllShards; !slices.Equal(got, want) {
 			t.Errorf("top shows %+v, want %+v", got, want)
 		}
 

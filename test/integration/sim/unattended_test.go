@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // A continuous backup survives token rotations, and fails about a minute after its last token is revoked.

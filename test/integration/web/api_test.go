@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // TestKeys: keys and values of any bytes can be put, read and deleted.
@@ -30,7 +30,7 @@ func TestKeys(t *testing.T) {
 			t.Errorf("%q as a parameter has %q, want %q", key, got.body, value)
 		}
 
-		var deleted view.DeleteResponse
+		var deleted jsonapi.DeleteResponse
 		call(t, http.MethodDelete, addr, path, "").wantStatus(t, http.StatusOK).decodeInto(t, &deleted)
 		if deleted.Deleted != 1 {
 			t.Errorf("%q: deleted %d keys", key, deleted.Deleted)
@@ -81,12 +81,12 @@ func TestReadManyKeys(t *testing.T) {
 		call(t, http.MethodPut, addr, "/v1/keys/"+key, key).wantStatus(t, http.StatusOK)
 	}
 
-	var page view.Page
+	var page jsonapi.Page
 	call(t, http.MethodGet, addr, "/v1/keys?prefix=users/&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 	if len(page.KVs) != 2 || *page.KVs[1].Key != "users/2" || *page.KVs[1].Text != "users/2" || page.NextToken == "" {
 		t.Fatalf("the first page is %+v", page)
 	}
-	next := view.Page{}
+	next := jsonapi.Page{}
 	call(t, http.MethodGet, addr, "/v1/keys?prefix=users/&limit=2&token="+url.QueryEscape(page.NextToken), "").wantStatus(t, http.StatusOK).decodeInto(t, &next)
 	if len(next.KVs) != 1 || *next.KVs[0].Key != "users/3" || next.NextToken != "" {
 		t.Errorf("the second page is %+v", next)
@@ -97,18 +97,18 @@ func TestReadManyKeys(t *testing.T) {
 		t.Errorf("there are %d keys", page.Count)
 	}
 
-	var folder view.Folder
+	var folder jsonapi.Folder
 	call(t, http.MethodGet, addr, "/v1/keys?folders&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &folder)
 	if len(folder.Entries) != 2 || *folder.Entries[1].Key != "users/" || !folder.Entries[1].Folder || !folder.More {
 		t.Errorf("the names are %+v", folder)
 	}
-	rest := view.Folder{}
+	rest := jsonapi.Folder{}
 	call(t, http.MethodGet, addr, "/v1/keys?folders&limit=2&token="+folder.NextToken, "").wantStatus(t, http.StatusOK).decodeInto(t, &rest)
 	if len(rest.Entries) != 1 || *rest.Entries[0].Key != "z" || rest.More {
 		t.Errorf("the names after %s are %+v", *folder.Entries[1].Key, rest)
 	}
 
-	var matches, nextMatches view.Matches
+	var matches, nextMatches jsonapi.Matches
 	call(t, http.MethodGet, addr, "/v1/keys?contains=rs/&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &matches)
 	call(t, http.MethodGet, addr, "/v1/keys?contains=rs/&token="+matches.NextToken, "").wantStatus(t, http.StatusOK).decodeInto(t, &nextMatches)
 	if len(nextMatches.Entries) != 1 || *nextMatches.Entries[0].Key != "users/3" || nextMatches.Searched != 2 || nextMatches.NextToken != "" {
@@ -117,7 +117,7 @@ func TestReadManyKeys(t *testing.T) {
 
 	call(t, http.MethodDelete, addr, "/v1/keys", "").wantStatus(t, http.StatusBadRequest)
 	call(t, http.MethodDelete, addr, "/v1/keys?prefix=users/", "").wantStatus(t, http.StatusOK)
-	var versions view.History
+	var versions jsonapi.History
 	call(t, http.MethodGet, addr, "/v1/history/users/1", "").wantStatus(t, http.StatusOK).decodeInto(t, &versions)
 	if len(versions.Versions) != 2 || versions.Versions[0].Type != "delete" || *versions.Versions[1].Text != "users/1" {
 		t.Errorf("the history is %+v", versions)
@@ -152,11 +152,11 @@ func TestWatch(t *testing.T) {
 // TestLocksAndLeases: a lock has one holder, and its token can be the fence of a write.
 func TestLocksAndLeases(t *testing.T) {
 	addr := startNode(t, nil)
-	var held view.LockResponse
+	var held jsonapi.LockResponse
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&owner=batch", "").wantStatus(t, http.StatusOK).decodeInto(t, &held)
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m", "").wantStatus(t, http.StatusConflict)
 	call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&wait=20ms", "").wantStatus(t, http.StatusConflict)
-	var lock view.Lock
+	var lock jsonapi.Lock
 	call(t, http.MethodGet, addr, "/v1/locks/nightly", "").wantStatus(t, http.StatusOK).decodeInto(t, &lock)
 	if len(lock.Queue) != 1 || lock.Queue[0].Owner != "batch" || lock.Queue[0].Token != held.Token {
 		t.Errorf("the lock is %+v", lock)
@@ -167,7 +167,7 @@ func TestLocksAndLeases(t *testing.T) {
 	call(t, http.MethodDelete, addr, "/v1/locks/nightly?token="+formatUint(token), "").wantStatus(t, http.StatusOK)
 	call(t, http.MethodPut, addr, "/v1/keys/report?fence=nightly="+formatUint(token), "late").wantStatus(t, http.StatusPreconditionFailed)
 
-	var lease view.Lease
+	var lease jsonapi.Lease
 	call(t, http.MethodPost, addr, "/v1/leases?ttl=60", "").wantStatus(t, http.StatusOK).decodeInto(t, &lease)
 	call(t, http.MethodPut, addr, "/v1/keys/session?lease="+lease.Lease, "alice").wantStatus(t, http.StatusOK)
 	call(t, http.MethodDelete, addr, "/v1/leases/"+lease.Lease, "").wantStatus(t, http.StatusOK)
@@ -184,16 +184,16 @@ func TestQueues(t *testing.T) {
 	addr := startNode(t, nil)
 	call(t, http.MethodPost, addr, "/v1/queues/jobs%2Fresize/pop", "").wantStatus(t, http.StatusNoContent)
 	call(t, http.MethodPost, addr, "/v1/queues/jobs%2Fresize?priority=3", "17.png").wantStatus(t, http.StatusOK)
-	var m view.Message
+	var m jsonapi.Message
 	call(t, http.MethodPost, addr, "/v1/queues/jobs%2Fresize/pop?wait=1m", "").wantStatus(t, http.StatusOK).decodeInto(t, &m)
 	if m.Text == nil || *m.Text != "17.png" {
 		t.Fatalf("got %+v", m)
 	}
 	call(t, http.MethodPost, addr, "/v1/queues/jobs%2Fresize/pop", "").wantStatus(t, http.StatusNoContent)
 	call(t, http.MethodDelete, addr, "/v1/queues/jobs%2Fresize/"+url.PathEscape(m.ID), "").wantStatus(t, http.StatusOK)
-	var depth view.Depth
+	var depth jsonapi.Depth
 	call(t, http.MethodGet, addr, "/v1/queues/jobs%2Fresize", "").wantStatus(t, http.StatusOK).decodeInto(t, &depth)
-	if depth != (view.Depth{}) {
+	if depth != (jsonapi.Depth{}) {
 		t.Errorf("the queue has %+v", depth)
 	}
 }
@@ -284,12 +284,12 @@ func TestLargeValuesInLists(t *testing.T) {
 		call(t, http.MethodPut, addr, "/v1/keys/a", value).wantStatus(t, http.StatusOK)
 		call(t, http.MethodPost, addr, "/v1/queues/jobs", value).wantStatus(t, http.StatusOK)
 	}
-	var versions view.History
+	var versions jsonapi.History
 	call(t, http.MethodGet, addr, "/v1/history/a", "").wantStatus(t, http.StatusOK).decodeInto(t, &versions)
 	if n := len(versions.Versions); n != 9 || !versions.More {
 		t.Errorf("the history has %d versions, more: %v", n, versions.More)
 	}
-	var messages view.Messages
+	var messages jsonapi.Messages
 	call(t, http.MethodGet, addr, "/v1/queues/jobs/waiting", "").wantStatus(t, http.StatusOK).decodeInto(t, &messages)
 	if n := len(messages.Messages); n != 9 || !messages.More {
 		t.Errorf("the queue has %d messages, more: %v", n, messages.More)

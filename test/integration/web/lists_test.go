@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // TestQueuesArePaged: the pages list each queue once, also beyond more unrelated keys than a page skips.
@@ -24,7 +24,7 @@ func TestQueuesArePaged(t *testing.T) {
 
 	var got []string
 	for token := ""; ; {
-		var page view.Queues
+		var page jsonapi.Queues
 		call(t, http.MethodGet, addr, "/v1/queues?limit=2&token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 		for _, q := range page.Queues {
 			got = append(got, q.Queue)
@@ -50,7 +50,7 @@ func TestHistoryIsPaged(t *testing.T) {
 
 	got := ""
 	for token := ""; ; {
-		var page view.History
+		var page jsonapi.History
 		call(t, http.MethodGet, addr, "/v1/history/k?limit=2&token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 		call(t, http.MethodPut, addr, "/v1/keys/k", "later").wantStatus(t, http.StatusOK)
 		for _, v := range page.Versions {

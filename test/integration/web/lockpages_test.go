@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // TestLockNamesAsParameter: ?key= reaches the locks whose names cannot be in a path, and responses have their exact names.
@@ -17,10 +17,10 @@ func TestLockNamesAsParameter(t *testing.T) {
 	addr := startNode(t, nil)
 	for name, wantExact := range map[string]string{"..": "", "a//b": "", `"\xff"`: "", "\xff": "\xff"} {
 		path := "/v1/locks?key=" + url.QueryEscape(name)
-		var grant view.LockResponse
+		var grant jsonapi.LockResponse
 		call(t, http.MethodPost, addr, path+"&ttl=1h", "").wantStatus(t, http.StatusOK).decodeInto(t, &grant)
 
-		var lock view.Lock
+		var lock jsonapi.Lock
 		call(t, http.MethodGet, addr, path, "").wantStatus(t, http.StatusOK).decodeInto(t, &lock)
 		if len(lock.Queue) != 1 || string(lock.LockBase64) != wantExact {
 			t.Errorf("%q: got %+v, want one holder and the exact name %q", name, lock, wantExact)
@@ -46,14 +46,14 @@ func TestTicketsAfterToken(t *testing.T) {
 	addr := startNode(t, nil)
 	tokens := []uint64{0}
 	for range 4 {
-		var grant view.LockResponse
+		var grant jsonapi.LockResponse
 		call(t, http.MethodPost, addr, "/v1/locks/l?ttl=1h&shared", "").wantStatus(t, http.StatusOK).decodeInto(t, &grant)
 		tokens = append(tokens, grant.Token)
 	}
 	call(t, http.MethodDelete, addr, fmt.Sprint("/v1/locks/l?token=", tokens[2]), "").wantStatus(t, http.StatusOK)
 
 	for i, want := range [][]uint64{{tokens[1], tokens[3], tokens[4]}, tokens[3:], tokens[3:], tokens[4:], nil} {
-		var page view.Lock
+		var page jsonapi.Lock
 		call(t, http.MethodGet, addr, fmt.Sprint("/v1/locks/l?after=", tokens[i]), "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 		var got []uint64
 		for _, ticket := range page.Queue {
@@ -71,7 +71,7 @@ func TestLeaseSearch(t *testing.T) {
 	addr := startNode(t, nil)
 	var ids []string
 	for i := range 30 {
-		var grant view.LockResponse
+		var grant jsonapi.LockResponse
 		call(t, http.MethodPost, addr, fmt.Sprintf("/v1/locks/lock-%d-?ttl=1h", i), "").wantStatus(t, http.StatusOK).decodeInto(t, &grant)
 		call(t, http.MethodPut, addr, fmt.Sprintf("/v1/keys/Session/%d/%d?lease=%s", i/10, i, grant.Lease), "").wantStatus(t, http.StatusOK)
 		ids = append(ids, grant.Lease)
@@ -82,7 +82,7 @@ func TestLeaseSearch(t *testing.T) {
 		looked := 0
 		for token, more := "", true; more; more = token != "" {
 			var page struct {
-				view.Leases
+				jsonapi.Leases
 				Looked int
 			}
 			call(t, http.MethodGet, addr, "/v1/leases?limit=3&contains="+text+"&token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
@@ -131,7 +131,7 @@ func TestLeaseInPages(t *testing.T) {
 	var keys, locks []string
 	for token, more := "", true; more; {
 		var page struct {
-			view.LeaseDetails
+			jsonapi.LeaseDetails
 			NextToken string `json:"next_token"`
 		}
 		call(t, http.MethodGet, f.addr, "/v1/leases/"+lease+"?token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)

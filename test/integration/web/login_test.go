@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/test/harness/testnode"

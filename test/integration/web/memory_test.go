@@ -7,7 +7,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/test/harness/pressure"
 	"github.com/kvd-io/kvd/test/harness/testnode"
@@ -173,12 +173,12 @@ func wantDepth(t *testing.T, addr string, waiting, taken int) {
 func ackFirstAttempts(t *testing.T, addr string, pop response, values []string) {
 	t.Helper()
 	var body struct {
-		view.Delivery
-		Messages []view.Delivery
+		jsonapi.Delivery
+		Messages []jsonapi.Delivery
 	}
 	pop.wantStatus(t, http.StatusOK).decodeInto(t, &body)
 	if body.ID != "" {
-		body.Messages = []view.Delivery{body.Delivery}
+		body.Messages = []jsonapi.Delivery{body.Delivery}
 	}
 
 	var got []string

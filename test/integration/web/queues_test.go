@@ -9,15 +9,15 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
 // queuePages returns the queues on all pages of a list, without their ages.
-func queuePages(t *testing.T, addr, query string) (all []view.Queue) {
+func queuePages(t *testing.T, addr, query string) (all []jsonapi.Queue) {
 	t.Helper()
 	for token := ""; ; {
-		var page view.Queues
+		var page jsonapi.Queues
 		call(t, http.MethodGet, addr, "/v1/queues?"+query+"&token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 		for _, q := range page.Queues {
 			q.OldestAge = 0
@@ -38,7 +38,7 @@ func TestQueueSearch(t *testing.T) {
 	for i := range 20 {
 		names = append(names, fmt.Sprint("tenant-", i))
 	}
-	var want []view.Queue
+	var want []jsonapi.Queue
 	for i, name := range names {
 		path := "queues/" + url.PathEscape(name)
 		count := 4 + rng.IntN(5)
@@ -64,7 +64,7 @@ func TestQueueSearch(t *testing.T) {
 		}
 	}
 	for _, name := range slices.Sorted(slices.Values(names)) {
-		q := view.Queue{Queue: name}
+		q := jsonapi.Queue{Queue: name}
 		call(t, http.MethodGet, f.addr, "/v1/queues/"+url.PathEscape(name), "").decodeInto(t, &q.Depth)
 		q.OldestAge = 0
 		want = append(want, q)
@@ -76,7 +76,7 @@ func TestQueueSearch(t *testing.T) {
 	if got := queuePages(t, f.addr, "limit=4"); len(got) != len(want) {
 		t.Errorf("unsorted: got %d queues, want %d", len(got), len(want))
 	}
-	slices.SortStableFunc(want, func(a, b view.Queue) int { return cmp.Compare(b.Dead, a.Dead) })
+	slices.SortStableFunc(want, func(a, b jsonapi.Queue) int { return cmp.Compare(b.Dead, a.Dead) })
 	if got := queuePages(t, f.addr, "sort=-dead&limit=4"); !slices.Equal(got, want) {
 		t.Errorf("by dead letters: got %+v, want %+v", got, want)
 	}
@@ -96,7 +96,7 @@ func TestQueueSearch(t *testing.T) {
 
 // shownMessage has the fields of a message in a list, and of one that is requested by its ID.
 type shownMessage struct {
-	view.ListedMessage
+	jsonapi.ListedMessage
 	Size         int
 	State        string
 	Expired      bool

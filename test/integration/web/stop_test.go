@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/testnode"
 )
@@ -61,7 +61,7 @@ func TestDisconnectEndsWait(t *testing.T) {
 	awaitQueue := func(want int) {
 		t.Helper()
 		for deadline := time.Now().Add(10 * time.Second); ; time.Sleep(time.Millisecond) {
-			var lock view.Lock
+			var lock jsonapi.Lock
 			call(t, http.MethodGet, addr, "/v1/locks/nightly", "").wantStatus(t, http.StatusOK).decodeInto(t, &lock)
 			if len(lock.Queue) == want {
 				return

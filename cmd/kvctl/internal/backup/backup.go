@@ -15,9 +15,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/archive/s3"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/archive/s3"
 )
 
 // backupFlags are the flags of all backup commands.

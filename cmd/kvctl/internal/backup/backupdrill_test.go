@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 // TestDrillReadsRecords: a drill fails if a restore could not read the TTLs or users that were stored after the base.

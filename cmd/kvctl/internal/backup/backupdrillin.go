@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/follow"
 )
 
 // drillCleanupKeys is how many keys a drill deletes in one transaction.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 

@@ -10,12 +10,12 @@ import (
 	"sync"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive/line"
-	"github.com/kvd-io/kvd/client/follow"
-	"github.com/kvd-io/kvd/client/mirror"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/archive/line"
+	"github.com/kvd-io/kvd/internal/follow"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // A prefix restore brings back part of a live cluster with regular writes; prefixdiff.go decides which. Without --overwrite it

@@ -9,9 +9,9 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/archive/line"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 

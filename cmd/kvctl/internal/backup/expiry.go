@@ -7,10 +7,10 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/archive/line"
-	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/archive/line"
+	"github.com/kvd-io/kvd/internal/follow"
 )
 
 // ttlFinder finds the TTLs of keys, including those that granted leases provide.

@@ -11,11 +11,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/archive/line"
-	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/archive/line"
+	"github.com/kvd-io/kvd/internal/follow"
 )
 
 type exportFlags struct {

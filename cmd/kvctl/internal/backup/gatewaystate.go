@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 )

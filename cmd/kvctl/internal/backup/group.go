@@ -5,9 +5,9 @@ package backup
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/kvd-io/kvd/client/archive"
-	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/mirror"
 )
 
 // Group registers this package's commands.

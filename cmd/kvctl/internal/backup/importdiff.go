@@ -10,10 +10,10 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/mirror"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
+	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/server/gateway/consul"
 )
 

@@ -4,8 +4,8 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // restorePlan prints the changes of a dry-run prefix restore. It streams them, because they may not fit in memory.
@@ -31,7 +31,7 @@ func (p *restorePlan) add(key string, kind keyChange) error {
 		if p.keys == 1 {
 			separator = "{\"keys\":[\n"
 		}
-		kv := view.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */)
+		kv := jsonapi.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */)
 		line, err := cli.MarshalJSON(plannedKey{kv.Key, kv.KeyBase64, change})
 		if err == nil {
 			_, err = fmt.Fprintf(p.Stdout, "%s%s", separator, line)

@@ -7,7 +7,7 @@ import (
 	"log/slog"
 
 	"github.com/kvd-io/kvd/internal/outagelog"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 // ClientLogger returns a logger that prints a client's warnings about its certificates and about outages, and drops all else.

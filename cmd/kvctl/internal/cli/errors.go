@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // Exit statuses. Scripts rely on them.
@@ -53,9 +53,9 @@ func (a *App) reportError(command string, err error) {
 	if a.Output == OutputJSON {
 		defaultReason := reasonsByStatus[a.Program.ExitStatus(err)]
 		out := struct {
-			view.Error
+			jsonapi.Error
 			Advice string `json:"advice,omitempty"`
-		}{view.NewError(err, defaultReason), advice}
+		}{jsonapi.NewError(err, defaultReason), advice}
 		out.Message = message
 		_ = writeJSON(stderr, map[string]any{"error": out}) // stderr is the last resort
 		return
@@ -69,7 +69,7 @@ func (a *App) reportError(command string, err error) {
 }
 
 // OneLine makes a message from a node or a file safe to print on one line.
-func OneLine(s string) string { return view.OneLine(s) }
+func OneLine(s string) string { return jsonapi.OneLine(s) }
 
 // FileError reports that an existing or missing file prevented a command from running. Nothing was written.
 type FileError struct{ Text string }

@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/internal/fsync"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 )
 
 // standardUsers are the users that the deployment files expect, with their built-in roles.

@@ -14,9 +14,9 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/internal/bytesize"
 	"github.com/kvd-io/kvd/internal/fsync"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // Values of --output.
@@ -114,7 +114,7 @@ func KeyField(key string) string { return quoteIfAny(key, "\t\n\r") }
 func KeyList(keys []string) string {
 	fields := make([]string, len(keys))
 	for i, key := range keys {
-		fields[i] = KeyField(view.PrintableName(key))
+		fields[i] = KeyField(jsonapi.PrintableName(key))
 	}
 	return strings.Join(fields, " ")
 }

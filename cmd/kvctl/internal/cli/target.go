@@ -16,9 +16,9 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/contexts"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/shell"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
 // Environment variables for the flags that select the cluster and the user.

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newEtcd(a *cli.App) *cobra.Command {
@@ -44,7 +44,7 @@ func newEtcdCreate(a *cli.App) *cobra.Command {
 					return err
 				}
 
-				s := view.NewSpace(created, m)
+				s := jsonapi.NewSpace(created, m)
 				text := fmt.Sprintf("keyspace %s is on shard %d", s.Name, s.Shard)
 				if len(s.Endpoints) == 0 {
 					text += fmt.Sprintf("; to serve it, start nodes with --listen-etcd HOST:PORT=%s", s.Name)
@@ -72,13 +72,13 @@ func newEtcdList(a *cli.App) *cobra.Command {
 					return err
 				}
 
-				spaces := make([]view.Space, len(m.Spaces))
+				spaces := make([]jsonapi.Space, len(m.Spaces))
 				for i, s := range m.Spaces {
-					spaces[i] = view.NewSpace(s, m)
+					spaces[i] = jsonapi.NewSpace(s, m)
 				}
 				if a.Output == cli.OutputJSON {
 					return a.PrintJSON(struct {
-						Spaces []view.Space `json:"keyspaces"`
+						Spaces []jsonapi.Space `json:"keyspaces"`
 					}{spaces})
 				}
 
@@ -94,6 +94,6 @@ func newEtcdList(a *cli.App) *cobra.Command {
 
 var spaceHeaders = []string{"KEYSPACE", "SHARD", "PREFIX", "ENDPOINTS"}
 
-func spaceCells(s view.Space) []any {
+func spaceCells(s jsonapi.Space) []any {
 	return []any{s.Name, s.Shard, s.Prefix, cli.OrDash(strings.Join(s.Endpoints, ","))}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
@@ -81,19 +81,19 @@ func findDowntimes(ctx context.Context, admin *client.Admin, nodes []client.Memb
 
 func printMembers(a *cli.App, nodes []client.Member, downtimes map[string]diagnostics.Downtime) error {
 	if a.Output == cli.OutputJSON {
-		out := make([]view.Member, len(nodes))
+		out := make([]jsonapi.Member, len(nodes))
 		for i, n := range nodes {
 			n.Heard = cmp.Or(downtimes[n.ID].Duration(), n.Heard)
-			out[i] = view.NewMember(n)
+			out[i] = jsonapi.NewMember(n)
 		}
 		return a.PrintJSON(struct {
-			Nodes []view.Member `json:"nodes"`
+			Nodes []jsonapi.Member `json:"nodes"`
 		}{out})
 	}
 
 	t := a.NewTable("NODE", "STATE", "ZONE", "REPLICAS", "LEADERS", "DISK", "LAST SEEN")
 	for _, member := range nodes {
-		n := view.NewMember(member)
+		n := jsonapi.NewMember(member)
 		replicas := fmt.Sprint(n.DataReplicas)
 		if n.DataReplicas < n.WantedDataReplicas {
 			replicas = fmt.Sprintf("%d of %d", n.DataReplicas, n.WantedDataReplicas)

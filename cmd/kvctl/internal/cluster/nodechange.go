@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/shell"
 	"github.com/kvd-io/kvd/internal/suggest"
 )
@@ -146,9 +146,9 @@ func changeNodes(ctx context.Context, a *cli.App, c *client.Client, req nodeChan
 
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Nodes []string    `json:"nodes"`
-			Open  []view.Move `json:"open"`
-		}{req.nodes, view.NewMoves(moves)})
+			Nodes []string       `json:"nodes"`
+			Open  []jsonapi.Move `json:"open"`
+		}{req.nodes, jsonapi.NewMoves(moves)})
 	}
 	if err := printMoves(a, moves); err != nil {
 		return err
@@ -228,7 +228,7 @@ func (w *nodeChange) isPending(nodes []client.Member) (pending bool, err error) 
 			continue
 		}
 		switch {
-		case n.State != w.runningState && n.State != view.StateUnreachable:
+		case n.State != w.runningState && n.State != jsonapi.StateUnreachable:
 			state := fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State))
 			return false, &revertedError{state: state, command: "kvctl node list"}
 		case !w.isDone(n):

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // The plan is the list of moves that the cluster has yet to complete. The fields of a client.Move determine its kind, and
@@ -102,7 +102,7 @@ func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, summary string) erro
 		if err != nil {
 			return err
 		}
-		return a.PrintRow(view.NewPolicy(policy), []string{"PAUSED"}, []any{policy.Paused}, summary)
+		return a.PrintRow(jsonapi.NewPolicy(policy), []string{"PAUSED"}, []any{policy.Paused}, summary)
 	})
 }
 
@@ -114,14 +114,14 @@ func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	}
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(view.NewPlan(members))
+		return a.PrintJSON(jsonapi.NewPlan(members))
 	}
 
 	var lines []string
 	if a.Output == cli.OutputText && members.Policy.Paused {
 		lines = append(lines, pausedText(members.Policy))
 	}
-	unreachable := view.UnreachableNodes(members)
+	unreachable := jsonapi.UnreachableNodes(members)
 	// Keep notes out of table output, unless there is no table to print.
 	showNotes := a.Output == cli.OutputText || len(members.Open) == 0
 	if showNotes {
@@ -155,7 +155,7 @@ func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 }
 
 func pausedText(p client.Policy) string {
-	return fmt.Sprintf("paused for %s: no new moves until 'kvctl plan resume'", cli.ShortDurationText(view.PausedFor(p)))
+	return fmt.Sprintf("paused for %s: no new moves until 'kvctl plan resume'", cli.ShortDurationText(jsonapi.PausedFor(p)))
 }
 
 func printMoves(a *cli.App, moves []client.Move) error {
@@ -199,7 +199,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 			}
 
 		case a.Output == cli.OutputJSON:
-			plan := view.NewPlan(members)
+			plan := jsonapi.NewPlan(members)
 			line, err := cli.MarshalJSON(plan)
 			if err != nil {
 				return err
@@ -212,7 +212,7 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 			}
 
 		default:
-			lines := append(unreachableLines(view.UnreachableNodes(members)), moveLines(members.Open)...)
+			lines := append(unreachableLines(jsonapi.UnreachableNodes(members)), moveLines(members.Open)...)
 			progress.Show(lines)
 			if len(lines) == 0 {
 				progress.ShowMessage(noPendingMoves)

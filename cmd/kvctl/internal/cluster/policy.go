@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newPolicy(a *cli.App) *cobra.Command {
@@ -27,7 +27,7 @@ func newPolicy(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if err := printPolicy(a, m.Policy, view.NewPolicy(m.Policy)); err != nil {
+			if err := printPolicy(a, m.Policy, jsonapi.NewPolicy(m.Policy)); err != nil {
 				return err
 			}
 
@@ -62,8 +62,8 @@ func newPolicySet(a *cli.App) *cobra.Command {
 	var healAfter healAfterFlag
 	var dryRun bool
 	var join, autoShards string
-	joinAsk := view.FormatJoinPolicy(true /* askToJoin */)
-	joinOpen := view.FormatJoinPolicy(false /* askToJoin */)
+	joinAsk := jsonapi.FormatJoinPolicy(true /* askToJoin */)
+	joinOpen := jsonapi.FormatJoinPolicy(false /* askToJoin */)
 
 	cmd := &cobra.Command{
 		Use:   "set",
@@ -173,9 +173,9 @@ func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.
 	}
 
 	result := struct {
-		view.Policy
-		Open []view.Move `json:"open"`
-	}{view.NewPolicy(policy), view.NewMoves(moves)}
+		jsonapi.Policy
+		Open []jsonapi.Move `json:"open"`
+	}{jsonapi.NewPolicy(policy), jsonapi.NewMoves(moves)}
 	if err := printPolicy(a, policy, result); err != nil {
 		return err
 	}
@@ -207,11 +207,11 @@ func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 		steps = "limited per node"
 	}
 	if p.Paused {
-		paused = "for " + cli.ShortDurationText(view.PausedFor(p))
+		paused = "for " + cli.ShortDurationText(jsonapi.PausedFor(p))
 	}
 
 	healAfter := healAfterText(p.HealAfter)
-	join := view.FormatJoinPolicy(p.AskToJoin)
+	join := jsonapi.FormatJoinPolicy(p.AskToJoin)
 	autoShards := "off"
 	if p.AutoShards {
 		autoShards = "on"

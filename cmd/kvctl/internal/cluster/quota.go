@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQuota(a *cli.App) *cobra.Command {
@@ -53,7 +53,7 @@ func newQuotaSet(a *cli.App) *cobra.Command {
 				return cli.Usagef("--bytes must not be negative")
 			}
 
-			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
+			return a.ChangeAccess(cmd, cli.AccessChange{Quota: jsonapi.PrintableName(args[0])},
 				"quota for "+cli.FormatCell(args[0])+" set",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.Admin().SetQuota(ctx, change)
@@ -73,7 +73,7 @@ func newQuotaRemove(a *cli.App) *cobra.Command {
 		Short: "Remove the quota for a prefix",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{Quota: view.PrintableName(args[0])},
+			return a.ChangeAccess(cmd, cli.AccessChange{Quota: jsonapi.PrintableName(args[0])},
 				"quota for "+cli.FormatCell(args[0])+" removed",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					return c.Admin().RemoveQuota(ctx, args[0])
@@ -102,8 +102,8 @@ func newQuotaList(a *cli.App) *cobra.Command {
 func printQuotas(a *cli.App, quotas []client.Quota) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Quotas []view.Quota `json:"quotas"`
-		}{view.NewQuotas(quotas)})
+			Quotas []jsonapi.Quota `json:"quotas"`
+		}{jsonapi.NewQuotas(quotas)})
 	}
 
 	t := a.NewTable("PREFIX", "KEYS", "KEY LIMIT", "BYTES", "BYTE LIMIT", "USAGE")

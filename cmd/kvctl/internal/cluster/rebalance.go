@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newRebalance(a *cli.App) *cobra.Command {
@@ -85,8 +85,8 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 func printRebalance(a *cli.App, moves []client.Move, dryRun bool) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Open []view.Move `json:"open"`
-		}{view.NewMoves(moves)})
+			Open []jsonapi.Move `json:"open"`
+		}{jsonapi.NewMoves(moves)})
 	}
 
 	summary := "track progress with 'kvctl plan'"

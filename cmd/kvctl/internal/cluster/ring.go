@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newRing(a *cli.App) *cobra.Command {
@@ -33,11 +33,11 @@ func newRing(a *cli.App) *cobra.Command {
 					return err
 				}
 
-				ring := view.NewRing(m)
+				ring := jsonapi.NewRing(m)
 				if len(args) == 1 {
 					ring.KeepShardOf(m, args[0])
 				}
-				missingLeader := slices.ContainsFunc(ring.Shards, func(s view.RingShard) bool { return s.Leader == "" })
+				missingLeader := slices.ContainsFunc(ring.Shards, func(s jsonapi.RingShard) bool { return s.Leader == "" })
 				if missingLeader {
 					findLeaders(ctx, c, ring.Shards)
 				}
@@ -49,7 +49,7 @@ func newRing(a *cli.App) *cobra.Command {
 
 // findLeaders queries all nodes for the leaders of shards that have none in the cluster map. The node that sent the map
 // knows only the leaders of the shards that it hosts.
-func findLeaders(ctx context.Context, c *client.Client, shards []view.RingShard) {
+func findLeaders(ctx context.Context, c *client.Client, shards []jsonapi.RingShard) {
 	st, err := c.Admin().Status(ctx)
 	if err != nil {
 		return
@@ -63,7 +63,7 @@ func findLeaders(ctx context.Context, c *client.Client, shards []view.RingShard)
 	}
 }
 
-func printRing(a *cli.App, ring view.Ring) error {
+func printRing(a *cli.App, ring jsonapi.Ring) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(ring)
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newShard(a *cli.App) *cobra.Command {
@@ -52,34 +52,34 @@ func newShardList(a *cli.App) *cobra.Command {
 
 func printShards(a *cli.App, shards []client.ShardStatus, moves []client.Move) error {
 	if a.Output == cli.OutputJSON {
-		out := make([]view.MemberShard, len(shards))
+		out := make([]jsonapi.MemberShard, len(shards))
 		for i, s := range shards {
-			out[i] = view.MemberShard{
+			out[i] = jsonapi.MemberShard{
 				ID:          s.ID,
-				State:       view.ShardState(s),
+				State:       jsonapi.ShardState(s),
 				Slots:       s.Slots,
-				WantedSlots: view.WantedSlots(s, moves),
-				Share:       view.ShareOfSlots(s.Slots),
+				WantedSlots: jsonapi.WantedSlots(s, moves),
+				Share:       jsonapi.ShareOfSlots(s.Slots),
 				Keys:        s.Keys,
 				Bytes:       s.BytesInUse,
 				Leader:      s.Leader,
-				Replicas:    view.NewReplicas(s.Replicas),
-				Copies:      view.NewReplicas(s.Copies),
+				Replicas:    jsonapi.NewReplicas(s.Replicas),
+				Copies:      jsonapi.NewReplicas(s.Copies),
 			}
 		}
 		return a.PrintJSON(struct {
-			Shards []view.MemberShard `json:"shards"`
+			Shards []jsonapi.MemberShard `json:"shards"`
 		}{out})
 	}
 
 	t := a.NewTable("SHARD", "STATE", "SLOTS", "SHARE", "KEYS", "DATA", "LEADER", "REPLICAS")
 	for _, s := range shards {
 		slots := fmt.Sprint(s.Slots)
-		if wanted := view.WantedSlots(s, moves); wanted != s.Slots {
+		if wanted := jsonapi.WantedSlots(s, moves); wanted != s.Slots {
 			slots = fmt.Sprintf("%d -> %d", s.Slots, wanted)
 		}
-		state := cli.StateOf(view.ShardState(s))
-		share := fmt.Sprintf("%.2f%%", view.ShareOfSlots(s.Slots)*100)
+		state := cli.StateOf(jsonapi.ShardState(s))
+		share := fmt.Sprintf("%.2f%%", jsonapi.ShareOfSlots(s.Slots)*100)
 		t.AddRow(s.ID, state, slots, share, s.Keys, cli.BytesText(s.BytesInUse), cli.OrDash(s.Leader), replicasText(s))
 	}
 	return t.Flush()

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
@@ -135,9 +135,9 @@ func shardNames(ids []uint32) string {
 func printShardChange(a *cli.App, change shardChange, ids []uint32, moves []client.Move) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Shards []uint32    `json:"shards"`
-			Open   []view.Move `json:"open"`
-		}{ids, view.NewMoves(moves)})
+			Shards []uint32       `json:"shards"`
+			Open   []jsonapi.Move `json:"open"`
+		}{ids, jsonapi.NewMoves(moves)})
 	}
 	if a.Output == cli.OutputTable && len(moves) > 0 {
 		if err := printMoves(a, withoutProgress(moves)); err != nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/server/gateway/web/diagnostics"
 )
 
@@ -37,7 +37,7 @@ func newStatus(a *cli.App) *cobra.Command {
 
 func printStatus(a *cli.App, st client.Status) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(view.NewStatus(st))
+		return a.PrintJSON(jsonapi.NewStatus(st))
 	}
 
 	fmt.Fprintf(a.Stdout, "cluster %s, epoch %d, revision %d\n\n", st.ClusterID, st.Epoch, st.Revision)
@@ -102,7 +102,7 @@ func zookeeperText(nodes []client.NodeStatus) string {
 func warningLine(text string) string { return "warning: " + cli.OneLine(text) }
 
 func nodeState(n client.NodeStatus) string {
-	switch problem := view.DescribeProblem(n); {
+	switch problem := jsonapi.DescribeProblem(n); {
 	case !n.Alive:
 		return "unreachable: " + problem
 	case problem != "":

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // Row limits for the load tables and the table of in-flight requests.
@@ -37,13 +37,13 @@ func newTop(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return printTop(a, view.NewTop(nodes))
+				return printTop(a, jsonapi.NewTop(nodes))
 			})
 		},
 	}
 }
 
-func printTop(a *cli.App, top view.Top) error {
+func printTop(a *cli.App, top jsonapi.Top) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(top)
 	}
@@ -53,7 +53,7 @@ func printTop(a *cli.App, top view.Top) error {
 		fmt.Fprintf(a.Stdout, "%s is unreachable: %s\n", p.Node, p.Problem)
 	}
 
-	printLoads := func(title string, entries []view.LoadEntry, name func(view.LoadEntry) string, extraHeaders ...string) error {
+	printLoads := func(title string, entries []jsonapi.LoadEntry, name func(jsonapi.LoadEntry) string, extraHeaders ...string) error {
 		if len(entries) == 0 {
 			return nil
 		}
@@ -75,11 +75,11 @@ func printTop(a *cli.App, top view.Top) error {
 		return t.Flush()
 	}
 
-	prefixOf := func(e view.LoadEntry) string { return cmp.Or(cli.FormatCell(e.Prefix), "(others)") }
+	prefixOf := func(e jsonapi.LoadEntry) string { return cmp.Or(cli.FormatCell(e.Prefix), "(others)") }
 	if err := printLoads("PREFIX", top.Prefixes, prefixOf, "USER"); err != nil {
 		return err
 	}
-	userOf := func(e view.LoadEntry) string { return cli.OrDash(e.User) }
+	userOf := func(e jsonapi.LoadEntry) string { return cli.OrDash(e.User) }
 	if err := printLoads("USER", top.Users, userOf); err != nil {
 		return err
 	}
@@ -99,7 +99,7 @@ func printTop(a *cli.App, top view.Top) error {
 	return t.Flush()
 }
 
-func printAllShardLoads(a *cli.App, loads []view.AllShardLoad) error {
+func printAllShardLoads(a *cli.App, loads []jsonapi.AllShardLoad) error {
 	if len(loads) == 0 {
 		return nil
 	}

@@ -16,8 +16,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/textfile"
-	"github.com/kvd-io/kvd/proto/secure"
 )
 
 func newZooKeeper(a *cli.App) *cobra.Command {

@@ -14,8 +14,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 type electFlags struct {
@@ -191,9 +191,9 @@ func printLeader(a *cli.App, l *concurrency.Leader) error {
 	if l.Token != 0 {
 		out = &leaderJSON{
 			Token: l.Token,
-			Owner: view.PrintableName(l.Owner),
+			Owner: jsonapi.PrintableName(l.Owner),
 			Value: base64.StdEncoding.EncodeToString(l.Value),
-			Text:  view.TextOrNil(l.Value),
+			Text:  jsonapi.TextOrNil(l.Value),
 		}
 		text = fmt.Sprintf("%d\t%s\t%s", l.Token, cli.KeyField(l.Owner), cli.ValueField(l.Value))
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
@@ -49,8 +49,8 @@ func newLeaseGrant(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				idText := view.LeaseID(id)
-				return a.PrintRow(view.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{idText, ttl}, idText)
+				idText := jsonapi.LeaseID(id)
+				return a.PrintRow(jsonapi.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{idText, ttl}, idText)
 			})
 		},
 	}
@@ -60,7 +60,7 @@ func newLeaseGrant(a *cli.App) *cobra.Command {
 func leaseCommand(cmd cobra.Command, run func(cmd *cobra.Command, id uint64) error) *cobra.Command {
 	cmd.Args = cli.UsageArgs(cobra.ExactArgs(1))
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		id, err := view.ParseLease(args[0])
+		id, err := jsonapi.ParseLease(args[0])
 		if err != nil {
 			return &cli.UsageError{Err: err}
 		}
@@ -78,8 +78,8 @@ func newLeaseRevoke(a *cli.App) *cobra.Command {
 			if err := c.Revoke(ctx, id); err != nil {
 				return err
 			}
-			idText := view.LeaseID(id)
-			return a.PrintRow(view.RevokeResponse{Lease: idText}, []string{"REVOKED"}, []any{idText}, "revoked "+idText)
+			idText := jsonapi.LeaseID(id)
+			return a.PrintRow(jsonapi.RevokeResponse{Lease: idText}, []string{"REVOKED"}, []any{idText}, "revoked "+idText)
 		})
 	})
 }
@@ -115,7 +115,7 @@ func renewLease(ctx context.Context, a *cli.App, c *client.Client, id uint64) (t
 	if err != nil {
 		return 0, err
 	}
-	err = a.PrintRow(view.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{view.LeaseID(id), ttl}, ttl.String())
+	err = a.PrintRow(jsonapi.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{jsonapi.LeaseID(id), ttl}, ttl.String())
 	return ttl, errors.Join(err, a.Stdout.Flush())
 }
 
@@ -160,8 +160,8 @@ func newLeaseTTL(a *cli.App) *cobra.Command {
 }
 
 func printLease(a *cli.App, l *client.LeaseInfo) error {
-	keys := view.PrintableNames(l.Keys)
-	locks := view.PrintableNames(l.Locks)
+	keys := jsonapi.PrintableNames(l.Keys)
+	locks := jsonapi.PrintableNames(l.Locks)
 
 	var text strings.Builder
 	fmt.Fprintf(&text, "%v left of %v", l.Left, l.TTL)
@@ -172,10 +172,10 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 		fmt.Fprintf(&text, "\nlock\t%s", cli.KeyField(name))
 	}
 
-	details := view.LeaseDetails{LeaseState: view.NewLeaseState(l), Keys: keys, Locks: locks, More: l.MoreKeys}
+	details := jsonapi.LeaseDetails{LeaseState: jsonapi.NewLeaseState(l), Keys: keys, Locks: locks, More: l.MoreKeys}
 	keysCell := cli.FormatCell(strings.Join(keys, " "))
 	locksCell := cli.FormatCell(strings.Join(locks, " "))
-	cells := []any{view.LeaseID(l.ID), l.TTL, l.Left, keysCell, locksCell}
+	cells := []any{jsonapi.LeaseID(l.ID), l.TTL, l.Left, keysCell, locksCell}
 	err := a.PrintRow(details, []string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"}, cells, text.String())
 	if l.MoreKeys {
 		err = errors.Join(err, a.Stdout.Flush())

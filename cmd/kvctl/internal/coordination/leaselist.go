@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newLeaseList(a *cli.App) *cobra.Command {
@@ -24,7 +24,7 @@ func newLeaseList(a *cli.App) *cobra.Command {
 			if limit < 0 {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
-			after, err := view.ParseLeasePageToken(token)
+			after, err := jsonapi.ParseLeasePageToken(token)
 			if err != nil {
 				return cli.Usagef("%v", err)
 			}
@@ -54,13 +54,13 @@ func listLeases(ctx context.Context, c *client.Client, out *leaseWriter, after u
 		}
 
 		if page.Next == 0 || out.count == limit {
-			return out.end(view.LeasePageToken(page))
+			return out.end(jsonapi.LeasePageToken(page))
 		}
 		after = page.Next
 	}
 }
 
-// leaseWriter prints pages of leases as one table, or as one view.Leases.
+// leaseWriter prints pages of leases as one table, or as one jsonapi.Leases.
 type leaseWriter struct {
 	*cli.App
 	table *cli.Table
@@ -81,7 +81,7 @@ func (w *leaseWriter) add(leases []client.LeaseInfo) error {
 		w.table = w.NewTable("LEASE", "TTL", "LEFT")
 	}
 	for _, l := range leases {
-		w.table.AddRow(view.LeaseID(l.ID), l.TTL, l.Left)
+		w.table.AddRow(jsonapi.LeaseID(l.ID), l.TTL, l.Left)
 	}
 	w.count += len(leases)
 	return w.table.Flush()
@@ -89,7 +89,7 @@ func (w *leaseWriter) add(leases []client.LeaseInfo) error {
 
 func (w *leaseWriter) addJSON(leases []client.LeaseInfo) error {
 	for i := range leases {
-		encoded, err := json.Marshal(view.NewLeaseState(&leases[i]))
+		encoded, err := json.Marshal(jsonapi.NewLeaseState(&leases[i]))
 		if err != nil {
 			return err
 		}
@@ -111,7 +111,7 @@ func (w *leaseWriter) end(nextToken string) (err error) {
 	isJSON := w.Output == cli.OutputJSON
 	switch {
 	case isJSON && w.count == 0:
-		err = w.PrintJSON(view.NewLeases(nil))
+		err = w.PrintJSON(jsonapi.NewLeases(nil))
 	case isJSON && nextToken == "":
 		_, err = fmt.Fprintln(w.Stdout, "]}")
 	case isJSON:

@@ -12,8 +12,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 type lockFlags struct {
@@ -186,7 +186,7 @@ func printToken(a *cli.App, name string, token uint64) error {
 	result := struct {
 		Lock  string `json:"lock"`
 		Token uint64 `json:"token"`
-	}{view.PrintableName(name), token}
+	}{jsonapi.PrintableName(name), token}
 	err := a.PrintRow(result, []string{"LOCK", "TOKEN"}, []any{cli.FormatCell(name), token}, fmt.Sprint(token))
 	return errors.Join(err, a.Stdout.Flush())
 }

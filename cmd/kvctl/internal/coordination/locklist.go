@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
@@ -31,7 +31,7 @@ func newLockList(a *cli.App) *cobra.Command {
 					_, err := fmt.Fprintln(a.Stdout, "no lock is held")
 					return err
 				}
-				err = printLocks(a, view.NewLocks(locks).WithValueField(), locks)
+				err = printLocks(a, jsonapi.NewLocks(locks).WithValueField(), locks)
 				for _, l := range locks {
 					err = errors.Join(err, noteTruncation(a, l, l.Holding))
 				}
@@ -66,7 +66,7 @@ func newLockShow(a *cli.App) *cobra.Command {
 
 				state.Name = args[0]
 				if len(state.Queue) > 0 || a.Output == cli.OutputJSON {
-					if err := printLocks(a, view.NewLock(&state).WithValueField(), []client.LockState{state}); err != nil {
+					if err := printLocks(a, jsonapi.NewLock(&state).WithValueField(), []client.LockState{state}); err != nil {
 						return err
 					}
 				}
@@ -106,7 +106,7 @@ func printLocks(a *cli.App, asJSON any, locks []client.LockState) error {
 				state += " (shared)"
 			}
 			t.AddRow(cli.FormatCell(l.Name), h.Token, state, cli.FormatCell(h.Owner),
-				view.LeaseID(h.Lease), cli.FormatCell(string(h.Value)))
+				jsonapi.LeaseID(h.Lease), cli.FormatCell(string(h.Value)))
 		}
 	}
 	return t.Flush()
@@ -149,7 +149,7 @@ func newLockRelease(a *cli.App) *cobra.Command {
 				}
 
 				text := fmt.Sprintf("released %d", released)
-				return a.PrintRow(view.ReleaseResponse{Released: released}, []string{"RELEASED"}, []any{released}, text)
+				return a.PrintRow(jsonapi.ReleaseResponse{Released: released}, []string{"RELEASED"}, []any{released}, text)
 			})
 		},
 	}

@@ -12,8 +12,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
@@ -163,7 +163,7 @@ func runForMessage(ctx context.Context, a *cli.App, c *client.Client, q concurre
 func printMessage(a *cli.App, m *concurrency.Message) error {
 	headers := []string{"ID", "ATTEMPTS", "PRIORITY", "VALUE", "NAME", "REASON"}
 	cells := []any{m.ID, m.Attempts, m.Priority, cli.FormatCell(string(m.Value)), cli.FormatCell(m.Name), cli.FormatCell(m.Reason)}
-	return a.PrintRow(view.NewMessage(m).WithValueField(), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
+	return a.PrintRow(jsonapi.NewMessage(m).WithValueField(), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {
@@ -225,7 +225,7 @@ func withMessage(a *cli.App, cmd *cobra.Command, args []string, doneText string,
 		if err := do(q, ctx, id); err != nil {
 			return err
 		}
-		return a.PrintRow(view.MessageID{ID: id}, []string{"ID"}, []any{id}, doneText+" "+id)
+		return a.PrintRow(jsonapi.MessageID{ID: id}, []string{"ID"}, []any{id}, doneText+" "+id)
 	})
 }
 

@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQueueDead(a *cli.App) *cobra.Command {
@@ -64,7 +64,7 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				res, err := action(q, ctx, letters)
 				out := bulkResult{
-					json:     view.NewEndedDeadLetters(res),
+					json:     jsonapi.NewEndedDeadLetters(res),
 					doneText: doneText,
 					count:    res.Count,
 					left:     res.NameInUse,

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQueueDepth(a *cli.App) *cobra.Command {
@@ -43,7 +43,7 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 					cells = append(cells, true)
 					text += " (paused)"
 				}
-				return a.PrintRow(view.NewDepth(depth), headers, cells, text)
+				return a.PrintRow(jsonapi.NewDepth(depth), headers, cells, text)
 			})
 		},
 	}
@@ -127,7 +127,7 @@ func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error 
 }
 
 func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
-	out := view.NewMessages(page).WithValueField()
+	out := jsonapi.NewMessages(page).WithValueField()
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(out)
 	}
@@ -137,7 +137,7 @@ func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
 	}
 
 	columns := slices.DeleteFunc(slices.Clone(optionalColumns), func(c optionalColumn) bool {
-		return !slices.ContainsFunc(out.Messages, func(m view.ListedMessage) bool { return c.text(&m) != "" })
+		return !slices.ContainsFunc(out.Messages, func(m jsonapi.ListedMessage) bool { return c.text(&m) != "" })
 	})
 	isDelayed := l.state == concurrency.StateDelayed
 	headers := []string{"ID", "SINCE", "ATTEMPTS", "PRIORITY", "VALUE"}
@@ -169,11 +169,11 @@ func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
 // optionalColumn is shown if any message has a text for it.
 type optionalColumn struct {
 	header string
-	text   func(*view.ListedMessage) string
+	text   func(*jsonapi.ListedMessage) string
 }
 
 var optionalColumns = []optionalColumn{
-	{"NAME", func(m *view.ListedMessage) string { return m.Name }},
-	{"WORKER", func(m *view.ListedMessage) string { return m.Worker }},
-	{"REASON", func(m *view.ListedMessage) string { return m.Reason }},
+	{"NAME", func(m *jsonapi.ListedMessage) string { return m.Name }},
+	{"WORKER", func(m *jsonapi.ListedMessage) string { return m.Worker }},
+	{"REASON", func(m *jsonapi.ListedMessage) string { return m.Reason }},
 }

@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // listQueueNames prints the name and depth of each non-empty queue.
@@ -38,19 +38,19 @@ func listQueueNames(a *cli.App, cmd *cobra.Command, prefix string, limit int, to
 		// The session never acquires a lease, so a failed Close leaks nothing.
 		defer func() { _ = session.Close(ctx) }()
 
-		list := view.Queues{Queues: make([]view.Queue, len(names)), More: token != "", NextToken: token}
+		list := jsonapi.Queues{Queues: make([]jsonapi.Queue, len(names)), More: token != "", NextToken: token}
 		for i, name := range names {
 			stats, err := session.Queue(name).Stats(ctx)
 			if err != nil {
 				return err
 			}
-			list.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.NewDepth(stats)}
+			list.Queues[i] = jsonapi.Queue{Queue: jsonapi.PrintableName(name), Depth: jsonapi.NewDepth(stats)}
 		}
 		return printQueues(a, list)
 	})
 }
 
-func printQueues(a *cli.App, list view.Queues) error {
+func printQueues(a *cli.App, list jsonapi.Queues) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(list)
 	}

@@ -6,8 +6,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQueuePause(a *cli.App) *cobra.Command {
@@ -39,6 +39,6 @@ func setPaused(a *cli.App, cmd *cobra.Command, name string, paused bool) error {
 		if err := set(ctx); err != nil {
 			return err
 		}
-		return a.PrintRow(view.Paused{Paused: paused}, []string{"PAUSED"}, []any{paused}, doneText+cli.KeyField(name))
+		return a.PrintRow(jsonapi.Paused{Paused: paused}, []string{"PAUSED"}, []any{paused}, doneText+cli.KeyField(name))
 	})
 }

@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 type pushFlags struct {
@@ -55,7 +55,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return f.report(a, view.NewPushResponse(res))
+				return f.report(a, jsonapi.NewPushResponse(res))
 			})
 		},
 	}
@@ -98,7 +98,7 @@ func newQueuePut(a *cli.App) *cobra.Command {
 					return err
 				}
 				text := fmt.Sprintf(putEffects[res.Found], cli.KeyField(f.job))
-				return a.PrintRow(view.PutJobResponse{Found: res.Found}, []string{"FOUND"}, []any{res.Found}, text)
+				return a.PrintRow(jsonapi.PutJobResponse{Found: res.Found}, []string{"FOUND"}, []any{res.Found}, text)
 			})
 		},
 	}
@@ -141,14 +141,14 @@ func (f *pushFlags) options(cmd *cobra.Command) ([]concurrency.PushOption, error
 		return nil, cli.Usagef("specify either --at or --delay")
 	}
 
-	due, err := view.ParseDue(f.at)
+	due, err := jsonapi.ParseDue(f.at)
 	if err != nil {
 		return nil, &cli.UsageError{Err: err}
 	}
 	return append(opts, concurrency.PushAt(due)), nil
 }
 
-func (f *pushFlags) report(a *cli.App, res view.PushResponse) error {
+func (f *pushFlags) report(a *cli.App, res jsonapi.PushResponse) error {
 	text := fmt.Sprint("pushed ", res.Pushed)
 	switch {
 	case res.Found == concurrency.JobTaken:

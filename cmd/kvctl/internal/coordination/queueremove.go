@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQueueCancel(a *cli.App) *cobra.Command {
@@ -45,7 +45,7 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 				}
 
 				res, err := q.CancelMany(ctx, ids, opts...)
-				canceled := CanceledJSON{CanceledMessages: view.NewCanceledMessages(res)}
+				canceled := CanceledJSON{CanceledMessages: jsonapi.NewCanceledMessages(res)}
 				if len(ids) == 1 && res.Canceled == 1 {
 					canceled.ID = ids[0]
 				}
@@ -68,7 +68,7 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 
 // CanceledJSON is the output of 'queue cancel' with IDs.
 type CanceledJSON struct {
-	view.CanceledMessages
+	jsonapi.CanceledMessages
 	ID string `json:"id,omitempty"` // the only ID, if it was canceled
 }
 
@@ -81,7 +81,7 @@ func reportCanceledJob(a *cli.App, job string, res concurrency.JobResult, err er
 	case !res.Canceled:
 		return fmt.Errorf("cancel job %q: %w", job, concurrency.ErrInFlight)
 	}
-	return a.PrintRow(view.NewCancelResponse(res), []string{"CANCELED"}, []any{cli.FormatCell(job)}, "canceled "+cli.KeyField(job))
+	return a.PrintRow(jsonapi.NewCancelResponse(res), []string{"CANCELED"}, []any{cli.FormatCell(job)}, "canceled "+cli.KeyField(job))
 }
 
 func newQueuePurge(a *cli.App) *cobra.Command {
@@ -101,7 +101,7 @@ func newQueuePurge(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.Purged{Purged: n}, []string{"PURGED"}, []any{n}, fmt.Sprint("purged ", n))
+				return a.PrintRow(jsonapi.Purged{Purged: n}, []string{"PURGED"}, []any{n}, fmt.Sprint("purged ", n))
 			})
 		},
 	}

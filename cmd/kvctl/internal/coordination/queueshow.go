@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newQueueShow(a *cli.App) *cobra.Command {
@@ -42,7 +42,7 @@ func newQueueShow(a *cli.App) *cobra.Command {
 }
 
 func printJob(a *cli.App, info *concurrency.JobInfo) error {
-	job := view.NewJob(*info)
+	job := jsonapi.NewJob(*info)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(job)
 	}

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/archive/line"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 

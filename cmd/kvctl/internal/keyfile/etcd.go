@@ -5,8 +5,8 @@ import (
 	"os"
 	"time"
 
-	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/etcdfile"
+	"github.com/kvd-io/kvd/internal/archive"
 )
 
 func isEtcd(r *bufio.Reader) bool {

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/internal/archive/line"
 	"github.com/kvd-io/kvd/internal/duration"
 )
 

@@ -12,7 +12,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/internal/archive/line"
 )
 
 // This file parses JSON objects that hold a kvd, Consul or etcd key. "value" is base64-encoded in all three formats, but

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/internal/archive/line"
 )
 
 // Writer writes a file that Open can read.

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/internal/archive/line"
 )
 
 // TestCSVHasNoFormulas: a cell that a spreadsheet would run is written in base64, and read back unchanged.

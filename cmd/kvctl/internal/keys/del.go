@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // internalFlag is the name of the flag that includes reserved keys in a command.
@@ -205,7 +205,7 @@ func delFolder(ctx context.Context, c *client.Client, name string, contents []cl
 func printDel(a *cli.App, res client.DeleteResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev).WithValueField()})
+		return a.PrintJSON(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev).WithValueField()})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"DELETED", "REVISION"}, []any{res.Deleted, res.Revision}, withPrev, res.Prev)
 	case withPrev:

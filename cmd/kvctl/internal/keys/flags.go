@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // fenceFlags collects the --fence values. The write fails unless all of these locks are held.
@@ -52,11 +52,11 @@ type leaseFlag uint64
 func (l *leaseFlag) Type() string { return "lease" }
 
 // String implements pflag.Value.
-func (l *leaseFlag) String() string { return view.LeaseID(uint64(*l)) }
+func (l *leaseFlag) String() string { return jsonapi.LeaseID(uint64(*l)) }
 
 // Set implements pflag.Value.
 func (l *leaseFlag) Set(text string) error {
-	id, err := view.ParseLease(text)
+	id, err := jsonapi.ParseLease(text)
 	*l = leaseFlag(id)
 	return err
 }

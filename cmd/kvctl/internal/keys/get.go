@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newGet(a *cli.App) *cobra.Command {
@@ -68,9 +68,9 @@ func printGetStaleness(a *cli.App, res client.GetResult, stale bool) {
 func printGet(a *cli.App, res client.GetResult, stale bool) error {
 	switch a.Output {
 	case cli.OutputJSON:
-		out := view.NewKeyValue(res.KV, true /* withValue */)
+		out := jsonapi.NewKeyValue(res.KV, true /* withValue */)
 		if stale {
-			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
+			out.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
 		}
 		return a.PrintJSON(out.WithValueField())
 	case cli.OutputTable:

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newHistory(a *cli.App) *cobra.Command {
@@ -40,7 +40,7 @@ func newHistory(a *cli.App) *cobra.Command {
 }
 
 func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, key string, limit int) error {
-	versions := []view.Version{}
+	versions := []jsonapi.Version{}
 	more := false
 	for v, err := range c.History(ctx, space.storedKey(key)) {
 		if err != nil {
@@ -52,7 +52,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 		}
 
 		v.KeyValue = space.plain(v.KeyValue)
-		version := view.NewVersion(v).WithValueField()
+		version := jsonapi.NewVersion(v).WithValueField()
 		versions = append(versions, version)
 		if a.Output == cli.OutputText {
 			if err := printVersion(a, v, version.Type); err != nil {
@@ -77,7 +77,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 }
 
 func printVersion(a *cli.App, v client.KeyVersion, kind string) error {
-	line := v.Time().AppendFormat(nil, view.TimeFormat)
+	line := v.Time().AppendFormat(nil, jsonapi.TimeFormat)
 	line = append(line, '\t')
 	line = strconv.AppendUint(line, v.ModRevision, 10)
 	line = append(line, '\t')
@@ -91,10 +91,10 @@ func printVersion(a *cli.App, v client.KeyVersion, kind string) error {
 }
 
 // endHistory prints the collected versions as JSON or a table. Text output has already been streamed.
-func endHistory(a *cli.App, versions []view.Version, more bool) error {
+func endHistory(a *cli.App, versions []jsonapi.Version, more bool) error {
 	switch a.Output {
 	case cli.OutputJSON:
-		return a.PrintJSON(view.History{Versions: versions, More: more})
+		return a.PrintJSON(jsonapi.History{Versions: versions, More: more})
 	case cli.OutputTable:
 		t := a.NewTable("TIME", "MOD REVISION", "VERSION", "TYPE", "VALUE")
 		for _, v := range versions {

@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/counter"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 const incr = "incr"
@@ -81,7 +81,7 @@ func newIncr(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.NewIncrementResponse(sum), []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
+				return a.PrintRow(jsonapi.NewIncrementResponse(sum), []string{"NUMBER"}, []any{sum}, strconv.FormatInt(sum, 10))
 			})
 		},
 	}

@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
-	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
+	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 	"github.com/kvd-io/kvd/proto/reserved"
 )
 
@@ -120,7 +120,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 func printEntries(a *cli.App, found []client.Entry, more bool) error {
 	switch a.Output {
 	case cli.OutputJSON:
-		return a.PrintJSON(view.Folder{Entries: view.NewEntries(found), More: more})
+		return a.PrintJSON(jsonapi.Folder{Entries: jsonapi.NewEntries(found), More: more})
 	case cli.OutputTable:
 		t := a.NewTable("NAME", "KIND")
 		for _, e := range found {

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // printPrev prints the value that a write replaced.
@@ -45,7 +45,7 @@ func keyHeaders(withValue bool) []string {
 }
 
 func keyCells(kv client.KeyValue, withValue bool) []any {
-	cells := []any{cli.FormatCell(kv.Key), kv.CreateRevision, kv.ModRevision, kv.Version, view.LeaseID(kv.Lease), timeLeft(kv)}
+	cells := []any{cli.FormatCell(kv.Key), kv.CreateRevision, kv.ModRevision, kv.Version, jsonapi.LeaseID(kv.Lease), timeLeft(kv)}
 	if withValue {
 		cells = append(cells, cli.FormatCell(string(kv.Value)))
 	}

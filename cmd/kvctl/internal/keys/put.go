@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 type putFlags struct {
@@ -129,7 +129,7 @@ func put(a *cli.App, cmd *cobra.Command, key string, value []byte, f putFlags) e
 func printPut(a *cli.App, res client.PutResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(view.PutResponse{Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev).WithValueField()})
+		return a.PrintJSON(jsonapi.PutResponse{Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev).WithValueField()})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"REVISION"}, []any{res.Revision}, withPrev, res.Prev)
 	case withPrev:

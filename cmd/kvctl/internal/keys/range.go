@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 type rangeFlags struct {
@@ -161,9 +161,9 @@ func count(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) erro
 
 	switch a.Output {
 	case cli.OutputJSON:
-		summary := view.Page{KVs: []view.KeyValue{}, Count: res.Count, Revision: res.Revision}
+		summary := jsonapi.Page{KVs: []jsonapi.KeyValue{}, Count: res.Count, Revision: res.Revision}
 		if f.Stale {
-			summary.StalenessMS = view.MillisecondsPtr(res.Staleness)
+			summary.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
 		}
 		return a.PrintJSON(summary)
 
@@ -336,7 +336,7 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 	}
 
 	// Scripts edit the value in this output and pass it to 'kvctl import', so it must appear only once.
-	object := new(view.NewKeyValue(kv, !w.flags.keysOnly)).WithValueField()
+	object := new(jsonapi.NewKeyValue(kv, !w.flags.keysOnly)).WithValueField()
 	object.ValueBase64 = nil
 	line, err := cli.MarshalJSON(object)
 	if err != nil {
@@ -350,12 +350,12 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 func (w *rangeWriter) printSummary(info client.RangeInfo, token string) error {
 	switch w.Output {
 	case cli.OutputJSON:
-		summary := view.Page{Count: w.count, Revision: info.Revision, NextToken: token}
+		summary := jsonapi.Page{Count: w.count, Revision: info.Revision, NextToken: token}
 		if w.flags.Stale {
-			summary.StalenessMS = view.MillisecondsPtr(info.Staleness)
+			summary.StalenessMS = jsonapi.MillisecondsPtr(info.Staleness)
 		}
 		if w.count == 0 {
-			summary.KVs = []view.KeyValue{}
+			summary.KVs = []jsonapi.KeyValue{}
 			return w.PrintJSON(summary)
 		}
 

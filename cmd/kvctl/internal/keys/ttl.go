@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/duration"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newTTL(a *cli.App) *cobra.Command {
@@ -97,7 +97,7 @@ func showTTL(a *cli.App, cmd *cobra.Command, key string) error {
 
 		switch a.Output {
 		case cli.OutputJSON:
-			return a.PrintJSON(view.NewKeyValue(kv, false /* withValue */))
+			return a.PrintJSON(jsonapi.NewKeyValue(kv, false /* withValue */))
 		case cli.OutputTable:
 			t := a.NewTable(keyHeaders(false /* withValue */)...)
 			t.AddRow(keyCells(kv, false /* withValue */)...)

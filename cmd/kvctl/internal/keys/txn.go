@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newTxn(a *cli.App) *cobra.Command {
@@ -63,7 +63,7 @@ func newTxn(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
+func readTxn(a *cli.App, hasFile bool, file string) (*jsonapi.Txn, error) {
 	if !hasFile {
 		return readTxnText(a)
 	}
@@ -71,7 +71,7 @@ func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
 	if err != nil {
 		return nil, err
 	}
-	txn, err := view.ParseTxn(data)
+	txn, err := jsonapi.ParseTxn(data)
 	if err != nil {
 		return nil, &cli.UsageError{Err: err}
 	}
@@ -81,7 +81,7 @@ func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
 // errElseExecuted sets the exit status after the else branch was executed and its results were printed.
 var errElseExecuted = errors.New("comparison failed: the else branch was executed")
 
-func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) error {
+func runTxn(a *cli.App, cmd *cobra.Command, spec *jsonapi.Txn, fences fenceFlags) error {
 	txn, err := spec.ToClient()
 	if err != nil {
 		return &cli.UsageError{Err: err}
@@ -118,7 +118,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) e
 		ops := spec.Executed(res)
 		if a.Output != cli.OutputJSON {
 			printTxn(a, res.TxnResult, ops)
-		} else if err := a.PrintJSON(view.NewTxnResult(res.TxnResult, ops).WithValueField()); err != nil {
+		} else if err := a.PrintJSON(jsonapi.NewTxnResult(res.TxnResult, ops).WithValueField()); err != nil {
 			return err
 		}
 		if err := checkComplete(ops); err != nil {
@@ -132,7 +132,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) e
 }
 
 // checkComplete returns an error if the result of an executed operation is missing, or is a range that ends before its limit.
-func checkComplete(ops []view.ExecutedOp) error {
+func checkComplete(ops []jsonapi.ExecutedOp) error {
 	for i, op := range ops {
 		if op.Result.Err != nil {
 			return fmt.Errorf("operation %d: %w", i+1, op.Result.Err)
@@ -146,7 +146,7 @@ func checkComplete(ops []view.ExecutedOp) error {
 
 // printTxn prints the result of each operation in the same format as 'kvctl range'. Write errors surface when stdout is
 // flushed.
-func printTxn(a *cli.App, res client.TxnResult, ops []view.ExecutedOp) {
+func printTxn(a *cli.App, res client.TxnResult, ops []jsonapi.ExecutedOp) {
 	verdict := "succeeded"
 	if !res.Succeeded {
 		verdict = "a compare did not hold"
@@ -157,7 +157,7 @@ func printTxn(a *cli.App, res client.TxnResult, ops []view.ExecutedOp) {
 	}
 }
 
-func printResult(a *cli.App, result *client.OpResult, op view.ExecutedOp) {
+func printResult(a *cli.App, result *client.OpResult, op jsonapi.ExecutedOp) {
 	show := func(kv *client.KeyValue) {
 		if kv != nil {
 			fmt.Fprintf(a.Stdout, "%s\t%s\n", cli.KeyField(kv.Key), cli.ValueField(kv.Value))
@@ -166,8 +166,8 @@ func printResult(a *cli.App, result *client.OpResult, op view.ExecutedOp) {
 
 	switch {
 	case op.Push != nil:
-		fmt.Fprintln(a.Stdout, "pushed", view.NewPushResponse(op.Job).Pushed)
-	case op.Cancel != nil && view.NewCancelResponse(op.Job).Canceled:
+		fmt.Fprintln(a.Stdout, "pushed", jsonapi.NewPushResponse(op.Job).Pushed)
+	case op.Cancel != nil && jsonapi.NewCancelResponse(op.Job).Canceled:
 		fmt.Fprintln(a.Stdout, "canceled 1")
 	case op.Cancel != nil:
 		fmt.Fprintln(a.Stdout, "canceled 0, found", op.Job.Found)
@@ -206,7 +206,7 @@ func printResult(a *cli.App, result *client.OpResult, op view.ExecutedOp) {
 }
 
 // keyOfPut returns the key of a put that Txn.ToClient has validated.
-func keyOfPut(put *view.Put) string {
+func keyOfPut(put *jsonapi.Put) string {
 	if put.Key != nil {
 		return *put.Key
 	}

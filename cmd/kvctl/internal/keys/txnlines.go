@@ -9,12 +9,12 @@ import (
 	"strings"
 	"unicode"
 
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // This file parses the line-based etcdctl syntax that "kvctl txn" reads without -f. Like the JSON and YAML parsers in
-// package view, it produces a view.Txn. Blank lines separate the comparisons, the success operations and the failure
+// package jsonapi, it produces a jsonapi.Txn. Blank lines separate the comparisons, the success operations and the failure
 // operations:
 //
 //	version("owner") = "0"
@@ -38,7 +38,7 @@ var txnPrompts = [...]string{
 }
 
 // readTxnText reads a transaction from stdin, line by line.
-func readTxnText(a *cli.App) (*view.Txn, error) {
+func readTxnText(a *cli.App) (*jsonapi.Txn, error) {
 	stop := a.LimitInput()
 	defer stop()
 
@@ -48,7 +48,7 @@ func readTxnText(a *cli.App) (*view.Txn, error) {
 		prompts = a.Stderr
 	}
 
-	txn := new(view.Txn)
+	txn := new(jsonapi.Txn)
 	for part, prompt := range txnPrompts {
 		fmt.Fprintln(prompts, prompt)
 		for {
@@ -93,7 +93,7 @@ func (l *lineReader) next() (line string, ok bool, err error) {
 }
 
 // addLine parses line and appends it to the given part of the transaction.
-func addLine(t *view.Txn, part int, line string) error {
+func addLine(t *jsonapi.Txn, part int, line string) error {
 	if part == partIf {
 		c, err := parseCompare(line)
 		t.If = append(t.If, c)
@@ -113,7 +113,7 @@ var errCompareForm = errors.New(`invalid comparison: expected TARGET("KEY") OP "
 	`where TARGET is value, version, create, mod or lease, and OP is =, !=, < or >`)
 
 // parseCompare parses a compare such as mod("key") > "0".
-func parseCompare(line string) (compare view.Compare, err error) {
+func parseCompare(line string) (compare jsonapi.Compare, err error) {
 	target, rest, ok := strings.Cut(line, "(")
 	if !ok {
 		return compare, errCompareForm
@@ -144,12 +144,12 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	}
 
 	compare.Key = &key
-	parseNumber := func(to **view.Unsigned) error {
+	parseNumber := func(to **jsonapi.Unsigned) error {
 		n, err := strconv.ParseUint(want, 10, 64)
 		if err != nil {
 			return fmt.Errorf("%q is not a number", want)
 		}
-		*to = new(view.Unsigned(n))
+		*to = new(jsonapi.Unsigned(n))
 		return nil
 	}
 
@@ -177,7 +177,7 @@ func parseCompare(line string) (compare view.Compare, err error) {
 var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY, del --prefix P or del --all")
 
 // parseOp parses an operation such as put key value.
-func parseOp(line string) (op view.Op, err error) {
+func parseOp(line string) (op jsonapi.Op, err error) {
 	var words []string
 	for rest := strings.TrimSpace(line); rest != ""; rest = strings.TrimSpace(rest) {
 		var word string
@@ -193,7 +193,7 @@ func parseOp(line string) (op view.Op, err error) {
 		if len(words) != 3 {
 			return op, errOpForm
 		}
-		op.Put = &view.Put{Key: &words[1], Value: &words[2]}
+		op.Put = &jsonapi.Put{Key: &words[1], Value: &words[2]}
 
 	case "get":
 		k, err := parseKeyOrPrefix(words[1:])
@@ -201,20 +201,20 @@ func parseOp(line string) (op view.Op, err error) {
 			return op, err
 		}
 		if k.Key != nil {
-			op.Get = &view.Get{Key: k.Key}
+			op.Get = &jsonapi.Get{Key: k.Key}
 		} else {
-			op.Range = &view.Range{Keys: view.Keys{Prefix: k.Prefix}}
+			op.Range = &jsonapi.Range{Keys: jsonapi.Keys{Prefix: k.Prefix}}
 		}
 
 	case "del", "delete":
 		if len(words) == 2 && words[1] == "--all" {
-			return view.Op{Delete: &view.Delete{All: true}}, nil
+			return jsonapi.Op{Delete: &jsonapi.Delete{All: true}}, nil
 		}
 		k, err := parseKeyOrPrefix(words[1:])
 		if err != nil {
 			return op, err
 		}
-		op.Delete = &view.Delete{Key: k.Key, Keys: view.Keys{Prefix: k.Prefix}}
+		op.Delete = &jsonapi.Delete{Key: k.Key, Keys: jsonapi.Keys{Prefix: k.Prefix}}
 
 	default:
 		return op, errOpForm

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newTxnList(a *cli.App) *cobra.Command {
@@ -37,9 +37,9 @@ func newTxnList(a *cli.App) *cobra.Command {
 }
 
 func printTxns(a *cli.App, txns []client.TxnInfo) error {
-	out := make([]view.TxnInfo, len(txns))
+	out := make([]jsonapi.TxnInfo, len(txns))
 	for i, txn := range txns {
-		out[i] = view.TxnInfo{
+		out[i] = jsonapi.TxnInfo{
 			ID:       txn.ID,
 			Shard:    txn.Shard,
 			State:    txn.State,
@@ -47,13 +47,13 @@ func printTxns(a *cli.App, txns []client.TxnInfo) error {
 			Others:   append([]uint32{}, txn.Others...),
 			Revision: txn.Revision,
 			SinceMS:  txn.Since.Milliseconds(),
-			Keys:     view.PrintableNames(txn.Keys),
+			Keys:     jsonapi.PrintableNames(txn.Keys),
 		}
 	}
 
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Txns []view.TxnInfo `json:"txns"`
+			Txns []jsonapi.TxnInfo `json:"txns"`
 		}{out})
 	}
 	if len(txns) == 0 {

@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/revision/pointintime"
 )
 
@@ -181,7 +181,7 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 
 	opts := f.options()
 	if f.until.IsSet() {
-		end, err := view.WatchEnd(ctx, c, f.until.Point, opts)
+		end, err := jsonapi.WatchEnd(ctx, c, f.until.Point, opts)
 		if err != nil {
 			return err
 		}
@@ -259,8 +259,8 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 
 		for i, e := range update.Events {
 			event := watchEvent{
-				Event: view.NewEvent(e, update.Initial).WithValueField(),
-				Time:  client.TimeOf(e.KV.ModRevision).Format(view.TimeFormat),
+				Event: jsonapi.NewEvent(e, update.Initial).WithValueField(),
+				Time:  client.TimeOf(e.KV.ModRevision).Format(jsonapi.TimeFormat),
 				Last:  isLast(update, i),
 			}
 			if err := w.handle(ctx, e, event); err != nil {
@@ -274,7 +274,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 
 		printsProgress := len(w.flags.command) == 0 && w.flags.progressInterval > 0
 		if len(update.Events) == 0 && w.started && printsProgress {
-			if err := w.PrintJSON(view.Progress{Type: "progress", Revision: update.Revision}); err != nil {
+			if err := w.PrintJSON(jsonapi.Progress{Type: "progress", Revision: update.Revision}); err != nil {
 				return err
 			}
 		}
@@ -287,7 +287,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 
 // watchEvent is an event in JSON.
 type watchEvent struct {
-	view.Event
+	jsonapi.Event
 	Time string `json:"time"`           // of its revision
 	Last bool   `json:"last,omitempty"` // no further event belongs to its revision, or to the initial keys
 }

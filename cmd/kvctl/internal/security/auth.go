@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newAuth(a *cli.App) *cobra.Command {
@@ -104,16 +104,16 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 	denied := filterCallers(callers.All, isRejected)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			Mode     string        `json:"mode"`
-			ReadOnly bool          `json:"read_only"`
-			Refused  []view.Caller `json:"refused"`
-			Since    *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
-			Silent   []string      `json:"silent"` // unreachable nodes
+			Mode     string           `json:"mode"`
+			ReadOnly bool             `json:"read_only"`
+			Refused  []jsonapi.Caller `json:"refused"`
+			Since    *string          `json:"since"`  // start of the period that all nodes cover, at most an hour ago
+			Silent   []string         `json:"silent"` // unreachable nodes
 		}{
 			Mode:     string(mode),
 			ReadOnly: identity.ReadOnly,
-			Refused:  view.NewCallers(denied),
-			Since:    view.TimeOrNil(callers.Since),
+			Refused:  jsonapi.NewCallers(denied),
+			Since:    jsonapi.TimeOrNil(callers.Since),
 			Silent:   append([]string{}, callers.Silent...),
 		})
 	}

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/proto/secure"
-	"github.com/kvd-io/kvd/proto/secure/ca"
+	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/secure/ca"
 )
 
 // runCert runs "kvctl cert" in the working directory of the test.

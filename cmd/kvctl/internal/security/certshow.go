@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 // certJSON describes a certificate in JSON output.

@@ -8,8 +8,8 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // TestParsePermissions: permissions are parsed as described in the help, and formatted in the same way.
@@ -23,7 +23,7 @@ func TestParsePermissions(t *testing.T) {
 		"read read":                   "read read",
 	} {
 		permissions, err := parsePermissions(strings.Fields(words))
-		if got := strings.Join(view.FormatPermissions(permissions), ", "); got != want || (err != nil) != (want == "") {
+		if got := strings.Join(jsonapi.FormatPermissions(permissions), ", "); got != want || (err != nil) != (want == "") {
 			t.Errorf("%s: %q, %v, want %q", words, got, err, want)
 		}
 	}

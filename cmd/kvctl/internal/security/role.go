@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newRole(a *cli.App) *cobra.Command {
@@ -55,7 +55,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 				change = client.RoleChange{Name: args[0], Revoke: permissions}
 				effect = " no longer allows "
 			}
-			summary := args[0] + effect + strings.Join(view.FormatPermissions(permissions), ", ")
+			summary := args[0] + effect + strings.Join(jsonapi.FormatPermissions(permissions), ", ")
 
 			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, summary,
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
@@ -101,13 +101,13 @@ func newRoleDelete(a *cli.App) *cobra.Command {
 
 func newRoleList(a *cli.App) *cobra.Command {
 	return newAccessList(a, "list", "List all roles", func(access client.Access) error {
-		var out []view.Role
-		for _, r := range view.AllRoles(access) {
-			out = append(out, view.NewRole(r, access.Users))
+		var out []jsonapi.Role
+		for _, r := range jsonapi.AllRoles(access) {
+			out = append(out, jsonapi.NewRole(r, access.Users))
 		}
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(struct {
-				Roles []view.Role `json:"roles"`
+				Roles []jsonapi.Role `json:"roles"`
 			}{out})
 		}
 
@@ -126,13 +126,13 @@ func newRoleShow(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withAccess(a, cmd, func(access client.Access) error {
-				roles := view.AllRoles(access)
+				roles := jsonapi.AllRoles(access)
 				i := slices.IndexFunc(roles, func(r client.Role) bool { return r.Name == args[0] })
 				if i < 0 {
 					return errNoRole
 				}
 
-				r := view.NewRole(roles[i], access.Users)
+				r := jsonapi.NewRole(roles[i], access.Users)
 				cells := []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))}
 				text := fmt.Sprintf("%s\nusers: %s", strings.Join(r.Rights, "\n"), cli.OrDash(strings.Join(r.Users, ", ")))
 				return a.PrintRow(r, []string{"ROLE", "PERMISSIONS", "USERS"}, cells, text)

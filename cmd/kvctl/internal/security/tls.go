@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // tlsNodeJSON is a node's TLS status in JSON output.
@@ -101,16 +101,16 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
-			TLS       string        `json:"tls"` // allow or require
-			Nodes     []tlsNodeJSON `json:"nodes"`
-			Plaintext []view.Caller `json:"plaintext"`
-			Since     *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
-			Silent    []string      `json:"silent"` // unreachable nodes
+			TLS       string           `json:"tls"` // allow or require
+			Nodes     []tlsNodeJSON    `json:"nodes"`
+			Plaintext []jsonapi.Caller `json:"plaintext"`
+			Since     *string          `json:"since"`  // start of the period that all nodes cover, at most an hour ago
+			Silent    []string         `json:"silent"` // unreachable nodes
 		}{
 			TLS:       state,
 			Nodes:     append([]tlsNodeJSON{}, nodes...),
-			Plaintext: view.NewCallers(plaintext),
-			Since:     view.TimeOrNil(callers.Since),
+			Plaintext: jsonapi.NewCallers(plaintext),
+			Since:     jsonapi.TimeOrNil(callers.Since),
 			Silent:    append([]string{}, callers.Silent...),
 		})
 	}

@@ -8,9 +8,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/proto/secure"
+	"github.com/kvd-io/kvd/internal/jsonapi"
+	"github.com/kvd-io/kvd/internal/secure"
 )
 
 func tokenText(t client.UserToken) string {
@@ -73,8 +73,8 @@ func newTokenList(a *cli.App) *cobra.Command {
 	return newAccessList(a, "list", "List tokens (secrets are not shown)", func(access client.Access) error {
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(struct {
-				Tokens []view.Token `json:"tokens"`
-			}{view.NewTokens(access.Tokens)})
+				Tokens []jsonapi.Token `json:"tokens"`
+			}{jsonapi.NewTokens(access.Tokens)})
 		}
 		if len(access.Tokens) == 0 {
 			_, err := fmt.Fprintln(a.Stdout, "no tokens found: create one with 'kvctl token add'")

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
@@ -161,12 +161,12 @@ func newUserDelete(a *cli.App) *cobra.Command {
 func newUserList(a *cli.App) *cobra.Command {
 	return newAccessList(a, "list", "List all users", func(access client.Access) error {
 		if a.Output == cli.OutputJSON {
-			out := make([]view.User, len(access.Users))
+			out := make([]jsonapi.User, len(access.Users))
 			for i, u := range access.Users {
-				out[i] = view.NewUser(u, access.Tokens)
+				out[i] = jsonapi.NewUser(u, access.Tokens)
 			}
 			return a.PrintJSON(struct {
-				Users []view.User `json:"users"`
+				Users []jsonapi.User `json:"users"`
 			}{out})
 		}
 
@@ -177,7 +177,7 @@ func newUserList(a *cli.App) *cobra.Command {
 		t := a.NewTable("USER", "ROLES", "TOKENS", "STATE")
 		for _, u := range access.Users {
 			roles := cli.OrDash(strings.Join(u.Roles, " "))
-			tokens := view.TokensOf(access.Tokens, u.Name)
+			tokens := jsonapi.TokensOf(access.Tokens, u.Name)
 			t.AddRow(u.Name, roles, len(tokens), cli.State(userState(u)))
 		}
 		return t.Flush()
@@ -212,7 +212,7 @@ func printUser(a *cli.App, user client.User, access client.Access) error {
 	var permissions []string
 	for _, r := range access.Roles {
 		if slices.Contains(user.Roles, r.Name) {
-			permissions = append(permissions, view.FormatPermissions(r.Rights)...)
+			permissions = append(permissions, jsonapi.FormatPermissions(r.Rights)...)
 		}
 	}
 	for _, name := range user.Roles {
@@ -232,15 +232,15 @@ func printUser(a *cli.App, user client.User, access client.Access) error {
 	if !user.CertificatesSince.IsZero() {
 		text += "\nrejected: certificates issued before " + dateText(user.CertificatesSince)
 	}
-	for _, t := range view.TokensOf(access.Tokens, user.Name) {
+	for _, t := range jsonapi.TokensOf(access.Tokens, user.Name) {
 		text += "\ntoken: " + tokenText(t)
 	}
 
 	result := struct {
-		view.User
+		jsonapi.User
 		Rights []string `json:"rights"`
 	}{
-		User:   view.NewUser(user, access.Tokens),
+		User:   jsonapi.NewUser(user, access.Tokens),
 		Rights: append([]string{}, permissions...),
 	}
 	cells := []any{user.Name, cli.OrDash(strings.Join(user.Roles, " ")), cli.FormatCell(permissionList), userState(user)}

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 func newWhoAmI(a *cli.App) *cobra.Command {
@@ -31,7 +31,7 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 
 func printLogin(a *cli.App, identity client.Identity) error {
 	roles := strings.Join(identity.Roles, ", ")
-	permissions := strings.Join(view.FormatPermissions(identity.Rights), ", ")
+	permissions := strings.Join(jsonapi.FormatPermissions(identity.Rights), ", ")
 
 	text := identity.User
 	if identity.Credential != "" {
@@ -56,5 +56,5 @@ func printLogin(a *cli.App, identity client.Identity) error {
 		cli.FormatCell(permissions),
 		identity.Mode,
 	}
-	return a.PrintRow(view.NewLogin(identity), headers, cells, text)
+	return a.PrintRow(jsonapi.NewLogin(identity), headers, cells, text)
 }

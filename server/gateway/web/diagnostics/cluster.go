@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // Cluster is the input of a diagnosis. Nodes, Members and Archives are nil if the cluster did not return them.
@@ -36,13 +36,13 @@ func (c *Cluster) ReadDetails(ctx context.Context, admin *client.Admin, quorumTi
 
 // Diagnosis is what 'kvctl check health' and the dashboard report. Its JSON field names are a stable API.
 type Diagnosis struct {
-	Cluster  view.ClusterHealth `json:"cluster"`
-	Findings []Finding          `json:"findings"`
+	Cluster  jsonapi.ClusterHealth `json:"cluster"`
+	Findings []Finding             `json:"findings"`
 	// Notices are the warnings that belong to no alert, such as about a node's configuration.
 	Notices []string `json:"notices"`
 }
 
 // Diagnose returns the diagnosis of a cluster.
 func Diagnose(c *Cluster) Diagnosis {
-	return Diagnosis{Cluster: view.NewClusterHealth(c.Health), Findings: FindProblems(c), Notices: findNotices(c)}
+	return Diagnosis{Cluster: jsonapi.NewClusterHealth(c.Health), Findings: FindProblems(c), Notices: findNotices(c)}
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // HourSummary holds a cluster's metrics for the last hour, for graphs. Its JSON field names are a stable API.
@@ -177,7 +177,7 @@ func perSecond(values Values, everyMS int64) Values {
 func (n *nodeSamples) summary() Node {
 	out := Node{ID: n.Node}
 	if n.Err != nil {
-		out.Problem = view.OneLine(n.Err.Error())
+		out.Problem = jsonapi.OneLine(n.Err.Error())
 		return out
 	}
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // Object is something that a finding concerns.
@@ -101,8 +101,8 @@ const (
 func queueLines(byQueue map[string]float64, describe func(float64) string) (lines []line) {
 	highestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(byQueue[b], byQueue[a]), cmp.Compare(a, b)) }
 	for _, queue := range slices.SortedFunc(maps.Keys(byQueue), highestFirst) {
-		name := view.PrintableName(queue)
-		l := lineAbout(kindQueue, name, "queue %s: %s", view.OneLine(name), describe(byQueue[queue]))
+		name := jsonapi.PrintableName(queue)
+		l := lineAbout(kindQueue, name, "queue %s: %s", jsonapi.OneLine(name), describe(byQueue[queue]))
 		if name != queue {
 			l.objects[0].NameBase64 = []byte(queue)
 		}

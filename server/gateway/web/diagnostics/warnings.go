@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // maxListedNodes is the cluster size above which a line about every node does not list them.
@@ -49,7 +49,7 @@ func (g *nodeGroups) lines(clusterSize int) (lines []line) {
 			names = fmt.Sprintf("all %d nodes", clusterSize)
 			objects = []Object{{Kind: kindNode}}
 		}
-		lines = append(lines, line{names + ": " + view.OneLine(text), append(objects, g.objectsByText[text]...)})
+		lines = append(lines, line{names + ": " + jsonapi.OneLine(text), append(objects, g.objectsByText[text]...)})
 	}
 	return lines
 }
@@ -95,7 +95,7 @@ func findNotices(c *Cluster) []string {
 	for _, report := range c.Archives {
 		current := report.Follows || report.Age() < maxArchiveWarningAge
 		if report.Warning != "" && current {
-			notices = append(notices, view.OneLine(report.Archive+": "+report.Warning))
+			notices = append(notices, jsonapi.OneLine(report.Archive+": "+report.Warning))
 		}
 	}
 	return notices

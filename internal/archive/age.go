@@ -1,0 +1,70 @@
+package archive
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/follow"
+)
+
+const (
+	// ageInterval is how often Follow reports the age of the archive to the cluster.
+	ageInterval = 30 * time.Second
+	// ageTimeout bounds a report, because no changes are stored meanwhile.
+	ageTimeout = 3 * time.Second
+)
+
+// GlobalName returns the name under which a cluster knows an archive. That is its URL, or HOST:DIRECTORY, because several
+// hosts may keep archives under the same path. GlobalName is idempotent.
+func GlobalName(location string) string {
+	alreadyGlobal := strings.Contains(location, ":/") && filepath.VolumeName(location) == ""
+	if alreadyGlobal {
+		return strings.TrimRight(location, "/")
+	}
+
+	if abs, err := filepath.Abs(location); err == nil {
+		location = abs
+	}
+	host, err := os.Hostname()
+	if err != nil {
+		host = "unknown"
+	}
+	return host + ":" + filepath.ToSlash(location)
+}
+
+// Forget makes a cluster stop monitoring an archive and retaining history for it. name is its GlobalName.
+func Forget(ctx context.Context, c *client.Client, name string) error {
+	if err := follow.ReleaseHold(ctx, c, name); err != nil {
+		return err
+	}
+	return c.Admin().UnregisterArchive(ctx, name)
+}
+
+type ageReports struct {
+	lastReport       time.Time
+	lastReportFailed bool
+}
+
+// reportAge reports the archive's latest restorable revision to the cluster, at most once per ageInterval. The nodes
+// export the archive's age as a metric, so alerts fire even if this process is dead.
+func (f *archiveSink) reportAge(ctx context.Context) {
+	if f.opts.Location == "" || time.Since(f.ageReports.lastReport) < ageInterval {
+		return
+	}
+	f.ageReports.lastReport = time.Now()
+
+	ctx, cancel := context.WithTimeout(ctx, ageTimeout)
+	defer cancel()
+	report := client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true}
+	err := f.client.Admin().ReportArchive(ctx, report)
+
+	firstFailure := err != nil && !f.ageReports.lastReportFailed
+	if firstFailure && ctx.Err() == nil {
+		f.opts.reportf("report the age of this backup to the cluster: %v", err)
+	}
+	f.ageReports.lastReportFailed = err != nil
+}

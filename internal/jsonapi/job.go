@@ -1,0 +1,67 @@
+package jsonapi
+
+import (
+	"encoding/base64"
+	"time"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+)
+
+// PutJobResponse reports the state that a put has found.
+type PutJobResponse struct {
+	Found concurrency.JobState `json:"found"`
+}
+
+// Job describes the job that has a name. If the name is free, it has only the state.
+type Job struct {
+	State  concurrency.JobState `json:"state"`
+	PushID string               `json:"push_id,omitempty"`
+	JobContent
+	Attempts *int        `json:"attempts,omitempty"`
+	Since    string      `json:"since,omitempty"` // when it was last pushed, taken or given back, in RFC 3339
+	Worker   string      `json:"worker,omitempty"`
+	Reason   string      `json:"reason,omitempty"` // why its last attempt has failed
+	Next     *JobContent `json:"next,omitempty"`
+	// ModRevision changes with the job; see JobCompare.
+	ModRevision uint64 `json:"mod_revision,omitempty"`
+}
+
+// JobContent is what the producer of a job has set.
+type JobContent struct {
+	Text        *string `json:"text,omitempty"`         // the value if it is UTF-8
+	ValueBase64 string  `json:"value_base64,omitempty"` // otherwise
+	Priority    *int    `json:"priority,omitempty"`
+	Due         string  `json:"due,omitempty"` // when its delay ends
+}
+
+// NewJob converts the description of a job.
+func NewJob(info concurrency.JobInfo) Job {
+	if info.State == concurrency.JobNone {
+		return Job{State: info.State}
+	}
+	job := Job{
+		State:       info.State,
+		PushID:      info.PushID,
+		JobContent:  newJobContent(info.Value, info.Priority, info.Due),
+		Attempts:    &info.Attempts,
+		Since:       info.Since.UTC().Format(time.RFC3339),
+		Worker:      info.Worker,
+		Reason:      info.Reason,
+		ModRevision: info.ModRevision,
+	}
+	if next := info.Next; next != nil {
+		job.Next = new(newJobContent(next.Value, next.Priority, next.Due))
+	}
+	return job
+}
+
+func newJobContent(value []byte, priority int, due time.Time) JobContent {
+	content := JobContent{Text: TextOrNil(value), Priority: &priority}
+	if content.Text == nil {
+		content.ValueBase64 = base64.StdEncoding.EncodeToString(value)
+	}
+	if !due.IsZero() {
+		content.Due = due.UTC().Format(time.RFC3339)
+	}
+	return content
+}

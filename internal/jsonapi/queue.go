@@ -1,0 +1,154 @@
+package jsonapi
+
+import (
+	"encoding/base64"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/kvd-io/kvd/client/concurrency"
+)
+
+// Message is a message taken from a queue.
+type Message struct {
+	ID          string  `json:"id"`
+	Value       *string `json:"value,omitempty"` // only in kvctl; see WithValueField
+	ValueBase64 string  `json:"value_base64"`
+	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
+	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
+	PushID      string  `json:"push_id"`        // the same for all deliveries
+	Priority    int     `json:"priority"`
+	Name        string  `json:"name,omitempty"`
+	Reason      string  `json:"reason,omitempty"` // why its last attempt has failed
+}
+
+// NewMessage converts a message that was taken.
+func NewMessage(m *concurrency.Message) Message {
+	return Message{
+		ID:          m.ID,
+		ValueBase64: base64.StdEncoding.EncodeToString(m.Value),
+		Text:        TextOrNil(m.Value),
+		Attempts:    m.Attempts,
+		PushID:      m.PushID(),
+		Priority:    m.Priority,
+		Name:        m.Name,
+		Reason:      m.Reason,
+	}
+}
+
+// ListedMessage is a message in a list.
+type ListedMessage struct {
+	Message
+	Since  string `json:"since"`            // when it entered its state, in RFC 3339
+	Due    string `json:"due,omitempty"`    // when its delay ends
+	Worker string `json:"worker,omitempty"` // that has a taken message
+}
+
+// Messages is a page of the messages in one state.
+type Messages struct {
+	Messages  []ListedMessage `json:"messages,omitzero"`
+	More      bool            `json:"more"`
+	NextToken string          `json:"next_token,omitempty"`
+}
+
+// NewMessages converts a page.
+func NewMessages(page concurrency.MessagePage) Messages {
+	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken}
+	for _, m := range page.Messages {
+		out.Messages = append(out.Messages, NewListedMessage(m))
+	}
+	return out
+}
+
+// NewListedMessage converts a message of a page.
+func NewListedMessage(m concurrency.ListedMessage) ListedMessage {
+	listed := ListedMessage{
+		Message: NewMessage(&m.Message),
+		Since:   m.Since.UTC().Format(time.RFC3339),
+		Worker:  m.Worker,
+	}
+	if !m.Due.IsZero() {
+		listed.Due = m.Due.UTC().Format(time.RFC3339)
+	}
+	return listed
+}
+
+// Purged reports the number of messages that a purge has deleted.
+type Purged struct {
+	Purged int `json:"purged"`
+}
+
+// PushResponse reports the number of messages pushed.
+type PushResponse struct {
+	Pushed int                  `json:"pushed"`
+	PushID string               `json:"push_id,omitempty"` // not set in a transaction
+	Found  concurrency.JobState `json:"found,omitempty"`   // only set by a replacement
+}
+
+// NewPushResponse converts the result of pushing or replacing a named job.
+func NewPushResponse(res concurrency.JobResult) PushResponse {
+	out := PushResponse{PushID: res.PushID, Found: res.Found}
+	if res.Pushed {
+		out.Pushed = 1
+	}
+	return out
+}
+
+// CancelResponse reports whether a named job was canceled.
+type CancelResponse struct {
+	Canceled bool                 `json:"canceled"`
+	Found    concurrency.JobState `json:"found"`
+}
+
+// NewCancelResponse converts the result of canceling a named job.
+func NewCancelResponse(res concurrency.JobResult) CancelResponse {
+	return CancelResponse{Canceled: res.Canceled, Found: res.Found}
+}
+
+// ParseDue parses the due time of a message.
+func ParseDue(text string) (time.Time, error) {
+	// RFC 3339 allows lower case, and a space for the T, as 'date --rfc-3339' prints it.
+	due, err := time.Parse(time.RFC3339, strings.Replace(strings.ToUpper(strings.TrimSpace(text)), " ", "T", 1))
+	if err != nil {
+		return due, fmt.Errorf("invalid due time %.64q: use RFC 3339 with a zone, such as 2030-01-31T09:00:00Z", text)
+	}
+	return due, nil
+}
+
+// MessageID identifies a taken message.
+type MessageID struct {
+	ID string `json:"id"`
+}
+
+// Depth is the number of messages in a queue.
+type Depth struct {
+	Waiting uint64 `json:"waiting"`
+	Taken   uint64 `json:"taken"`
+	Dead    uint64 `json:"dead"`
+	Delayed uint64 `json:"delayed"`
+	Paused  bool   `json:"paused"`
+	// OldestAge is the number of seconds that the oldest available message has waited.
+	OldestAge int64 `json:"oldest_age_s,omitempty"`
+}
+
+// NewDepth converts the measurements of a queue.
+func NewDepth(s concurrency.QueueStats) Depth {
+	d := Depth{Waiting: s.Waiting, Taken: s.Taken, Dead: s.Dead, Delayed: s.Delayed, Paused: s.Paused}
+	if !s.WaitingSince.IsZero() {
+		d.OldestAge = max(0, int64(time.Since(s.WaitingSince)/time.Second))
+	}
+	return d
+}
+
+// Queue is a queue in a list.
+type Queue struct {
+	Queue string `json:"queue"` // quoted if it is not UTF-8
+	Depth
+}
+
+// Queues is a page of the non-empty queues.
+type Queues struct {
+	Queues    []Queue `json:"queues"`
+	More      bool    `json:"more"`
+	NextToken string  `json:"next_token,omitempty"`
+}
