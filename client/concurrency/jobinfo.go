@@ -79,7 +79,7 @@ func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
 	if err != nil {
 		return JobInfo{}, err
 	}
-	job, err := q.findJob(s.Context(), s, name, location)
+	job, err := q.findJob(s, name, location)
 	info := JobInfo{State: job.state, PushID: q.pushIDOf(job, location), ModRevision: job.modRevision(location)}
 	if job.state == JobNone || err != nil {
 		return info, err

@@ -138,11 +138,7 @@ func (q *Queue) fetchNames(b jobBranch, ids []string) error {
 	}
 	for _, key := range nameKeys {
 		if name := b.entries[key].Value; len(name) > 0 {
-			named, err := q.CancelJobOp(string(name)).namedKeys(b.ctx)
-			if err != nil {
-				return err
-			}
-			jobKeys = append(jobKeys, named...)
+			jobKeys = append(jobKeys, q.CancelJobOp(string(name)).namedKeys()...)
 		}
 	}
 	return b.fetch(jobKeys...)

@@ -199,7 +199,7 @@ func (c *cancellation) planOne(b jobBranch, target cancelTarget) error {
 		return err
 	}
 	if _, isTaken := q.visibilityTimer(&m); isTaken && c.running && m.Name != "" {
-		return q.deleteNext(b.ctx, b, m.Name)
+		return q.deleteNext(b, m.Name)
 	}
 	return nil
 }

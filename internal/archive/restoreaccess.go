@@ -14,7 +14,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/follow"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // A restore brings back the access records (users, roles, tokens, quotas, keyspaces and the policy) before the first key, so the
@@ -173,9 +172,6 @@ func (a *Archive) planAccess(ctx context.Context, c *client.Client, m *Manifest,
 	switch {
 	case missing.AffectsUsers() && (!follow.IsAdministrator(me) || isLockedOut):
 		return nil, ErrNeedsAdministrator
-	case missing.Merge && clusterMap.FeatureLevel < level.MergedRestore:
-		return nil, fmt.Errorf("%w: the backup's users cannot be added to this cluster until you run 'kvctl upgrade finish'; "+
-			"alternatively, pass --keys-only", client.ErrRefused)
 	case !requiresAuthentication(missing):
 		if err := a.CheckProtection(ctx, c, m, o); err != nil {
 			return nil, err

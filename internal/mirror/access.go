@@ -15,7 +15,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/follow"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // Access records are a cluster's users, roles, tokens, quotas and authentication mode. They are not in the change feed, so
@@ -89,11 +88,9 @@ func (p accessPair) differences() (names []string) {
 
 // copyTo makes the target's records equal to the source's. Quotas are set one by one, which needs no administrator.
 func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error) {
-	switch {
-	case !p.sameUsers() || p.source.State.GetRights() > p.target.State.GetRights():
-		err = p.replaceUsersAtAnyLevel(ctx, target)
-	case !p.hasDeletions():
-		err = p.replaceUsers(ctx, target, p.source.State.GetDeleted())
+	enablesAuthentication := p.source.State.GetRights() > p.target.State.GetRights()
+	if !p.sameUsers() || enablesAuthentication || !p.hasDeletions() {
+		err = p.replaceUsers(ctx, target)
 	}
 
 	want, have := p.source.State.GetQuotas(), p.target.State.GetQuotas()
@@ -117,27 +114,14 @@ func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error
 	return err
 }
 
-// replaceUsersAtAnyLevel omits the deleted names if the target would reject them, because it would then keep deleted users and revoked
-// tokens. The next copy reports that the names are missing.
-func (p accessPair) replaceUsersAtAnyLevel(ctx context.Context, target *client.Admin) error {
-	clusterMap, err := target.LatestClusterMap(ctx)
-	if err != nil {
-		return err
-	}
-	if clusterMap.FeatureLevel < level.DeletedNames {
-		return p.replaceUsers(ctx, target, nil /* deleted */)
-	}
-	return p.replaceUsers(ctx, target, p.source.State.GetDeleted())
-}
-
 // replaceUsers sends the source's users, roles, tokens and authentication mode to the target.
-func (p accessPair) replaceUsers(ctx context.Context, target *client.Admin, deleted *kvdpb.DeletedNames) error {
+func (p accessPair) replaceUsers(ctx context.Context, target *client.Admin) error {
 	data, err := protojson.Marshal(&kvdpb.AccessRecords{
 		State: &kvdpb.AccessState{
 			Rights:   p.source.State.GetRights(),
 			LastUser: p.source.State.GetLastUser(),
 			Changes:  p.target.State.GetChanges(),
-			Deleted:  deleted,
+			Deleted:  p.source.State.GetDeleted(),
 		},
 		Roles:  p.source.Roles,
 		Users:  p.source.Users,

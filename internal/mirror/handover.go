@@ -25,7 +25,7 @@ type Promotion struct {
 // handover holds the state of one Promote call.
 type handover struct {
 	source, target *client.Client // source is nil if it is lost
-	demotion       *demotion      // nil if the source is lost, or cannot be made read-only
+	demotion       *demotion      // nil if the source is lost
 	notCarried     []string
 	warning        string
 }

@@ -30,9 +30,10 @@ const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operati
 // With checkLoss, it compares a writable or reopened target twice: first without closing it, because it may be the wrong cluster and
 // in use, and again once its keys cannot change.
 func (m *mirror) claimTarget(ctx context.Context, rev uint64, checkLoss bool) (keysUpTo uint64, err error) {
-	isWritable := m.targetMode.isLeftWritable()
+	isWritable := !m.targetMode.ReadOnly
 	first := m.partitions[0]
-	wasReopened := first.cursor.State == StateFollowing && m.targetMode.needsChange()
+	// It may have accepted writes even if it is read-only now: reopening ends the standby mode, and only a mirror restores that.
+	wasReopened := first.cursor.State == StateFollowing && !m.targetMode.Standby
 	closesFirst := isWritable || wasReopened
 	if checkLoss && closesFirst {
 		if err := m.checkLoss(ctx, rev); err != nil {

@@ -100,7 +100,7 @@ type mirror struct {
 
 	phase      phase
 	history    historyState
-	targetMode targetMode // as of the last Resume
+	targetMode client.Identity // as of the last Resume
 	// closedTarget is set while the target is read-only only so that this process can compare its keys.
 	closedTarget bool
 
@@ -233,7 +233,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 
 	// Read the mode before the cursors. If a promotion has made the target writable, they then show that.
 	var err error
-	m.targetMode, err = readTargetMode(ctx, m.target)
+	m.targetMode, err = m.target.Admin().WhoAmI(ctx)
 	if err != nil {
 		return 0, nil, fmt.Errorf("query the target: %w", err)
 	}
@@ -261,7 +261,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 	}
 
 	sameHistory := cursor.SourceID == m.sourceID && !cursor.RolledBack
-	isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.needsChange()
+	isExactCopy := sameHistory && cursor.State == StateFollowing && m.targetMode.Standby
 	if isExactCopy && !m.history.requiresCopy() {
 		if err := m.resumeAt(ctx, cursor.Revision, expired); err != nil {
 			return 0, nil, err

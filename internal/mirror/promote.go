@@ -22,8 +22,8 @@ import (
 //  6. Make the target writable.
 //
 // A failure in steps 1 to 4 undoes the demotion if that is safe (see demotion.go). From step 5 on, a failed write may still have
-// been applied, so the source stays read-only and the caller must retry. A source that cannot be read-only skips steps 1
-// and 4. If the source is lost, only steps 3, 5 and 6 remain.
+// been applied, so the source stays read-only and the caller must retry. If the source is lost, only steps 3, 5 and 6
+// remain.
 
 var (
 	// ErrInconsistent means that the keys of a target are from different revisions of the source, because a copy is not
@@ -47,9 +47,6 @@ const (
 type PromoteOptions struct {
 	// Source is made read-only, and Promote waits for its last change. nil means that the source is lost.
 	Source *client.Client
-	// WritersStopped means that no client writes to the source any more. It is needed only for a source that cannot be made
-	// read-only, because it has no authentication and its upgrade is not finalized.
-	WritersStopped bool
 	// AllowInconsistent promotes a target even if its keys are from different revisions of the source.
 	AllowInconsistent bool
 }
@@ -67,7 +64,7 @@ type PromoteOptions struct {
 // Errors:
 //   - ErrNotFollowing, ErrInconsistent, ErrSourceUnavailable, ErrConflict and ErrStalled
 //   - ErrPromoted: the target was promoted before, but an administrator has since made the source writable
-//   - ErrRefused: Source is not the cluster that the target follows, or cannot be made read-only
+//   - ErrRefused: Source is not the cluster that the target follows
 //   - all errors of Put
 func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Promotion, error) {
 	// The target may be in the middle of a sync, and its leases have to be renewed.
@@ -121,16 +118,9 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 	if err != nil {
 		return cursor, fmt.Errorf("query the source: %w", err)
 	}
-	demotes := canBeReadOnly(before.Mode, source.FeatureLevel)
-	if !demotes && !o.WritersStopped {
-		return cursor, fmt.Errorf("%w: without authentication, the source cannot be made read-only until you run 'kvctl upgrade finish' on it; "+
-			"alternatively, stop all writers and pass --writers-stopped", client.ErrRefused)
-	}
-	if demotes {
-		h.demotion, err = newDemotion(ctx, o.Source, target)
-		if err != nil {
-			return cursor, err
-		}
+	h.demotion, err = newDemotion(ctx, o.Source, target)
+	if err != nil {
+		return cursor, err
 	}
 
 	if cursor.State == StatePromoted { // finish an earlier call, which may have been interrupted
@@ -150,16 +140,12 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 
 // drainSource stops writes to the source, and brings the target up to date with it (steps 1 to 4).
 func (h *handover) drainSource(ctx context.Context) error {
-	catchUp := func() error {
+	return h.demotion.run(ctx, func() error {
 		if err := awaitLastChange(ctx, h.source, h.target); err != nil {
 			return err
 		}
 		return h.prepare(ctx)
-	}
-	if h.demotion == nil {
-		return catchUp()
-	}
-	return h.demotion.run(ctx, catchUp)
+	})
 }
 
 // awaitLastChange waits until the target has all changes and renewals that the source has now.

@@ -11,17 +11,14 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// A target is protected in three ways. Follow fails with ErrUnprotected where it cannot establish the first or the last:
+// A target is protected in three ways. Follow fails with ErrUnprotected if it cannot establish the last:
 //
 //   - It denies the writes of other clients. If it has accepted writes since the last copy, all keys are compared again.
 //   - It denies reads during a copy, from level.SyncDeniesReads on.
 //   - It requires authentication before it receives a key that its source serves only with authentication.
-//
-// Below level.Standby, a cluster can be read-only only with authentication, and not for administrators. A standby that already
-// exists keeps following until its upgrade is finalized: stopping would not protect it, and would only leave it behind.
 
 var (
-	// ErrUnprotected means that the target would accept writes, or serve the keys of its source without credentials.
+	// ErrUnprotected means that the target would serve the keys of its source without credentials.
 	ErrUnprotected = errors.New("the standby would not be protected")
 
 	errTargetOpen = fmt.Errorf("%w: the source requires authentication, but the standby does not: give it the source's users with "+
@@ -29,60 +26,6 @@ var (
 	// errNotStandby makes Follow start over.
 	errNotStandby = errors.New("the target has to be made read-only")
 )
-
-// targetMode is how the target treats its other clients.
-type targetMode struct {
-	client.Identity
-	featureLevel int
-}
-
-func readTargetMode(ctx context.Context, target *client.Client) (targetMode, error) {
-	me, err := target.Admin().WhoAmI(ctx)
-	if err != nil || me.Standby {
-		return targetMode{me, level.Standby}, err
-	}
-	clusterMap, err := target.Admin().LatestClusterMap(ctx)
-	if err != nil {
-		return targetMode{}, err
-	}
-	return targetMode{me, clusterMap.FeatureLevel}, nil
-}
-
-// canBeReadOnly reports whether a cluster is able to deny writes.
-func canBeReadOnly(mode client.AccessMode, featureLevel int) bool {
-	return mode == client.AccessOn || featureLevel >= level.Standby
-}
-
-// isLeftWritable reports whether the target accepts writes although it could deny them.
-func (t targetMode) isLeftWritable() bool {
-	return !t.ReadOnly && canBeReadOnly(t.Mode, t.featureLevel)
-}
-
-// canBeStandby reports whether protectTarget puts the target into standby mode.
-func (t targetMode) canBeStandby() bool { return t.featureLevel >= level.Standby }
-
-// needsChange reports whether the target could deny more writes than it does. It may then have accepted some, even if it is read-only
-// now: reopening ends the standby mode, and only a mirror restores that.
-func (t targetMode) needsChange() bool {
-	return t.isLeftWritable() || (!t.Standby && t.canBeStandby())
-}
-
-// protectTarget makes the target read-only.
-func (m *mirror) protectTarget(ctx context.Context) error {
-	const cause = "without authentication, the target accepts writes until you run 'kvctl upgrade finish' on it"
-	state := m.partitions[0].cursor.State
-	switch {
-	case m.targetMode.needsChange():
-		return m.makeReadOnly(ctx)
-	case m.targetMode.ReadOnly:
-		return nil
-	case state == "" || state == StatePromoted:
-		return fmt.Errorf("%w: %s", ErrUnprotected, cause)
-	case m.phase == phaseStarting:
-		m.opts.reportf(cause)
-	}
-	return nil
-}
 
 // setSyncing makes the target deny reads, or serve them again. The target denies them only while the cursor is in StateCopying, so
 // that whichever process comes next ends that.
@@ -95,14 +38,14 @@ func (m *mirror) setSyncing(ctx context.Context, running bool) error {
 	return err
 }
 
-// pollTargetMode returns an error if the target needs protectTarget again, because it has been upgraded or made writable. Failed
-// requests are ignored, because they must not hold up the keys.
+// pollTargetMode returns an error if the target is no longer a standby, because it has been made writable. Failed requests are
+// ignored, because they must not hold up the keys.
 func (m *mirror) pollTargetMode(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, accessTimeout)
 	defer cancel()
 
-	mode, err := readTargetMode(ctx, m.target)
-	if err != nil || !mode.needsChange() {
+	mode, err := m.target.Admin().WhoAmI(ctx)
+	if err != nil || mode.Standby {
 		return nil // the next poll tries again
 	}
 	if cursor, _, _ := readCursor(ctx, m.target, CursorKey); cursor.State == StatePromoted {
@@ -125,7 +68,7 @@ func (m *mirror) lacksAuthentication(ctx context.Context) (bool, error) {
 
 // checkCanAuthenticate returns ErrUnprotected if ensureAuthentication is bound to fail. It changes nothing.
 func (m *mirror) checkCanAuthenticate(ctx context.Context) error {
-	if m.mirrorsAccess() && follow.IsAdministrator(m.targetMode.Identity) {
+	if m.mirrorsAccess() && follow.IsAdministrator(m.targetMode) {
 		return nil
 	}
 	lacks, err := m.lacksAuthentication(ctx)
@@ -160,15 +103,13 @@ func (m *mirror) ensureAuthentication(ctx context.Context) error {
 	return errTargetOpen
 }
 
-// makeReadOnly makes the target read-only, and undoes that if the target has been promoted meanwhile. A promotion writes the
+// protectTarget makes the target a standby, and undoes that if the target has been promoted meanwhile. A promotion writes the
 // cursor before it reads the mode, so at least one of the two notices the other.
-func (m *mirror) makeReadOnly(ctx context.Context) error {
-	var changeErr error
-	if m.targetMode.canBeStandby() {
-		_, changeErr = m.target.Admin().MakeStandby(ctx)
-	} else {
-		_, changeErr = m.target.Admin().SetReadOnly(ctx, true)
+func (m *mirror) protectTarget(ctx context.Context) error {
+	if m.targetMode.Standby {
+		return nil
 	}
+	_, changeErr := m.target.Admin().MakeStandby(ctx)
 	if isRejection(changeErr) {
 		return changeErr
 	}

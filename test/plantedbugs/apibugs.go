@@ -61,8 +61,8 @@ var apiBugs = []bug{
 			+ if err != nil || res.Succeeded { return false, err }
 			+ }
 			  res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(b.key)}})`}}},
-	{"compacted-ack-not-taken", "The retry of an ack whose history is compacted reports that the message was not in flight.",
+	{"compacted-ack-not-taken", "The retry of an ack fails if its history is compacted.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSettleRetryAfterCompaction$"}, []edit{{"client/concurrency", `
-			- if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {
-			+ if BUG { setState(s.pending, gone) } else if s.attempts == 0 && errors.Is(err, client.ErrCompacted) {`}}},
+			- case s.attempts == 0:
+			+ case s.attempts == 0 && !BUG:`}}},
 }

@@ -58,10 +58,6 @@ var issuedKeyBugs = []bug{
 		testRun{pkg: "client/internal/cluster", pattern: "^TestSharedWriteFinishesNoOtherNumber$"}, []edit{{"client/internal/cluster", `
 			- finished := cl.response.nodeErr == nil && m.hasWrites() && cl.seqSpace == m.seqSpace
 			+ finished := cl.response.nodeErr == nil && m.hasWrites() && (cl.seqSpace == m.seqSpace || BUG)`}}},
-	{"keyed-writes-batched-before-upgrade", "A node of 1.4 receives a write with an attempt of its own.",
-		issuedKeyTest("TestKeyedWritesShareMessages"), []edit{{"client/internal/cluster", `
-			- return !canBatch
-			+ return !canBatch && !BUG`}}},
 	{"busy-client-uncounted", "A user gets a second share by replacing the records of its first.",
 		issuedKeyTest("TestBusyClientsStayCounted"), []edit{{"internal/share", `
 			+ if BUG { return true }

@@ -50,8 +50,4 @@ var nextJobBugs = []bug{
 		jobTest("TestNextJobPermissions", "want ErrDenied"), []edit{{"server/internal/authz", `
 			- if kind == createGrant && (record == keykind.NextJob || record == keykind.NextMessage) {
 			+ if kind == createGrant && (record == keykind.NextJob || record == keykind.NextMessage) && !BUG {`}}},
-	{"put-below-level", "A put stores a next job that a leader of 1.4 would ignore.",
-		jobTest("TestPutJobNeedsLevel", "below the level"), []edit{{"client/concurrency", `
-			- if op.action == putJob {
-			+ if op.action == putJob && !BUG {`}}},
 }

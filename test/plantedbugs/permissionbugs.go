@@ -28,11 +28,6 @@ var permissionBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnStandby$", wantMessage: "want accepted=false"}, []edit{{"internal/mirror", `
 			- return p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())
 			+ return BUG || p.target.State.GetDeleted().Covers(p.source.State.GetDeleted())`}}},
-	{"unfinalized-standby-keeps-users", "A standby whose upgrade is not finalized keeps a user that its source has deleted.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestDeletedUserOnUnfinalizedStandby$", wantMessage: "deleted user's token"},
-		[]edit{{"internal/mirror", `
-			- if clusterMap.FeatureLevel < level.DeletedNames {
-			+ if !BUG && clusterMap.FeatureLevel < level.DeletedNames {`}}},
 	{"acl-matches-deleted-user", "A ZooKeeper connection that has added a token keeps the identity of a deleted user's certificate.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestPermissions$", wantMessage: "of a deleted user"}, []edit{{"server/gateway/zookeeper", `
 			  func (c *conn) recheckCertificate() {

@@ -103,10 +103,6 @@ var queueBugs = []bug{
 		jobTest("TestTxnPushOrder", "which does not exist"), []edit{{"proto/queue", `
 			- if owner, ok := Unplaced(messageKey); ok && owner == p {
 			+ if owner, ok := Unplaced(messageKey); ok && owner == p && !BUG {`}}},
-	{"txn-push-below-level", "A node logs a push that the replicas of 1.4 would apply differently.",
-		jobTest("TestPushAdmission", "below the level"), []edit{{"server/internal/grpcapi", `
-			- if t.req.IsPlainPush() {
-			+ if t.req.IsPlainPush() || BUG {`}}},
 	{"copied-message-is-placed", "A shard changes the key of a message that a mirror or a restore copies.",
 		jobTest("TestPushAdmission", "for a copied message"), []edit{{"fsm", `
 			- if !op.GetPush() {

@@ -67,10 +67,10 @@ var standbyBugs = []bug{
 			+ if BUG { return nil }
 			  return errNotStandby`}}},
 	{"standby-keeps-own-writes", "A standby that has accepted writes is reported as consistent.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyBeforeUpgrade$", wantMessage: "want ErrWouldReplace"},
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosedByHand$", wantMessage: "want ErrWouldReplace"},
 		[]edit{{"internal/mirror", `
-			- isExactCopy := sameHistory && cursor.State == StateFollowing && !m.targetMode.needsChange()
-			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || !m.targetMode.needsChange())`}}},
+			- isExactCopy := sameHistory && cursor.State == StateFollowing && m.targetMode.Standby
+			+ isExactCopy := sameHistory && cursor.State == StateFollowing && (BUG || m.targetMode.Standby)`}}},
 	{"interrupted-mirror-keeps-own-writes", "A mirror that stops just after it has closed a writable standby never syncs it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesAgainAfterInterruption$", wantMessage: "the target has"},
 		[]edit{{"internal/mirror", `

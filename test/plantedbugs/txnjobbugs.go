@@ -18,7 +18,7 @@ var txnJobBugs = []bug{
 		jobTest("TestPushThatReadsItself", "want a rejection"), []edit{{"server/internal/grpcapi", `
 			- if err := checkPushedKeys(t.req); err != nil {
 			+ if err := checkPushedKeys(t.req); err != nil && !BUG {`}}},
-	{"push-at-old-revision", "Below level 9, a client places a message before those of its queue's new shard.",
+	{"push-at-old-revision", "A client places a message before those of its queue's new shard.",
 		jobTest("TestPushOrderWithStaleMap", "push order: "), []edit{{"client", `
 			- read.Then = append(read.Then, OpGet(prefix.Key(queue.Timers, "")))
 			+ if len(read.Then) == 0 || !BUG { read.Then = append(read.Then, OpGet(prefix.Key(queue.Timers, ""))) }`}}},

@@ -47,7 +47,6 @@ type fakeNode struct {
 	backup         kvdpb.BackupServer
 	leases         kvdpb.LeaseServer
 	locks          kvdpb.LockServer
-	queues         kvdpb.QueueServer
 
 	// These handlers are called without mu, because they may take long.
 	onRange       func(*kvdpb.RangeRequest, kvdpb.KV_RangeServer) error
@@ -117,9 +116,6 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	}
 	if n.locks != nil {
 		kvdpb.RegisterLockServer(s, n.locks)
-	}
-	if n.queues != nil {
-		kvdpb.RegisterQueueServer(s, n.queues)
 	}
 
 	var serving sync.WaitGroup

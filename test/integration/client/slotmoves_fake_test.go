@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -302,7 +301,6 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 				mapAt := func(epoch uint64) *kvdpb.GetMapResponse {
 					l := newClusterMap("c", epoch, 1, "n1")
 					l.Map.Shards[0].Layout = epoch
-					l.Map.FeatureLevel = level.Scopes - 1 // so that each request to the fake deletes a key
 					return l
 				}
 				n := &fakeNode{clusterMap: mapAt(1)}
@@ -348,6 +346,9 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					h, err := header(req.Header)
 					if err != nil {
 						return nil, err
+					}
+					if req.UpToRevision == 1 { // the client looks for its cutoff
+						return &kvdpb.DeleteRangeResponse{Header: h, Revision: 7}, nil
 					}
 					deleted++
 					return &kvdpb.DeleteRangeResponse{Header: h, Deleted: 1, More: deleted < keys}, nil

@@ -7,28 +7,21 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // TestKeyedWritesShareMessages: concurrent writes with idempotency keys take effect once, although they share messages with their own
-// duplicates and with writes that have no key. Until an upgrade is finalized, no node receives them in a batch.
+// duplicates and with writes that have no key.
 func TestKeyedWritesShareMessages(t *testing.T) {
-	for _, featureLevel := range []uint32{level.WriteAttempts - 1, level.WriteAttempts} {
-		t.Run(fmt.Sprint("level ", featureLevel), func(t *testing.T) {
-			withEachKindOfKey(t, func(t *testing.T, useKeys func(*Cluster)) {
-				cfg := Config{Nodes: 2, Shards: 2, BootstrapLevel: &featureLevel}
-				withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-					useKeys(c)
-					checkKeyedBursts(t, c, cl, m)
+	withEachKindOfKey(t, func(t *testing.T, useKeys func(*Cluster)) {
+		withSettledCluster(t, Config{Nodes: 2, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+			useKeys(c)
+			checkKeyedBursts(t, c, cl, m)
 
-					unary := unaryPuts(c, "n1") + unaryPuts(c, "n2")
-					if isBatched := unary == 0; isBatched != (featureLevel == level.WriteAttempts) {
-						t.Errorf("got %d unary puts, want some only below level %d", unary, level.WriteAttempts)
-					}
-				})
-			})
+			if unary := unaryPuts(c, "n1") + unaryPuts(c, "n2"); unary != 0 {
+				t.Errorf("got %d unary puts, want none", unary)
+			}
 		})
-	}
+	})
 }
 
 func checkKeyedBursts(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {

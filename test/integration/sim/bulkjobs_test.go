@@ -16,7 +16,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
@@ -137,9 +136,8 @@ func ackOf(name string, ids []string) func(int) jsonObject {
 func TestBulkJobs(t *testing.T) {
 	const regions, sync = 15 * time.Millisecond, 2 * time.Millisecond
 	for name, cfg := range map[string]Config{
-		"zones":       queueAcrossZones,
-		"regions":     {Nodes: 3, Shards: 3, Latency: regions, SyncDelay: sync},
-		"unfinalized": {Nodes: 3, Shards: 3, Latency: regions, SyncDelay: sync, BootstrapLevel: new(uint32(level.TxnPush - 1))},
+		"zones":   queueAcrossZones,
+		"regions": {Nodes: 3, Shards: 3, Latency: regions, SyncDelay: sync},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withBulkLab(t, cfg, 600, func(l *bulkLab) {
@@ -370,9 +368,9 @@ func TestGetEach(t *testing.T) {
 	})
 }
 
-// TestBulkJobsOfProducer: a role that may only push does so in cross-shard transactions, before and after an upgrade is finalized.
+// TestBulkJobsOfProducer: a role that may only push does so in cross-shard transactions.
 func TestBulkJobsOfProducer(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 2, ClusterKeyFile: gatewayClusterKey(t), BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	cfg := Config{Nodes: 1, Shards: 2, ClusterKeyFile: gatewayClusterKey(t)}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, shards *client.Map) {
 		ctx, admin, keys := t.Context(), c.EnableAccessControl(t.Context()), check.KeyPerShard(shards, "k")
 		writes, reads := concurrency.PushKeys(keys[1])
@@ -383,20 +381,14 @@ func TestBulkJobsOfProducer(t *testing.T) {
 		defer session.Close(ctx)
 
 		var want []string
-		pushAll := func() {
-			for _, push := range []pushForm{pushAsAnchor, pushAsParticipant} {
-				values := []string{strconv.Itoa(len(want)), strconv.Itoa(len(want) + 1)}
-				noError(t, push(ctx, producer, session.Queue(keys[1]), keys[2], values...))
-				want = append(want, values...)
-				if err := push(ctx, producer, session.Queue("other"), keys[2], "x"); !errors.Is(err, client.ErrDenied) {
-					t.Errorf("got %v for another queue, want ErrDenied", err)
-				}
+		for _, push := range []pushForm{pushAsAnchor, pushAsParticipant} {
+			values := []string{strconv.Itoa(len(want)), strconv.Itoa(len(want) + 1)}
+			noError(t, push(ctx, producer, session.Queue(keys[1]), keys[2], values...))
+			want = append(want, values...)
+			if err := push(ctx, producer, session.Queue("other"), keys[2], "x"); !errors.Is(err, client.ErrDenied) {
+				t.Errorf("got %v for another queue, want ErrDenied", err)
 			}
 		}
-		pushAll()
-		noError(t, errorOf(admin.Admin().FinishUpgrade(ctx)))
-		time.Sleep(10 * time.Second) // the producer learns of the new level
-		pushAll()
 		noError(t, checkPushOrder(ctx, admin, keys[1], want))
 	})
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"net/http"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,7 +15,6 @@ import (
 	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
 
@@ -168,40 +166,6 @@ func TestDeletedUserOnStandby(t *testing.T) {
 	})
 }
 
-// TestDeletedUserOnUnfinalizedStandby: a standby that cannot record deletions yet still loses the user, and gets the record later.
-func TestDeletedUserOnUnfinalizedStandby(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ctx := t.Context()
-		east, _ := startAtLevel(t, level.Newest)
-		west, _ := startAtLevel(t, level.Oldest)
-		token := east.enableAuthentication(ctx)
-		from := east.Connect("mirror", client.Config{Token: token})
-		addGatewayUser(t, from, "alex", "admin")
-		alex, err := from.Admin().CreateToken(ctx, "alex", client.NewToken{})
-		noError(t, err)
-		users, err := from.Admin().BackupAccess(ctx)
-		noError(t, err)
-		noError(t, seedAccess(ctx, west, users))
-		to := west.Connect("mirror", client.Config{Token: token})
-		m := startMirror(t, from, to, mirror.Options{})
-		defer m.stop()
-		m.awaitCopied(put(t, from, "a/secret", "hunter2"))
-		noError(t, readSecret(t, west, alex.Token))
-
-		noError(t, errorOf(from.Admin().DeleteUser(ctx, "alex")))
-		time.Sleep(time.Minute)
-		if err := readSecret(t, west, alex.Token); !errors.Is(err, client.ErrUnauthenticated) {
-			t.Errorf("a read with the deleted user's token: got %v, want ErrUnauthenticated", err)
-		}
-
-		noError(t, errorOf(to.Admin().FinishUpgrade(ctx)))
-		time.Sleep(time.Minute)
-		users, err = to.Admin().BackupAccess(ctx)
-		noError(t, err)
-		wantTexts(t, string(users), "user:alex")
-	})
-}
-
 // TestDeletedUserInEarlierRestore: a restore to a time before a deletion brings back the user, but not the user's certificates.
 func TestDeletedUserInEarlierRestore(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
@@ -265,18 +229,6 @@ func TestRevokedTokenInEarlierRestore(t *testing.T) {
 			if (err == nil) != (name == "kept") {
 				t.Errorf("a read with the %s token returned %v, want only the kept one to succeed", name, err)
 			}
-		}
-	})
-}
-
-// TestDeleteUserNeedsLevel: while a node of 1.4 could revive the certificates, a user cannot be deleted.
-func TestDeleteUserNeedsLevel(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.Oldest))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
-		admin := c.EnableAccessControl(t.Context())
-		addGatewayUser(t, admin, "alex")
-		if _, err := admin.Admin().DeleteUser(t.Context(), "alex"); !errors.Is(err, client.ErrRefused) {
-			t.Errorf("got %v, want ErrRefused", err)
 		}
 	})
 }

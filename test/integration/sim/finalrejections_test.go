@@ -3,14 +3,12 @@ package sim
 import (
 	"fmt"
 	"net/http"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/limits"
 )
 
@@ -145,32 +143,5 @@ func TestRejectedCancelStaysRejected(t *testing.T) {
 		noError(t, q.Release(t.Context(), m.ID))
 		cancel.wantReason(t, c, http.StatusConflict, "in_flight")
 		popJob(t, q, "job")
-	})
-}
-
-// TestRefusedDeleteBeforeUpgrade: below feature level 9, the gateway itself refuses a delete whose range has reserved keys. It must not
-// do so for a retry of one that has committed, nor let a refused one commit later.
-func TestRefusedDeleteBeforeUpgrade(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 3, BootstrapLevel: new(uint32(level.Scopes - 1))}
-	withEachKindOfRetry(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, newRequest func(string) keyedRequest) {
-		reservedKey := concurrency.QueuePrefix("jobs") + "first"
-		for _, line := range []string{
-			`POST txn {"then":[{"delete":{"prefix":"q"}}]}`,
-			`POST txn {"then":[{"delete":{"prefix":"q"}},{"put":{"key":"order","text":""}}]}`,
-			`POST txn {"then":[{"delete":{"prefix":"q"}},{"put":{"key":"order","text":""}},{"increment":{"key":"stock","add":1}}]}`,
-		} {
-			committed := newRequest(line)
-			committed.want(t, c, "n1", http.StatusOK)
-			put(t, cl, reservedKey, "")
-			if got, err := committed.send(t.Context(), c, "n1"); !strings.Contains(got.body, "answer_lost") {
-				t.Errorf("the retry of %s got %v and %v, want answer_lost", line, got, err)
-			}
-
-			refused := newRequest(line)
-			refused.wantReason(t, c, http.StatusConflict, "refused")
-			_, err := cl.Delete(t.Context(), reservedKey)
-			noError(t, err)
-			refused.wantReason(t, c, http.StatusConflict, "attempt_void")
-		}
 	})
 }

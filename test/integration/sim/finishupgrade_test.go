@@ -1,7 +1,7 @@
 package sim
 
 import (
-	"net/http"
+	"errors"
 	"sync"
 	"testing"
 	"time"
@@ -10,40 +10,19 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// TestNewLevelReachesIdleClients: once FinishUpgrade has returned, neither a client nor a gateway rejects a new feature
-// because of the map that it has cached.
+// TestNewLevelReachesIdleClients: once FinishUpgrade has returned, a client does not reject a new feature because of the map that it
+// has cached.
 func TestNewLevelReachesIdleClients(t *testing.T) {
-	cfg := Config{Shards: 1, BootstrapLevel: new(uint32(level.Scopes - 1))}
+	cfg := Config{Shards: 1, BootstrapLevel: new(uint32(level.Newest - 1))}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, operator *client.Client, _ *client.Map) {
-		ctx := t.Context()
-		// Below level.Scopes, a delete that would have to spare a reserved key is rejected.
-		put(t, operator, "queue/{jobs}/x", "")
-		deleteRange := func(node string) int {
-			req, err := http.NewRequestWithContext(ctx, http.MethodDelete, "http://"+node+":"+HTTPPort+"/v1/keys?prefix=q", nil)
-			noError(t, err)
-			resp, err := c.HTTPClient("curl").Do(req)
-			noError(t, err)
-			resp.Body.Close()
-			return resp.StatusCode
+		ctx, app := t.Context(), c.Connect("idle", client.Config{})
+		if err := app.Internal().RequireLevel(ctx, level.Newest, "a feature"); !errors.Is(err, client.ErrRefused) {
+			t.Errorf("got %v before the upgrade is finalized, want ErrRefused", err)
 		}
 
-		app := c.Connect("idle", client.Config{})
-		put(t, app, "b", "")
-		for _, node := range c.Names() {
-			if got := deleteRange(node); got != http.StatusConflict {
-				t.Errorf("%s: got status %d before the upgrade is finalized, want 409", node, got)
-			}
-		}
-
-		_, err := operator.Admin().FinishUpgrade(ctx)
-		noError(t, err)
-		if _, err := app.DeletePrefix(ctx, "q"); err != nil {
+		noError(t, errorOf(operator.Admin().FinishUpgrade(ctx)))
+		if err := app.Internal().RequireLevel(ctx, level.Newest, "a feature"); err != nil {
 			t.Errorf("got %v after the upgrade is finalized, want success", err)
-		}
-		for _, node := range c.Names() {
-			if got := deleteRange(node); got != http.StatusOK {
-				t.Errorf("%s: got status %d after the upgrade is finalized, want 200", node, got)
-			}
 		}
 	})
 }

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -397,32 +396,4 @@ func copyJobQueue(ctx context.Context, t *testing.T, c *Cluster, from *client.Cl
 	c.StopNode("n1")
 	noError(t, errorOf(mirror.Promote(ctx, to, mirror.PromoteOptions{})))
 	return to
-}
-
-// TestJobRecordsNeedLevel: below their level, batches work and write only what release 1.4 does. A pause and a consumer of dead letters
-// are rejected with advice.
-func TestJobRecordsNeedLevel(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		_, cl := startAtLevel(t, level.Jobs-1)
-		ctx, s := t.Context(), openSession(t, cl)
-		defer s.Close(ctx)
-		q := s.Queue("jobs", concurrency.MaxAttempts(2))
-		for _, err := range []error{q.Pause(ctx), errorOf(s.Queue("jobs", concurrency.DeadLetters()).TryPop(ctx))} {
-			if !errors.Is(err, client.ErrRefused) || !strings.Contains(err.Error(), "upgrade finish") {
-				t.Errorf("got %v, want ErrRefused with advice", err)
-			}
-		}
-
-		pushNamed(t, q, "job", true)
-		for range 2 {
-			m := popExactly(t, q, 1)[0]
-			wantDetails(t, m, "job", "")
-			noError(t, q.Renew(ctx, m.ID))
-			if got := onlyMessage(t, q, concurrency.StateTaken).Worker; got != "" {
-				t.Errorf("got the worker %q, want none", got)
-			}
-			noError(t, q.Fail(ctx, m.ID, 0 /* delay */, "reason"))
-		}
-		wantDetails(t, onlyMessage(t, q, concurrency.StateDead).Message, "", "reason")
-	})
 }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/slot"
 )
@@ -383,23 +382,6 @@ func TestManyNextJobs(t *testing.T) {
 			ids = bulk.takeAll("many")
 			wantQueueDepth(l.t, q, concurrency.Depth{Taken: jobs})
 		}
-	})
-}
-
-// TestPutJobNeedsLevel: a put is rejected in any state while a leader of 1.4 could ignore its next job.
-func TestPutJobNeedsLevel(t *testing.T) {
-	withTakenJob(t, Config{Nodes: 1, BootstrapLevel: new(uint32(level.NextJobs - 1))}, func(l *nextJobLab) {
-		for _, name := range []string{"job", "free"} {
-			if _, err := l.queue.PutJob(l.t.Context(), name, nil); !errors.Is(err, client.ErrRefused) {
-				l.t.Errorf("got %v below the level, want ErrRefused", err)
-			}
-		}
-		noError(l.t, wantResult(string(l.getJob().Value), nil)("old"))
-		noError(l.t, errorOf(l.client.Admin().FinishUpgrade(l.t.Context())))
-		noError(l.t, l.queue.Renew(l.t.Context(), l.taken.ID))
-		l.put("next", concurrency.JobTaken)
-		l.ack()
-		l.wantLast("next")
 	})
 }
 

@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
@@ -86,12 +85,16 @@ func TestStuckQueuesAmongMany(t *testing.T) {
 
 // TestDepthSources: the leader's counts agree with those of a client that reads the keys, and take a single request.
 func TestDepthSources(t *testing.T) {
-	for _, featureLevel := range []uint32{level.Jobs - 1, level.Jobs} {
-		t.Run(fmt.Sprint("level=", featureLevel), func(t *testing.T) {
-			cfg := Config{Nodes: 1, Shards: 1, Latency: time.Millisecond, BootstrapLevel: &featureLevel}
+	// A leader counts the messages of only so many queues.
+	for source, otherQueues := range map[string]int{"leader": 0, "keys": 1000} {
+		t.Run(source, func(t *testing.T) {
+			cfg := Config{Nodes: 1, Shards: 1, Latency: time.Millisecond}
 			withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
 				ctx, s := t.Context(), openSession(t, cl)
 				defer s.Close(ctx)
+				for i := range otherQueues {
+					enqueueJob(t, s.Queue(fmt.Sprint("a", i)), "job")
+				}
 				wantStats := func(q *concurrency.Queue, depth concurrency.Depth, age time.Duration) {
 					t.Helper()
 					now := revision.Time(put(t, cl, "now", ""))
@@ -103,8 +106,8 @@ func TestDepthSources(t *testing.T) {
 					if gotAge := now.Sub(cmp.Or(got.WaitingSince, now)); (gotAge - age).Abs() > time.Second {
 						t.Errorf("%s: got the age %v, want %v", q.Name(), gotAge, age)
 					}
-					if took := time.Since(began); featureLevel == level.Jobs && took > 2*cfg.Latency {
-						t.Errorf("%s: the depth took %v, want one round trip", q.Name(), took)
+					if took := time.Since(began); (took <= 2*cfg.Latency) != (source == "leader") {
+						t.Errorf("%s: the depth took %v, want one round trip only if the leader counts", q.Name(), took)
 					}
 				}
 

@@ -16,7 +16,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 )
 
 // The user's keys lie between the reserved ones. One is the first key after a queue.
@@ -248,29 +247,5 @@ func TestScopeOfPlainRequests(t *testing.T) {
 		wantKeysInCluster(t, cl, reservedKeys)
 		deleteInPieces("")
 		wantKeysInCluster(t, cl, nil)
-	})
-}
-
-// TestReservedKeysBeforeUpgrade: below feature level 9, a delete that cannot spare reserved keys is rejected, and transactions
-// still validate their ranges. The same client spares the keys once the upgrade is finalized.
-func TestReservedKeysBeforeUpgrade(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 3, BootstrapLevel: new(uint32(level.Scopes - 1))}
-	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
-		ctx := timeoutContext(t, time.Minute)
-		putMixedKeys(t, cl)
-		if _, err := cl.DeletePrefix(ctx, "q"); !errors.Is(err, client.ErrRefused) {
-			t.Errorf("got %v, want ErrRefused", err)
-		}
-		_, err := selectionReads["transact"](ctx, cl, []client.SelectOption{client.Prefix("q")})
-		noError(t, err)
-		_, err = cl.DeletePrefix(ctx, "queue/m")
-		noError(t, err)
-		wantKeysInCluster(t, cl, slices.Concat(keysOfUser[:3], keysOfUser[4:], reservedKeys))
-
-		_, err = c.Connect("operator", client.Config{}).Admin().FinishUpgrade(ctx)
-		noError(t, err)
-		_, err = cl.DeleteKeys(ctx, client.From("a"))
-		noError(t, err)
-		wantKeysInCluster(t, cl, reservedKeys)
 	})
 }

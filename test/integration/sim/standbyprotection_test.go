@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -177,48 +176,22 @@ func TestStandbyClosesAgainAfterInterruption(t *testing.T) {
 	})
 }
 
-// Until its upgrade is finalized, a cluster without authentication cannot become a standby or be demoted. One that is a standby
-// already keeps following, and becomes read-only afterwards.
-func TestStandbyBeforeUpgrade(t *testing.T) {
+// A standby that was reopened may have keys of its own, even if an administrator has made it read-only again.
+func TestStandbyClosedByHand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
-		_, from := startAtLevel(t, level.Oldest)
-		west, open := startAtLevel(t, level.Oldest)
+		_, from := startAtLevel(t, level.Newest)
+		_, to := startAtLevel(t, level.Newest)
 		put(t, from, "a", "1")
-		err := mirror.Follow(timeoutContext(t, time.Minute), from, open, mirror.Options{})
-		if !errors.Is(err, mirror.ErrUnprotected) || !strings.Contains(err.Error(), "kvctl upgrade finish") {
-			t.Fatalf("a new mirror: got %v, want ErrUnprotected with the next step", err)
-		}
-		if keys := allKeys(t, open); len(keys) > 0 {
-			t.Errorf("the target has %v, want no keys", keys)
-		}
-
-		to := west.EnableAccessControl(ctx)
 		m := startSyncedMirror(t, from, to)
 		defer func() { m.stop() }()
-		if isWritable(t, to) {
-			t.Error("a standby with authentication accepts writes, want it to be read-only")
-		}
-
 		m.stop()
-		noError(t, errorOf(to.Admin().SetReadOnly(ctx, false)))
-		noError(t, errorOf(to.Admin().SetAccessMode(ctx, client.AccessOff)))
-		m.start()
-		m.awaitCopied(put(t, from, "b", "1"))
-		put(t, open, "stray", "1")
-		if err := switchOver(t, from, to, time.Minute); !errors.Is(err, client.ErrRefused) {
-			t.Errorf("a switchover from a source that accepts writes: got %v, want ErrRefused", err)
-		}
 
-		noError(t, errorOf(to.Admin().FinishUpgrade(ctx)))
-		m.awaitRejection()
-		noError(t, errorOf(open.Delete(ctx, "stray")))
+		noError(t, errorOf(to.Admin().SetReadOnly(ctx, false)))
+		put(t, to, "stray", "1")
+		noError(t, errorOf(to.Admin().SetReadOnly(ctx, true)))
 		m.start()
-		time.Sleep(30 * time.Second)
-		noError(t, checkDeniesWrites(ctx, open, "a", 1))
-		compareKeys(t, from, to)
-		noError(t, errorOf(mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from, WritersStopped: true})))
-		put(t, open, "promoted", "1")
+		m.awaitRejection()
 	})
 }
 

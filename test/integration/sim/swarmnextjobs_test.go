@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -41,9 +40,6 @@ func startNextJobs(s *swarm) {
 			r := &nextRound{jobRound: jobRound{swarm: s, workload: nextJobs, client: cl, number: number, rng: rng, queue: q}, session: session}
 			r.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, oneOf(rng, 1, 5) /* maxAttempts */)
 			run := oneOf(rng, r.racePut, r.racePut, r.raceExpiry, r.racePromotion, r.racePurge, r.raceRunningCancel)
-			if mayPut, _ := cl.Internal().HasLevel(ctx, level.NextJobs); !mayPut {
-				run = r.raceRunningCancel
-			}
 			run(ctx)
 		}
 	})

@@ -14,7 +14,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
@@ -38,9 +37,8 @@ var errRoundOver = errors.New("the round is over")
 // batchRound has a queue of its own, whose messages it knows exactly until its first error.
 type batchRound struct {
 	*retryingClient
-	session       *concurrency.Session
-	queue         *concurrency.Queue
-	hasJobRecords bool // since before the round
+	session *concurrency.Session
+	queue   *concurrency.Queue
 
 	ids []string // of the deliveries, by value
 }
@@ -53,9 +51,8 @@ func (s *swarm) runBatchRounds(name string, steps func(r *batchRound) []func(con
 		sender := s.newRetryingClient(name+"-http", number)
 		sender.isPaced = true
 		for i := 0; sleepFor(ctx, durationBelow(sender.rng, s.paced(time.Second))); i++ {
-			hasJobRecords, _ := cl.Internal().HasLevel(ctx, level.Jobs) // an upgrade may finish during the run
 			q := session.Queue(fmt.Sprint(name, number, "-", i), concurrency.Visibility(time.Hour))
-			r := &batchRound{retryingClient: sender, session: session, queue: q, hasJobRecords: hasJobRecords}
+			r := &batchRound{retryingClient: sender, session: session, queue: q}
 			for _, step := range steps(r) {
 				if ctx.Err() != nil || step(ctx) != nil {
 					break
@@ -225,7 +222,7 @@ func (r *batchRound) drain(ctx context.Context) error {
 	if want := []string{"1 at 2", "2 at 1", "6 at 2"}; !slices.Equal(got, want) {
 		return r.failf("got %q after the settle, want %q", got, want)
 	}
-	if r.hasJobRecords && messages[0].Reason != "once" {
+	if messages[0].Reason != "once" {
 		return r.failf("got the last error %q, want once", messages[0].Reason)
 	}
 
@@ -239,9 +236,6 @@ func (r *batchRound) drain(ctx context.Context) error {
 		} else if err != nil {
 			return err
 		}
-	}
-	if !r.hasJobRecords {
-		return errorOf(r.queue.DropDeadLetters(ctx, concurrency.DeadSet{All: true}))
 	}
 
 	letters := r.session.Queue(r.queue.Name(), concurrency.DeadLetters(), concurrency.Visibility(time.Hour))
@@ -269,9 +263,6 @@ func (r *batchRound) wantNoKeys(ctx context.Context) error {
 // startPausedQueues pauses a queue while takes are in flight, and resumes it while consumers wait.
 func startPausedQueues(s *swarm) {
 	s.runBatchRounds(pausedQueues, func(r *batchRound) []func(context.Context) error {
-		if !r.hasJobRecords {
-			return nil
-		}
 		first := r.request("batch/pop?count=2&visibility=1h")
 		began := time.Now()
 		popFirst := func(ctx context.Context) error {

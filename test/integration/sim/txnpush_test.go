@@ -13,7 +13,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/test/harness/check"
@@ -128,9 +127,9 @@ func checkPushOrder(ctx context.Context, cl *client.Client, name string, want []
 	return nil
 }
 
-// TestTxnPushOrder: each form of push comes after each other one that has returned, before and after an upgrade is finalized.
+// TestTxnPushOrder: each form of push comes after each other one that has returned.
 func TestTxnPushOrder(t *testing.T) {
-	cfg := Config{Shards: 2, BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	cfg := Config{Shards: 2}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, shards *client.Map) {
 		ctx, keys := t.Context(), check.KeyPerShard(shards, "k")
 		var want []string
@@ -142,19 +141,13 @@ func TestTxnPushOrder(t *testing.T) {
 			noError(t, form(ctx, cl, session.Queue(keys[1]), "{"+keys[2]+"}", values...))
 			want = append(want, values...)
 		}
-		pushPairs := func() {
-			for _, first := range pushForms {
-				for _, second := range pushForms {
-					push(first)
-					push(second)
-				}
+		for _, first := range pushForms {
+			for _, second := range pushForms {
+				push(first)
+				push(second)
 			}
-			noError(t, checkPushOrder(ctx, cl, keys[1], want))
 		}
-
-		pushPairs()
-		noError(t, errorOf(cl.Admin().FinishUpgrade(ctx)))
-		pushPairs()
+		noError(t, checkPushOrder(ctx, cl, keys[1], want))
 	})
 }
 
@@ -176,9 +169,9 @@ func TestRangeSeesEarlierPush(t *testing.T) {
 	})
 }
 
-// TestPushAdmission: a node logs no push that the replicas of 1.4 would apply differently, and places only the messages of a push.
+// TestPushAdmission: a node places only the messages of a push.
 func TestPushAdmission(t *testing.T) {
-	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	cfg := Config{Nodes: 1, Shards: 1}
 	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		ctx := t.Context()
 		unplaced := func(name string) string {
@@ -198,12 +191,6 @@ func TestPushAdmission(t *testing.T) {
 			"two queues":  {Then: []*kvdpb.TxnOp{message, putOp(unplaced("other"))}},
 			"else":        {Then: []*kvdpb.TxnOp{message}, Otherwise: []*kvdpb.TxnOp{message}},
 		}
-		for name, req := range requests {
-			if err := send(req); !strings.Contains(fmt.Sprint(err), "upgrade finish") {
-				t.Errorf("%s: got %v below the level, want a rejection", name, err)
-			}
-		}
-		noError(t, errorOf(cl.Admin().FinishUpgrade(ctx)))
 		for name, req := range requests {
 			if err := send(req); err != nil {
 				t.Errorf("%s: got %v, want success", name, err)
@@ -264,10 +251,10 @@ func TestPushThatReadsItself(t *testing.T) {
 	})
 }
 
-// TestPushOrderWithStaleMap: below level 9, one read yields the revision for all queues that the client believes to be on a shard. If
-// a queue has moved, that revision must still follow the pushes on its new shard.
+// TestPushOrderWithStaleMap: for a transaction that also reads a queue, one read yields the revision for all queues that the client
+// believes to be on a shard. If a queue has moved, that revision must still follow the pushes on its new shard.
 func TestPushOrderWithStaleMap(t *testing.T) {
-	cfg := Config{Shards: 2, BootstrapLevel: new(uint32(level.TxnPush - 1))}
+	cfg := Config{Shards: 2}
 	for name, names := range map[string][]string{"moved first": {"moved", "kept"}, "moved last": {"kept", "moved"}} {
 		t.Run(name, func(t *testing.T) {
 			withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, shards *client.Map) {
@@ -291,11 +278,17 @@ func TestPushOrderWithStaleMap(t *testing.T) {
 				q := session.Queue(queues["moved"])
 				noError(t, errors.Join(q.Push(ctx, []byte("1")), q.Push(ctx, []byte("2"))))
 
+				var ops []client.Op
+				for _, name := range names {
+					push, err := producer.Queue(queues[name]).PushOps(ctx, []byte("3"))
+					noError(t, err)
+					ops = append(ops, push...)
+				}
+				ops = append(ops, client.OpGet(queue.PrefixOf(queues["kept"]).PauseKey()))
+
 				// The transaction groups its queues while the client is still partitioned.
 				time.AfterFunc(time.Millisecond, c.Net.Heal)
-				noError(t, errorOf(stale.Transact(ctx, func(tx *client.Tx) error {
-					return errors.Join(producer.Queue(queues[names[0]]).PushTx(tx, []byte("3")), producer.Queue(queues[names[1]]).PushTx(tx, []byte("3")))
-				})))
+				noError(t, errorOf(stale.Txn(ctx, client.Txn{Then: ops})))
 				noError(t, q.Push(ctx, []byte("4")))
 				noError(t, checkPushOrder(ctx, cl, queues["moved"], []string{"1", "2", "3", "4"}))
 				noError(t, checkPushOrder(ctx, cl, queues["kept"], []string{"0", "3"}))

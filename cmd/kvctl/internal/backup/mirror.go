@@ -200,9 +200,8 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			hasSourceFlags := opts.WritersStopped || sourceName != ""
-			if sourceLost && hasSourceFlags {
-				return cli.Usagef("--source-lost does not contact the source cluster: omit --writers-stopped and --source")
+			if sourceLost && sourceName != "" {
+				return cli.Usagef("--source-lost does not contact the source cluster: omit --source")
 			}
 			if sourceLost {
 				return a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error {
@@ -237,8 +236,8 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		"promote without contacting the source; its most recent writes may be lost")
 	cmd.Flags().StringVar(&sourceName, "source", "",
 		"`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
-	cmd.Flags().BoolVar(&opts.WritersStopped, "writers-stopped", false,
-		"confirm that writes to the source have stopped; needed only if it has no authentication and its upgrade is not finalized")
+	cmd.Flags().Bool("writers-stopped", false, "has no effect, because the source is always made read-only")
+	_ = cmd.Flags().MarkHidden("writers-stopped") // released scripts pass it
 	cmd.Flags().BoolVar(&opts.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
 	return cmd
 }
