@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/server/kvdtest"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // writingCases has each form of the commands that write keys. The placeholders are those of flagCase, and DIR is a fresh directory.
@@ -54,7 +55,7 @@ var writingCases = []struct {
 	{deadLetter, "queue dead drop @ --all", ""},
 }
 
-var deadLetter = []string{"queue push @ v", "queue pop @", "queue nack @ $2 --max-attempts 1"}
+var deadLetter = []string{"queue push @ v", "queue pop @ --visibility 1h", "queue nack @ $2 --max-attempts 1"}
 
 // unfencedCommands has all other commands, by the reason why no lock fences them. A group stands for its subcommands.
 var unfencedCommands = map[string][]string{
@@ -115,7 +116,7 @@ type scopeScene struct {
 
 func (s scopeScene) run(fences, command, stdin string) (status int, stdout, stderr string) {
 	var out, errs strings.Builder
-	args := append([]string{"--endpoints", s.node.Endpoints()[0], "--timeout", "1m"}, strings.Fields(command)...)
+	args := append([]string{"--endpoints", s.node.Endpoints()[0], "--timeout", poll.Timeout().String()}, strings.Fields(command)...)
 	env := []string{"PATH=" + os.Getenv("PATH")}
 	if fences != "" {
 		env = append(env, "KVD_FENCES="+fences)
@@ -137,7 +138,7 @@ func (s scopeScene) runOK(fences, command, stdin string) string {
 // its error names the lock and the opt-out, with which it succeeds again.
 func TestEveryWriteIsFenced(t *testing.T) {
 	node := kvdtest.Start(t, kvdtest.Shards(2))
-	ended := scopeScene{t, node}.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	ended := scopeScene{t, node}.runOK("", "lock nightly --ttl 1h -- printenv KVD_FENCES", "")
 	cluster, _, _ := strings.Cut(ended, ":")
 	token := (&flagScene{t: t, node: node}).run(t.Context(), "lock nightly --ttl 1h &")
 	held := fmt.Sprintf("%s:%s:nightly", cluster, strings.TrimSpace(token))
@@ -183,11 +184,11 @@ func TestEveryWriteIsFenced(t *testing.T) {
 // TestWorkerOutlivesLock: a worker whose commands are fenced exits, instead of turning its queue into dead letters.
 func TestWorkerOutlivesLock(t *testing.T) {
 	s := scopeScene{t, kvdtest.Start(t)}
-	ended := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	ended := s.runOK("", "lock nightly --ttl 1h -- printenv KVD_FENCES", "")
 	script := exitScript(t, cli.ExitConditionFailed)
 	s.runOK("", "queue push jobs first", "")
 
-	status, _, stderr := s.run(ended, "queue work jobs --max-attempts 1 -- sh "+script, "")
+	status, _, stderr := s.run(ended, "queue work jobs --visibility 1h --max-attempts 1 -- sh "+script, "")
 	if status != cli.ExitConditionFailed || !strings.Contains(stderr, `lock "nightly"`) {
 		t.Errorf("got status %d and %s, want status 3 and the lock", status, stderr)
 	}
@@ -199,7 +200,7 @@ func TestWorkerOutlivesLock(t *testing.T) {
 // TestPopOutlivesLock: a command that exits with status 3 uses up an attempt, unless a lock around it is gone.
 func TestPopOutlivesLock(t *testing.T) {
 	s := scopeScene{t, kvdtest.Start(t)}
-	ended := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	ended := s.runOK("", "lock nightly --ttl 1h -- printenv KVD_FENCES", "")
 	cluster, _, _ := strings.Cut(ended, ":")
 	token := (&flagScene{t: t, node: s.node}).run(t.Context(), "lock nightly --ttl 1h &")
 	held := fmt.Sprintf("%s:%s:nightly", cluster, strings.TrimSpace(token))
@@ -215,7 +216,7 @@ func TestPopOutlivesLock(t *testing.T) {
 		"unlocked": {"", cli.ExitConditionFailed, false},
 	} {
 		s.runOK("", "queue push "+queue+" first", "")
-		status, _, stderr := s.run(c.fences, "queue pop "+queue+" --max-attempts 1 -- sh "+exitScript(t, c.exit), "")
+		status, _, stderr := s.run(c.fences, "queue pop "+queue+" --visibility 1h --max-attempts 1 -- sh "+exitScript(t, c.exit), "")
 		if status != c.exit {
 			t.Errorf("%s: got status %d and %s, want status %d", queue, status, stderr, c.exit)
 		}
@@ -239,7 +240,7 @@ func exitScript(t *testing.T, status int) string {
 // TestZooKeeperCopyUnderLock: a copy cannot be fenced, so under a lock it starts only with the opt-out.
 func TestZooKeeperCopyUnderLock(t *testing.T) {
 	s := scopeScene{t, kvdtest.Start(t)}
-	fences := s.runOK("", "lock nightly -- printenv KVD_FENCES", "")
+	fences := s.runOK("", "lock nightly --ttl 1h -- printenv KVD_FENCES", "")
 
 	// The missing file ends a copy that has started, before it connects.
 	node := s.node.Endpoints()[0]

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/coordination"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keys"
 	"github.com/kvd-io/kvd/server/kvdtest"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // flagCase is one form of a command, with the flags that must change its outcome. In all of its texts, "@" stands for a fresh
@@ -158,8 +159,7 @@ var (
 )
 
 func (s *flagScene) outcome(c flagCase, flag string) string {
-	ctx, cancel := context.WithTimeout(s.t.Context(), 30*time.Second)
-	defer cancel()
+	ctx := poll.Context(s.t)
 	for i, step := range c.setup {
 		out := strings.Fields(s.run(ctx, step))
 		s.words = append(s.words, fmt.Sprint("$", i+1), out[0])
@@ -197,7 +197,7 @@ func (s *flagScene) run(ctx context.Context, command string) string {
 		r, w := newPipe(s.t)
 		wait := startKvctl(ctx, s.t, s.node, command, nil, w, w)
 		s.t.Cleanup(func() { wait() })
-		if err := r.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
+		if err := r.SetReadDeadline(time.Now().Add(poll.Timeout())); err != nil {
 			s.t.Fatal(err)
 		}
 		line, err := bufio.NewReader(r).ReadString('\n')

@@ -4,13 +4,14 @@ import (
 	"io"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
 )
 
 // TestDurations: all flags for durations accept the same formats.
@@ -52,35 +53,36 @@ func TestDurations(t *testing.T) {
 // TestEmptyFlags: an unset shell variable in a flag does not select another cluster or another kind of backup. Other empty
 // values are accepted.
 func TestEmptyFlags(t *testing.T) {
-	t.Parallel()
-	home := t.TempDir()
-	run := func(args ...string) (status int, stderr string) {
-		var errs strings.Builder
-		status = program.Run(t.Context(), args, nil, io.Discard, &errs, []string{"HOME=" + home})
-		return status, errs.String()
-	}
-
-	endpoint := "--endpoints=" + loopback.Free(t, 1)[0]
-	if status, stderr := run("context", "add", "prod", endpoint); status != cli.ExitOK || stderr != "" {
-		t.Fatalf("context add: status %d, %s", status, stderr)
-	}
-
-	for _, c := range []struct {
-		args   string
-		status int
-		want   string
-	}{
-		{endpoint + " range --prefix= --start= --end= --token=", cli.ExitFailed, "is kvd running?"},
-		{endpoint + " --ca= get k", cli.ExitUsage, "--ca is empty"},
-		{endpoint + " backup create --key-file= " + home + "/backup", cli.ExitUsage, "--key-file is empty"},
-		{endpoint + " user add u --role=", cli.ExitUsage, "--role is empty"},
-		{endpoint + " export --prefix= " + home + "/all.csv", cli.ExitUsage, "--prefix is empty"},
-		{endpoint + " backup restore --prefix= " + home, cli.ExitUsage, "--prefix is empty"},
-		{"--endpoints= del --all", cli.ExitUsage, "--endpoints is empty"},
-		{"--endpoints= version", cli.ExitOK, ""},
-	} {
-		if status, stderr := run(append(strings.Fields(c.args), "--timeout=100ms")...); status != c.status || !strings.Contains(stderr, c.want) {
-			t.Errorf("kvctl %s: status %d, %s, want %d and %q", c.args, status, stderr, c.status, c.want)
+	synctest.Test(t, func(t *testing.T) {
+		home := t.TempDir()
+		run := func(args ...string) (status int, stderr string) {
+			var errs strings.Builder
+			status = offline.Run(t.Context(), args, nil, io.Discard, &errs, []string{"HOME=" + home})
+			return status, errs.String()
 		}
-	}
+
+		endpoint := "--endpoints=" + clitest.Nobody
+		if status, stderr := run("context", "add", "prod", endpoint); status != cli.ExitOK || stderr != "" {
+			t.Fatalf("context add: status %d, %s", status, stderr)
+		}
+
+		for _, c := range []struct {
+			args   string
+			status int
+			want   string
+		}{
+			{endpoint + " range --prefix= --start= --end= --token=", cli.ExitFailed, "is kvd running?"},
+			{endpoint + " --ca= get k", cli.ExitUsage, "--ca is empty"},
+			{endpoint + " backup create --key-file= " + home + "/backup", cli.ExitUsage, "--key-file is empty"},
+			{endpoint + " user add u --role=", cli.ExitUsage, "--role is empty"},
+			{endpoint + " export --prefix= " + home + "/all.csv", cli.ExitUsage, "--prefix is empty"},
+			{endpoint + " backup restore --prefix= " + home, cli.ExitUsage, "--prefix is empty"},
+			{"--endpoints= del --all", cli.ExitUsage, "--endpoints is empty"},
+			{"--endpoints= version", cli.ExitOK, ""},
+		} {
+			if status, stderr := run(append(strings.Fields(c.args), "--timeout=100ms")...); status != c.status || !strings.Contains(stderr, c.want) {
+				t.Errorf("kvctl %s: status %d, %s, want %d and %q", c.args, status, stderr, c.status, c.want)
+			}
+		}
+	})
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
-	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
 )
 
 // emptyFlagsWithMeaning lists the flags for which an empty value is a prefix or bound that selects all keys for a read, or the token of
@@ -20,7 +20,7 @@ var emptyFlagsWithMeaning = []string{
 // TestEmptyAndMistypedFlags: each flag of flagCases rejects an unset variable, and a word in place of another type, before it connects.
 func TestEmptyAndMistypedFlags(t *testing.T) {
 	t.Parallel()
-	endpoint := "--endpoints=" + loopback.Free(t, 1)[0]
+	endpoint := "--endpoints=" + clitest.Nobody
 	placeholders := strings.NewReplacer("@", "name", "$1", "900000000000001", "$2", "900000000000002", " &", "")
 	for _, c := range flagCases {
 		before, after, hasCommand := strings.Cut(placeholders.Replace(c.command), " -- ")
@@ -45,7 +45,7 @@ func TestEmptyAndMistypedFlags(t *testing.T) {
 					args = append(args, "--", after)
 				}
 				var stderr strings.Builder
-				status := program.Run(t.Context(), args, strings.NewReader(""), io.Discard, &stderr, nil)
+				status := offline.Run(t.Context(), args, strings.NewReader(""), io.Discard, &stderr, nil)
 				if status != cli.ExitUsage || !strings.Contains(stderr.String(), strings.TrimPrefix(name, "--")) {
 					t.Errorf("kvctl %s: got status %d and %q, want a usage error that names %s", args, status, stderr.String(), name)
 				}

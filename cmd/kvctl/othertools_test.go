@@ -16,7 +16,7 @@ import (
 func kvctl(t *testing.T, args ...string) (status int, stdout, stderr string) {
 	t.Helper()
 	var out, failure bytes.Buffer
-	status = program.Run(t.Context(), args, nil, &out, &failure, nil)
+	status = offline.Run(t.Context(), args, nil, &out, &failure, nil)
 	return status, out.String(), failure.String()
 }
 

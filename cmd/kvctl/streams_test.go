@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server/kvdtest"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 func newPipe(t *testing.T) (r, w *os.File) {
@@ -38,18 +39,19 @@ func fullPipe(t *testing.T) *os.File {
 	return w
 }
 
-// startKvctl runs kvctl in the background. wait returns its exit status.
+// startKvctl runs kvctl in the background, with a long --timeout unless args has one. wait returns its exit status.
 func startKvctl(ctx context.Context, t *testing.T, c *kvdtest.Cluster, args string, stdin io.Reader, stdout, stderr io.Writer) (wait func() int) {
 	done := make(chan int, 1)
+	flags := []string{"--endpoints", c.Endpoints()[0], "--timeout", "1h"}
 	go func() {
-		done <- program.Run(ctx, strings.Fields("--endpoints "+c.Endpoints()[0]+" "+args), stdin, stdout, stderr, nil)
+		done <- program.Run(ctx, append(flags, strings.Fields(args)...), stdin, stdout, stderr, nil)
 	}()
 	return func() int {
 		t.Helper()
 		select {
 		case status := <-done:
 			return status
-		case <-time.After(time.Minute):
+		case <-time.After(poll.Timeout()):
 			t.Fatalf("kvctl %s is still blocked", args)
 			return 0
 		}
@@ -89,7 +91,7 @@ func TestBlockedInput(t *testing.T) {
 		}
 	}
 
-	if res, err := c.Client().Count(t.Context()); err != nil || res.Count != 0 {
+	if res, err := c.Client().Count(poll.Context(t)); err != nil || res.Count != 0 {
 		t.Errorf("got %d keys and error %v, want none", res.Count, err)
 	}
 }
@@ -99,7 +101,7 @@ func TestBlockedInput(t *testing.T) {
 func TestBlockedOutput(t *testing.T) {
 	t.Parallel()
 	c := kvdtest.Start(t)
-	if _, err := c.Client().Put(t.Context(), "k", []byte("v")); err != nil {
+	if _, err := c.Client().Put(poll.Context(t), "k", []byte("v")); err != nil {
 		t.Fatal(err)
 	}
 
@@ -118,11 +120,7 @@ func TestBlockedOutput(t *testing.T) {
 		}
 		return strings.Contains(list.String(), `"m"`)
 	}
-	for deadline := time.Now().Add(time.Minute); !isHeld(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("kvctl has not acquired the lock")
-		}
-	}
+	poll.Eventually(t, poll.Timeout(), 50*time.Millisecond, poll.True("kvctl to acquire the lock", isHeld))
 	interrupt()
 	waitForLock()
 	if isHeld() {
@@ -149,7 +147,7 @@ func TestSubprocessGetsFiles(t *testing.T) {
 	}
 
 	var stderr bytes.Buffer
-	if status := startKvctl(t.Context(), t, kvdtest.Start(t), "lock m -- true", stdin, io.Discard, &stderr)(); status != 0 {
+	if status := startKvctl(t.Context(), t, kvdtest.Start(t), "lock m --ttl 1h -- true", stdin, io.Discard, &stderr)(); status != 0 {
 		t.Fatalf("status %d: %s", status, &stderr)
 	}
 	if rest, err := io.ReadAll(stdin); string(rest) != "unread" {
@@ -167,7 +165,7 @@ func TestWatchMarksLastEvents(t *testing.T) {
 		for _, key := range keys {
 			txn.Then = append(txn.Then, client.OpPut(key, nil))
 		}
-		res, err := c.Client().Txn(t.Context(), txn)
+		res, err := c.Client().Txn(poll.Context(t), txn)
 		if err != nil {
 			t.Fatal(err)
 		}

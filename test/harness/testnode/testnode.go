@@ -20,9 +20,6 @@ import (
 // AnyPort is the listen address for a free loopback port.
 const AnyPort = "127.0.0.1:0"
 
-// timeout bounds becoming ready and closing, on a busy host.
-const timeout = time.Minute
-
 // Config returns the configuration of a single-node cluster in a temporary directory, without gateway ports. The test
 // fails if the node logs that one of its ports failed.
 func Config(t testing.TB) server.Config {
@@ -46,7 +43,7 @@ func Open(t testing.TB, cfg server.Config) *embed.Node {
 	}
 
 	t.Cleanup(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), timeout)
+		ctx, cancel := context.WithTimeout(context.Background(), poll.Timeout())
 		defer cancel()
 		if err := n.Close(ctx); err != nil {
 			t.Error(err)
@@ -59,7 +56,7 @@ func Open(t testing.TB, cfg server.Config) *embed.Node {
 func Start(t testing.TB, cfg server.Config) *embed.Node {
 	t.Helper()
 	n := Open(t, cfg)
-	poll.Eventually(t, timeout, time.Millisecond, n.Ready)
+	poll.Eventually(t, poll.Timeout(), time.Millisecond, n.Ready)
 	return n
 }
 

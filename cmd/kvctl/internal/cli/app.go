@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"strconv"
 	"strings"
 	"sync"
@@ -47,6 +48,8 @@ type Program struct {
 	// Version is the kvctl version.
 	Version string
 	Groups  []Group
+	// Dial opens connections to the client ports of nodes. If nil, kvctl uses TCP. Tests set it to run in virtual time.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // App is one run of kvctl: its streams, environment and global flags.

@@ -61,6 +61,7 @@ func (a *App) Connect(
 	if err := a.Configure(&cfg); err != nil {
 		return err
 	}
+	cfg.Dial = a.Program.Dial
 	if a.trace {
 		cfg.Trace = a.printTrace
 	}

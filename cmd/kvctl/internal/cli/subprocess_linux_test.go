@@ -134,7 +134,7 @@ func (j *testJob) read(name string) string {
 
 func (j *testJob) eventually(what string, condition func() bool) {
 	j.Helper()
-	poll.Eventually(j.T, 30*time.Second, ExitCheckInterval, poll.True(what, condition))
+	poll.Eventually(j.T, poll.Timeout(), ExitCheckInterval, poll.True(what, condition))
 }
 
 func (j *testJob) await(name, text string) {
@@ -190,7 +190,7 @@ func TestSignalWaitsForDescendants(t *testing.T) {
 		"SIGTERM, terminal":   {script, true, syscall.SIGTERM, "exit status 143"},
 		"shell exits with 0":  {"trap 'exit 0' TERM; sh worker.sh & wait", false, syscall.SIGTERM, "<nil>"},
 		"other process group": {"timeout 1h sh worker.sh; true", false, syscall.SIGTERM, "exit status 143"},
-		"earlier orphan":      {"(sh worker.sh &); sleep 60", true, syscall.SIGTERM, "exit status 143"},
+		"earlier orphan":      {"(sh worker.sh &); sleep 600", true, syscall.SIGTERM, "exit status 143"},
 		"Ctrl-C":              {"trap 'exit 0' INT; env --default-signal=INT sh worker.sh & wait", true, syscall.SIGINT, "<nil>"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -264,7 +264,7 @@ func TestKillAfterGrace(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	stuck := time.After(time.Minute)
+	stuck := time.After(poll.Timeout())
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		go func() {
@@ -369,7 +369,7 @@ func TestBackgroundProcessesSurvive(t *testing.T) {
 		t.Error("the background process has exited, want it to run")
 	}
 
-	j = startJob(t, "setsid sh worker.sh & sleep 60", false /* onTerminal */)
+	j = startJob(t, "setsid sh worker.sh & sleep 600", false /* onTerminal */)
 	j.send(syscall.SIGTERM)
 	j.await("released", "exit status 143")
 	if !j.workerRuns() {

@@ -107,7 +107,7 @@ func TestStderrIsComplete(t *testing.T) {
 	if err := os.Remove(dir); err != nil {
 		t.Fatal(err)
 	}
-	poll.Eventually(t, time.Minute, ExitCheckInterval, poll.True("the late line", func() bool { return strings.HasSuffix(log.String(), "20000\nlate\n") }))
+	poll.Eventually(t, poll.Timeout(), ExitCheckInterval, poll.True("the late line", func() bool { return strings.HasSuffix(log.String(), "20000\nlate\n") }))
 }
 
 // TestCopyUntil: the marker is found wherever the reads end, and output that resembles it is kept.

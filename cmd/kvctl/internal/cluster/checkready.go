@@ -77,7 +77,11 @@ func checkEndpoint(ctx context.Context, a *cli.App, addr string) error {
 	}
 	defer release()
 
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
+	options := []grpc.DialOption{grpc.WithTransportCredentials(creds), grpc.WithNoProxy()}
+	if a.Program.Dial != nil {
+		options = append(options, grpc.WithContextDialer(a.Program.Dial))
+	}
+	conn, err := grpc.NewClient("passthrough:///"+addr, options...)
 	if err != nil {
 		return err
 	}

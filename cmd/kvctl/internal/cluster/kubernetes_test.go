@@ -43,145 +43,153 @@ func fakeRollout(pods string, replicas int) *rollout {
 
 // TestPrepareChangesMembers: the hook removes and readmits only pods of its StatefulSet, and leaves the policy as it was.
 func TestPrepareChangesMembers(t *testing.T) {
-	for _, c := range []struct {
-		members      string
-		replicas     int
-		wantRequests string
-		wantFactors  []uint32
-	}{
-		{"kvd-0 kvd-1=drained kvd-2", 3, "[]", nil},
-		{"kvd-0 kvd-1 kvd-2 kvd-10 kvd-3=silent kvd-east-7 kvd-04", 3, "[STATE_LEAVING [kvd-10 kvd-3] false]", nil},
-		{"kvd-0 kvd-1 kvd-2=leaving", 4, "[STATE_UNSPECIFIED [kvd-2] false STATE_UNSPECIFIED [kvd-3] false]", nil},
-		{"kvd-0 kvd-1 kvd-2", 1, "[STATE_LEAVING [kvd-1 kvd-2] false]", []uint32{1, 0}},
-	} {
-		f := &fakeCluster{state: &kvdpb.ClusterState{}}
-		for member := range strings.FieldsSeq(c.members) {
-			name, state, _ := strings.Cut(member, "=")
-			f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: name, State: state})
-		}
-		f.onPollFunc = func(int) {
-			f.state.Nodes = slices.DeleteFunc(f.state.Nodes, func(n *kvdpb.NodeState) bool {
-				return len(f.requestedStates) > 0 && slices.Contains(strings.FieldsFunc(f.requestedStates[0], isListSeparator), n.Node)
+	synctest.Test(t, func(t *testing.T) {
+		for _, c := range []struct {
+			members      string
+			replicas     int
+			wantRequests string
+			wantFactors  []uint32
+		}{
+			{"kvd-0 kvd-1=drained kvd-2", 3, "[]", nil},
+			{"kvd-0 kvd-1 kvd-2 kvd-10 kvd-3=silent kvd-east-7 kvd-04", 3, "[STATE_LEAVING [kvd-10 kvd-3] false]", nil},
+			{"kvd-0 kvd-1 kvd-2=leaving", 4, "[STATE_UNSPECIFIED [kvd-2] false STATE_UNSPECIFIED [kvd-3] false]", nil},
+			{"kvd-0 kvd-1 kvd-2", 1, "[STATE_LEAVING [kvd-1 kvd-2] false]", []uint32{1, 0}},
+		} {
+			f := &fakeCluster{state: &kvdpb.ClusterState{}}
+			for member := range strings.FieldsSeq(c.members) {
+				name, state, _ := strings.Cut(member, "=")
+				f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: name, State: state})
+			}
+			f.onPollFunc = func(int) {
+				f.state.Nodes = slices.DeleteFunc(f.state.Nodes, func(n *kvdpb.NodeState) bool {
+					return len(f.requestedStates) > 0 && slices.Contains(strings.FieldsFunc(f.requestedStates[0], isListSeparator), n.Node)
+				})
+			}
+
+			conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}, Dial: clitest.Dial})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer conn.Close()
+
+			r := fakeRollout("rrr", c.replicas)
+			r.client = conn
+			if err := r.prepare(t.Context()); err != nil {
+				t.Fatalf("%s: %v", c.members, err)
+			}
+
+			f.withLock(func() {
+				if got := fmt.Sprint(f.requestedStates); got != c.wantRequests {
+					t.Errorf("%s: requests = %s, want %s", c.members, got, c.wantRequests)
+				}
+				var factors []uint32
+				for _, req := range f.policies {
+					factors = append(factors, req.Change.GetReplicas())
+				}
+				if !slices.Equal(factors, c.wantFactors) {
+					t.Errorf("%s: replication factors = %v, want %v", c.members, factors, c.wantFactors)
+				}
 			})
 		}
-
-		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
-
-		r := fakeRollout("rrr", c.replicas)
-		r.client = conn
-		if err := r.prepare(t.Context()); err != nil {
-			t.Fatalf("%s: %v", c.members, err)
-		}
-
-		f.withLock(func() {
-			if got := fmt.Sprint(f.requestedStates); got != c.wantRequests {
-				t.Errorf("%s: requests = %s, want %s", c.members, got, c.wantRequests)
-			}
-			var factors []uint32
-			for _, req := range f.policies {
-				factors = append(factors, req.Change.GetReplicas())
-			}
-			if !slices.Equal(factors, c.wantFactors) {
-				t.Errorf("%s: replication factors = %v, want %v", c.members, factors, c.wantFactors)
-			}
-		})
-	}
+	})
 }
 
 // TestPrepareAfterKill: if the hook is killed while the replication factor is lowered, no later one succeeds until the policy
 // has been reset.
 func TestPrepareAfterKill(t *testing.T) {
-	nodes := []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}
-	f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: nodes}, rejectionReason: "the disk is full"}
-	conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-
-	prepare := func(replicas int) error {
-		r := fakeRollout("rrr", replicas)
-		r.client = conn
-		return r.prepare(t.Context())
-	}
-	applyPolicyRequest := func(i int) {
-		f.withLock(func() {
-			change := f.policies[i].Change
-			paused := cmp.Or(change.Paused, new(f.state.Policy.GetPaused()))
-			f.state.Policy = &kvdpb.Policy{Replicas: change.GetReplicas(), Paused: *paused}
-		})
-	}
-	if err := prepare(1); !errors.Is(err, client.ErrRefused) {
-		t.Fatalf("scale-down: got %v, want the cluster's rejection", err)
-	}
-
-	// A killed hook has sent only the first of its two requests.
-	applyPolicyRequest(0)
-	for _, replicas := range []int{1, 3, 6} {
-		if err := prepare(replicas); !strings.Contains(fmt.Sprint(err), "kvctl policy set --replicas 0") {
-			t.Errorf("%d replicas after a kill: got %v, want advice to reset the policy", replicas, err)
-		}
-	}
-
-	applyPolicyRequest(1)
-	if err := prepare(3); err != nil {
-		t.Errorf("after the reset: %v", err)
-	}
-	if f.state.Policy.Paused {
-		t.Error("placement is still paused after the reset")
-	}
-}
-
-// The hook's reset keeps what an administrator has changed meanwhile: here the replication factor, and the end of a pause.
-func TestPrepareKeepsOtherPolicyChanges(t *testing.T) {
-	f := &fakeCluster{state: &kvdpb.ClusterState{Policy: &kvdpb.Policy{Replicas: 2}}}
-	conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close()
-
-	r := fakeRollout("rrr", 1)
-	r.client = conn
-	before := client.Members{Policy: client.Policy{Paused: true}}
-	before.Nodes = slices.Grow(before.Nodes, 3)[:3]
-	if err := r.startDecommission(t.Context(), before, []string{"kvd-1", "kvd-2"}); err != nil {
-		t.Fatal(err)
-	}
-
-	f.withLock(func() {
-		if reset := f.policies[1].Change; reset.Replicas != nil || reset.Paused != nil {
-			t.Errorf("the reset changes %v, want nothing", reset)
-		}
-	})
-}
-
-// The hook rejects a rolling update that would stall, but not that of a 1.4 cluster whose last upgrade was never finalized.
-func TestPrepareRejectsOldNodes(t *testing.T) {
-	for _, c := range []struct {
-		levels []uint32 // of the cluster, and then of each node
-		want   string
-	}{
-		{[]uint32{8, 8, 8}, "<nil>"},
-		{[]uint32{7, 8, 8}, "<nil>"},
-		{[]uint32{7, 8, 7}, "--namespace test delete service/kvd statefulset/kvd"},
-	} {
-		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, &fakeCluster{levels: c.levels}).addr}})
+	synctest.Test(t, func(t *testing.T) {
+		nodes := []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}
+		f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: nodes}, rejectionReason: "the disk is full"}
+		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}, Dial: clitest.Dial})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Close()
 
-		r := fakeRollout("rr", 2)
-		r.client = conn
-		if err := r.checkCanRoll(t.Context()); !strings.Contains(fmt.Sprint(err), c.want) {
-			t.Errorf("levels %v: got %v, want %q", c.levels, err, c.want)
+		prepare := func(replicas int) error {
+			r := fakeRollout("rrr", replicas)
+			r.client = conn
+			return r.prepare(t.Context())
 		}
-	}
+		applyPolicyRequest := func(i int) {
+			f.withLock(func() {
+				change := f.policies[i].Change
+				paused := cmp.Or(change.Paused, new(f.state.Policy.GetPaused()))
+				f.state.Policy = &kvdpb.Policy{Replicas: change.GetReplicas(), Paused: *paused}
+			})
+		}
+		if err := prepare(1); !errors.Is(err, client.ErrRefused) {
+			t.Fatalf("scale-down: got %v, want the cluster's rejection", err)
+		}
+
+		// A killed hook has sent only the first of its two requests.
+		applyPolicyRequest(0)
+		for _, replicas := range []int{1, 3, 6} {
+			if err := prepare(replicas); !strings.Contains(fmt.Sprint(err), "kvctl policy set --replicas 0") {
+				t.Errorf("%d replicas after a kill: got %v, want advice to reset the policy", replicas, err)
+			}
+		}
+
+		applyPolicyRequest(1)
+		if err := prepare(3); err != nil {
+			t.Errorf("after the reset: %v", err)
+		}
+		if f.state.Policy.Paused {
+			t.Error("placement is still paused after the reset")
+		}
+	})
+}
+
+// The hook's reset keeps what an administrator has changed meanwhile: here the replication factor, and the end of a pause.
+func TestPrepareKeepsOtherPolicyChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &fakeCluster{state: &kvdpb.ClusterState{Policy: &kvdpb.Policy{Replicas: 2}}}
+		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}, Dial: clitest.Dial})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		r := fakeRollout("rrr", 1)
+		r.client = conn
+		before := client.Members{Policy: client.Policy{Paused: true}}
+		before.Nodes = slices.Grow(before.Nodes, 3)[:3]
+		if err := r.startDecommission(t.Context(), before, []string{"kvd-1", "kvd-2"}); err != nil {
+			t.Fatal(err)
+		}
+
+		f.withLock(func() {
+			if reset := f.policies[1].Change; reset.Replicas != nil || reset.Paused != nil {
+				t.Errorf("the reset changes %v, want nothing", reset)
+			}
+		})
+	})
+}
+
+// The hook rejects a rolling update that would stall, but not that of a 1.4 cluster whose last upgrade was never finalized.
+func TestPrepareRejectsOldNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, c := range []struct {
+			levels []uint32 // of the cluster, and then of each node
+			want   string
+		}{
+			{[]uint32{8, 8, 8}, "<nil>"},
+			{[]uint32{7, 8, 8}, "<nil>"},
+			{[]uint32{7, 8, 7}, "--namespace test delete service/kvd statefulset/kvd"},
+		} {
+			conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, &fakeCluster{levels: c.levels}).addr}, Dial: clitest.Dial})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer conn.Close()
+
+			r := fakeRollout("rr", 2)
+			r.client = conn
+			if err := r.checkCanRoll(t.Context()); !strings.Contains(fmt.Sprint(err), c.want) {
+				t.Errorf("levels %v: got %v, want %q", c.levels, err, c.want)
+			}
+		}
+	})
 }
 
 func isListSeparator(r rune) bool { return strings.ContainsRune("[ ]", r) }
@@ -250,33 +258,35 @@ func TestPrepareAwaitsAvailablePods(t *testing.T) {
 // others. The hook must not let Kubernetes delete it with its replicas.
 func TestPrepareNoticesLateSurplus(t *testing.T) {
 	t.Run("with the member list", func(t *testing.T) {
-		f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}}}
-		f.onPollFunc = func(int) {
-			if len(f.requestedStates) > 0 {
-				f.state.Nodes = f.state.Nodes[:3]
+		synctest.Test(t, func(t *testing.T) {
+			f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}}}
+			f.onPollFunc = func(int) {
+				if len(f.requestedStates) > 0 {
+					f.state.Nodes = f.state.Nodes[:3]
+				}
 			}
-		}
-		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
-
-		r := fakeRollout("rrrr", 3)
-		r.client = conn
-		join := sync.OnceFunc(func() { f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: "kvd-3"}) })
-		r.probe = func(context.Context, string) error {
-			f.withLock(join)
-			return nil
-		}
-		if err := r.prepare(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-
-		f.withLock(func() {
-			if got, want := fmt.Sprint(f.requestedStates), "[STATE_LEAVING [kvd-3] false]"; got != want {
-				t.Errorf("requests = %s, want %s", got, want)
+			conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}, Dial: clitest.Dial})
+			if err != nil {
+				t.Fatal(err)
 			}
+			defer conn.Close()
+
+			r := fakeRollout("rrrr", 3)
+			r.client = conn
+			join := sync.OnceFunc(func() { f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: "kvd-3"}) })
+			r.probe = func(context.Context, string) error {
+				f.withLock(join)
+				return nil
+			}
+			if err := r.prepare(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+
+			f.withLock(func() {
+				if got, want := fmt.Sprint(f.requestedStates), "[STATE_LEAVING [kvd-3] false]"; got != want {
+					t.Errorf("requests = %s, want %s", got, want)
+				}
+			})
 		})
 	})
 
@@ -295,26 +305,28 @@ func TestPrepareNoticesLateSurplus(t *testing.T) {
 
 // TestAwaitStopHasLimit: the hook ends by itself, before the kubelet's grace period does.
 func TestAwaitStopHasLimit(t *testing.T) {
-	// This node accepts connections, but never responds, so the hook ends before it looks up any name.
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer listener.Close()
+	synctest.Test(t, func(t *testing.T) {
+		// This node accepts connections, but never responds, so the hook ends before it looks up any name.
+		stalled := program
+		stalled.Dial = func(ctx context.Context, _ string) (net.Conn, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
 
-	for limit, wantUsageError := range map[string]bool{"0": false, "1": false, "5m": true} {
-		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-		args := []string{"kubernetes", "await-stop", "--timeout", "1h", "--endpoints", listener.Addr().String()}
-		env := []string{"POD=kvd-0", "NAMESPACE=test", stopWaitEnv + "=" + limit, "KVCTL_CONFIG=" + t.TempDir() + "/none"}
-		status := program.Run(ctx, args, nil, io.Discard, io.Discard, env)
-		if ctx.Err() != nil {
-			t.Errorf("limit %s: the hook was still waiting after 30 seconds", limit)
+		for limit, wantUsageError := range map[string]bool{"0": false, "1": false, "5m": true} {
+			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+			args := []string{"kubernetes", "await-stop", "--timeout", "1h", "--endpoints", clitest.Nobody}
+			env := []string{"POD=kvd-0", "NAMESPACE=test", stopWaitEnv + "=" + limit, "KVCTL_CONFIG=" + t.TempDir() + "/none"}
+			status := stalled.Run(ctx, args, nil, io.Discard, io.Discard, env)
+			if ctx.Err() != nil {
+				t.Errorf("limit %s: the hook was still waiting after 30 seconds", limit)
+			}
+			if status == cli.ExitOK || (status == cli.ExitUsage) != wantUsageError {
+				t.Errorf("limit %s: got status %d, want a failure with usage error = %t", limit, status, wantUsageError)
+			}
+			cancel()
 		}
-		if status == cli.ExitOK || (status == cli.ExitUsage) != wantUsageError {
-			t.Errorf("limit %s: got status %d, want a failure with usage error = %t", limit, status, wantUsageError)
-		}
-		cancel()
-	}
+	})
 }
 
 // TestQuorumsWithoutNode: node a may stop only if each of its shards keeps a majority. Node d is down, and u is not ready.

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -193,73 +194,78 @@ func clusterRemovingNode() *kvdpb.ClusterState {
 }
 
 func TestNodeList(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	const table = `NODE  STATE        ZONE  REPLICAS  LEADERS  DISK     LAST SEEN
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		const table = `NODE  STATE        ZONE  REPLICAS  LEADERS  DISK     LAST SEEN
 n1    active       a     4         1        1.1 GiB  now
 n2    leaving      -     2         0        2.0 KiB  now
 n3    unreachable  -     4         0        0 B      4m ago     replaced in 6m, on n4
 n4    joining      -     2 of 4    0        0 B      now
 `
-	if status, out, _ := f.kvctl(t.Context(), "node", "list"); status != cli.ExitOK || out != table {
-		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, table)
-	}
+		if status, out, _ := f.kvctl(t.Context(), "node", "list"); status != cli.ExitOK || out != table {
+			t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, table)
+		}
 
-	const first = `{"nodes":[{"id":"n1","state":"in","zone":"a","replicas":5,"leads":2,"bytes":1181116006,"heard_ms":30,"wanted":5,"note":"",` +
-		`"data_replicas":4,"data_wanted":4,"data_leads":1},`
-	if status, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); status != cli.ExitOK || !strings.HasPrefix(out, first) {
-		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s...", status, out, first)
-	}
+		const first = `{"nodes":[{"id":"n1","state":"in","zone":"a","replicas":5,"leads":2,"bytes":1181116006,"heard_ms":30,"wanted":5,"note":"",` +
+			`"data_replicas":4,"data_wanted":4,"data_leads":1},`
+		if status, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); status != cli.ExitOK || !strings.HasPrefix(out, first) {
+			t.Errorf("status %d, want 0, and it prints\n%s, want\n%s...", status, out, first)
+		}
 
-	const released = `{"id":"n3","state":"silent",`
-	if _, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); !strings.Contains(out, released) {
-		t.Errorf("it prints\n%s, want %s in it", out, released)
-	}
+		const released = `{"id":"n3","state":"silent",`
+		if _, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); !strings.Contains(out, released) {
+			t.Errorf("it prints\n%s, want %s in it", out, released)
+		}
+	})
 }
 
 func TestPlan(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	const lines = `n3 is unreachable: replaced in 6m, on n4
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		const lines = `n3 is unreachable: replaced in 6m, on n4
 shard 3  n2 -> n4  copying 400.0 MiB of 1.1 GiB, 40.0 MiB/s, 17s left
 shard 5  n2 -> n4  waiting 9m: only n1 and n2 answer of its voters n1 n2 n3; bring n3 back
 `
-	if status, out, _ := f.kvctl(t.Context(), "plan"); status != cli.ExitOK || out != lines {
-		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, lines)
-	}
-	f.withLock(func() { f.state = &kvdpb.ClusterState{} })
-	if _, out, _ := f.kvctl(t.Context(), "plan"); !strings.HasPrefix(out, "no pending moves") {
-		t.Errorf("without open work it prints %q", out)
-	}
-	if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[]}`+"\n" {
-		t.Errorf("without open work it prints %q", out)
-	}
+		if status, out, _ := f.kvctl(t.Context(), "plan"); status != cli.ExitOK || out != lines {
+			t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, lines)
+		}
+		f.withLock(func() { f.state = &kvdpb.ClusterState{} })
+		if _, out, _ := f.kvctl(t.Context(), "plan"); !strings.HasPrefix(out, "no pending moves") {
+			t.Errorf("without open work it prints %q", out)
+		}
+		if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[]}`+"\n" {
+			t.Errorf("without open work it prints %q", out)
+		}
+	})
 }
 
 // TestPlanNamesUnreachableNodes: plan lists unreachable nodes even if nothing moves yet.
 func TestPlanNamesUnreachableNodes(t *testing.T) {
-	t.Parallel()
-	f := startFakeCluster(t, &fakeCluster{state: &kvdpb.ClusterState{Nodes: clusterRemovingNode().Nodes}})
-	const line = "n3 is unreachable: replaced in 6m, on n4\n"
-	for _, output := range []string{"text", "table"} {
-		if status, out, _ := f.kvctl(t.Context(), "plan", "-o", output); status != cli.ExitOK || out != line {
-			t.Errorf("%s: status %d, it prints %q", output, status, out)
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: &kvdpb.ClusterState{Nodes: clusterRemovingNode().Nodes}})
+		const line = "n3 is unreachable: replaced in 6m, on n4\n"
+		for _, output := range []string{"text", "table"} {
+			if status, out, _ := f.kvctl(t.Context(), "plan", "-o", output); status != cli.ExitOK || out != line {
+				t.Errorf("%s: status %d, it prints %q", output, status, out)
+			}
 		}
-	}
-	if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[{"id":"n3","note":"replaced in 6m, on n4"}]}`+"\n" {
-		t.Errorf("in JSON it prints %q", out)
-	}
+		if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[{"id":"n3","note":"replaced in 6m, on n4"}]}`+"\n" {
+			t.Errorf("in JSON it prints %q", out)
+		}
 
-	ctx, interrupt := context.WithCancel(t.Context())
-	f.onPoll(func(polls int) {
-		switch polls {
-		case 5: // the three polls before are the same; the next one sees that n3 is back
-			f.state.Nodes[2].State = "in"
-		case 7:
-			interrupt()
+		ctx, interrupt := context.WithCancel(t.Context())
+		f.onPoll(func(polls int) {
+			switch polls {
+			case 5: // the three polls before are the same; the next one sees that n3 is back
+				f.state.Nodes[2].State = "in"
+			case 7:
+				interrupt()
+			}
+		})
+		if status, out, _ := f.kvctl(ctx, "plan", "--watch"); status != cli.ExitOK || out != line+"n3 is reachable again\n"+noPendingMoves+"\n" {
+			t.Errorf("--watch: status %d, it prints\n%s", status, out)
 		}
 	})
-	if status, out, _ := f.kvctl(ctx, "plan", "--watch"); status != cli.ExitOK || out != line+"n3 is reachable again\n"+noPendingMoves+"\n" {
-		t.Errorf("--watch: status %d, it prints\n%s", status, out)
-	}
 }
 
 // TestMoveWithoutTarget: a move without a new node is printed without an arrow.
@@ -276,152 +282,166 @@ func TestMoveWithoutTarget(t *testing.T) {
 
 // TestRemoveWaits: remove --wait shows the moves, and ends when the node has left.
 func TestRemoveWaits(t *testing.T) {
-	t.Parallel()
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	f.onPoll(func(polls int) {
-		switch polls {
-		case 2:
-			f.state.Open = f.state.Open[1:]
-		case 3:
-			f.state.Nodes, f.state.Open = slices.Delete(f.state.Nodes, 1, 2), nil
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		f.onPoll(func(polls int) {
+			switch polls {
+			case 2:
+				f.state.Open = f.state.Open[1:]
+			case 3:
+				f.state.Nodes, f.state.Open = slices.Delete(f.state.Nodes, 1, 2), nil
+			}
+		})
+
+		status, out, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
+		if status != cli.ExitOK || !strings.Contains(out, "n2: removed from the cluster") {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
+		}
+		for _, want := range []string{"shard 3  n2 -> n4  copying 400.0 MiB", "shard 5  n2 -> n4  waiting 9m: only n1", "shard 3  n2  done"} {
+			if strings.Count(errs, want) != 1 {
+				t.Errorf("%q is not there once in\n%s", want, errs)
+			}
 		}
 	})
-
-	status, out, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
-	if status != cli.ExitOK || !strings.Contains(out, "n2: removed from the cluster") {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
-	for _, want := range []string{"shard 3  n2 -> n4  copying 400.0 MiB", "shard 5  n2 -> n4  waiting 9m: only n1", "shard 3  n2  done"} {
-		if strings.Count(errs, want) != 1 {
-			t.Errorf("%q is not there once in\n%s", want, errs)
-		}
-	}
 }
 
 // TestRemoveWaitsForMajority: remove --wait shows why there is no progress if a shard of the node has no leader.
 func TestRemoveWaitsForMajority(t *testing.T) {
-	t.Parallel()
-	f := startFakeCluster(t, &fakeCluster{state: &kvdpb.ClusterState{
-		Nodes: []*kvdpb.NodeState{{Node: "n1", State: "leaving", Replicas: 1}},
-		Open:  []*kvdpb.OpenWork{{Shard: 1, Doing: "waits", Why: "nobody leads"}, {Shard: 9, Doing: "waits", Why: "not on n1"}},
-	}})
-	f.onPoll(func(polls int) {
-		if polls == 2 {
-			f.state.Nodes = nil
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: &kvdpb.ClusterState{
+			Nodes: []*kvdpb.NodeState{{Node: "n1", State: "leaving", Replicas: 1}},
+			Open:  []*kvdpb.OpenWork{{Shard: 1, Doing: "waits", Why: "nobody leads"}, {Shard: 9, Doing: "waits", Why: "not on n1"}},
+		}})
+		f.onPoll(func(polls int) {
+			if polls == 2 {
+				f.state.Nodes = nil
+			}
+		})
+		status, out, errs := f.kvctl(t.Context(), "node", "remove", "n1", "--wait")
+		if status != cli.ExitOK || !strings.HasPrefix(errs, "shard 1  waiting: nobody leads\n") || strings.Contains(errs, "not on n1") {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 		}
 	})
-	status, out, errs := f.kvctl(t.Context(), "node", "remove", "n1", "--wait")
-	if status != cli.ExitOK || !strings.HasPrefix(errs, "shard 1  waiting: nobody leads\n") || strings.Contains(errs, "not on n1") {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
 }
 
 // TestDrainWaits: drain --wait lists the shards that the node still leads.
 func TestDrainWaits(t *testing.T) {
-	t.Parallel()
-	f := startFakeCluster(t, &fakeCluster{
-		state:   &kvdpb.ClusterState{Nodes: []*kvdpb.NodeState{{Node: "n1", State: "drained", Leads: 1}}},
-		leaders: []*kvdpb.ShardLeader{{Shard: 0, Node: "n2"}, {Shard: 1, Node: "n1"}},
-	})
-	f.onPoll(func(polls int) {
-		if polls == 2 {
-			f.state.Nodes[0].Leads = 0
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{
+			state:   &kvdpb.ClusterState{Nodes: []*kvdpb.NodeState{{Node: "n1", State: "drained", Leads: 1}}},
+			leaders: []*kvdpb.ShardLeader{{Shard: 0, Node: "n2"}, {Shard: 1, Node: "n1"}},
+		})
+		f.onPoll(func(polls int) {
+			if polls == 2 {
+				f.state.Nodes[0].Leads = 0
+			}
+		})
+		status, out, errs := f.kvctl(t.Context(), "node", "drain", "n1", "--wait")
+		if status != cli.ExitOK || out != "n1: drained\n" || errs != "shard 1  is led by n1\n" {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
 		}
 	})
-	status, out, errs := f.kvctl(t.Context(), "node", "drain", "n1", "--wait")
-	if status != cli.ExitOK || out != "n1: drained\n" || errs != "shard 1  is led by n1\n" {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
 }
 
 // TestInterruptedRemove: after an interrupt, kvctl says that the cluster continues, and how to cancel the removal.
 func TestInterruptedRemove(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	ctx, interrupt := context.WithCancel(t.Context())
-	f.onPoll(func(int) { time.AfterFunc(50*time.Millisecond, interrupt) })
-	status, out, errs := f.kvctl(ctx, "node", "remove", "n2", "--wait")
-	if status != cli.ExitFailed || out != "" || !strings.Contains(errs, "n2; the operation continues in the background") ||
-		!strings.Contains(errs, "`kvctl --endpoints "+f.addr+" node keep n2`") {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		ctx, interrupt := context.WithCancel(t.Context())
+		f.onPoll(func(int) { time.AfterFunc(50*time.Millisecond, interrupt) })
+		status, out, errs := f.kvctl(ctx, "node", "remove", "n2", "--wait")
+		if status != cli.ExitFailed || out != "" || !strings.Contains(errs, "n2; the operation continues in the background") ||
+			!strings.Contains(errs, "`kvctl --endpoints "+f.addr+" node keep n2`") {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
+		}
+	})
 }
 
 // TestRevertedRemove: the wait ends if another administrator cancels the removal.
 func TestRevertedRemove(t *testing.T) {
-	t.Parallel()
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	f.onPoll(func(polls int) {
-		if polls == 2 {
-			f.state.Nodes[1].State = "in"
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		f.onPoll(func(polls int) {
+			if polls == 2 {
+				f.state.Nodes[1].State = "in"
+			}
+		})
+		status, _, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
+		if status != cli.ExitFailed || !strings.Contains(errs, "reverted by another client") {
+			t.Errorf("status %d, stderr %q", status, errs)
 		}
 	})
-	status, _, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
-	if status != cli.ExitFailed || !strings.Contains(errs, "reverted by another client") {
-		t.Errorf("status %d, stderr %q", status, errs)
-	}
 }
 
 func TestNodeChanges(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
-	for _, c := range []struct{ args, want, says string }{
-		{"remove n2 --dry-run", "STATE_LEAVING [n2] true", "nothing was changed"},
-		{"remove n4 n2", "STATE_LEAVING [n4 n2] false", "kvctl plan"},
-		{"rm n4", "STATE_LEAVING [n4] false", "kvctl plan"},
-		{"drain n2", "STATE_DRAINED [n2] false", "transferring leadership to other nodes. Track progress with 'kvctl node list' (LEADERS column)"},
-		{"keep n2", "STATE_UNSPECIFIED [n2] false", "n2: allowed to remain"},
-	} {
-		status, out, errs := f.kvctl(t.Context(), append([]string{"node"}, strings.Fields(c.args)...)...)
-		if status != cli.ExitOK || !strings.Contains(out, c.says) || f.lastRequest() != c.want {
-			t.Errorf("%s: status %d, stdout %q, stderr %q, the cluster heard %q", c.args, status, out, errs, f.lastRequest())
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode()})
+		for _, c := range []struct{ args, want, says string }{
+			{"remove n2 --dry-run", "STATE_LEAVING [n2] true", "nothing was changed"},
+			{"remove n4 n2", "STATE_LEAVING [n4 n2] false", "kvctl plan"},
+			{"rm n4", "STATE_LEAVING [n4] false", "kvctl plan"},
+			{"drain n2", "STATE_DRAINED [n2] false", "transferring leadership to other nodes. Track progress with 'kvctl node list' (LEADERS column)"},
+			{"keep n2", "STATE_UNSPECIFIED [n2] false", "n2: allowed to remain"},
+		} {
+			status, out, errs := f.kvctl(t.Context(), append([]string{"node"}, strings.Fields(c.args)...)...)
+			if status != cli.ExitOK || !strings.Contains(out, c.says) || f.lastRequest() != c.want {
+				t.Errorf("%s: status %d, stdout %q, stderr %q, the cluster heard %q", c.args, status, out, errs, f.lastRequest())
+			}
 		}
-	}
+	})
 }
 
 // TestRejectedNodeChange: the exit status is 3, and the error suggests a name for a mistyped one.
 func TestRejectedNodeChange(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode(), rejectionReason: "it cannot go"})
-	for name, says := range map[string]string{"n1": "it cannot go - ", "N2": "did you mean n2?", "n22": "did you mean n2?", "kvd-7": "known nodes: n1 n2 n3 n4"} {
-		if status, _, errs := f.kvctl(t.Context(), "node", "remove", name, "--wait"); status != cli.ExitConditionFailed || !strings.Contains(errs, says) {
-			t.Errorf("%s: status %d, stderr %q, want %q", name, status, errs, says)
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{state: clusterRemovingNode(), rejectionReason: "it cannot go"})
+		for name, says := range map[string]string{"n1": "it cannot go - ", "N2": "did you mean n2?", "n22": "did you mean n2?", "kvd-7": "known nodes: n1 n2 n3 n4"} {
+			if status, _, errs := f.kvctl(t.Context(), "node", "remove", name, "--wait"); status != cli.ExitConditionFailed || !strings.Contains(errs, says) {
+				t.Errorf("%s: status %d, stderr %q, want %q", name, status, errs, says)
+			}
 		}
-	}
+	})
 }
 
 func TestUpgradeStatus(t *testing.T) {
-	if len(levelFeatures) != level.Newest+1 || slices.Contains(levelFeatures[level.Oldest+1:], "") {
-		t.Errorf("levelFeatures describes not all levels from %d to %d, or too many", level.Oldest+1, level.Newest)
-	}
-
-	for _, c := range []struct {
-		levels []uint32
-		says   string
-	}{
-		{[]uint32{8, 9, 9, 9}, "finish' raises it to 9, which enables:\nranges, watches"},
-		{[]uint32{8, 8, 9, 8}, "before finalizing: n1 n3"},
-		{[]uint32{0, 9, 0, 5}, "stop all nodes and start them with this release (not upgraded: n2, n3)"},
-		{[]uint32{5, 8, 8}, "needs level 8: run 'kvctl upgrade finish'."},
-		{[]uint32{5, 9, 8}, "the nodes raise it within seconds"},
-		{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
-		{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
-		{[]uint32{level.Newest, 99, 99}, "raises it to 99, which enables:\nthe features described in that release's manual"},
-	} {
-		f := startFakeCluster(t, &fakeCluster{levels: c.levels})
-		if status, out, errs := f.kvctl(t.Context(), "upgrade", "status"); status != cli.ExitOK || !strings.Contains(out, c.says) {
-			t.Errorf("%v: status %d, stdout %q, stderr %q", c.levels, status, out, errs)
+	synctest.Test(t, func(t *testing.T) {
+		if len(levelFeatures) != level.Newest+1 || slices.Contains(levelFeatures[level.Oldest+1:], "") {
+			t.Errorf("levelFeatures describes not all levels from %d to %d, or too many", level.Oldest+1, level.Newest)
 		}
 
-		// A node of the previous release does not implement the request.
-		if status, _, errs := f.kvctl(t.Context(), "upgrade", "finish"); status != cli.ExitConditionFailed || !strings.Contains(errs, "upgrade them first") {
-			t.Errorf("finish: status %d, stderr %q", status, errs)
+		for _, c := range []struct {
+			levels []uint32
+			says   string
+		}{
+			{[]uint32{8, 9, 9, 9}, "finish' raises it to 9, which enables:\nranges, watches"},
+			{[]uint32{8, 8, 9, 8}, "before finalizing: n1 n3"},
+			{[]uint32{0, 9, 0, 5}, "stop all nodes and start them with this release (not upgraded: n2, n3)"},
+			{[]uint32{5, 8, 8}, "needs level 8: run 'kvctl upgrade finish'."},
+			{[]uint32{5, 9, 8}, "the nodes raise it within seconds"},
+			{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
+			{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
+			{[]uint32{level.Newest, 99, 99}, "raises it to 99, which enables:\nthe features described in that release's manual"},
+		} {
+			f := startFakeCluster(t, &fakeCluster{levels: c.levels})
+			if status, out, errs := f.kvctl(t.Context(), "upgrade", "status"); status != cli.ExitOK || !strings.Contains(out, c.says) {
+				t.Errorf("%v: status %d, stdout %q, stderr %q", c.levels, status, out, errs)
+			}
+
+			// A node of the previous release does not implement the request.
+			if status, _, errs := f.kvctl(t.Context(), "upgrade", "finish"); status != cli.ExitConditionFailed || !strings.Contains(errs, "upgrade them first") {
+				t.Errorf("finish: status %d, stderr %q", status, errs)
+			}
 		}
-	}
+	})
 }
 
 // TestTooOldNode: a node whose release is too old after 'upgrade finish' is reported as too old, although it only says that
 // it is not ready.
 func TestTooOldNode(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{levels: []uint32{1, 1}, nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", Version: "v0.1", NotReady: "no map"}})
-	if status, out, _ := f.kvctl(t.Context(), "check", "health"); status != cli.ExitFailed || !strings.Contains(out, "its version, v0.1, is too old") {
-		t.Errorf("status %d, stdout %q", status, out)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{levels: []uint32{1, 1}, nodeStatus: &kvdpb.NodeStatusResponse{Node: "n1", Version: "v0.1", NotReady: "no map"}})
+		if status, out, _ := f.kvctl(t.Context(), "check", "health"); status != cli.ExitFailed || !strings.Contains(out, "its version, v0.1, is too old") {
+			t.Errorf("status %d, stdout %q", status, out)
+		}
+	})
 }

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"golang.org/x/text/encoding/unicode"
 
@@ -76,53 +77,59 @@ func (s *survivor) Plan(context.Context, *kvdpb.PlanRequest) (*kvdpb.PlanRespons
 
 // TestRecoverKeepsExistingPlanFile: an existing plan file is not overwritten, but the new plan is printed.
 func TestRecoverKeepsExistingPlanFile(t *testing.T) {
-	f := &fakeCluster{}
-	f.survivor.plan.Shards = []*kvdpb.LostShard{{Shard: 7, Node: "n1", Lost: []string{"n2", "n3"}}}
-	startFakeCluster(t, f)
-	file := filepath.Join(t.TempDir(), "plan.json")
-	if status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file); status != cli.ExitOK ||
-		!strings.Contains(out, "`kvctl --endpoints "+f.addr+" recover --apply "+file+"`") {
-		t.Fatalf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
-	status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file)
-	if status != cli.ExitUsage || !strings.Contains(out, "n2 n3") || strings.Contains(out, file) || !strings.Contains(errs, "choose another file name") {
-		t.Errorf("again: status %d, stdout %q, stderr %q", status, out, errs)
-	}
-	status, out, errs = f.kvctl(t.Context(), "recover", "--plan", "-")
-	a := &cli.App{Stdin: strings.NewReader(out)}
-	if plan, err := readPlan(a, "-"); status != cli.ExitOK || err != nil || len(plan.Shards) != 1 || plan.Shards[0].ID != 7 {
-		t.Errorf("to stdout: status %d, stdout %q, stderr %q: %v", status, out, errs, err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := &fakeCluster{}
+		f.survivor.plan.Shards = []*kvdpb.LostShard{{Shard: 7, Node: "n1", Lost: []string{"n2", "n3"}}}
+		startFakeCluster(t, f)
+		file := filepath.Join(t.TempDir(), "plan.json")
+		if status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file); status != cli.ExitOK ||
+			!strings.Contains(out, "`kvctl --endpoints "+f.addr+" recover --apply "+file+"`") {
+			t.Fatalf("status %d, stdout %q, stderr %q", status, out, errs)
+		}
+		status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file)
+		if status != cli.ExitUsage || !strings.Contains(out, "n2 n3") || strings.Contains(out, file) || !strings.Contains(errs, "choose another file name") {
+			t.Errorf("again: status %d, stdout %q, stderr %q", status, out, errs)
+		}
+		status, out, errs = f.kvctl(t.Context(), "recover", "--plan", "-")
+		a := &cli.App{Stdin: strings.NewReader(out)}
+		if plan, err := readPlan(a, "-"); status != cli.ExitOK || err != nil || len(plan.Shards) != 1 || plan.Shards[0].ID != 7 {
+			t.Errorf("to stdout: status %d, stdout %q, stderr %q: %v", status, out, errs, err)
+		}
+	})
 }
 
 // TestRecoverNamesTransactions: recover lists transactions that may be partially committed, and how many more there are.
 func TestRecoverNamesTransactions(t *testing.T) {
-	f := &fakeCluster{}
-	f.survivor.plan.Shards = []*kvdpb.LostShard{{Shard: 7, Node: "n1"}}
-	f.survivor.plan.Torn, f.survivor.plan.MoreTorn = []*kvdpb.OpenTxn{{Id: "3-3-1-80", Keys: [][]byte{[]byte("a"), []byte("b")}}, {Id: "4-3-1-80"}}, 12
-	startFakeCluster(t, f)
-	const want = "may be partially committed.\nThe following transactions may be affected:\n" +
-		"  3-3-1-80  a b\n  4-3-1-80  -\n  and up to 12 more\n"
-	if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || !strings.Contains(out, want) {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := &fakeCluster{}
+		f.survivor.plan.Shards = []*kvdpb.LostShard{{Shard: 7, Node: "n1"}}
+		f.survivor.plan.Torn, f.survivor.plan.MoreTorn = []*kvdpb.OpenTxn{{Id: "3-3-1-80", Keys: [][]byte{[]byte("a"), []byte("b")}}, {Id: "4-3-1-80"}}, 12
+		startFakeCluster(t, f)
+		const want = "may be partially committed.\nThe following transactions may be affected:\n" +
+			"  3-3-1-80  a b\n  4-3-1-80  -\n  and up to 12 more\n"
+		if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || !strings.Contains(out, want) {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
+		}
+	})
 }
 
 // TestNothingToRecover: with --plan, the exit status shows that no plan was written.
 func TestNothingToRecover(t *testing.T) {
-	f := startFakeCluster(t, &fakeCluster{})
-	const said = "nothing to recover: every shard has a quorum\n"
-	if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || out != said || errs != "" {
-		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
-	}
-	file := filepath.Join(t.TempDir(), "plan.json")
-	status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file)
-	if status != cli.ExitNotFound || out != said || !strings.Contains(errs, "plan.json was not written") {
-		t.Errorf("--plan: status %d, stdout %q, stderr %q", status, out, errs)
-	}
-	if _, err := os.Stat(file); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("the file is there: %v", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := startFakeCluster(t, &fakeCluster{})
+		const said = "nothing to recover: every shard has a quorum\n"
+		if status, out, errs := f.kvctl(t.Context(), "recover"); status != cli.ExitOK || out != said || errs != "" {
+			t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
+		}
+		file := filepath.Join(t.TempDir(), "plan.json")
+		status, out, errs := f.kvctl(t.Context(), "recover", "--plan", file)
+		if status != cli.ExitNotFound || out != said || !strings.Contains(errs, "plan.json was not written") {
+			t.Errorf("--plan: status %d, stdout %q, stderr %q", status, out, errs)
+		}
+		if _, err := os.Stat(file); !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("the file is there: %v", err)
+		}
+	})
 }
 
 // TestRecoveryQuotesKeys: each transaction that a recovery may affect is on one line.

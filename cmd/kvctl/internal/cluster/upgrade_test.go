@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 
@@ -81,58 +82,62 @@ func TestFinishWithOldNode(t *testing.T) {
 		{[]uint32{2, 3, 2}, "--without n2", cli.ExitOK, "is at feature level 2", 2},
 	} {
 		t.Run(fmt.Sprint(c.levels, c.flags), func(t *testing.T) {
-			mixed := &mixedCluster{level: 1}
-			mixed.mu.Lock()
-			for i, level := range c.levels {
-				self := &kvdpb.Node{Id: fmt.Sprint("n", i+1), FeatureLevel: level}
-				self.ClientAddr = clitest.Serve(t, func(s *grpc.Server, _ string) {
-					kvdpb.RegisterClusterServer(s, &mixedNode{cluster: mixed, self: self})
-					if strings.HasSuffix(c.flags, self.Id) {
-						s.Stop() // the node is lost
-					}
-				})
-				mixed.nodes = append(mixed.nodes, self)
-			}
-			mixed.mu.Unlock()
-
-			for _, node := range mixed.nodes {
-				if strings.HasSuffix(c.flags, node.Id) {
-					continue
-				}
+			synctest.Test(t, func(t *testing.T) {
+				mixed := &mixedCluster{level: 1}
 				mixed.mu.Lock()
-				mixed.level = 1
+				for i, level := range c.levels {
+					self := &kvdpb.Node{Id: fmt.Sprint("n", i+1), FeatureLevel: level}
+					self.ClientAddr = clitest.Serve(t, func(s *grpc.Server, _ string) {
+						kvdpb.RegisterClusterServer(s, &mixedNode{cluster: mixed, self: self})
+						if strings.HasSuffix(c.flags, self.Id) {
+							s.Stop() // the node is lost
+						}
+					})
+					mixed.nodes = append(mixed.nodes, self)
+				}
 				mixed.mu.Unlock()
 
-				args := append([]string{"upgrade", "finish", "--timeout", "1m", "--endpoints", node.ClientAddr}, strings.Fields(c.flags)...)
-				status, out, errs := clitest.Run(t, program, args...)
-				if status != c.status || !strings.Contains(out+errs, c.says) {
-					t.Errorf("through %s: status %d, %q, want %d and %q", node.Id, status, out+errs, c.status, c.says)
-				}
-			}
+				for _, node := range mixed.nodes {
+					if strings.HasSuffix(c.flags, node.Id) {
+						continue
+					}
+					mixed.mu.Lock()
+					mixed.level = 1
+					mixed.mu.Unlock()
 
-			mixed.mu.Lock()
-			defer mixed.mu.Unlock()
-			if mixed.level != c.wantLevel {
-				t.Errorf("the cluster uses level %d, want %d", mixed.level, c.wantLevel)
-			}
+					args := append([]string{"upgrade", "finish", "--endpoints", node.ClientAddr}, strings.Fields(c.flags)...)
+					status, out, errs := clitest.Run(t, program, args...)
+					if status != c.status || !strings.Contains(out+errs, c.says) {
+						t.Errorf("through %s: status %d, %q, want %d and %q", node.Id, status, out+errs, c.status, c.says)
+					}
+				}
+
+				mixed.mu.Lock()
+				defer mixed.mu.Unlock()
+				if mixed.level != c.wantLevel {
+					t.Errorf("the cluster uses level %d, want %d", mixed.level, c.wantLevel)
+				}
+			})
 		})
 	}
 }
 
 // TestFinishTwice: a script may repeat 'upgrade finish' once the nodes run the release of kvctl.
 func TestFinishTwice(t *testing.T) {
-	self := &kvdpb.Node{Id: "n1", FeatureLevel: level.Newest}
-	mixed := &mixedCluster{level: 1, nodes: []*kvdpb.Node{self}}
-	mixed.mu.Lock()
-	self.ClientAddr = clitest.Serve(t, func(s *grpc.Server, _ string) {
-		kvdpb.RegisterClusterServer(s, &mixedNode{cluster: mixed, self: self})
-	})
-	mixed.mu.Unlock()
+	synctest.Test(t, func(t *testing.T) {
+		self := &kvdpb.Node{Id: "n1", FeatureLevel: level.Newest}
+		mixed := &mixedCluster{level: 1, nodes: []*kvdpb.Node{self}}
+		mixed.mu.Lock()
+		self.ClientAddr = clitest.Serve(t, func(s *grpc.Server, _ string) {
+			kvdpb.RegisterClusterServer(s, &mixedNode{cluster: mixed, self: self})
+		})
+		mixed.mu.Unlock()
 
-	for run := range 2 {
-		status, _, stderr := clitest.Run(t, program, "upgrade", "finish", "--timeout", "1m", "--endpoints", self.ClientAddr)
-		if status != cli.ExitOK || stderr != "" {
-			t.Errorf("run %d: got status %d and %q, want success without a warning", run+1, status, stderr)
+		for run := range 2 {
+			status, _, stderr := clitest.Run(t, program, "upgrade", "finish", "--endpoints", self.ClientAddr)
+			if status != cli.ExitOK || stderr != "" {
+				t.Errorf("run %d: got status %d and %q, want success without a warning", run+1, status, stderr)
+			}
 		}
-	}
+	})
 }

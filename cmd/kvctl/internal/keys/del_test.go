@@ -3,6 +3,7 @@ package keys
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 
@@ -12,9 +13,11 @@ import (
 
 // TestDeleteTakesOneKey: a second key is rejected, because etcdctl takes it for the end of a range, and rm for another key.
 func TestDeleteTakesOneKey(t *testing.T) {
-	addr := clitest.StartNode(t, func(*grpc.Server) {})
-	status, _, errs := clitest.Run(t, program, "rm", "a", "b", "--endpoints", addr)
-	if status != cli.ExitUsage || !strings.Contains(errs, "rm accepts one key, received 2") {
-		t.Errorf("status %d, stderr %q", status, errs)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		addr := clitest.StartNode(t, func(*grpc.Server) {})
+		status, _, errs := clitest.Run(t, program, "rm", "a", "b", "--endpoints", addr)
+		if status != cli.ExitUsage || !strings.Contains(errs, "rm accepts one key, received 2") {
+			t.Errorf("status %d, stderr %q", status, errs)
+		}
+	})
 }

@@ -5,9 +5,8 @@ import (
 	"encoding/json"
 	"io"
 	"strings"
-	"sync/atomic"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -22,13 +21,9 @@ import (
 type unresponsiveNode struct {
 	kvdpb.UnimplementedKVServer
 	settled *kvdpb.SettleResponse // if nil, Settle does not respond either
-	wrote   atomic.Bool
 }
 
-func (n *unresponsiveNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
-	if _, err := s.Recv(); err == nil {
-		n.wrote.Store(true)
-	}
+func (*unresponsiveNode) Batch(s grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
 	<-s.Context().Done()
 	return s.Context().Err()
 }
@@ -48,7 +43,6 @@ func (n *unresponsiveNode) Settle(ctx context.Context, _ *kvdpb.SettleRequest) (
 // TestSettleAfterTimeout: a write that times out ends with its actual result, or with the exit status for an unknown
 // outcome.
 func TestSettleAfterTimeout(t *testing.T) {
-	t.Parallel()
 	header := &kvdpb.ResponseHeader{Revision: 9, Epoch: 1, Shard: 1}
 	done := &kvdpb.SettleResponse{Header: header, Result: &kvdpb.WriteResult{Revision: 7, Deleted: 1}}
 	void := &kvdpb.SettleResponse{Header: header, Void: true}
@@ -73,23 +67,17 @@ func TestSettleAfterTimeout(t *testing.T) {
 		{"txn", "\ndel k\n", void, cli.ExitFailed, "", "nothing was written"},
 	} {
 		t.Run(c.args, func(t *testing.T) {
-			t.Parallel()
-			node := &unresponsiveNode{settled: c.settled}
-			addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterKVServer(s, node) })
+			synctest.Test(t, func(t *testing.T) {
+				node := &unresponsiveNode{settled: c.settled}
+				addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterKVServer(s, node) })
 
-			for timeout := 200 * time.Millisecond; ; timeout *= 2 {
-				args := append(strings.Fields(c.args), "--timeout", timeout.String(), "--endpoints", addr)
+				args := append(strings.Fields(c.args), "--timeout", "200ms", "--endpoints", addr)
 				var out, errs strings.Builder
 				status := program.Run(t.Context(), args, strings.NewReader(c.stdin), &out, &errs, nil)
-				switch {
-				case status == c.status && out.String() == c.stdout && strings.Contains(errs.String(), c.says):
-				case !node.wrote.Load() && timeout < time.Minute: // a busy host may not send the write in time
-					continue
-				default:
+				if status != c.status || out.String() != c.stdout || !strings.Contains(errs.String(), c.says) {
 					t.Errorf("settled as %v: status %d, stdout %q, stderr %q", c.settled, status, &out, &errs)
 				}
-				return
-			}
+			})
 		})
 	}
 }

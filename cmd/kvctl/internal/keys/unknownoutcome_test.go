@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -69,17 +70,19 @@ func (l *singleLease) Revoke(context.Context, *kvdpb.LeaseRevokeRequest) (*kvdpb
 
 // TestExpiredPutKeepsLease: put --ttl does not revoke its lease if the key may have been written, which would delete the key.
 func TestExpiredPutKeepsLease(t *testing.T) {
-	var lease singleLease
-	addr := clitest.StartNode(t, func(s *grpc.Server) {
-		kvdpb.RegisterKVServer(s, new(forgetfulNode))
-		kvdpb.RegisterLeaseServer(s, &lease)
-	})
+	synctest.Test(t, func(t *testing.T) {
+		var lease singleLease
+		addr := clitest.StartNode(t, func(s *grpc.Server) {
+			kvdpb.RegisterKVServer(s, new(forgetfulNode))
+			kvdpb.RegisterLeaseServer(s, &lease)
+		})
 
-	got, _, stderr := clitest.Run(t, program, "put", "k", "v", "--ttl", "1h", "--timeout", "1m", "--endpoints", addr)
-	if got != cli.ExitOutcomeUnknown {
-		t.Errorf("got status %d (%s), want %d", got, stderr, cli.ExitOutcomeUnknown)
-	}
-	if lease.revoked.Load() {
-		t.Error("got a revocation, want none")
-	}
+		got, _, stderr := clitest.Run(t, program, "put", "k", "v", "--ttl", "1h", "--endpoints", addr)
+		if got != cli.ExitOutcomeUnknown {
+			t.Errorf("got status %d (%s), want %d", got, stderr, cli.ExitOutcomeUnknown)
+		}
+		if lease.revoked.Load() {
+			t.Error("got a revocation, want none")
+		}
+	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -32,12 +33,14 @@ func (nodeWithoutUsers) ChangeAccess(_ context.Context, req *kvdpb.ChangeAccessR
 
 // TestRoleGrantToUnknownUser: kvctl does not claim that nothing was changed after it has added permissions to the role.
 func TestRoleGrantToUnknownUser(t *testing.T) {
-	addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterAccessServer(s, nodeWithoutUsers{}) })
-	exit, _, stderr := clitest.Run(t, cli.Program{Groups: []cli.Group{Group}}, "--endpoints", addr, "role", "grant", "shop", "view", "--user", "typo")
-	if exit != cli.ExitConditionFailed {
-		t.Errorf("got exit status %d, want %d", exit, cli.ExitConditionFailed)
-	}
-	if strings.Contains(stderr, "nothing was changed") || !strings.Contains(stderr, "the role was updated") {
-		t.Errorf("got %q, want a message that the role was updated", stderr)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterAccessServer(s, nodeWithoutUsers{}) })
+		exit, _, stderr := clitest.Run(t, program, "--endpoints", addr, "role", "grant", "shop", "view", "--user", "typo")
+		if exit != cli.ExitConditionFailed {
+			t.Errorf("got exit status %d, want %d", exit, cli.ExitConditionFailed)
+		}
+		if strings.Contains(stderr, "nothing was changed") || !strings.Contains(stderr, "the role was updated") {
+			t.Errorf("got %q, want a message that the role was updated", stderr)
+		}
+	})
 }
