@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/store"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -127,8 +128,7 @@ func TestAwaitRevision(t *testing.T) {
 	if err := m.fsm.AwaitRevision(ctx, rev); err != nil {
 		t.Fatal(err)
 	}
-	short, cancel := context.WithTimeout(ctx, time.Millisecond)
-	defer cancel()
+	short := poll.Expiring(t, time.Millisecond)
 	if err := m.fsm.AwaitRevision(short, rev+1); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a wait for what does not come: %v", err)
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/store"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestCheckOfSnapshotEndsWithReplica: when a replica is closed, the check of a received snapshot stops. The snapshot is
@@ -74,7 +75,7 @@ func TestReadWhileLogIsCut(t *testing.T) {
 		go func() { r.fsm.Intents().All(); r.fsm.RecordedOutcome(1, 1); close(read) }()
 		select {
 		case <-read:
-		case <-time.After(10 * time.Second):
+		case <-time.After(poll.Timeout()):
 			t.Error("a reader waits for the log")
 		}
 		return nil

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/store"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // newTxnID returns the id of an attempt of anchor 9.
@@ -332,8 +333,7 @@ func TestAwaitIntents(t *testing.T) {
 		t.Errorf("what is not in the way is waited for: %v", err)
 	}
 
-	short, cancel := context.WithTimeout(ctx, time.Millisecond)
-	defer cancel()
+	short := poll.Expiring(t, time.Millisecond)
 	if err := x.AwaitConflicting(short, read, 0); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("waited for nothing: %v", err)
 	}

@@ -10,7 +10,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // The version of bbolt in go.mod is a tested one. Otherwise kvd itself would run with the fallback.
@@ -67,8 +68,7 @@ func TestFallbackRemaps(t *testing.T) {
 	cfg := fallbackConfig(t)
 	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	s := mustOpen(t, cfg)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
+	ctx := poll.Context(t)
 	writeNumberedKeys(t, s, 0, keys, 100, func() {})
 	mustCheckpoint(t, s)
 	f := s.view.Load().file

@@ -5,9 +5,9 @@ import (
 	"os"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/store/vfs"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -36,9 +36,7 @@ func TestWritesDuringCheck(t *testing.T) {
 			return
 		}
 		w.applyEntry(t, s)
-		short, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-		defer cancel()
-		if err := s.Checkpoint(short); err != nil {
+		if err := s.Checkpoint(poll.Context(t)); err != nil {
 			t.Fatalf("checkpoint during a check: %v", err)
 		}
 	}}

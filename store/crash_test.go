@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/inmemory"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -217,8 +218,7 @@ func (*childTB) Fatalf(format string, args ...any) {
 // runUntilKilled runs a child until it dies, and returns the durable indexes that it reported.
 func runUntilKilled(t *testing.T, dir string, seed uint64, step string, kill time.Duration) (acks map[string]uint64) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
+	ctx := poll.Context(t)
 	cmd := exec.CommandContext(ctx, os.Args[0])
 	cmd.Env = append(os.Environ(), crashDirEnv+"="+dir, crashSeedEnv+"="+strconv.FormatUint(seed, 10), crashStepEnv+"="+step)
 	var stdout, stderr bytes.Buffer

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestReplacedFileLeavesMemory: the pages of a replaced file are removed from memory before the file is unmapped. That
@@ -36,7 +38,7 @@ func TestReplacedFileLeavesMemory(t *testing.T) {
 		if left == 0 {
 			break
 		}
-		if time.Since(began) > 20*time.Second {
+		if time.Since(began) > poll.Timeout() {
 			t.Fatalf("%d bytes are still mapped", left)
 		}
 	}

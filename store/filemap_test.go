@@ -7,9 +7,10 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"go.etcd.io/bbolt"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestFileOutgrowsItsMap: while a data file grows to many times the size of its memory map, nothing waits for its readers:
@@ -24,8 +25,7 @@ func TestFileOutgrowsItsMap(t *testing.T) {
 	other.Budget = cfg.Budget
 	neighbour := mustOpen(t, other)
 	defer neighbour.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
+	ctx := poll.Context(t)
 
 	writeNumberedKeys(t, s, 0, keys, 100, func() {})
 	mustCheckpoint(t, s)

@@ -6,6 +6,8 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // overwrite writes data into the file at path, as a faulty disk or an interrupted checkpoint would.
@@ -101,7 +103,7 @@ func TestPrefetchWithoutMetaPages(t *testing.T) {
 		if !errors.Is(err, ErrFailed) {
 			t.Errorf("got %v, want ErrFailed", err)
 		}
-	case <-time.After(20 * time.Second): // virtual time does not advance while a goroutine waits for a mutex
+	case <-time.After(poll.Timeout()): // virtual time does not advance while a goroutine waits for a mutex
 		t.Fatal("the lookup hangs")
 	}
 }

@@ -1,17 +1,16 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"io"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // An empty security setting is an error from every source, even if another source has a value.
@@ -44,18 +43,16 @@ func TestEmptySecuritySettings(t *testing.T) {
 }
 
 // runStart runs kvd start on loopback until the timeout, and returns its error.
-func runStart(t *testing.T, timeout time.Duration, args ...string) error {
+func runStart(t *testing.T, args ...string) error {
 	t.Helper()
 	t.Setenv("GOMAXPROCS", "1") // serve would change the number for later tests
 	logs := newLogWriter(io.Discard)
 	defer logs.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), timeout)
-	defer cancel()
 
 	cmd := newStart(logs)
 	cmd.SetArgs(args)
 	cmd.SilenceErrors, cmd.SilenceUsage = true, true
-	return cmd.ExecuteContext(ctx)
+	return cmd.ExecuteContext(poll.Context(t))
 }
 
 // Every security setting makes the node exit with status 2 if it cannot take effect.
@@ -94,9 +91,9 @@ func TestIneffectiveSecuritySettings(t *testing.T) {
 		}
 		for _, rest := range cases[s.name] {
 			args := strings.Fields("--listen-client=127.0.0.1:0 --listen-peer=127.0.0.1:0 --listen-http=127.0.0.1:0 --" + s.name + rest)
-			err := runStart(t, 20*time.Second, append(args, "--data-dir="+t.TempDir())...)
+			err := runStart(t, append(args, "--data-dir="+t.TempDir())...)
 			if !errors.As(err, new(*usageError)) && !errors.As(err, new(*server.ConfigError)) {
-				t.Errorf("--%s%s: got %v, want an error with exit status 2", s.name, rest, err)
+				t.Fatalf("--%s%s: got %v, want an error with exit status 2", s.name, rest, err)
 			}
 		}
 	}
@@ -113,7 +110,7 @@ func TestRequireSettings(t *testing.T) {
 	if opts.isConfigured() {
 		t.Fatal("the package's file counts as a configuration")
 	}
-	if err := runStart(t, time.Minute, append(packaged, "--require-settings")...); !errors.Is(err, errNotConfigured) {
+	if err := runStart(t, append(packaged, "--require-settings")...); !errors.Is(err, errNotConfigured) {
 		t.Errorf("got %v, want errNotConfigured", err)
 	}
 

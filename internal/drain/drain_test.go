@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/drain"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestEarlyResponseReachesClient: a client that sends the whole request before it reads still gets the response.
@@ -44,7 +45,7 @@ func TestEarlyResponseReachesClient(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			_ = conn.SetDeadline(time.Now().Add(time.Minute))
+			_ = conn.SetDeadline(time.Now().Add(poll.Timeout()))
 
 			head := fmt.Sprintf("Content-Length: %d\r\n\r\n", c.bytes)
 			body := strings.NewReader(strings.Repeat("x", c.bytes))

@@ -1,7 +1,6 @@
 package secure_test
 
 import (
-	"context"
 	"crypto/tls"
 	"errors"
 	"io"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/secure/ca"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // caStart is when the CAs of these tests are created.
@@ -73,8 +73,7 @@ func connectOnce(t *testing.T, from, to *tls.Config) connectResult {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-	defer cancel()
+	ctx := poll.Context(t)
 
 	var m connectResult
 	done := make(chan struct{})

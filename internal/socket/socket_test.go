@@ -84,8 +84,9 @@ func TestWritersTakeTurns(t *testing.T) {
 
 // TestSameErrorsAsPackageNet: deadlines, closed and broken connections give the same errors as in package net.
 func TestSameErrorsAsPackageNet(t *testing.T) {
+	const soon = 10 * time.Millisecond // the calls can only time out
 	a, b := tcpPair(t)
-	if err := a.SetDeadline(time.Now().Add(10 * time.Millisecond)); err != nil {
+	if err := a.SetDeadline(time.Now().Add(soon)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := a.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {

@@ -35,7 +35,7 @@ func configWithGateways(t *testing.T) server.Config {
 // checkPage checks the response to a GET request for HOST:PORT/PATH.
 func checkPage(t *testing.T, target string, wantStatus int, wantText string) {
 	t.Helper()
-	resp, err := (&http.Client{Timeout: time.Minute}).Get("http://" + target)
+	resp, err := (&http.Client{Timeout: poll.Timeout()}).Get("http://" + target)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +77,7 @@ func TestApplicationHooks(t *testing.T) {
 	cfg.Web = func(*server.Node) http.Handler { return http.NotFoundHandler() }
 	n := testnode.Open(t, cfg)
 
-	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the application's error", func() bool { return errors.Is(n.Ready(), errWarming) }))
+	poll.Eventually(t, poll.Timeout(), time.Millisecond, poll.True("the application's error", func() bool { return errors.Is(n.Ready(), errWarming) }))
 	checkPage(t, n.HTTPAddr()+"/readyz", http.StatusServiceUnavailable, errWarming.Error())
 	checkPage(t, n.HTTPAddr()+"/ui/", http.StatusNotFound, "not found")
 }

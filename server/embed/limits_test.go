@@ -72,7 +72,7 @@ func sendHTTP(t *testing.T, addr, request, token, body string) (response string,
 	conn, err := tls.Dial("tcp", addr, anyServer)
 	noError(t, err)
 	defer conn.Close()
-	conn.SetDeadline(time.Now().Add(time.Minute))
+	conn.SetDeadline(time.Now().Add(poll.Timeout()))
 
 	fmt.Fprintf(conn, "%s HTTP/1.1\r\nHost: %s\r\nAuthorization: %s\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n", request, addr, token, len(body))
 	for reader := bufio.NewReader(conn); ; bodySent = true {
@@ -149,7 +149,7 @@ func TestLimits(t *testing.T) {
 	}
 
 	// The log limits the rate of failed logins, so it may have only the first one.
-	poll.Eventually(t, time.Minute, 10*time.Millisecond, poll.True("a rejection in the audit log", func() bool {
+	poll.Eventually(t, poll.Timeout(), 10*time.Millisecond, poll.True("a rejection in the audit log", func() bool {
 		lines, _ := os.ReadFile(auditLog)
 		return bytes.Contains(lines, []byte("etcd.Authenticate"))
 	}))

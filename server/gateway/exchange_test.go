@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // deadlineRecorder counts the write deadlines that it gets.
@@ -46,7 +47,7 @@ func TestReadBody(t *testing.T) {
 			req := httptest.NewRequest(http.MethodPut, "/", strings.NewReader(want))
 			req.ContentLength = int64(announced)
 
-			got, err := m.NewExchange(httptest.NewRecorder(), req, nil).ReadBody(t.Context(), limit, time.Minute)
+			got, err := m.NewExchange(httptest.NewRecorder(), req, nil).ReadBody(t.Context(), limit, poll.Timeout())
 			switch {
 			case size > limit:
 				if !errors.As(err, new(*http.MaxBytesError)) {

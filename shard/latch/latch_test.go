@@ -195,7 +195,7 @@ func TestRandomRequestsFinish(t *testing.T) {
 
 // runRandomRequest makes one write or transaction, and retries until all of its latches were granted.
 func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), poll.Timeout())
 	defer cancel()
 	want := func() Request {
 		key := []byte{byte('a' + rng.IntN(4))}
@@ -278,7 +278,7 @@ func TestLatchesEnd(t *testing.T) {
 			ended <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 7}, Accesses: key, Waits: true})
 		}()
 	}
-	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a waiter", func() bool {
+	poll.Eventually(t, poll.Timeout(), time.Millisecond, poll.True("a waiter", func() bool {
 		_, waiting := table.Len()
 		return waiting == 1
 	}))

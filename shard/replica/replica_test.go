@@ -21,6 +21,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/memnet"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // testHost is an unreachable node with unlimited disk space.
@@ -121,8 +122,7 @@ func openOnlyReplica(t *testing.T) *Replica {
 		}
 	})
 
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-	defer cancel()
+	ctx := poll.Context(t)
 	for {
 		if _, err := r.AwaitLeadership(ctx); err == nil {
 			return r

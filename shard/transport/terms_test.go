@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // pausedStore calls pause, once, before a term is stored. It simulates a thread that is
@@ -46,7 +47,7 @@ func TestLateHeartbeat(t *testing.T) {
 	cfg := raft.DefaultConfig()
 	cfg.LocalID = "a"
 	cfg.Logger = hclog.NewNullLogger()
-	cfg.ElectionTimeout = time.Minute
+	cfg.ElectionTimeout = time.Hour
 	cfg.HeartbeatTimeout, cfg.LeaderLeaseTimeout = 50*time.Millisecond, 50*time.Millisecond
 	disk, snaps := raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	servers := []raft.Server{{ID: "a", Address: "a"}, {ID: "b", Address: "b"}, {ID: "c", Address: "c"}}
@@ -62,7 +63,7 @@ func TestLateHeartbeat(t *testing.T) {
 
 	header := func(node string) raft.RPCHeader { return g.requestHeader(tr.peer(node), 0, raft.ProtocolVersionMax) }
 	deliver := func(command any) any {
-		resp, err := g.deliverOnce(raft.RPC{Command: command}, 10*time.Second)
+		resp, err := g.deliverOnce(raft.RPC{Command: command}, poll.Timeout())
 		if err != nil {
 			t.Error(err)
 		}
@@ -71,7 +72,10 @@ func TestLateHeartbeat(t *testing.T) {
 
 	// c leads in term 5. When its next heartbeat comes, a gives up waiting for it, and b
 	// stands for election.
-	looked = func() { eventually(t, "a's own candidacy", func() bool { return rf.State() == raft.Candidate }) }
+	await := func(event string, condition func() bool) {
+		poll.Eventually(t, poll.Timeout(), time.Millisecond, poll.True(event, condition))
+	}
+	looked = func() { await("a's own candidacy", func() bool { return rf.State() == raft.Candidate }) }
 	voted := make(chan struct{})
 	store.pause = func() {
 		go func() {
@@ -81,7 +85,7 @@ func TestLateHeartbeat(t *testing.T) {
 				t.Errorf("b is rejected: %+v", r)
 			}
 		}()
-		eventually(t, "the vote, or that it waits for the heartbeat", func() bool {
+		await("the vote, or that it waits for the heartbeat", func() bool {
 			select {
 			case <-voted:
 				return true

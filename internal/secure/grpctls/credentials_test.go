@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/secure/ca"
 	"github.com/kvd-io/kvd/internal/secure/grpctls"
 	"github.com/kvd-io/kvd/internal/socket"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 func source(t *testing.T, node string, f secure.Files, err error) *secure.Source {
@@ -79,8 +80,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 	}
 
 	call := func(addr string, creds credentials.TransportCredentials) error {
-		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
-		defer cancel()
+		ctx := poll.Context(t)
 		c, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds),
 			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 				conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)

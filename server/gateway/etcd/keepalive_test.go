@@ -4,11 +4,11 @@ import (
 	"context"
 	"net"
 	"testing"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/server/gateway"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // renewingStream is a client stream that requests one renewal after another.
@@ -38,7 +38,7 @@ func TestConcurrentRenewals(t *testing.T) {
 	}
 	s.clients = gateway.NewClientPool(nil, client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: hangingDial}, nil)
 	defer s.clients.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	ctx, cancel := context.WithTimeout(t.Context(), poll.Timeout())
 	defer cancel()
 	v := &callState{server: s}
 	defer v.release()

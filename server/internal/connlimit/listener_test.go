@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // newTestListener returns a listener on loopback, and its log.
@@ -69,7 +70,7 @@ func TestConnectionsLeaveFiles(t *testing.T) {
 		accepted <- conn
 	}()
 	for _, conn := range excess {
-		if !isClosedWithin(t, conn, 10*time.Second) {
+		if !isClosedWithin(t, conn, poll.Timeout()) {
 			t.Error("a connection beyond the bound is not closed")
 		}
 	}
@@ -103,7 +104,7 @@ func TestCloseUnusedConnections(t *testing.T) {
 	}
 
 	l.CloseUnusedConns()
-	if !isClosedWithin(t, unused, 10*time.Second) {
+	if !isClosedWithin(t, unused, poll.Timeout()) {
 		t.Error("the idle connection is open")
 	}
 	if isClosedWithin(t, speaking, 10*time.Millisecond) {
@@ -112,7 +113,7 @@ func TestCloseUnusedConnections(t *testing.T) {
 
 	late := dial(t, l, "")
 	go func() { _, _ = l.Accept() }()
-	if !isClosedWithin(t, late, 10*time.Second) {
+	if !isClosedWithin(t, late, poll.Timeout()) {
 		t.Error("a connection is accepted after that")
 	}
 }
@@ -182,7 +183,7 @@ func TestConnectionsPerHost(t *testing.T) {
 	for _, conn := range open {
 		conn.Close()
 	}
-	for deadline := time.Now().Add(30 * time.Second); left() > 0; time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(poll.Timeout()); left() > 0; time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("%d closed connections still count", left())
 		}

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 
 	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestReplyAddress: a port that is open at all addresses responds from the address that was queried. The client's
@@ -40,7 +41,7 @@ func TestReplyAddress(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
+			_ = conn.SetReadDeadline(time.Now().Add(poll.Timeout()))
 			if n, err := conn.Read(make([]byte, maxPlainResponseBytes)); err != nil || n == 0 {
 				t.Errorf("%s, asked at %s: %v", network, host, err)
 			}
