@@ -69,47 +69,6 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 	return err
 }
 
-// maxServerCountTime bounds server-side counting, which starts over whenever slots move and so might never finish on a
-// large cluster. After this time the client reads and counts the keys itself, which can resume after the last key.
-const maxServerCountTime = time.Second
-
-// Count returns the number of keys that the options select. Limit and PageToken fail with ErrInvalid. It returns
-// the same errors as Range.
-func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, error) {
-	o := applyRangeOptions(opts)
-	o.countOnly = true
-
-	wrap := func(err error) error {
-		return &Error{Op: "count", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
-	}
-	if err := o.checkForCount(); err != nil {
-		return CountResult{}, wrap(err)
-	}
-	s, err := c.scan(ctx, &o, nil /* revisions */)
-	if err != nil {
-		return CountResult{}, wrap(err)
-	}
-	defer s.close()
-
-	// Drain the scan. It returns keys only if it has fallen back to counting on the client.
-	for {
-		kv, err := s.next()
-		if err != nil {
-			return CountResult{}, wrap(err)
-		}
-		if kv == nil {
-			break
-		}
-	}
-
-	res := CountResult{Count: uint64(s.returnedKeys), RangeInfo: s.info}
-	for _, src := range s.sources {
-		res.Count += src.count
-	}
-	o.reportInfo(res.RangeInfo)
-	return res, nil
-}
-
 func applyRangeOptions(opts []RangeOption) rangeOptions {
 	var o rangeOptions
 	for _, opt := range opts {

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/follow"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -171,7 +170,7 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 		f.usersAndRoles.stored = newest
 	}
 
-	// Compare first, because reading the current revision delays the cluster's writers.
+	// Compare first, because the current revision costs a log entry on each shard.
 	current, err := f.client.Admin().BackupAccess(ctx)
 	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
 		return err
@@ -179,7 +178,7 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 
 	// Store them under the current revision. f.storedUpTo may be older than the newest base, whose users and roles would then
 	// count as newer than these. They are read again so that they are at least as new as that revision.
-	rev, err := follow.CurrentRevision(ctx, f.client)
+	rev, err := f.client.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return err
 	}

@@ -327,7 +327,7 @@ func resumeRevision(bases []*Manifest, segments []Segment, gapStart uint64) (rev
 // clocks of the hosts were set back, too. A base created then would have a lower revision than older segments.
 func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error {
 	last := lastRevision(nil /* bases */, segments)
-	now, err := follow.CurrentRevision(ctx, f.client)
+	now, err := f.client.Internal().CurrentRevision(ctx)
 	if err == nil && now <= last {
 		err = fmt.Errorf("the cluster's clocks are at %s, but the backup already has changes up to %s",
 			formatTime(now), formatTime(last))

@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/follow"
 )
 
 // ErrNewerHistory rejects a restore into a cluster whose keys were all deleted, because its history may have the only copy of
@@ -48,7 +47,7 @@ func findWriteAfter(ctx context.Context, c *client.Client, revision uint64) (cli
 
 // searchHistory is findWriteAfter for the history since the revision oldest.
 func searchHistory(ctx context.Context, c *client.Client, oldest, revision uint64) (client.KeyValue, error) {
-	now, err := follow.CurrentRevision(ctx, c)
+	now, err := c.Internal().CurrentRevision(ctx)
 	if err != nil || now <= oldest {
 		return client.KeyValue{}, err
 	}

@@ -61,7 +61,7 @@ func (s *clusterSource) Begin(ctx context.Context) (rev uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	return follow.CurrentRevision(ctx, s.client)
+	return s.client.Internal().CurrentRevision(ctx)
 }
 
 // HistoryIDAndOwners implements Source.

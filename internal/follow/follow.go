@@ -290,15 +290,9 @@ func HistoryID(m *client.Map) string {
 	return m.ClusterID
 }
 
-// SeenRevision returns a revision that covers everything that c has observed. Unlike CurrentRevision, it blocks no writers.
+// SeenRevision returns a revision that covers everything that c has observed. It takes one round trip, half as many as
+// client.Internal.CurrentRevision, and blocks no writers.
 func SeenRevision(ctx context.Context, c *client.Client) (uint64, error) {
 	page, err := c.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1), client.Snapshot())
-	return page.Revision, err
-}
-
-// CurrentRevision returns a revision that the cluster has reached during the call. Under load, it blocks all writers
-// for a round trip, so it must not be called periodically.
-func CurrentRevision(ctx context.Context, c *client.Client) (uint64, error) {
-	page, err := c.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1))
 	return page.Revision, err
 }

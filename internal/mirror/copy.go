@@ -49,7 +49,7 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 	defer func() { _ = target.Close() }()
 
 	m := &mirror{source: source, target: target}
-	rev, err := follow.CurrentRevision(ctx, source)
+	rev, err := source.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return Differences{}, fmt.Errorf("query the source: %w", err)
 	}
@@ -92,7 +92,7 @@ func (m *mirror) copyKeys(
 		_ = hold.Close(ctx) // if this fails, the hold expires by itself
 	}()
 
-	rev, err = follow.CurrentRevision(ctx, m.source)
+	rev, err = m.source.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return 0, nil, err
 	}

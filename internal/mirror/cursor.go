@@ -174,7 +174,7 @@ func ReadStatus(ctx context.Context, target *client.Client) (Status, error) {
 		return st, nil
 	}
 
-	now, err := follow.CurrentRevision(ctx, target)
+	now, err := target.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return Status{}, err
 	}

@@ -113,7 +113,7 @@ func (h *handover) listSessions(ctx context.Context, c Cursor) error {
 // target's revision of the cursor.
 func (h *handover) advanceRevision(ctx context.Context, cursor Cursor, writtenAt uint64) error {
 	if h.source != nil {
-		last, err := follow.CurrentRevision(ctx, h.source)
+		last, err := h.source.Internal().CurrentRevision(ctx)
 		if err != nil {
 			return fmt.Errorf("query the source: %w", err)
 		}
@@ -123,7 +123,7 @@ func (h *handover) advanceRevision(ctx context.Context, cursor Cursor, writtenAt
 	// The source may have run until now, with its clock as far ahead as when the cursor was written. Revisions are timestamps:
 	// if the target stored the source's revision of 12:00:07 at its own 12:00:05, the source was at least 2s ahead. At the
 	// target's 12:10:00, the source may therefore have reached 12:10:02.
-	now, err := follow.CurrentRevision(ctx, h.target)
+	now, err := h.target.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/follow"
 )
 
 // A copy makes the target equal to the source, which is destructive if the target holds the better data. Before copying, the
@@ -58,7 +57,7 @@ func (m *mirror) claimTarget(ctx context.Context, rev uint64, checkLoss bool) (k
 		}
 	}
 
-	keysUpTo, err = follow.CurrentRevision(ctx, m.target)
+	keysUpTo, err = m.target.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("query the target: %w", err)
 	}

@@ -150,7 +150,7 @@ func (h *handover) drainSource(ctx context.Context) error {
 
 // awaitLastChange waits until the target has all changes and renewals that the source has now.
 func awaitLastChange(ctx context.Context, source, target *client.Client) error {
-	rev, err := follow.CurrentRevision(ctx, source)
+	rev, err := source.Internal().CurrentRevision(ctx)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}

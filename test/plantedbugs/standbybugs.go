@@ -14,7 +14,7 @@ var standbyBugs = []bug{
 	{"lease-poll-blocks-writers", "A follower's poll for leases latches all keys of its source.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRemoteFollowersDelayNoWriter$", wantMessage: "the slowest put"},
 		[]edit{{"internal/follow", `
-			+ if BUG { return CurrentRevision(ctx, c) }
+			+ if BUG { page, err := c.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1)); return page.Revision, err }
 			  page, err := c.RangePage(ctx, client.IncludeReserved(), client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
 	{"mirror-shortens-ttl", "A mirror shortens the TTL of a key.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorStoresTTLs$", wantMessage: "later in the target"},

@@ -10,6 +10,10 @@ var wholeBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestWatchStartWithSkewedClocks$", wantMessage: "want the put after the call"}, []edit{{"client", `
 			+ if BUG { return present, nil }
 			  read := rangeOptions{limit: 1, keysOnly: true}`}}},
+	{"backup-starts-at-seen-revision", "A backup misses a write that another client has made on a shard whose clock is ahead.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestBackupCoversAcknowledgedWrites$", wantMessage: "want between"}, []edit{{"client", `
+			+ if BUG { present = max(c.cluster.Revision(), 1) }
+			  read := rangeOptions{limit: 1, keysOnly: true}`}}},
 	{"rejection-forgotten", "A transaction commits its other writes if its function ignores a rejected one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestRejectedCallFailsTransaction$", wantMessage: "Put: TTL: got 2 committed keys"}, []edit{{"client", `
 			- if err == nil && tx.rejection != nil {

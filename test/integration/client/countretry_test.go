@@ -1,6 +1,8 @@
 package client_test
 
 import (
+	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -43,5 +45,30 @@ func TestCountAfterBrokenStream(t *testing.T) {
 				t.Errorf("the shards were queried %v times, want a second time after the first stream broke", calls)
 			}
 		})
+	})
+}
+
+// TestCountAfterCompaction: a count that a compaction overtakes starts again, unless the caller has chosen its revision.
+func TestCountAfterCompaction(t *testing.T) {
+	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
+		const keys = 100
+		var requests atomic.Int32
+		n := &fakeNode{clusterMap: newClusterMap("c", 1, 1, "n1")}
+		n.onRange = func(_ *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
+			if requests.Add(1)%2 == 1 {
+				return rpcError(codes.OutOfRange, &kvdpb.Error{Reason: kvdpb.Reason_REASON_COMPACTED})
+			}
+			return stream.Send(&kvdpb.RangeResponse{Revision: 7, Count: keys})
+		}
+		defer f.startNode("n1", n)()
+		cl, done := f.connect(client.Config{}, "n1")
+		defer done()
+
+		if res, err := cl.Count(t.Context()); err != nil || res.Count != keys {
+			t.Errorf("got %d keys and %v, want %d keys", res.Count, err, keys)
+		}
+		if _, err := cl.Count(t.Context(), client.AtRevision(7)); !errors.Is(err, client.ErrCompacted) {
+			t.Errorf("at a revision: got %v, want ErrCompacted", err)
+		}
 	})
 }

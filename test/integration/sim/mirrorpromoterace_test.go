@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/internal/follow"
 	"github.com/kvd-io/kvd/internal/mirror"
 )
 
@@ -103,7 +102,7 @@ func TestPromoteAfterLateUndo(t *testing.T) {
 
 		// The promotion advances the target's revision past the source's, checks the source, and commits several round trips later.
 		for advanced := false; !advanced; time.Sleep(latency) {
-			revision, err := follow.CurrentRevision(ctx, target.admin)
+			revision, err := target.admin.Internal().CurrentRevision(ctx)
 			noError(t, err)
 			advanced = revision > last
 		}

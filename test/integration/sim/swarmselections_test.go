@@ -60,9 +60,6 @@ func startSelections(s *swarm) {
 			default:
 				var res client.CountResult
 				res, err = cl.Count(callCtx, client.Prefix(prefix))
-				if errors.Is(err, client.ErrCompacted) && s.has("compaction") { // it may overtake a read with several requests
-					continue
-				}
 				if s.config.BootstrapLevel == nil { // an earlier level includes the reserved keys
 					seen = res.Count
 				}

@@ -50,7 +50,7 @@ func (s *swarm) observe(ctx context.Context, cl *client.Client, ttlPrefix string
 	hold, err := cl.Admin().HoldHistory(ctx)
 	noError(s.t, err)
 	defer func() { s.report(hold.Close(ctx)) }()
-	state.revision, err = follow.CurrentRevision(ctx, cl)
+	state.revision, err = cl.Internal().CurrentRevision(ctx)
 	s.report(err)
 
 	for kv, err := range cl.Range(ctx, append(opts, client.AtRevision(state.revision))...) {
