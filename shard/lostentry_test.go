@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -49,21 +50,28 @@ func testLostAppliedEntry(t *testing.T, c *cluster) {
 	}
 
 	n := c.nodes["n1"]
+	wantAlert := func(want string) {
+		t.Helper()
+		if got := n.IntegrityWarnings(); len(got) != 1 || got[0].Alert != want {
+			t.Errorf("got %v, want %s", got, want)
+		}
+	}
+
+	// CheckLog wakes the scrubber, whose retry would clear the alert. Intercept that signal.
+	synctest.Wait()
+	wake := n.logScrubber.wake
+	n.logScrubber.wake = make(chan struct{}, 1)
 	if err := n.CheckLog(t.Context()); err == nil || !strings.Contains(err.Error(), "not repaired yet") {
 		t.Fatalf("got %v, want a repair that waits", err)
 	}
+	wantAlert(kvdpb.AlertLogCorrupt)
+	if len(n.logScrubber.wake) == 0 {
+		t.Fatal("the scrubber was not woken, want a retry of the repair")
+	}
 
-	// The scrubber retries at once, so the repair may have finished by now.
-	n.logScrubber.lock <- struct{}{}
-	want := kvdpb.AlertLogCorrupt
-	if n.logScrubber.corruption() == nil {
-		want = kvdpb.AlertReplicaRepaired
-	}
-	if got := n.IntegrityWarnings(); len(got) != 1 || got[0].Alert != want {
-		t.Errorf("got %v, want %s", got, want)
-	}
-	<-n.logScrubber.lock
+	wake <- struct{}{}
 	c.waitUntil(10*time.Second, func() error { return errors.Join(n.Err(), n.logScrubber.corruption()) })
+	wantAlert(kvdpb.AlertReplicaRepaired)
 
 	c.crash("n1")
 	c.start()

@@ -122,8 +122,12 @@ func TestMirrorStoresTTLs(t *testing.T) {
 			t.Errorf("the differences are %+v, want %+v", diff, want)
 		}
 
+		// The scan that repairs the TTL runs between the mirror's first two writes. A promotion does not wait for it.
 		m.start()
-		time.Sleep(10 * time.Second) // a promotion does not wait for the background scan that repairs the TTL
+		m.awaitCopied(put(t, app, "mark", "4"))
+		m.awaitCopied(put(t, app, "mark", "5"))
+		wantMirroredExpiry(t, from, to, "copied")
+
 		promoted, err := mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from})
 		noError(t, err)
 		if len(promoted.NotCarried) > 0 {
