@@ -28,7 +28,7 @@ func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 func (x *faultTarget) startAPIs() (finish func() error) {
 	cfg := apis.Config{
 		Pause:          time.Second,
-		HadWrongClocks: x.wrongClocks.SeveralSince,
+		HadWrongClocks: x.wrongClocks.MovedMedian,
 		Clients:        [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)

@@ -1,47 +1,52 @@
 package schedule
 
 import (
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/shard/hlc"
 )
 
-// WrongClocks records the clock faults of a run. Delays follow the median of the nodes' clocks, so they are only reliable while
-// at most one is wrong. It is safe for concurrent use.
+// WrongClocks records the clock faults of a run. Delays follow the median of the nodes' clocks, so they can end early while that
+// is wrong. It is safe for concurrent use.
 type WrongClocks struct {
 	mu     sync.Mutex
-	byNode map[int]clockState
+	faults []*clockFault
 }
 
-type clockState struct {
-	faults    int       // in progress
-	changedAt time.Time // when the last one began or ended
+type clockFault struct {
+	node    int
+	isAhead bool
+	began   time.Time
+	ended   time.Time // zero while it is in progress
 }
 
 // Track returns a target that records the clock faults of the given one.
 func (w *WrongClocks) Track(target Target) Target { return clockTracker{target: target, clocks: w} }
 
-// SeveralSince reports whether wrong readings of more than one clock may have counted since a point in time.
-func (w *WrongClocks) SeveralSince(since time.Time) bool {
+// MovedMedian reports whether the median may have been wrong between two points in time. That takes the clocks of two nodes,
+// wrong at the same time and in the same direction.
+func (w *WrongClocks) MovedMedian(from, to time.Time) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	wrong := 0
-	for _, clock := range w.byNode {
-		if clock.faults > 0 || clock.changedAt.Add(hlc.PeerReadingTTL).After(since) {
-			wrong++
+	for i, second := range w.faults {
+		start := slices.MaxFunc([]time.Time{from, second.began}, time.Time.Compare)
+		if start.After(to) || second.isOverAt(start) {
+			continue
+		}
+		for _, first := range w.faults[:i] {
+			if first.node != second.node && first.isAhead == second.isAhead && !first.isOverAt(start) {
+				return true
+			}
 		}
 	}
-	return wrong > 1
+	return false
 }
 
-func (w *WrongClocks) add(node, faults int) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.byNode == nil {
-		w.byNode = make(map[int]clockState)
-	}
-	w.byNode[node] = clockState{faults: w.byNode[node].faults + faults, changedAt: time.Now()}
+// isOverAt reports whether the fault has ended, and the peers' readings of the wrong clock have expired.
+func (f *clockFault) isOverAt(t time.Time) bool {
+	return !f.ended.IsZero() && t.Sub(f.ended) >= hlc.PeerReadingTTL
 }
 
 type clockTracker struct {
@@ -55,13 +60,20 @@ func (c clockTracker) Begin(e Event) (end func() error, err error) {
 		return c.target.Begin(e)
 	}
 
-	c.clocks.add(e.Node, 1)
+	w := c.clocks
+	w.mu.Lock()
+	fault := &clockFault{node: e.Node, isAhead: e.Amount > 0, began: time.Now()}
+	w.faults = append(w.faults, fault)
+	w.mu.Unlock()
+
 	endFault, err := c.target.Begin(e)
-	return func() error {
-		defer c.clocks.add(e.Node, -1)
-		if endFault == nil {
-			return nil
+	return func() (err error) {
+		if endFault != nil {
+			err = endFault()
 		}
-		return endFault()
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		fault.ended = time.Now()
+		return err
 	}, err
 }

@@ -27,7 +27,8 @@ type Shop struct {
 	Visibility  time.Duration
 	CallTimeout time.Duration
 	NodesAhead  time.Duration // of the callers' clocks
-	ClocksJump  bool          // so delays may end early
+	// HadWrongClocks reports whether the cluster's time was wrong between two times, which can shorten a delay.
+	HadWrongClocks func(from, to time.Time) bool
 
 	failure firstError
 

@@ -194,7 +194,7 @@ func (c *shopChecker) checkDeliveries() {
 			c.failf("two pops have got the delivery %s", pop.id)
 		case !c.everStored[c.prefix.TakenKey(pop.id)]:
 			c.failf("the delivery %s was never stored", pop.id)
-		case pop.at.Sub(push.start) < push.delay && !c.shop.ClocksJump:
+		case pop.at.Sub(push.start) < push.delay && !c.shop.HadWrongClocks(push.start, pop.at):
 			c.failf("the job of %v was delivered after %v, want a delay of %v", push, pop.at.Sub(push.start), push.delay)
 		}
 		seen[pop.id] = true

@@ -78,7 +78,7 @@ func apiFeature(name string, kindNames ...string) feature {
 
 func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	rng := s.random(name)
-	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake, HadWrongClocks: s.wrongClocks.SeveralSince}
+	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake, HadWrongClocks: s.wrongClocks.MovedMedian}
 	if api == apis.Native {
 		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
 		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")

@@ -34,13 +34,13 @@ func limitReceipts(s *swarm) {
 // startShop starts callers of which the first two are workers. Those with odd numbers, and the last one, use HTTP.
 func startShop(s *swarm) {
 	work := &workload.Shop{
-		Recorder:    &s.recorder,
-		Reached:     s.reached,
-		Pause:       s.scaled(time.Second),
-		Visibility:  s.shortTTL(),
-		CallTimeout: s.longCallTimeout(),
-		NodesAhead:  bubbleClockOffset,
-		ClocksJump:  s.has("clock-faults"),
+		Recorder:       &s.recorder,
+		Reached:        s.reached,
+		Pause:          s.scaled(time.Second),
+		Visibility:     s.shortTTL(),
+		CallTimeout:    s.longCallTimeout(),
+		NodesAhead:     bubbleClockOffset,
+		HadWrongClocks: s.wrongClocks.MovedMedian,
 	}
 
 	s.cluster.ClientHost(keyedHost)

@@ -77,8 +77,8 @@ type Config struct {
 	Timeout time.Duration
 	// OnRequest, if not nil, is called after each request that the workload has not interrupted. outage is nil if it was served.
 	OnRequest func(label string, outage error)
-	// HadWrongClocks, if not nil, reports whether several nodes have had wrong clocks since a time, which can shorten a delay.
-	HadWrongClocks func(since time.Time) bool
+	// HadWrongClocks, if not nil, reports whether the cluster's time was wrong between two times, which can shorten a delay.
+	HadWrongClocks func(from, to time.Time) bool
 
 	// Clients are used by native workloads.
 	Clients [2]*client.Client

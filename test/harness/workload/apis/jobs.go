@@ -92,7 +92,7 @@ func (r *round) processJob(ctx context.Context, q jobQueue, notBefore map[string
 	due, known := notBefore[order]
 	isEarly := time.Now().Before(due)
 	if isEarly && r.HadWrongClocks != nil {
-		isEarly = !r.HadWrongClocks(due.Add(-maxJobDelay))
+		isEarly = !r.HadWrongClocks(due.Add(-maxJobDelay), time.Now())
 	}
 	if !known || isEarly || m.Attempts > maxJobAttempts {
 		return fmt.Errorf("got job %q in attempt %d, want a submitted job within %d attempts, and not before %v", order, m.Attempts, maxJobAttempts, due)
