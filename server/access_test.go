@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -191,7 +192,7 @@ func TestChangeWithoutMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := sim.Start(t, sim.Config{})
 		defer c.Close()
-		c.WaitReady(testTimeout, c.Names()...)
+		c.WaitReady(time.Minute, c.Names()...)
 		admin := accessClient(t, "passthrough:///"+net.JoinHostPort("n3", sim.AdminPort), grpc.WithContextDialer(c.Net.Host("admin").Dial))
 		changed, err := admin.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "cart"}))
 		if err != nil || len(changed.Nodes) != 3 {
@@ -260,7 +261,7 @@ func TestAdminSocketPath(t *testing.T) {
 		}
 	}
 
-	if conn, err := net.DialTimeout("unix", path("living"), time.Second); err != nil {
+	if conn, err := net.DialTimeout("unix", path("living"), poll.Timeout()); err != nil {
 		t.Errorf("the other process's socket is gone: %v", err)
 	} else {
 		conn.Close()
@@ -281,7 +282,7 @@ func TestDisabledUserKeepsLocks(t *testing.T) {
 	}
 	_, err = kvdpb.NewLockClient(dial(t, n.ClientAddr())).Write(contextWithToken(t, created.Token), &kvdpb.LockRequest{
 		Attempt: &kvdpb.Attempt{ClientId: 7, Seq: 1, FirstRev: 1},
-		Op:      &kvdpb.LockOp{Name: []byte("shop/open"), Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 60_000}}},
+		Op:      &kvdpb.LockOp{Name: []byte("shop/open"), Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 600_000}}},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -291,7 +292,7 @@ func TestDisabledUserKeepsLocks(t *testing.T) {
 	changed, err := socket.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{
 		What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "cart", Disabled: &disabled}},
 	}})
-	const want = "leases held by cart, expiring within 1m0s: 1, with the locks shop/open. Run `kvctl lease revoke "
+	const want = "leases held by cart, expiring within 10m0s: 1, with the locks shop/open. Run `kvctl lease revoke "
 	if err != nil || len(changed.Notes) != 1 || !strings.HasPrefix(changed.Notes[0], want) {
 		t.Errorf("%v, error %v, want the note %q", changed, err, want)
 	}

@@ -88,7 +88,7 @@ func TestAuditLog(t *testing.T) {
 	}
 	b := &batchClient{t, stream}
 	lock := &kvdpb.WriteOp{Op: &kvdpb.WriteOp_Lock{Lock: &kvdpb.LockOp{Name: []byte("{t}lock"), Op: &kvdpb.LockOp_Acquire{
-		Acquire: &kvdpb.LockAcquire{TtlMs: 60_000, Owner: []byte(owner), Value: []byte(value)}}}}}
+		Acquire: &kvdpb.LockAcquire{TtlMs: 600_000, Owner: []byte(owner), Value: []byte(value)}}}}}
 	resp := b.call(&kvdpb.BatchRequest{
 		Writes: []*kvdpb.WriteOp{putOp("{t}a", value), putOp("{t}b", value), putOp("", value), deleteOp("{t}a"), lock}, Gets: getOps("{t}b"),
 	})
@@ -230,7 +230,7 @@ func TestRepeatedCallsAuditedOnce(t *testing.T) {
 
 	for range 3 {
 		for shard := range uint32(2) {
-			_, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1 + shard}, Id: 7, TtlMs: 60_000})
+			_, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1 + shard}, Id: 7, TtlMs: 600_000})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -239,7 +239,7 @@ func TestRepeatedCallsAuditedOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1}, Id: 8, TtlMs: 60_000}); err != nil {
+	if _, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1}, Id: 8, TtlMs: 600_000}); err != nil {
 		t.Fatal(err)
 	}
 

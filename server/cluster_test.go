@@ -15,17 +15,17 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/wire"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/memnet"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
-// testTiming lets a single node elect itself immediately. With several nodes, a leader would lose its shard whenever the
-// host is briefly busy.
+// testTiming lets a single node elect itself immediately. Several nodes need virtual time, because a leader would lose
+// its shard whenever the host is busy.
 var testTiming = shard.Timing{
 	Silence:     25 * time.Millisecond,
 	Heartbeat:   300 * time.Millisecond,
@@ -34,27 +34,27 @@ var testTiming = shard.Timing{
 	Commit:      50 * time.Millisecond,
 }
 
-// patientTiming is for several nodes, which share one process. On a busy host, its pauses exceed the default election timeout.
-var patientTiming = shard.Timing(timing.ForElectionTimeout(2 * time.Second))
-
-// testTimeout bounds every wait in a test.
-const testTimeout = time.Minute
-
-// cluster is a set of nodes in this process, on loopback.
+// cluster is a set of nodes in this process, on loopback or in memory.
 type cluster struct {
-	t     *testing.T
-	dir   string
-	peers map[string]string
-	nodes map[string]*server.Node
+	t      *testing.T
+	dir    string
+	peers  map[string]string
+	nodes  map[string]*server.Node
+	memory *memnet.Host // nil on loopback
 
 	mu        sync.Mutex // guards heldPorts
 	heldPorts map[string]net.Listener
 }
 
-// startCluster starts n nodes with two shards and waits until all are ready.
+// startCluster starts n nodes with two shards and waits until all are ready. Several nodes use a network in memory, and the
+// test must run in virtual time.
 func startCluster(t *testing.T, n int) *cluster {
 	t.Helper()
-	c := newCluster(t, n)
+	return newCluster(t, n).startAll()
+}
+
+func (c *cluster) startAll() *cluster {
+	c.t.Helper()
 	for name := range c.peers {
 		c.start(name)
 	}
@@ -65,6 +65,11 @@ func startCluster(t *testing.T, n int) *cluster {
 // newCluster is startCluster without starting the nodes.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
+	return newClusterOn(t, n, n > 1 /* inMemory */)
+}
+
+func newClusterOn(t *testing.T, n int, inMemory bool) *cluster {
+	t.Helper()
 	c := &cluster{
 		t:         t,
 		dir:       t.TempDir(),
@@ -73,10 +78,15 @@ func newCluster(t *testing.T, n int) *cluster {
 		heldPorts: map[string]net.Listener{},
 	}
 
-	host := loopback.Host(t) // nodes that start again listen at their old peer ports
+	host := "127.0.0.1"
+	if inMemory {
+		c.memory = memnet.New().Host(host)
+	} else {
+		host = loopback.Host(t) // nodes that start again listen at their old peer ports
+	}
 	for i := range n {
 		// The nodes need each other's peer ports, so open these now.
-		ln, err := net.Listen("tcp", host+":0")
+		ln, err := c.listenOnHeldPort("tcp", host+":0")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -88,11 +98,7 @@ func newCluster(t *testing.T, n int) *cluster {
 }
 
 func (c *cluster) config(name string) server.Config {
-	raftTiming := testTiming
-	if len(c.peers) > 1 {
-		raftTiming = patientTiming
-	}
-	return server.Config{
+	cfg := server.Config{
 		Name:           name,
 		DataDir:        filepath.Join(c.dir, name),
 		ListenClient:   "127.0.0.1:0",
@@ -100,11 +106,17 @@ func (c *cluster) config(name string) server.Config {
 		ListenPeer:     c.peers[name],
 		InitialCluster: c.peers,
 		Shards:         2,
-		Timing:         raftTiming,
+		Timing:         testTiming,
 		MaxMemory:      4 << 30, // the default would follow the heap limit of the tests
 		Version:        "test",
 		Listen:         c.listenOnHeldPort,
 	}
+	if c.memory != nil {
+		cfg.Timing = shard.DefaultTiming
+		cfg.Dial = c.memory.Dial
+		cfg.Insecure = true // addresses in memory do not count as loopback
+	}
+	return cfg
 }
 
 func (c *cluster) listenOnHeldPort(network, addr string) (net.Listener, error) {
@@ -114,6 +126,9 @@ func (c *cluster) listenOnHeldPort(network, addr string) (net.Listener, error) {
 	c.mu.Unlock()
 	if ok {
 		return ln, nil
+	}
+	if c.memory != nil {
+		return c.memory.Listen(network, addr)
 	}
 	return net.Listen(network, addr)
 }
@@ -127,7 +142,7 @@ func (c *cluster) start(name string) *server.Node {
 
 func (c *cluster) stop(name string) {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), poll.Timeout())
 	defer cancel()
 	if err := c.nodes[name].Close(ctx); err != nil {
 		c.t.Errorf("close %s: %v", name, err)
@@ -147,7 +162,7 @@ func (c *cluster) stopAll() {
 // eventually calls f until it returns nil.
 func eventually(t *testing.T, f func() error) {
 	t.Helper()
-	poll.Eventually(t, testTimeout, 10*time.Millisecond, f)
+	poll.Eventually(t, poll.Timeout(), 10*time.Millisecond, f)
 }
 
 func (c *cluster) waitReady() {
@@ -174,8 +189,17 @@ func dial(t *testing.T, addr string, opts ...grpc.DialOption) *grpc.ClientConn {
 	return conn
 }
 
+// dial connects to the client port of a node.
+func (c *cluster) dial(name string) *grpc.ClientConn {
+	addr := c.nodes[name].ClientAddr()
+	if c.memory != nil {
+		return dial(c.t, "passthrough:///"+addr, grpc.WithContextDialer(c.memory.Dial))
+	}
+	return dial(c.t, addr)
+}
+
 func (c *cluster) kvClient(name string) kvdpb.KVClient {
-	return kvdpb.NewKVClient(dial(c.t, c.nodes[name].ClientAddr()))
+	return kvdpb.NewKVClient(c.dial(name))
 }
 
 // kvClients returns a client of each node.
@@ -188,14 +212,12 @@ func (c *cluster) kvClients() map[string]kvdpb.KVClient {
 }
 
 func (c *cluster) clusterClient(name string) kvdpb.ClusterClient {
-	return kvdpb.NewClusterClient(dial(c.t, c.nodes[name].ClientAddr()))
+	return kvdpb.NewClusterClient(c.dial(name))
 }
 
 // testContext returns a context with the deadline for a single call of a test.
 func testContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
-	t.Cleanup(cancel)
-	return ctx
+	return poll.Context(t)
 }
 
 // errorDetail returns the kvdpb.Error of a failed call, or nil.

@@ -3,42 +3,45 @@ package server_test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestDigest: the leader returns a revision at which all replicas have the same digest, for data shards and for the meta
 // shard.
 func TestDigest(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3)
-	for i := range 30 {
-		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
-	}
-
-	keys := uint64(0)
-	for shard := range uint32(3) { // 0 is the meta shard
-		rev := c.shardRevision(shard)
-		first := c.digest("n1", shard, rev)
-		if shard != 0 {
-			keys += first.Keys
-		} else if first.Keys != 1 {
-			t.Errorf("the meta shard has %d keys, want the map alone", first.Keys)
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
+		for i := range 30 {
+			c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
 		}
 
-		for _, name := range []string{"n2", "n3"} {
-			got := c.digest(name, shard, rev)
-			if got.Keys != first.Keys || got.DataHash != first.DataHash {
-				t.Errorf("shard %d at %d: n1 has %v, %s has %v", shard, rev, first, name, got)
+		keys := uint64(0)
+		for shard := range uint32(3) { // 0 is the meta shard
+			rev := c.shardRevision(shard)
+			first := c.digest("n1", shard, rev)
+			if shard != 0 {
+				keys += first.Keys
+			} else if first.Keys != 1 {
+				t.Errorf("the meta shard has %d keys, want the map alone", first.Keys)
 			}
-			if got.Applied == first.Applied && got.StateHash != first.StateHash {
-				t.Errorf("shard %d at index %d: n1 has state %x, %s has %x", shard, got.Applied, first.StateHash, name, got.StateHash)
+
+			for _, name := range []string{"n2", "n3"} {
+				got := c.digest(name, shard, rev)
+				if got.Keys != first.Keys || got.DataHash != first.DataHash {
+					t.Errorf("shard %d at %d: n1 has %v, %s has %v", shard, rev, first, name, got)
+				}
+				if got.Applied == first.Applied && got.StateHash != first.StateHash {
+					t.Errorf("shard %d at index %d: n1 has state %x, %s has %x", shard, got.Applied, first.StateHash, name, got.StateHash)
+				}
 			}
 		}
-	}
-	if keys != 30 {
-		t.Errorf("the digests have %d keys, want 30", keys)
-	}
+		if keys != 30 {
+			t.Errorf("the digests have %d keys, want 30", keys)
+		}
+	})
 }
 
 // shardRevision queries all nodes. The leader responds with the revision, and the others redirect to it.
@@ -65,7 +68,7 @@ func (c *cluster) shardRevision(shard uint32) (rev uint64) {
 
 func (c *cluster) digest(name string, shard uint32, rev uint64) *kvdpb.DigestResponse {
 	c.t.Helper()
-	resp, err := c.clusterClient(name).Digest(testContext(c.t), &kvdpb.DigestRequest{Shard: shard, Revision: rev, WaitMs: uint32(testTimeout.Milliseconds())})
+	resp, err := c.clusterClient(name).Digest(testContext(c.t), &kvdpb.DigestRequest{Shard: shard, Revision: rev, WaitMs: uint32(poll.Timeout().Milliseconds())})
 	if err != nil {
 		c.t.Fatalf("digest of shard %d on %s: %v", shard, name, err)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/server"
@@ -32,7 +33,7 @@ func Example() {
 	}
 	defer node.Close(ctx)
 
-	c, err := client.New(client.Config{Endpoints: []string{node.ClientAddr()}})
+	c, err := client.New(client.Config{Endpoints: []string{node.ClientAddr()}, Timeout: 5 * time.Minute})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -13,7 +13,7 @@ func TestRetryAfterLeaseEnds(t *testing.T) {
 	c := startCluster(t, 1)
 	kv, leases := c.kvClient("n1"), kvdpb.NewLeaseClient(dial(t, c.nodes["n1"].ClientAddr()))
 	ctx := testContext(t)
-	granted, err := leases.Grant(ctx, &kvdpb.LeaseGrantRequest{TtlMs: 60_000})
+	granted, err := leases.Grant(ctx, &kvdpb.LeaseGrantRequest{TtlMs: 600_000})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,10 +1,9 @@
 package server_test
 
 import (
-	"context"
 	"errors"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server"
@@ -14,12 +13,12 @@ import (
 // results of a transaction. It learns immediately that the shard's slots have changed, instead of retrying until the
 // client's deadline.
 func TestResultsOfMovedSlots(t *testing.T) {
-	c := startCluster(t, 3)
-	for name, n := range c.nodes { // one of them leads the shard
-		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-		if err := server.AskByOldLayout(ctx, n, 1); !errors.Is(err, slot.ErrWrongShard) {
-			t.Errorf("%s got %v, want %v", name, err, slot.ErrWrongShard)
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
+		for name, n := range c.nodes { // one of them leads the shard
+			if err := server.AskByOldLayout(testContext(t), n, 1); !errors.Is(err, slot.ErrWrongShard) {
+				t.Fatalf("%s got %v, want %v", name, err, slot.ErrWrongShard)
+			}
 		}
-		cancel()
-	}
+	})
 }

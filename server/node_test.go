@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -20,77 +21,78 @@ import (
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/loopback"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestThreeNodes writes to three nodes, and follows their hints to the leader. It stops one node, continues, starts the node
 // again, and finds all writes.
 func TestThreeNodes(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3)
-	for i := range 20 {
-		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
-	}
-
-	m, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if len(m.Map.Nodes) != 3 || len(m.Map.Shards) != 2 || len(m.SlotOwners) != 16384 || m.Node != "n2" || m.Map.ClusterId == "" {
-		t.Fatalf("the map has %d nodes, %d shards, %d slots, node %q", len(m.Map.Nodes), len(m.Map.Shards), len(m.SlotOwners), m.Node)
-	}
-	if m.Map.Nodes[0].Incarnation != 0 || len(m.Map.Removed) > 0 {
-		t.Errorf("the map for clients has data that only nodes need: %v", m.Map)
-	}
-
-	known, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{Header: &kvdpb.Header{Epoch: m.Map.Epoch}, OnlyChanges: true})
-	if err != nil || len(known.SlotOwners) != 0 || known.Map.Epoch != m.Map.Epoch {
-		t.Fatalf("a client that has the map gets %d slots, epoch %d, %v", len(known.GetSlotOwners()), known.GetMap().GetEpoch(), err)
-	}
-	if len(known.Map.Nodes)+len(known.Map.Shards) != 0 || known.Map.ClusterId != m.Map.ClusterId || len(known.Leaders) == 0 {
-		t.Errorf("a client that has the map gets %v", known)
-	}
-
-	c.stop("n1")
-	for i := range 20 {
-		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("w%d", i))
-	}
-
-	c.start("n1")
-	c.waitReady()
-	eventually(t, func() error {
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
 		for i := range 20 {
-			req := getReq(fmt.Sprintf("k%d", i))
-			req.Stale = true
-			resp, err := c.kvClient("n1").Get(testContext(t), req)
-			if err != nil {
-				return err
-			}
-			if string(resp.Kv.GetValue()) != fmt.Sprintf("w%d", i) {
-				return fmt.Errorf("key %d: %w", i, errNotYet)
-			}
-			if resp.Header.StalenessMs > 5000 {
-				return fmt.Errorf("stale by %d ms", resp.Header.StalenessMs)
-			}
+			c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
 		}
-		return nil
-	})
 
-	// Without two of the nodes there is no quorum, and calls fail.
-	c.stop("n1")
-	c.stop("n2")
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-	defer cancel()
-	if _, err := c.kvClient("n3").Put(ctx, putReq("k1", "x")); err == nil {
-		t.Error("a write without a quorum was acknowledged")
-	}
-	if _, err := c.kvClient("n3").Get(ctx, getReq("k1")); err == nil {
-		t.Error("a linearizable read without a quorum got a response")
-	}
-	eventually(t, func() error {
-		if c.nodes["n3"].Ready() == nil {
-			return errNotYet
+		m, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{})
+		if err != nil {
+			t.Fatal(err)
 		}
-		return nil
+		if len(m.Map.Nodes) != 3 || len(m.Map.Shards) != 2 || len(m.SlotOwners) != 16384 || m.Node != "n2" || m.Map.ClusterId == "" {
+			t.Fatalf("the map has %d nodes, %d shards, %d slots, node %q", len(m.Map.Nodes), len(m.Map.Shards), len(m.SlotOwners), m.Node)
+		}
+		if m.Map.Nodes[0].Incarnation != 0 || len(m.Map.Removed) > 0 {
+			t.Errorf("the map for clients has data that only nodes need: %v", m.Map)
+		}
+
+		known, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{Header: &kvdpb.Header{Epoch: m.Map.Epoch}, OnlyChanges: true})
+		if err != nil || len(known.SlotOwners) != 0 || known.Map.Epoch != m.Map.Epoch {
+			t.Fatalf("a client that has the map gets %d slots, epoch %d, %v", len(known.GetSlotOwners()), known.GetMap().GetEpoch(), err)
+		}
+		if len(known.Map.Nodes)+len(known.Map.Shards) != 0 || known.Map.ClusterId != m.Map.ClusterId || len(known.Leaders) == 0 {
+			t.Errorf("a client that has the map gets %v", known)
+		}
+
+		c.stop("n1")
+		for i := range 20 {
+			c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("w%d", i))
+		}
+
+		c.start("n1")
+		c.waitReady()
+		eventually(t, func() error {
+			for i := range 20 {
+				req := getReq(fmt.Sprintf("k%d", i))
+				req.Stale = true
+				resp, err := c.kvClient("n1").Get(testContext(t), req)
+				if err != nil {
+					return err
+				}
+				if string(resp.Kv.GetValue()) != fmt.Sprintf("w%d", i) {
+					return fmt.Errorf("key %d: %w", i, errNotYet)
+				}
+				if resp.Header.StalenessMs > 5000 {
+					return fmt.Errorf("stale by %d ms", resp.Header.StalenessMs)
+				}
+			}
+			return nil
+		})
+
+		// Without two of the nodes there is no quorum, and calls fail.
+		c.stop("n1")
+		c.stop("n2")
+		ctx := poll.Expiring(t, 2*time.Second)
+		if _, err := c.kvClient("n3").Put(ctx, putReq("k1", "x")); err == nil {
+			t.Error("a write without a quorum was acknowledged")
+		}
+		if _, err := c.kvClient("n3").Get(ctx, getReq("k1")); err == nil {
+			t.Error("a linearizable read without a quorum got a response")
+		}
+		eventually(t, func() error {
+			if c.nodes["n3"].Ready() == nil {
+				return errNotYet
+			}
+			return nil
+		})
 	})
 }
 
@@ -109,9 +111,7 @@ func (c *cluster) putAnywhere(key, value string) {
 			conns[next] = c.kvClient(next)
 		}
 
-		ctx, cancel := context.WithTimeout(c.t.Context(), time.Second)
-		defer cancel()
-		_, err := conns[next].Put(ctx, putReq(key, value))
+		_, err := conns[next].Put(testContext(c.t), putReq(key, value))
 		if err != nil {
 			next = errorDetail(err).GetLeader()
 		}
@@ -121,64 +121,66 @@ func (c *cluster) putAnywhere(key, value string) {
 
 // TestNotLeader checks that a node that does not lead names the leader.
 func TestNotLeader(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3)
-	kvs := c.kvClients()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
+		kvs := c.kvClients()
 
-	eventually(t, func() error {
-		hints := 0
-		for _, kv := range kvs {
-			_, err := kv.Get(testContext(t), getReq("k"))
-			if err == nil {
-				continue
+		eventually(t, func() error {
+			hints := 0
+			for _, kv := range kvs {
+				_, err := kv.Get(testContext(t), getReq("k"))
+				if err == nil {
+					continue
+				}
+				e, err := wantNotLeader(t, err)
+				if err != nil {
+					return err
+				}
+				if e.Leader == "" {
+					return errNotYet
+				}
+				if e.LeaderAddr != c.nodes[e.Leader].ClientAddr() || e.Shard == 0 {
+					return fmt.Errorf("hint %v; %s is at %s", e, e.Leader, c.nodes[e.Leader].ClientAddr())
+				}
+				hints++
 			}
-			e, err := wantNotLeader(t, err)
-			if err != nil {
-				return err
-			}
-			if e.Leader == "" {
-				return errNotYet
-			}
-			if e.LeaderAddr != c.nodes[e.Leader].ClientAddr() || e.Shard == 0 {
-				return fmt.Errorf("hint %v; %s is at %s", e, e.Leader, c.nodes[e.Leader].ClientAddr())
-			}
-			hints++
-		}
 
-		if hints != 2 {
-			return fmt.Errorf("%d hints of 2: %w", hints, errNotYet)
-		}
-		return nil
+			if hints != 2 {
+				return fmt.Errorf("%d hints of 2: %w", hints, errNotYet)
+			}
+			return nil
+		})
 	})
 }
 
 // TestHandOver: a node that transfers leadership continues as a follower.
 func TestHandOver(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3)
-	c.putAnywhere("k", "v")
-	kvs := c.kvClients()
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
+		c.putAnywhere("k", "v")
+		kvs := c.kvClients()
 
-	// On a busy host, a transfer may take longer than Raft allows, or the preferred leader may have taken over again before
-	// the second Get.
-	eventually(t, func() error {
-		for name, kv := range kvs {
-			if _, err := kv.Get(testContext(t), getReq("k")); err != nil {
-				continue
-			}
-			if err := c.nodes[name].HandOver(testContext(t)); err != nil {
+		// On a busy host, a transfer may take longer than Raft allows, or the preferred leader may have taken over again before
+		// the second Get.
+		eventually(t, func() error {
+			for name, kv := range kvs {
+				if _, err := kv.Get(testContext(t), getReq("k")); err != nil {
+					continue
+				}
+				if err := c.nodes[name].HandOver(testContext(t)); err != nil {
+					return err
+				}
+				_, err := kv.Get(testContext(t), getReq("k"))
+				if err == nil {
+					return fmt.Errorf("%s leads after it has transferred leadership: %w", name, errNotYet)
+				}
+				_, err = wantNotLeader(t, err)
 				return err
 			}
-			_, err := kv.Get(testContext(t), getReq("k"))
-			if err == nil {
-				return fmt.Errorf("%s leads after it has transferred leadership: %w", name, errNotYet)
-			}
-			_, err = wantNotLeader(t, err)
-			return err
-		}
-		return fmt.Errorf("no node leads the key's shard: %w", errNotYet)
+			return fmt.Errorf("no node leads the key's shard: %w", errNotYet)
+		})
+		c.putAnywhere("k", "w")
 	})
-	c.putAnywhere("k", "w")
 }
 
 // TestRestartWithNewAddresses: a restarted node has all its data, even with new addresses.
@@ -461,7 +463,7 @@ func openNodeWithoutCleanup(t *testing.T, cfg server.Config) *server.Node {
 
 func closeNode(t *testing.T, n *server.Node) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), poll.Timeout())
 	defer cancel()
 	if err := n.Close(ctx); err != nil {
 		t.Errorf("close: %v", err)
@@ -503,7 +505,7 @@ func TestCloseKeepsAcknowledgedWrites(t *testing.T) {
 	}()
 	select {
 	case <-underLoad:
-	case <-time.After(testTimeout):
+	case <-time.After(poll.Timeout()):
 		t.Fatal("nothing is acknowledged")
 	}
 

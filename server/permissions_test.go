@@ -96,7 +96,7 @@ func TestLockOfAnotherUser(t *testing.T) {
 	}
 	take := func() uint64 {
 		t.Helper()
-		got, e := write("cart", &kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 60_000}}})
+		got, e := write("cart", &kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 600_000}}})
 		if e != nil || !got.Granted {
 			t.Fatalf("acquire: %v, %v", got, e)
 		}

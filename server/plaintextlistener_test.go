@@ -44,7 +44,7 @@ func TestPlainConnectionsAreClosed(t *testing.T) {
 	}
 
 	old, stalled := connect()
-	if err := stalled.SetWriteDeadline(time.Now().Add(-time.Second)); err != nil {
+	if err := stalled.SetWriteDeadline(time.Unix(1, 0)); err != nil {
 		t.Fatal(err)
 	}
 	for range 10 * minPruneConns {

@@ -89,7 +89,7 @@ func TestFullQuota(t *testing.T) {
 	}
 
 	// Before a client takes messages from a queue, it puts a marker that has the name of its lease and ends with it.
-	lease, err := kvdpb.NewLeaseClient(conn).Grant(testContext(t), &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of([]byte("shop/mark"))), TtlMs: 60_000})
+	lease, err := kvdpb.NewLeaseClient(conn).Grant(testContext(t), &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of([]byte("shop/mark"))), TtlMs: 600_000})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -71,7 +71,7 @@ func withSampleKey(op *kvdpb.LockOp) *kvdpb.LockOp {
 }
 
 var (
-	acquireOp      = withSampleKey(&kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 60_000, Shared: true}}})
+	acquireOp      = withSampleKey(&kvdpb.LockOp{Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 600_000, Shared: true}}})
 	forceReleaseOp = withSampleKey(&kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Force: true}}})
 )
 
@@ -188,7 +188,7 @@ var requestSamples = map[string][]sample{
 
 	relaypb.Relay_Connect_FullMethodName: {newSample(needLogin, "", &relaypb.Chunk{Node: "n1"})},
 
-	kvdpb.Lease_Grant_FullMethodName: {newSample(needAnyWriteOrLock, "", &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of(sampleKey)), TtlMs: 60_000})},
+	kvdpb.Lease_Grant_FullMethodName: {newSample(needAnyWriteOrLock, "", &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of(sampleKey)), TtlMs: 600_000})},
 	kvdpb.Lease_Revoke_FullMethodName: {{needs: needOwnLease, request: func(w *testNode) proto.Message {
 		return &kvdpb.LeaseRevokeRequest{Lease: w.grantLease()}
 	}}},

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestPeerPortOnLoopbackWarns: a node whose peer port listens on loopback warns while it misses nodes on other hosts.
@@ -31,7 +33,7 @@ func TestPeerPortOnLoopbackWarns(t *testing.T) {
 			n := openNode(t, cfg)
 
 			const says = "which other hosts cannot reach"
-			for end := time.Now().Add(testTimeout); c.warns && !strings.Contains(n.Ready().Error(), says); time.Sleep(time.Millisecond) {
+			for end := time.Now().Add(poll.Timeout()); c.warns && !strings.Contains(n.Ready().Error(), says); time.Sleep(time.Millisecond) {
 				if time.Now().After(end) {
 					t.Fatalf("it only says: %v", n.Ready())
 				}

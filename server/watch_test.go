@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard/hlc"
+	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -337,7 +338,7 @@ func TestOneWriteReportsAllShards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := sim.Start(t, sim.Config{Nodes: 1})
 		defer c.Close()
-		c.WaitReady(testTimeout, "n1")
+		c.WaitReady(poll.Timeout(), "n1")
 		kv := c.KV("n1")
 
 		w := openWatchClient(t, kv, 0)
@@ -372,42 +373,43 @@ func TestOneWriteReportsAllShards(t *testing.T) {
 // TestOnlyLeaderServesWatches: a node that does not lead the shard, or no longer does, ends its watches and names the
 // leader.
 func TestOnlyLeaderServesWatches(t *testing.T) {
-	t.Parallel()
-	c := startCluster(t, 3)
-	c.putAnywhere("k", "v")
-	m, err := c.clusterClient("n1").GetMap(testContext(t), &kvdpb.GetMapRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 3)
+		c.putAnywhere("k", "v")
+		m, err := c.clusterClient("n1").GetMap(testContext(t), &kvdpb.GetMapRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
 
-	shard, kvs := m.SlotOwners[slot.Of([]byte("k"))], c.kvClients()
-	var w *watchClient // a watch on the leader
-	var leader string
-	eventually(t, func() error {
-		leaders := 0
-		for name, kv := range kvs {
-			candidate := openWatchClient(t, kv, shard)
-			if candidate.isServed(&kvdpb.WatchCreate{Watch: 1}) {
-				leaders++
-				leader = name
-				w = candidate
-			} else if candidate.isServed(&kvdpb.WatchCreate{Watch: 7, After: 1}) {
-				return fmt.Errorf("%s leads by now: %w", name, errNotYet)
+		shard, kvs := m.SlotOwners[slot.Of([]byte("k"))], c.kvClients()
+		var w *watchClient // a watch on the leader
+		var leader string
+		eventually(t, func() error {
+			leaders := 0
+			for name, kv := range kvs {
+				candidate := openWatchClient(t, kv, shard)
+				if candidate.isServed(&kvdpb.WatchCreate{Watch: 1}) {
+					leaders++
+					leader = name
+					w = candidate
+				} else if candidate.isServed(&kvdpb.WatchCreate{Watch: 7, After: 1}) {
+					return fmt.Errorf("%s leads by now: %w", name, errNotYet)
+				}
 			}
-		}
-		if leaders != 1 {
-			return fmt.Errorf("%d nodes lead: %w", leaders, errNotYet)
-		}
-		return nil
-	})
+			if leaders != 1 {
+				return fmt.Errorf("%d nodes lead: %w", leaders, errNotYet)
+			}
+			return nil
+		})
 
-	served := true
-	for id := uint64(1); served; id++ { // again, if the preferred leader has taken the shard back meanwhile
-		// On a busy host the transfer may time out, which is not what this tests.
-		eventually(t, func() error { return c.nodes[leader].HandOver(testContext(t)) })
-		w.awaitEnded(id, kvdpb.Reason_REASON_NOT_LEADER)
-		served = w.isServed(&kvdpb.WatchCreate{Watch: id + 1})
-	}
+		served := true
+		for id := uint64(1); served; id++ { // again, if the preferred leader has taken the shard back meanwhile
+			// On a busy host the transfer may time out, which is not what this tests.
+			eventually(t, func() error { return c.nodes[leader].HandOver(testContext(t)) })
+			w.awaitEnded(id, kvdpb.Reason_REASON_NOT_LEADER)
+			served = w.isServed(&kvdpb.WatchCreate{Watch: id + 1})
+		}
+	})
 }
 
 // isServed reports whether the node serves a watch, which it does if it leads the shard. A node that has just lost

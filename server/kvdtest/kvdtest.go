@@ -29,7 +29,7 @@ import (
 
 const (
 	anyLoopbackPort = "127.0.0.1:0"
-	startTimeout    = time.Minute
+	startTimeout    = 5 * time.Minute // a busy host can take over a minute
 	readyInterval   = 10 * time.Millisecond
 )
 
@@ -40,6 +40,13 @@ type options struct {
 	nodes    int
 	shards   int
 	gateways bool
+	network  network // nil: TCP
+}
+
+// network replaces TCP, so that the tests of this package can run in virtual time.
+type network interface {
+	Listen(network, addr string) (net.Listener, error)
+	Dial(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // Nodes sets the number of nodes. The default is 1.
@@ -87,8 +94,8 @@ func Start(t testing.TB, opts ...Option) *Cluster {
 	return c
 }
 
-// Open starts a cluster and waits up to a minute until it is ready. ctx applies only to Open itself. The caller must
-// close the cluster.
+// Open starts a cluster and waits up to five minutes until it is ready. ctx applies only to Open itself. The caller
+// must close the cluster.
 func Open(ctx context.Context, opts ...Option) (*Cluster, error) {
 	o := options{nodes: 1, shards: server.DefaultShards}
 	for _, opt := range opts {
@@ -116,10 +123,17 @@ func Open(ctx context.Context, opts ...Option) (*Cluster, error) {
 }
 
 func (c *Cluster) start(ctx context.Context, opts options) (err error) {
+	listen := server.Listen
+	var dial func(context.Context, string) (net.Conn, error)
+	if opts.network != nil {
+		listen = opts.network.Listen
+		dial = opts.network.Dial
+	}
+
 	// Each node needs all peer addresses up front. The listeners stay open, so that no other process can take the ports.
 	peers := make(map[string]string)
 	for i := range opts.nodes {
-		l, err := new(net.ListenConfig).Listen(ctx, "tcp", anyLoopbackPort)
+		l, err := listen("tcp", anyLoopbackPort)
 		if err != nil {
 			return err
 		}
@@ -137,11 +151,13 @@ func (c *Cluster) start(ctx context.Context, opts options) (err error) {
 			ListenClient:   anyLoopbackPort,
 			ListenHTTP:     anyLoopbackPort,
 			ListenPeer:     peers[name],
+			Dial:           dial,
+			Insecure:       opts.network != nil, // only TCP addresses count as loopback
 			Listen: func(network, addr string) (net.Listener, error) {
 				if addr == peers[name] {
 					return peerListener, nil
 				}
-				return new(net.ListenConfig).Listen(ctx, network, addr)
+				return listen(network, addr)
 			},
 		}
 		if opts.gateways {
@@ -155,6 +171,7 @@ func (c *Cluster) start(ctx context.Context, opts options) (err error) {
 			return fmt.Errorf("start node %s: %w", name, err)
 		}
 		c.nodes = append(c.nodes, node)
+		cfg.Listen = listen
 		c.configs = append(c.configs, withPortsOf(node, cfg))
 	}
 
@@ -164,13 +181,12 @@ func (c *Cluster) start(ctx context.Context, opts options) (err error) {
 		}
 	}
 
-	c.client, err = client.New(client.Config{Endpoints: c.Endpoints()})
+	c.client, err = client.New(client.Config{Endpoints: c.Endpoints(), Dial: dial})
 	return err
 }
 
 // withPortsOf returns a configuration that reopens the ports of node.
 func withPortsOf(node *embed.Node, cfg server.Config) server.Config {
-	cfg.Listen = nil
 	cfg.ListenClient = node.ClientAddr()
 	cfg.ListenHTTP = node.HTTPAddr()
 	cfg.ListenEtcd = strings.Join(node.EtcdAddrs(), ",")

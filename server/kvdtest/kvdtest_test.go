@@ -6,15 +6,30 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/memnet"
 )
+
+// inMemory returns an option for clusters in virtual time, and their network. In real time, several nodes would depose their
+// leaders whenever the host is busy.
+func inMemory() (Option, *memnet.Host) {
+	host := memnet.New().Host("127.0.0.1")
+	return func(o *options) { o.network = host }, host
+}
 
 // TestStart: the cluster has the requested size, accepts writes, and is gone after the test.
 func TestStart(t *testing.T) {
-	var cluster *Cluster
-	passed := t.Run("running", func(t *testing.T) {
-		cluster = Start(t, Nodes(3), Shards(2))
+	synctest.Test(t, func(t *testing.T) {
+		var cluster *Cluster
+		t.Cleanup(func() { // runs after that of Start
+			if cluster != nil {
+				wantClosed(t, cluster)
+			}
+		})
+		network, _ := inMemory()
+		cluster = Start(t, Nodes(3), Shards(2), network)
 		_, err := cluster.Client().Put(t.Context(), "key", nil)
 		if err != nil {
 			t.Fatal(err)
@@ -31,14 +46,13 @@ func TestStart(t *testing.T) {
 			t.Errorf("got %d shards, want 2", len(m.Shards))
 		}
 	})
-	if !passed {
-		return
-	}
+}
 
+func wantClosed(t *testing.T, cluster *Cluster) {
 	if _, err := os.Stat(cluster.dir); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("data directory after the test: got %v, want ErrNotExist", err)
 	}
-	if _, err := cluster.Client().Get(t.Context(), "key"); !errors.Is(err, client.ErrClosed) {
+	if _, err := cluster.Client().Get(context.Background(), "key"); !errors.Is(err, client.ErrClosed) {
 		t.Errorf("get after the test: got %v, want ErrClosed", err)
 	}
 	if err := cluster.Close(); err != nil {

@@ -69,7 +69,11 @@ func TestCallsAreSharedBetweenHosts(t *testing.T) {
 		defer s.callSlots.Return(greedy, 1)
 	}
 	for host, want := range map[string]int{greedy: http.StatusServiceUnavailable, "192.0.2.2": http.StatusBadRequest} {
-		req := httptest.NewRequest(http.MethodGet, "/v1/leases/none?timeout=10ms", nil)
+		timeout := "1m"
+		if host == greedy {
+			timeout = "10ms" // its wait for a slot can only time out
+		}
+		req := httptest.NewRequest(http.MethodGet, "/v1/leases/none?timeout="+timeout, nil)
 		req.RemoteAddr = host + ":1234"
 		w := httptest.NewRecorder()
 		s.ServeHTTP(w, req)

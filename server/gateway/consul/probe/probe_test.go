@@ -107,7 +107,7 @@ func resolverFor(t *testing.T, addrsByName map[string][]string) *net.Resolver {
 func TestHTTP(t *testing.T) {
 	for status, want := range map[int]Status{200: Passing, 204: Passing, 429: Warning, 404: Critical, 500: Critical} {
 		port, _ := httpService(t, ownHost, respond(status, ""))
-		if got, output := new(Caller).Call(t.Context(), ownHost, &Target{HTTP: "http://localhost:" + port}); got != want {
+		if got, output := new(Caller).Call(t.Context(), ownHost, &Target{HTTP: "http://localhost:" + port, Timeout: MaxTimeout}); got != want {
 			t.Errorf("status %d: %s, %s", status, got, output)
 		}
 	}
@@ -117,10 +117,11 @@ func TestHTTP(t *testing.T) {
 		fmt.Fprint(w, r.Method, r.Host, r.Header.Get("X-A"), string(body), strings.Repeat("x", 2*MaxOutput))
 	})
 	_, output := new(Caller).Call(t.Context(), ownHost, &Target{
-		HTTP:   "http://127.0.0.1:" + port,
-		Method: "POST",
-		Header: map[string][]string{"x-a": {"b"}, "host": {"example"}},
-		Body:   "body",
+		HTTP:    "http://127.0.0.1:" + port,
+		Method:  "POST",
+		Header:  map[string][]string{"x-a": {"b"}, "host": {"example"}},
+		Body:    "body",
+		Timeout: MaxTimeout,
 	})
 	if !strings.Contains(output, "200 OK Output: POSTexamplebbodyxxx") || len(output) != MaxOutput {
 		t.Errorf("got %d bytes: %.100s", len(output), output)
@@ -140,7 +141,7 @@ func TestOnlyOwnHost(t *testing.T) {
 	})
 	c := &Caller{Resolver: resolver}
 	try := func(host string) (Status, string) {
-		return c.Call(t.Context(), ownHost, &Target{HTTP: "http://" + host + ":" + otherPort, Timeout: 2 * time.Second})
+		return c.Call(t.Context(), ownHost, &Target{HTTP: "http://" + host + ":" + otherPort, Timeout: MaxTimeout})
 	}
 
 	b := netip.MustParseAddr(otherHost).As4()
@@ -256,7 +257,7 @@ func TestTCP(t *testing.T) {
 	l := listen(t, ownHost)
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	for _, host := range []string{"localhost:", ":", "0.0.0.0:", "[::]:", ownHost + ":"} {
-		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{TCP: host + port}); status != Passing {
+		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{TCP: host + port, Timeout: MaxTimeout}); status != Passing {
 			t.Errorf("%s: %s", host, output)
 		}
 	}
@@ -275,7 +276,7 @@ func TestGRPC(t *testing.T) {
 	defer s.Stop()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	for service, want := range map[string]Status{"": Passing, "/ill": Critical, "/unknown": Critical} {
-		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{GRPC: "localhost:" + port + service}); status != want {
+		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{GRPC: "localhost:" + port + service, Timeout: MaxTimeout}); status != want {
 			t.Errorf("%q: %s, %s", service, status, output)
 		}
 	}
