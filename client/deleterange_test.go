@@ -65,44 +65,46 @@ func TestForEachShardFailure(t *testing.T) {
 
 // TestDeleteRangeBounds: DeleteRange rejects bounds that must be a mistake.
 func TestDeleteRangeBounds(t *testing.T) {
-	c, err := New(Config{
-		Endpoints: []string{"n1:1"}, AttemptTimeout: minAttemptTimeout,
-		Dial: func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") },
+	synctest.Test(t, func(t *testing.T) {
+		c, err := New(Config{
+			Endpoints: []string{"n1:1"}, AttemptTimeout: minAttemptTimeout,
+			Dial: func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = c.Close() }()
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		defer cancel()
+
+		if _, err := c.DeleteRange(ctx, "", ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
+			t.Errorf("empty bounds: %v", err)
+		}
+		for _, bounds := range [][2]string{{"a", ""}, {"", "b"}} {
+			if _, err := c.DeleteRange(ctx, bounds[0], bounds[1]); !errors.Is(err, ErrInvalid) {
+				t.Errorf("the bounds %q: %v", bounds, err)
+			}
+		}
+		for i, keys := range [][]SelectOption{nil, {Prefix("")}, {From("")}, {From("a"), To("")}, {Prefix("a"), From("")}, {IncludeReserved()}} {
+			if _, err := c.Txn(ctx, Txn{Then: []Op{OpDeleteRange(keys...)}}); !errors.Is(err, ErrInvalid) {
+				t.Errorf("selection %d in a transaction: %v", i, err)
+			}
+		}
+		if _, err := c.DeleteRange(ctx, "b", "a"); !errors.Is(err, ErrInvalid) {
+			t.Errorf("start after end: %v", err)
+		}
+		if res, err := c.DeleteRange(ctx, "a", "a"); err != nil || res.Deleted != 0 {
+			t.Errorf("no key between: %+v, %v", res, err)
+		}
+
+		if _, err := c.DeleteKeys(ctx); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
+			t.Errorf("no selection: %v", err)
+		}
+		if _, err := c.DeleteAll(ctx); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("everything, without a reachable node: %v", err)
+		}
+		if _, err := c.DeletePrefix(ctx, ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
+			t.Errorf("empty prefix: %v", err)
+		}
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = c.Close() }()
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-
-	if _, err := c.DeleteRange(ctx, "", ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
-		t.Errorf("empty bounds: %v", err)
-	}
-	for _, bounds := range [][2]string{{"a", ""}, {"", "b"}} {
-		if _, err := c.DeleteRange(ctx, bounds[0], bounds[1]); !errors.Is(err, ErrInvalid) {
-			t.Errorf("the bounds %q: %v", bounds, err)
-		}
-	}
-	for i, keys := range [][]SelectOption{nil, {Prefix("")}, {From("")}, {From("a"), To("")}, {Prefix("a"), From("")}, {IncludeReserved()}} {
-		if _, err := c.Txn(ctx, Txn{Then: []Op{OpDeleteRange(keys...)}}); !errors.Is(err, ErrInvalid) {
-			t.Errorf("selection %d in a transaction: %v", i, err)
-		}
-	}
-	if _, err := c.DeleteRange(ctx, "b", "a"); !errors.Is(err, ErrInvalid) {
-		t.Errorf("start after end: %v", err)
-	}
-	if res, err := c.DeleteRange(ctx, "a", "a"); err != nil || res.Deleted != 0 {
-		t.Errorf("no key between: %+v, %v", res, err)
-	}
-
-	if _, err := c.DeleteKeys(ctx); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
-		t.Errorf("no selection: %v", err)
-	}
-	if _, err := c.DeleteAll(ctx); !errors.Is(err, ErrUnavailable) {
-		t.Errorf("everything, without a reachable node: %v", err)
-	}
-	if _, err := c.DeletePrefix(ctx, ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
-		t.Errorf("empty prefix: %v", err)
-	}
 }

@@ -13,13 +13,13 @@ import (
 )
 
 func Example() {
-	// endpoints returns the addresses of some nodes, such as []string{"127.0.0.1:7400"}.
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	// config returns the addresses of some nodes, such as client.Config{Endpoints: []string{"127.0.0.1:7400"}}.
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
 	if _, err := c.Put(ctx, "greeting", []byte("hello")); err != nil {
@@ -42,7 +42,7 @@ func ExampleNew() {
 
 // Count, even if others do so at the same time.
 func ExampleClient_Increment() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -57,7 +57,7 @@ func ExampleClient_Increment() {
 
 // Store a key that expires, and count a user's requests per minute.
 func ExampleWithTTL() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -78,7 +78,7 @@ func ExampleWithTTL() {
 
 // Change a value, unless others have changed it meanwhile. For numbers there is Increment.
 func ExampleClient_Put_compareAndSet() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -108,13 +108,13 @@ func ExampleClient_Put_compareAndSet() {
 
 // Find out the outcome of a write if its response did not arrive in time.
 func ExampleOutcomeUnknownError_Settle() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
 
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	_, err = c.Put(ctx, "order/17", []byte("paid"), client.CreateOnly())
 
@@ -142,7 +142,7 @@ func ExampleOutcomeUnknownError_Settle() {
 
 // Read all keys with a prefix, in order, however many there are.
 func ExampleClient_Range() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -161,7 +161,7 @@ func ExampleClient_Range() {
 
 // Return a long range page by page, as a web service does.
 func ExampleClient_RangePage() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -187,7 +187,7 @@ func ExampleClient_RangePage() {
 
 // Delete all keys with a prefix, and count them.
 func ExampleClient_DeletePrefix() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -203,7 +203,7 @@ func ExampleClient_DeletePrefix() {
 
 // Read from any replica, without contacting the leader.
 func ExampleStale() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -234,7 +234,7 @@ func ExampleConditionError() {
 
 // Keep a copy of a configuration: read the current keys, and then each change. The tag keeps them on one shard.
 func ExampleClient_Watch() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -270,7 +270,7 @@ func ExampleClient_Watch() {
 
 // Move money between two accounts, unless one of them has changed meanwhile.
 func ExampleClient_Txn() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -309,7 +309,7 @@ func ExampleClient_Txn() {
 
 // Move money between two accounts. If others change one of them meanwhile, the function runs again.
 func ExampleClient_Transact() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -357,7 +357,7 @@ func ExampleClient_Transact() {
 
 // Announce a service that disappears when its process dies.
 func ExampleClient_Grant() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -388,7 +388,7 @@ func ExampleClient_Grant() {
 
 // Write only while a lock is held, even if the process was paused in between.
 func ExampleWithFence() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -413,7 +413,7 @@ func ExampleWithFence() {
 
 // Read, decide and write as the leader. A former leader that has not noticed its loss cannot commit.
 func ExampleTx_Fence() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -458,7 +458,7 @@ func ExampleTx_Fence() {
 
 // Find out whether the cluster can serve, and what it lacks.
 func ExampleAdmin_Health() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
@@ -93,21 +94,23 @@ func TestEventBurstIsNotTooSlow(t *testing.T) {
 // TestProgressWakes: the consumer is woken when all shards have reported their progress, and not only when the next
 // request is due.
 func TestProgressWakes(t *testing.T) {
-	w := newTestWatcher(t, 3, 1000, 500)
-	if _, send, err := w.nextUpdate(); send || err != nil {
-		t.Fatal(send, err)
-	}
-	w.progressRequestedAt = time.Now()
-	time.Sleep(time.Millisecond)
-	w.setCompleteRevision(600)
-	select {
-	case <-w.wake:
-	default:
-		t.Fatal("the consumer was not woken")
-	}
-	if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 600 {
-		t.Errorf("%+v, %v, %v; want progress up to 600", u, send, err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestWatcher(t, 3, 1000, 500)
+		if _, send, err := w.nextUpdate(); send || err != nil {
+			t.Fatal(send, err)
+		}
+		w.progressRequestedAt = time.Now()
+		time.Sleep(time.Millisecond)
+		w.setCompleteRevision(600)
+		select {
+		case <-w.wake:
+		default:
+			t.Fatal("the consumer was not woken")
+		}
+		if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 600 {
+			t.Errorf("%+v, %v, %v; want progress up to 600", u, send, err)
+		}
+	})
 }
 
 // TestResponseAfterEvents: the consumer gets the response to a progress request even if events arrive before it.
@@ -158,22 +161,24 @@ func TestResponseAfterEvents(t *testing.T) {
 // TestProgressAlreadyReached: a request for progress up to a revision that is already complete returns an update,
 // once.
 func TestProgressAlreadyReached(t *testing.T) {
-	w := newTestWatcher(t, 3, 1000, 500)
-	if _, send, err := w.nextUpdate(); send || err != nil {
-		t.Fatal(send, err)
-	}
-	w.requestProgress(400)
-	select {
-	case <-w.wake:
-	case <-time.After(time.Second):
-		t.Fatal("the consumer was not woken")
-	}
-	if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 500 {
-		t.Errorf("%+v, %v, %v; want an update at 500", u, send, err)
-	}
-	if _, send, _ := w.nextUpdate(); send {
-		t.Error("there is a second update")
-	}
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestWatcher(t, 3, 1000, 500)
+		if _, send, err := w.nextUpdate(); send || err != nil {
+			t.Fatal(send, err)
+		}
+		w.requestProgress(400)
+		select {
+		case <-w.wake:
+		case <-time.After(time.Second):
+			t.Fatal("the consumer was not woken")
+		}
+		if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 500 {
+			t.Errorf("%+v, %v, %v; want an update at 500", u, send, err)
+		}
+		if _, send, _ := w.nextUpdate(); send {
+			t.Error("there is a second update")
+		}
+	})
 }
 
 // TestSegment: a slice of a segment never splits a revision, and its size is the sum of its events' sizes.

@@ -11,7 +11,7 @@ import (
 
 // Do something on one host at a time.
 func ExampleSession_Mutex() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -36,7 +36,7 @@ func ExampleSession_Mutex() {
 
 // Run a function on one of many machines. When that fails, another one takes over.
 func ExampleElection_Lead() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func ExampleElection_Lead() {
 // Hand out work: a message is hidden while a function works on it. If the function fails, or its
 // process dies, the message is delivered again.
 func ExampleSession_Queue() {
-	c, err := client.New(client.Config{Endpoints: endpoints()})
+	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}

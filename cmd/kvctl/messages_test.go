@@ -17,7 +17,7 @@ import (
 // TestMessagesForMistakes: frequent mistakes have short messages that say what to do.
 func TestMessagesForMistakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const closedAddr = clitest.Nobody
+		const nobody = clitest.Nobody
 		for args, want := range map[string]string{
 			"get":                   "kvctl: usage: kvctl get KEY - ",
 			"queue ack jobs":        "kvctl: usage: kvctl queue ack NAME ID - ",
@@ -31,9 +31,9 @@ func TestMessagesForMistakes(t *testing.T) {
 			"export keys":           "use a .jsonl or .csv extension",
 			"quota delete shop/":    "did you mean 'kvctl quota remove'?",
 			"user remove alice":     "did you mean 'kvctl user delete'?",
-			"get a --timeout 300ms --endpoints " + closedAddr:                    "kvctl: cannot reach " + closedAddr + ": connection refused - ",
-			"bench put --timeout 300ms --endpoints " + closedAddr:                "kvctl: cannot reach " + closedAddr + ": connection refused - is kvd running?",
-			"get a --timeout 300ms --endpoints " + closedAddr + "," + closedAddr: "kvctl: cannot reach any endpoint, including " + closedAddr + ": connection refused - ",
+			"get a --timeout 300ms --endpoints " + nobody:                "kvctl: cannot reach " + nobody + ": connection refused - ",
+			"bench put --timeout 300ms --endpoints " + nobody:            "kvctl: cannot reach " + nobody + ": connection refused - is kvd running?",
+			"get a --timeout 300ms --endpoints " + nobody + "," + nobody: "kvctl: cannot reach any endpoint, including " + nobody + ": connection refused - ",
 		} {
 			if status, _, errs := kvctl(t, strings.Fields(args)...); status == cli.ExitOK || !strings.Contains(errs, want) {
 				t.Errorf("kvctl %s: status %d, %q, want %q", args, status, errs, want)

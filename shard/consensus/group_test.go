@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -88,61 +89,63 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 
 // TestLifeOfAGroup follows a replica in its group from the first leadership to the end.
 func TestLifeOfAGroup(t *testing.T) {
-	var begun, ended int
-	g := openGroup(t, func(_ context.Context, term *Leadership, _ time.Time) error {
-		begun++
-		if begun == 1 {
-			return errors.New("not ready yet") // the group retries
+	synctest.Test(t, func(t *testing.T) {
+		var begun, ended int
+		g := openGroup(t, func(_ context.Context, term *Leadership, _ time.Time) error {
+			begun++
+			if begun == 1 {
+				return errors.New("not ready yet") // the group retries
+			}
+			if !term.Leads() {
+				t.Error("a term begins that is over")
+			}
+			return nil
+		}, func() { ended++ })
+
+		ctx, cancel := context.WithCancel(t.Context())
+		var running sync.WaitGroup
+		running.Go(func() { g.Run(ctx) })
+		// AwaitLeadership fails until Raft leads.
+		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("leadership", func() bool { return g.Status().Role == RoleLeader }))
+		term, err := g.AwaitLeadership(ctx)
+		if err != nil {
+			t.Fatal(err)
 		}
-		if !term.Leads() {
-			t.Error("a term begins that is over")
+
+		entry := &logpb.Entry{
+			Term:         term.Term(),
+			BaseRevision: 1,
+			Groups: []*logpb.Group{{Commands: []*logpb.Command{{
+				Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slot.FullSet()[:]}},
+			}}}},
 		}
-		return nil
-	}, func() { ended++ })
+		data, err := fsm.Encode(entry)
+		if err != nil {
+			t.Fatal(err)
+		}
 
-	ctx, cancel := context.WithCancel(t.Context())
-	var running sync.WaitGroup
-	running.Go(func() { g.Run(ctx) })
-	// AwaitLeadership fails until Raft leads.
-	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("leadership", func() bool { return g.Status().Role == RoleLeader }))
-	term, err := g.AwaitLeadership(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+		result, err := term.Propose(data).Wait(ctx)
+		if err != nil || result.Void != fsm.NotVoid || result.GroupOutcomes[0][0].Code != fsm.OK {
+			t.Errorf("propose: %+v, %v", result, err)
+		}
+		if err := term.Prove(ctx); err != nil {
+			t.Errorf("prove: %v", err)
+		}
 
-	entry := &logpb.Entry{
-		Term:         term.Term(),
-		BaseRevision: 1,
-		Groups: []*logpb.Group{{Commands: []*logpb.Command{{
-			Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slot.FullSet()[:]}},
-		}}}},
-	}
-	data, err := fsm.Encode(entry)
-	if err != nil {
-		t.Fatal(err)
-	}
+		done, closing := term.Done(), errors.New("closing")
+		g.Retire(closing)
+		cancel()
+		if err := g.Close(); err != nil {
+			t.Error(err)
+		}
+		running.Wait()
+		<-done
 
-	result, err := term.Propose(data).Wait(ctx)
-	if err != nil || result.Void != fsm.NotVoid || result.GroupOutcomes[0][0].Code != fsm.OK {
-		t.Errorf("propose: %+v, %v", result, err)
-	}
-	if err := term.Prove(ctx); err != nil {
-		t.Errorf("prove: %v", err)
-	}
-
-	done, closing := term.Done(), errors.New("closing")
-	g.Retire(closing)
-	cancel()
-	if err := g.Close(); err != nil {
-		t.Error(err)
-	}
-	running.Wait()
-	<-done
-
-	if _, err := g.AwaitLeadership(t.Context()); !errors.Is(err, closing) {
-		t.Errorf("after the end: %v", err)
-	}
-	if begun != 2 || ended != 1 {
-		t.Errorf("%d terms begun in two attempts, %d ended", begun, ended)
-	}
+		if _, err := g.AwaitLeadership(t.Context()); !errors.Is(err, closing) {
+			t.Errorf("after the end: %v", err)
+		}
+		if begun != 2 || ended != 1 {
+			t.Errorf("%d terms begun in two attempts, %d ended", begun, ended)
+		}
+	})
 }

@@ -396,7 +396,7 @@ func TestSharedSync(t *testing.T) {
 	for i := uint32(1); i < groups; i++ {
 		store(i)
 	}
-	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the queued writes", func() bool {
+	poll.Eventually(t, poll.Timeout(), time.Millisecond, poll.True("the queued writes", func() bool {
 		l.queueMu.Lock()
 		defer l.queueMu.Unlock()
 		return len(l.queue) >= groups-1
@@ -453,7 +453,7 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 		}
 
 		var files []string
-		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the cleaner", func() bool {
+		poll.Eventually(t, poll.Timeout(), time.Millisecond, poll.True("the cleaner", func() bool {
 			files, _ = filepath.Glob(filepath.Join(cfg.Dir, "*.log"))
 			return len(files) <= segmentCount(l)
 		}))
