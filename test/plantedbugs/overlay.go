@@ -1,12 +1,14 @@
 package main
 
 import (
-	"encoding/json"
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+
+	"github.com/kvd-io/kvd/test/harness/replay"
 )
 
 // edit changes some lines of a package. The lines themselves show which file is meant.
@@ -120,21 +122,16 @@ func matchLines(lines, want []string) int {
 }
 
 // write writes the changed files to dir. It returns the path of an overlay, with which the go command uses them
-// instead of the real ones (see "go help build", -overlay).
+// instead of the real ones. The overlay also has the edited runtime, which takes effect only in the runs of the swarm.
 func (s changedFiles) write(dir string) (string, error) {
-	var overlay struct{ Replace map[string]string }
-	overlay.Replace = map[string]string{}
+	overlay, err := replay.NewOverlay(context.Background(), dir)
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+	}
 	for path, lines := range s {
-		copied := filepath.Join(dir, strings.ReplaceAll(strings.TrimPrefix(path, "/"), "/", "-"))
-		if err := os.WriteFile(copied, []byte(strings.Join(lines, "\n")), 0o600); err != nil {
+		if err := overlay.Add(path, strings.Join(lines, "\n")); err != nil {
 			return "", err
 		}
-		overlay.Replace[path] = copied
 	}
-	data, err := json.Marshal(overlay)
-	if err != nil {
-		return "", err
-	}
-	path := filepath.Join(dir, "overlay.json")
-	return path, os.WriteFile(path, data, 0o600)
+	return overlay.Write()
 }

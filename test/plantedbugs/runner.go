@@ -103,7 +103,8 @@ func (h *runner) runOnce(t testRun, bug string) (result, error) {
 	// With a plain -test.v, the result of a subtest appears only when its parent ends.
 	cmd := exec.CommandContext(ctx, binary, "-test.short", "-test.run", t.pattern, "-test.v=test2json", "-test.timeout", t.timeLimit().String())
 	cmd.Dir = t.pkg
-	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=", "KEEP_FAILURES=off")
+	cmd.Env = append(os.Environ(), "KVD_PLANTED_BUG="+bug, "DURATION="+(maxSearchTime*3/4).String(), "LIFE=3m", "SEED=")
+	cmd.Env = append(cmd.Env, "KEEP_FAILURES=off", "SHRINK=0", "TWICE=")
 	cmd.Env = append(cmd.Env, t.env...)
 	if bug != "" {
 		cmd.Env = append(cmd.Env, t.searchEnv...)

@@ -93,7 +93,7 @@ func playRounds(t *testing.T, name string, isUpgrade bool) {
 		}
 		r := round{test: t.Name(), isUpgrade: isUpgrade, seed: seed, duration: min(left, maxRoundTime)}
 		ok := t.Run(fmt.Sprintf("round %d", i), r.run)
-		rounds.Add(r.duration, &r.recorder, r.faultCounts, !ok)
+		rounds.Add(results.Count(r.duration, &r.recorder, r.faultCounts), !ok)
 		t.Logf("round %d, %s: %v", i, r.repeatCommand(), rounds)
 		seed = rand.New(rand.NewPCG(seed, 0)).Uint64()
 	}

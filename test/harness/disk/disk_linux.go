@@ -56,18 +56,26 @@ func New(dir, name string, size int64) (*Disk, error) {
 	return d, nil
 }
 
+// runCommand collects the output in a file. Goroutines that wait for a pipe would let a replayed bubble continue meanwhile.
 func runCommand(name string, args ...string) error {
+	out, err := os.CreateTemp("", "kvd-command-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(out.Name()) //nolint:errcheck // a temporary file
+	defer out.Close()
+
 	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
-	var out bytes.Buffer
 	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Stdout, cmd.Stderr = &out, &out
-	err := start(cmd)
+	cmd.Stdout, cmd.Stderr = out, out
+	err = start(cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		return fmt.Errorf("%s: %w: %s", name, err, bytes.TrimSpace(out.Bytes()))
+		text, readErr := os.ReadFile(out.Name())
+		return errors.Join(fmt.Errorf("%s: %w: %s", name, err, bytes.TrimSpace(text)), readErr)
 	}
 	return nil
 }

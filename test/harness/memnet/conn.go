@@ -187,6 +187,7 @@ func (h *halfConn) write(p []byte) (int, error) {
 	h.segments = append(h.segments, segment{append([]byte(nil), p[:n]...), h.lastArrival})
 	h.buffered += n
 	h.link.sentBytes.Add(int64(n))
+	h.link.traffic.add(h.lastArrival, p[:n])
 
 	h.readable.set()
 	if h.buffered < bufferBytes {

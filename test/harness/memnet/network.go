@@ -27,6 +27,9 @@ const firstPort = 40000
 
 // Network is a set of hosts. It is safe for concurrent use.
 type Network struct {
+	// Traffic records all writes. It may be nil, and must be set before the network is used.
+	Traffic *Traffic
+
 	mu             sync.Mutex // guards the fields below
 	listeners      map[string]*listener
 	links          map[[2]string]*link
@@ -50,6 +53,7 @@ func New() *Network {
 // link carries the bytes from one host to another.
 type link struct {
 	sentBytes atomic.Int64
+	traffic   *Traffic
 
 	mu        sync.Mutex // guards the fields below
 	blocked   bool
@@ -65,7 +69,7 @@ func (n *Network) link(from, to string) *link {
 	key := [2]string{from, to}
 	l, ok := n.links[key]
 	if !ok {
-		l = &link{latency: n.defaultLatency, paused: n.paused[from] || n.paused[to], halves: make(map[*halfConn]struct{})}
+		l = &link{traffic: n.Traffic, latency: n.defaultLatency, paused: n.paused[from] || n.paused[to], halves: make(map[*halfConn]struct{})}
 		n.links[key] = l
 	}
 	return l

@@ -44,17 +44,30 @@ func NewSummary(timeKind, runs string) *Summary {
 	}
 }
 
-// Add adds the results of one run.
-func (s *Summary) Add(elapsed time.Duration, r *history.Recorder, faults map[schedule.Fault]int, failed bool) {
+// Counts has the numbers of one run.
+type Counts struct {
+	Elapsed          time.Duration
+	Outcomes         map[history.Outcome]int
+	Served, Unserved map[history.Call]int
+	Faults           map[schedule.Fault]int
+}
+
+// Count returns the numbers of a run that has ended.
+func Count(elapsed time.Duration, r *history.Recorder, faults map[schedule.Fault]int) Counts {
 	served, unserved := r.CallCounts()
+	return Counts{Elapsed: elapsed, Outcomes: r.CountOutcomes(), Served: served, Unserved: unserved, Faults: faults}
+}
+
+// Add adds the results of one run.
+func (s *Summary) Add(run Counts, failed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.totalTime += elapsed
+	s.totalTime += run.Elapsed
 	s.runCount++
-	addTo(s.outcomes, r.CountOutcomes())
-	addTo(s.completedCalls, served)
-	addTo(s.callsWithoutResponse, unserved)
-	addTo(s.faults, faults)
+	addTo(s.outcomes, run.Outcomes)
+	addTo(s.completedCalls, run.Served)
+	addTo(s.callsWithoutResponse, run.Unserved)
+	addTo(s.faults, run.Faults)
 	if failed {
 		s.failedRuns++
 	}

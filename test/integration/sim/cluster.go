@@ -53,6 +53,9 @@ const (
 // closeTimeout limits the orderly stop of a node, in virtual time.
 const closeTimeout = time.Minute
 
+// defaultDiskBytes keeps the free space of the host from influencing a test.
+const defaultDiskBytes = 16 << 30
+
 // bubbleClockOffset is added to the clock of a bubble, which starts in the year 2000, because revisions can only
 // express times since 2020.
 const bubbleClockOffset = 26 * 365 * 24 * time.Hour
@@ -72,10 +75,12 @@ type Config struct {
 	Dir         string // holds data and logs; default: a temporary directory
 	// Disks has a disk for the data of each node, by name. If it is nil, the data is in Dir.
 	Disks map[string]*disk.Disk
-	// DiskSizes simulates disks of these sizes, by node. By default, nodes see the free space of this host.
+	// DiskSizes simulates disks of these sizes, by node. By default, nodes see an empty disk of defaultDiskBytes.
 	DiskSizes map[string]int64
 	PrintLogs bool          // print the nodes' logs, instead of writing them to Dir
 	Latency   time.Duration // applies to all links
+	// Traffic records all network writes. It may be nil.
+	Traffic *memnet.Traffic
 	// SyncDelay is how long each sync of a node's log takes. It has no effect on raftlog.Bolt.
 	SyncDelay time.Duration
 	// LoseUnsyncedWrites makes a crash during a delayed sync lose that write.
@@ -197,6 +202,7 @@ func Start(t testing.TB, cfg Config) *Cluster {
 		logs:           map[string]*os.File{},
 		crashed:        map[string]*atomic.Bool{},
 	}
+	c.Net.Traffic = cfg.Traffic
 	c.Net.SetDefaultLatency(cfg.Latency)
 
 	clockOffset := bubbleClockOffset
@@ -261,6 +267,9 @@ func (c *Cluster) StartNode(name string) {
 	c.disks[name].SetSyncDelay(c.cfg.SyncDelay)
 	if c.cfg.LoseUnsyncedWrites {
 		c.disks[name].LoseUnsyncedWrites()
+	}
+	if c.cfg.Disks[name] == nil {
+		c.disks[name].SetSpace(defaultDiskBytes, defaultDiskBytes)
 	}
 	if bytes := c.cfg.DiskSizes[name]; bytes > 0 {
 		c.disks[name].SetDiskSize(c.dataDir(name), bytes)

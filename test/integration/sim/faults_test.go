@@ -2,23 +2,18 @@ package sim
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
-	"maps"
 	"os"
+	"path/filepath"
 	"runtime"
-	"slices"
-	"strings"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/kvd-io/kvd/shard"
-	"github.com/kvd-io/kvd/test/harness/check"
-	"github.com/kvd-io/kvd/test/harness/check/cycles"
-	"github.com/kvd-io/kvd/test/harness/history"
+	"github.com/kvd-io/kvd/test/harness/replay"
 	"github.com/kvd-io/kvd/test/harness/results"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
@@ -53,8 +48,10 @@ const (
 	checkTimeout = time.Minute
 )
 
+const cannotReplay = `seeds cannot replay, because this test was built without the edited Go runtime; "make swarm" builds it or says why it cannot`
+
 // TestFaults is the swarm test. Each seed draws a subset of the workloads, settings and faults that the swarm*_test.go
-// files register, and runs a cluster with them. A failed run does not end the search.
+// files register, and runs a cluster with them in a new process. A failed run does not end the search.
 //
 // By default, a few runs use each feature at least once. The environment changes that:
 //
@@ -63,7 +60,14 @@ const (
 //   - VIRTUAL is the total virtual time, and LIFE is the virtual time per run.
 //   - SEED selects a single run.
 //   - FEATURES lists the exact features of each run. WITH adds some, and WITHOUT removes some.
+//   - TWICE is the number of runs that are replayed, and must give the same result.
+//   - SHRINK is the real time for making failures smaller. By default, the replay of a printed command spends none.
 func TestFaults(t *testing.T) {
+	if spec := os.Getenv(runEnv); spec != "" {
+		runInThisProcess(t, spec)
+		return
+	}
+
 	virtual, duration := durationFromEnv(t, "VIRTUAL"), durationFromEnv(t, "DURATION")
 	life := durationFromEnv(t, "LIFE")
 	if duration == 0 {
@@ -71,33 +75,62 @@ func TestFaults(t *testing.T) {
 		virtual = cmp.Or(virtual, defaultRuns*life)
 		life = min(life, virtual)
 	}
-
-	filter := filterFromEnv(t)
-	summary := results.NewSummary("virtual time", "runs")
-	reach := newReach()
-	failures := new(failedRuns)
-	defer failures.log(t)
-	defer reach.report(t, duration >= fullReachTime && !filter.narrows())
-	defer summary.Log(t)
-	runSeed := func(t *testing.T, preferred []string) {
-		s := &swarm{t: t, seed: seeded.Seed(t), activity: newActivity(), files: make(map[string]fmt.Stringer)}
-		s.features = filter.draw(s.seed, preferred)
-		s.faultTime = cmp.Or(life, s.drawLife())
-		s.awaitsHolds = !testing.Short() && s.random("holds").IntN(100) == 0
-		s.runAndCheck(summary, failures)
-		reach.add(s.features, s.activity)
-	}
-	if os.Getenv("SEED") != "" {
-		runSeed(t, nil)
-		return
+	twice, err := strconv.ParseInt(cmp.Or(os.Getenv("TWICE"), "0"), 10, 64)
+	if err != nil {
+		t.Fatalf("TWICE must be a number of runs: %v", err)
 	}
 
+	s := &search{
+		filter:  filterFromEnv(t),
+		life:    life,
+		twice:   twice,
+		summary: results.NewSummary("virtual time", "runs"),
+		reach:   newReach(),
+	}
+	hasSeed := os.Getenv("SEED") != ""
+	shrinkTime := durationFromEnv(t, "SHRINK")
+	if os.Getenv("SHRINK") == "" && (!hasSeed || len(s.filter.exactly) == 0) {
+		shrinkTime = defaultShrinkTime
+	}
+
+	if hasSeed {
+		t.Run("run 1", func(t *testing.T) { s.runSeed(t, 1, nil) })
+	} else {
+		s.runSeeds(t, virtual, duration)
+	}
+
+	s.reach.report(t, duration >= fullReachTime && !hasSeed && !s.filter.narrows())
+	s.summary.Log(t)
+	s.failures.log(t)
+	switch {
+	case !replay.Available() && twice > 0:
+		t.Errorf("TWICE: %s", cannotReplay)
+	case !replay.Available():
+		t.Log(cannotReplay)
+	case shrinkTime > 0:
+		s.failures.logSmallest(t, shrinkTime)
+	}
+}
+
+// search has the settings and the reports of TestFaults.
+type search struct {
+	filter featureFilter
+	life   time.Duration // 0: each seed draws its own
+	twice  int64
+
+	summary  *results.Summary
+	reach    *reach
+	failures failedRuns
+}
+
+// runSeeds runs new seeds on all processors, for duration of real time or else for the virtual time.
+func (s *search) runSeeds(t *testing.T, virtual, duration time.Duration) {
 	began := time.Now()
 	more := func(run int64) bool {
 		if duration > 0 {
 			return time.Since(began) < duration
 		}
-		return time.Duration(run-1)*life < virtual
+		return time.Duration(run-1)*s.life < virtual
 	}
 
 	dealt := dealFeatures(defaultRuns)
@@ -108,26 +141,64 @@ func TestFaults(t *testing.T) {
 			for run := started.Add(1); more(run); run = started.Add(1) {
 				var preferred []string
 				switch {
-				case duration == 0 && run <= defaultRuns && !filter.narrows():
+				case duration == 0 && run <= defaultRuns && !s.filter.narrows():
 					preferred = dealt[run-1]
 				case duration > 0 && time.Since(began) > duration/4 && run%3 != 0:
-					preferred = reach.suggest(randomStream(seeded.NewSeed(t), run))
+					preferred = s.reach.suggest(randomStream(seeded.NewSeed(t), run))
 				}
-				t.Run(fmt.Sprintf("run %d", run), func(t *testing.T) { runSeed(t, preferred) })
+				t.Run(fmt.Sprintf("run %d", run), func(t *testing.T) { s.runSeed(t, run, preferred) })
 			}
 		})
 	}
 	workers.Wait()
 
-	if duration == 0 && summary.Runs() >= defaultRuns && !filter.narrows() {
-		summary.CheckServed(t)
+	if duration == 0 && s.summary.Runs() >= defaultRuns && !s.filter.narrows() {
+		s.summary.CheckServed(t)
 	}
 }
 
+// runSeed draws and executes the run with this number, and adds it to the reports.
+func (s *search) runSeed(t *testing.T, number int64, preferred []string) {
+	spec := runSpec{Seed: seeded.Seed(t)}
+	spec.Features = s.filter.draw(spec.Seed, preferred)
+	spec.Life = cmp.Or(s.life, drawLife(spec.Seed, spec.Features))
+	spec.AwaitsHolds = !testing.Short() && randomStream(spec.Seed, "holds").IntN(100) == 0
+	t.Logf("to repeat: %s", spec.command())
+
+	dir := t.TempDir()
+	result, err := spec.execute(t.Context(), dir, t.Output())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if number <= s.twice && replay.Available() {
+		if got, want := tryRun(t.Context(), t, spec).fingerprint(), result.fingerprint(); got != want {
+			t.Errorf("the replay differs:\ngot  %s\nwant %s", got, want)
+			s.failures.add(differentReplays, failure{spec: spec})
+		} else {
+			t.Log("the replay is equal")
+		}
+	}
+
+	s.summary.Add(result.Counts, len(result.Causes) > 0)
+	s.reach.add(spec.Features, &activity{windows: result.Windows, paths: result.Paths})
+	if len(result.Causes) == 0 {
+		return
+	}
+
+	t.Fail()
+	kept := results.Run{Name: fmt.Sprintf("virtual-%d", spec.Seed), Command: spec.command(), Files: result.Files}
+	for kind, cause := range result.Causes {
+		if s.failures.add(kind, failure{spec, cause}) <= maxKeptRuns {
+			kept.Dirs = []string{filepath.Join(dir, clusterDir)}
+		}
+	}
+	results.KeepFailure(t, kept)
+}
+
 // drawLife returns for how long faults occur.
-func (s *swarm) drawLife() time.Duration {
-	life := shortRunTime * time.Duration(oneOf(s.random("life"), 1, 1, 1, 1, 1, 1, 1, 3))
-	for _, name := range s.features {
+func drawLife(seed uint64, drawn []string) time.Duration {
+	life := shortRunTime * time.Duration(oneOf(randomStream(seed, "life"), 1, 1, 1, 1, 1, 1, 1, 3))
+	for _, name := range drawn {
 		life = max(life, features[name].minLife)
 	}
 	return life
@@ -145,65 +216,4 @@ func durationFromEnv(t *testing.T, name string) time.Duration {
 		t.Fatalf("%s: %v", name, err)
 	}
 	return d
-}
-
-// runAndCheck runs the cluster in a bubble, and then checks the recorded histories.
-func (s *swarm) runAndCheck(summary *results.Summary, failures *failedRuns) {
-	t := s.t
-	s.config = s.baseConfig(t.TempDir())
-	s.recorder.OnServed = s.active
-	for _, name := range s.features {
-		if configure := features[name].configure; configure != nil {
-			configure(s)
-		}
-	}
-	s.drawSchedule()
-	t.Log(s)
-
-	// A failure in the bubble ends the test, so conclude the run in a deferred call.
-	defer func() {
-		s.conclude(t, failures)
-		summary.Add(s.elapsed, &s.recorder, s.faultCounts, t.Failed())
-	}()
-	run := s.filesToKeep()
-	defer results.KeepCommand(t, run)()
-	func() {
-		defer s.clock.exitIfStuck(stuckLimit, s.faultTime+holdTimeout+s.scaled(time.Hour), run.Command)()
-		synctest.Test(t, s.run)
-	}()
-	s.t = t
-
-	s.report(errors.Join(check.Registers(s.recorder.Ops(), checkTimeout), cycles.Check(s.recorder.Txns()), s.identities.Check()))
-	for _, check := range s.historyChecks {
-		s.report(check())
-	}
-	s.checkOnlyInjectedCorruption()
-	s.noteRareMessages()
-	t.Logf("clients ran for %v of %d virtual seconds", s.elapsed.Round(time.Second), s.clock.seconds.Load())
-}
-
-// filesToKeep returns what to keep if the run fails.
-func (s *swarm) filesToKeep() results.Run {
-	dirs := []string{s.config.Dir}
-	for _, name := range slices.Sorted(maps.Keys(s.config.Disks)) {
-		dirs = append(dirs, s.config.Disks[name].Dir())
-	}
-
-	files := map[string]string{
-		"configuration": s.String(),
-		"registers":     history.FormatLines(s.recorder.Ops()),
-		"lists":         history.FormatLines(s.recorder.Txns()),
-		"schedule":      fmt.Sprintf("relative to %v:\n%v", s.scheduleStart, s.schedule),
-	}
-	for name, content := range s.files {
-		files[name] = content.String()
-	}
-
-	return results.Run{
-		Name: fmt.Sprintf("virtual-%d", s.seed),
-		Command: fmt.Sprintf("SEED=%d LIFE=%v FEATURES=%s go test -tags invariants ./test/integration/sim -run '^TestFaults$' -v",
-			s.seed, s.faultTime, strings.Join(s.features, ",")),
-		Files: files,
-		Dirs:  dirs,
-	}
 }

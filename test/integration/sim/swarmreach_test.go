@@ -258,7 +258,9 @@ func TestSuggestionsReachAllPairs(t *testing.T) {
 
 // report logs the reach. If complete is set, the test fails for each pair or path that no run reached.
 func (r *reach) report(t *testing.T, complete bool) {
-	for kind, counts := range map[string]map[string]int{"feature pairs": r.pairs, "rare paths": r.paths} {
+	countsByKind := map[string]map[string]int{"feature pairs": r.pairs, "rare paths": r.paths}
+	for _, kind := range slices.Sorted(maps.Keys(countsByKind)) {
+		counts := countsByKind[kind]
 		var reached, missed []string
 		for _, name := range slices.Sorted(maps.Keys(counts)) {
 			if counts[name] == 0 {

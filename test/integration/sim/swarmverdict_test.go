@@ -6,16 +6,18 @@ import (
 	"strings"
 	"sync"
 	"testing"
-
-	"github.com/kvd-io/kvd/test/harness/results"
 )
 
 // Kinds of failed runs. A run can be of several kinds.
 const (
 	safetyViolations = "safety violations"
 	missedBounds     = "missed bounds"
-	otherFailures    = "other failures" // such as a node that does not start
+	otherFailures    = "other failures"    // such as a node that does not start
+	differentReplays = "different replays" // see TWICE
 )
+
+// failureKinds has the kinds that the process of a run reports.
+var failureKinds = []string{safetyViolations, missedBounds, otherFailures}
 
 const (
 	// maxLoggedMisses bounds the output of a run, because one stall can delay thousands of calls.
@@ -58,67 +60,62 @@ func (s *swarm) reportMiss(err error) {
 	}
 }
 
-// conclude reports the verdict after the cluster has stopped, and saves the files of a failed run.
-func (s *swarm) conclude(t *testing.T, failures *failedRuns) {
-	v := &s.verdict
-	if !t.Failed() && len(v.misses) == 0 {
-		return
-	}
-
-	run := s.filesToKeep()
-	keepsData := false
-	add := func(kind string, cause error) {
-		count := failures.add(kind, withCause(run.Command, cause))
-		keepsData = keepsData || count <= maxKeptRuns
-	}
+// causes returns the first error of each kind. failed is whether the run's test has failed.
+func (v *verdict) causes(failed bool) map[string]string {
+	causes := make(map[string]string)
 	if v.violation != nil {
-		add(safetyViolations, v.violation)
-	} else if t.Failed() {
-		add(otherFailures, nil)
+		causes[safetyViolations] = v.violation.Error()
+	} else if failed {
+		causes[otherFailures] = ""
 	}
 	if len(v.misses) > 0 {
-		add(missedBounds, v.misses[0])
+		causes[missedBounds] = v.misses[0].Error()
 	}
-	for _, err := range v.misses {
-		t.Errorf("progress violation: %v", err)
-	}
-
-	if !keepsData {
-		run.Dirs = nil
-	}
-	results.KeepFailure(t, run)
+	return causes
 }
 
-// withCause adds a shell comment to a command. A rerun may well pass, and CI systems may keep only the end of a long log.
-func withCause(command string, cause error) string {
-	if cause == nil {
-		return command
-	}
-	return fmt.Sprintf("%s\n# %.500q", command, cause)
+// failure is a failed run.
+type failure struct {
+	spec  runSpec
+	cause string // empty if only the log has it
 }
 
-// failedRuns has the commands that repeat the failed runs of a search. It is safe for concurrent use.
+// String returns the command of the run, with the cause as a shell comment, because CI systems may keep only the end of a long log.
+func (f failure) String() string {
+	if f.cause == "" {
+		return f.spec.command()
+	}
+	return fmt.Sprintf("%s\n# %.500q", f.spec.command(), f.cause)
+}
+
+// failedRuns has the failed runs of a search. Only add is safe for concurrent use.
 type failedRuns struct {
-	mu       sync.Mutex
-	commands map[string][]string // by kind
+	mu     sync.Mutex
+	byKind map[string][]failure
 }
 
 // add returns the number of runs of this kind.
-func (f *failedRuns) add(kind, command string) int {
+func (f *failedRuns) add(kind string, run failure) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.commands == nil {
-		f.commands = make(map[string][]string)
+	if f.byKind == nil {
+		f.byKind = make(map[string][]failure)
 	}
-	f.commands[kind] = append(f.commands[kind], command)
-	fmt.Printf("run with %s: %s\n", kind, command) // a later panic would lose the list
-	return len(f.commands[kind])
+	f.byKind[kind] = append(f.byKind[kind], run)
+	fmt.Printf("run with %s: %v\n", kind, run) // an interrupted search would lose the list
+	return len(f.byKind[kind])
 }
 
 func (f *failedRuns) log(t *testing.T) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, kind := range []string{safetyViolations, missedBounds, otherFailures} {
-		t.Logf("runs with %s: %d\n%s", kind, len(f.commands[kind]), strings.Join(f.commands[kind], "\n"))
+	kinds := failureKinds
+	if len(f.byKind[differentReplays]) > 0 {
+		kinds = append([]string{differentReplays}, kinds...)
+	}
+	for _, kind := range kinds {
+		var list strings.Builder
+		for _, run := range f.byKind[kind] {
+			fmt.Fprintf(&list, "\n%v", run)
+		}
+		t.Logf("runs with %s: %d%s", kind, len(f.byKind[kind]), &list)
 	}
 }
