@@ -122,7 +122,7 @@ func (d *delays) collect(ctx context.Context, own *peerpb.DelayReport, peers []s
 	return reports
 }
 
-// fetch returns the report of a peer. If the peer sends none, as before version 1.4, it is assumed to have the network and
+// fetch returns the report of a peer. If the request fails, the peer is assumed to have the network and
 // CPU of this node, and the disk that its responses to appends show. Without such responses, fetch returns nil.
 func (d *delays) fetch(ctx context.Context, own *peerpb.DelayReport, peer string) *peerpb.DelayReport {
 	report := new(peerpb.DelayReport)

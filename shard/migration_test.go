@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/test/harness/memnet"
@@ -115,6 +116,31 @@ func TestMigration(t *testing.T) {
 	}
 }
 
+// TestUnfinalizedClusterAwaitsOperator: while a node runs the previous release, whose upgrade was never finalized, the new nodes
+// leave the level alone and say what to do. The operator can finalize that upgrade through any of them.
+func TestUnfinalizedClusterAwaitsOperator(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		upgrade := c.startOld(level.Oldest - 1)
+		upgrade("n1", "n2")
+		c.close("n3")
+		time.Sleep(30 * time.Second)
+		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = level.Oldest })
+		time.Sleep(time.Minute)
+
+		n1 := c.nodes["n1"]
+		if got := n1.Map().FeatureLevel; got != level.Oldest-1 {
+			t.Fatalf("got level %d without a command from the operator, want %d", got, level.Oldest-1)
+		}
+		wantAdvice(t, n1.Ready(), "never finalized. Run `kvctl upgrade finish`")
+
+		if got, err := n1.FinishUpgrade(t.Context()); got != level.Oldest || err != nil {
+			t.Fatalf("got level %d and %v, want level %d", got, err, level.Oldest)
+		}
+		c.waitUntil(time.Minute, n1.Ready)
+		c.put(1, c.keyInShard(1, 0), []byte("v"))
+	})
+}
+
 // checkOldEntries fails the test if a replica's log has an entry that the first release could not apply.
 func checkOldEntries(t *testing.T, r *Replica) {
 	t.Helper()
@@ -160,7 +186,7 @@ func TestMigrationWithoutLostNode(t *testing.T) {
 				for _, n := range c.nodes {
 					wantAdvice(t, n.Ready(), "`kvctl upgrade finish --without n3`")
 				}
-				if err := c.nodes["n1"].FinishUpgrade(t.Context(), "n3"); err != nil {
+				if _, err := c.nodes["n1"].FinishUpgrade(t.Context(), "n3"); err != nil {
 					t.Fatal(err)
 				}
 				c.waitUntil(2*time.Minute, c.checkSettled)

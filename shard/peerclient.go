@@ -352,10 +352,9 @@ func (c *peerClient) serveShard(
 	ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest,
 ) (*peerpb.ShardReply, error) {
 	if !r.Recovered() { // some of its slots may belong to another shard
-		switch op := req.Op.(type) {
-		case *peerpb.ShardRequest_Round:
-			// Decline only the prepares, because the recovery may be waiting for the resolves.
-			op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}
+		switch req.Op.(type) {
+		case *peerpb.ShardRequest_Round: // declines the prepares, which the coordinator then sends individually
+			return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: &peerpb.RoundReply{}}}, nil
 		case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_TxnResults,
 			*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_LeaseDrop:
 			return nil, r.NotLeader()

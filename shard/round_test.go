@@ -48,7 +48,7 @@ func TestRoundDuringRecovery(t *testing.T) {
 	})
 }
 
-// A round to a removed shard confirms its resolves and declines its prepares.
+// A round to a removed shard declines its prepares.
 func TestRoundToRemovedShard(t *testing.T) {
 	reply, err := responseOfRemovedShard(3, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: &peerpb.RoundRequest{PrepareLatches: []uint64{0}}}})
 	if err != nil || reply.GetRound() == nil || len(reply.GetRound().Prepares) != 0 {

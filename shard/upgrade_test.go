@@ -40,10 +40,10 @@ func TestFinishUpgrade(t *testing.T) {
 		c.close("n3")
 		c.editMap(func(m *kvdpb.ClusterMap) {
 			n := meta.NodeByID(m, "n3")
-			n.FeatureLevel, n.Version = level.Oldest, "v1.4"
+			n.FeatureLevel, n.Version = level.Oldest, "v1.5"
 		})
-		err := c.nodes["n1"].FinishUpgrade(t.Context())
-		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v1.4") || strings.Contains(err.Error(), "n2") {
+		_, err := c.nodes["n1"].FinishUpgrade(t.Context())
+		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v1.5") || strings.Contains(err.Error(), "n2") {
 			t.Errorf("finished while n3 has the old release: %v", err)
 		}
 
@@ -57,7 +57,7 @@ func TestFinishUpgrade(t *testing.T) {
 		})
 
 		for _, name := range c.names {
-			if err := c.nodes[name].FinishUpgrade(t.Context()); err != nil {
+			if _, err := c.nodes[name].FinishUpgrade(t.Context()); err != nil {
 				t.Errorf("finish at %s: %v", name, err)
 			}
 		}
@@ -85,7 +85,7 @@ func TestFinishByOldView(t *testing.T) {
 		old := proto.CloneOf(node.Map().ClusterMap)
 		meta.NodeByID(old, late).FeatureLevel = level.Oldest
 		node.clusterMap.Set(meta.NewMap(old))
-		if err := node.FinishUpgrade(t.Context()); err != nil {
+		if _, err := node.FinishUpgrade(t.Context()); err != nil {
 			t.Error(err)
 		}
 	})
@@ -103,7 +103,10 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 
 		c.close("n4")
 		n1 := c.nodes["n1"]
-		c.waitUntil(time.Minute, func() error { return n1.FinishUpgrade(t.Context()) }) // once n1 has received n4's feature level
+		c.waitUntil(time.Minute, func() error { // until n1 has received n4's feature level
+			_, err := n1.FinishUpgrade(t.Context())
+			return err
+		})
 		wish := func(state kvdpb.Wish_State) {
 			if _, err := n1.SetDesiredState(t.Context(), []string{"n4"}, state, false); err != nil {
 				t.Fatal(err)

@@ -1,5 +1,5 @@
 // Package release defines the kvd version, so that every build reports it without a git tag or linker flags, and
-// identifies the commit of a build.
+// identifies the commit of a build. It also lists the earlier releases.
 package release
 
 import (

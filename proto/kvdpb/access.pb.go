@@ -251,17 +251,16 @@ type AccessState struct {
 	LastUser uint64                 `protobuf:"varint,3,opt,name=last_user,json=lastUser,proto3" json:"last_user,omitempty"` // The highest user ID assigned so far.
 	Changes  uint64                 `protobuf:"varint,4,opt,name=changes,proto3" json:"changes,omitempty"`                   // Incremented on every permission change.
 	Recent   []uint64               `protobuf:"fixed64,5,rep,packed,name=recent,proto3" json:"recent,omitempty"`             // The IDs of recent changes, oldest first.
-	// Only administrators can write or acquire locks. Unless authentication is enabled, only mirrors can, which requires
-	// feature level 9.
+	// Only administrators can write or acquire locks. Unless authentication is enabled, only mirrors can.
 	ReadOnly        bool          `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	Quotas          []*Quota      `protobuf:"bytes,7,rep,name=quotas,proto3" json:"quotas,omitempty"`                                           // Sorted by prefix.
 	Demoted         bool          `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors.
 	AwaitingRestore bool          `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap.
 	UsersRestored   bool          `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // The users of a backup have been added, and the restore of its keys is not complete.
 	Switchover      *Switchover   `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared.
-	Standby         bool          `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                       // Extends read_only to administrators and leases, except for mirrors. Requires feature level 9.
+	Standby         bool          `protobuf:"varint,12,opt,name=standby,proto3" json:"standby,omitempty"`                                       // Extends read_only to administrators and leases, except for mirrors.
 	Sync            *StandbySync  `protobuf:"bytes,13,opt,name=sync,proto3" json:"sync,omitempty"`                                              // The latest sync of a standby, until read_only is cleared. Requires feature level 10.
-	Deleted         *DeletedNames `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`                                        // Requires feature level 9.
+	Deleted         *DeletedNames `protobuf:"bytes,20,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1475,7 +1474,7 @@ type AccessRecords struct {
 	Tokens        []*Token               `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
 	Policy        *Policy                `protobuf:"bytes,5,opt,name=policy,proto3" json:"policy,omitempty"` // The placement policy. Set only in backups.
 	Spaces        []*Space               `protobuf:"bytes,6,rep,name=spaces,proto3" json:"spaces,omitempty"` // The named etcd keyspaces. Set only in backups.
-	Merge         bool                   `protobuf:"varint,7,opt,name=merge,proto3" json:"merge,omitempty"`  // Makes a restore keep the cluster's own users and roles. Requires feature level 9.
+	Merge         bool                   `protobuf:"varint,7,opt,name=merge,proto3" json:"merge,omitempty"`  // Makes a restore keep the cluster's own users and roles.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -4642,7 +4642,6 @@ func (*ResolveReply) Descriptor() ([]byte, []int) {
 // RoundRequest carries prepares, which the participant proposes as one group.
 type RoundRequest struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	Resolve        *ResolveRequest        `protobuf:"bytes,1,opt,name=resolve,proto3" json:"resolve,omitempty"`                                              // sent only by 1.4; executed before the prepares
 	Prepares       []byte                 `protobuf:"bytes,2,opt,name=prepares,proto3" json:"prepares,omitempty"`                                            // a kvd.log.v1.Group of Prepare commands
 	PrepareLatches []uint64               `protobuf:"fixed64,3,rep,packed,name=prepare_latches,json=prepareLatches,proto3" json:"prepare_latches,omitempty"` // for each prepare: the transaction's own latch, or 0
 	unknownFields  protoimpl.UnknownFields
@@ -4679,13 +4678,6 @@ func (*RoundRequest) Descriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
 }
 
-func (x *RoundRequest) GetResolve() *ResolveRequest {
-	if x != nil {
-		return x.Resolve
-	}
-	return nil
-}
-
 func (x *RoundRequest) GetPrepares() []byte {
 	if x != nil {
 		return x.Prepares
@@ -4700,7 +4692,7 @@ func (x *RoundRequest) GetPrepareLatches() []uint64 {
 	return nil
 }
 
-// RoundReply confirms all resolves of a round.
+// RoundReply has the votes of a participant.
 type RoundReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One reply per prepare, or none if the participant declined them all.
@@ -5593,7 +5585,7 @@ type IntegrityReply struct {
 	State        IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
 	Number       uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                                  // number of the replica
 	LastIndex    uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`           // the end of its log
-	AppliedIndex uint64                 `protobuf:"varint,12,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // the last entry that a copy of its data file would include; 0 from nodes before 1.4
+	AppliedIndex uint64                 `protobuf:"varint,12,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"` // the last entry that a copy of its data file would include
 	Stopping     bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                              // the node is about to be closed
 	NeededIndex  uint64                 `protobuf:"varint,11,opt,name=needed_index,json=neededIndex,proto3" json:"needed_index,omitempty"`    // for STATE_CORRUPT: see OpenCopy.min_index; the maximum if it needs a leader, 0 if not known yet
 	// For OpenCopy.
@@ -6244,11 +6236,10 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\bresolves\x18\x01 \x03(\v2\x13.kvd.log.v1.ResolveR\bresolves\x12%\n" +
 	"\x0eclient_latches\x18\x02 \x03(\x06R\rclientLatches\x12\x12\n" +
 	"\x04lazy\x18\x03 \x01(\bR\x04lazy\"\x0e\n" +
-	"\fResolveReply\"\x8a\x01\n" +
-	"\fRoundRequest\x125\n" +
-	"\aresolve\x18\x01 \x01(\v2\x1b.kvd.peer.v1.ResolveRequestR\aresolve\x12\x1a\n" +
+	"\fResolveReply\"Y\n" +
+	"\fRoundRequest\x12\x1a\n" +
 	"\bprepares\x18\x02 \x01(\fR\bprepares\x12'\n" +
-	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatches\"I\n" +
+	"\x0fprepare_latches\x18\x03 \x03(\x06R\x0eprepareLatchesJ\x04\b\x01\x10\x02\"I\n" +
 	"\n" +
 	"RoundReply\x125\n" +
 	"\bprepares\x18\x01 \x03(\v2\x19.kvd.peer.v1.PrepareReplyR\bpreparesJ\x04\b\x02\x10\x03\"\x9d\x01\n" +
@@ -6539,27 +6530,26 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	94,  // 62: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
 	95,  // 63: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
 	96,  // 64: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	52,  // 65: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	51,  // 66: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	97,  // 67: kvd.peer.v1.TurnRequest.age:type_name -> kvd.log.v1.Age
-	57,  // 68: kvd.peer.v1.TurnRequest.accesses:type_name -> kvd.peer.v1.LatchAccess
-	98,  // 69: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	61,  // 70: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	99,  // 71: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	100, // 72: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	65,  // 73: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
-	66,  // 74: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
-	67,  // 75: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
-	68,  // 76: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
-	1,   // 77: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
-	71,  // 78: kvd.peer.v1.DelayReport.mean:type_name -> kvd.peer.v1.Delays
-	71,  // 79: kvd.peer.v1.DelayReport.sustained:type_name -> kvd.peer.v1.Delays
-	72,  // 80: kvd.peer.v1.Delays.round_trip_ns:type_name -> kvd.peer.v1.Delays.RoundTripNsEntry
-	81,  // [81:81] is the sub-list for method output_type
-	81,  // [81:81] is the sub-list for method input_type
-	81,  // [81:81] is the sub-list for extension type_name
-	81,  // [81:81] is the sub-list for extension extendee
-	0,   // [0:81] is the sub-list for field type_name
+	51,  // 65: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	97,  // 66: kvd.peer.v1.TurnRequest.age:type_name -> kvd.log.v1.Age
+	57,  // 67: kvd.peer.v1.TurnRequest.accesses:type_name -> kvd.peer.v1.LatchAccess
+	98,  // 68: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	61,  // 69: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	99,  // 70: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	100, // 71: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	65,  // 72: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	66,  // 73: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	67,  // 74: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	68,  // 75: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	1,   // 76: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
+	71,  // 77: kvd.peer.v1.DelayReport.mean:type_name -> kvd.peer.v1.Delays
+	71,  // 78: kvd.peer.v1.DelayReport.sustained:type_name -> kvd.peer.v1.Delays
+	72,  // 79: kvd.peer.v1.Delays.round_trip_ns:type_name -> kvd.peer.v1.Delays.RoundTripNsEntry
+	80,  // [80:80] is the sub-list for method output_type
+	80,  // [80:80] is the sub-list for method input_type
+	80,  // [80:80] is the sub-list for extension type_name
+	80,  // [80:80] is the sub-list for extension extendee
+	0,   // [0:80] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/shard/access"
 )
 
@@ -145,23 +144,5 @@ func TestDeletedNamesAreBounded(t *testing.T) {
 	s.wantOnlyNewCertificates(secure.Identity{Names: []string{dropped}})
 	if _, err := s.rules().UserByCertificate(secure.Identity{User: "bob"}, now.Add(-time.Hour)); err != nil {
 		t.Errorf("an old certificate of an existing user: %v", err)
-	}
-}
-
-// TestDeletedNamesNeedLevel: no deletion is recorded or adopted while a node of 1.4 could ignore it.
-func TestDeletedNamesNeedLevel(t *testing.T) {
-	afterDeletion := withoutAlex(t).load().Backup()
-	for _, change := range []*kvdpb.AccessChange{deleteUser("alex"), restoreFrom(afterDeletion), replaceWith(afterDeletion, newRecordStore(t))} {
-		if err := access.CheckLevel(change, level.Oldest); err == nil {
-			t.Errorf("%v is accepted at level %d", change, level.Oldest)
-		}
-		if err := access.CheckLevel(change, level.DeletedNames); err != nil {
-			t.Errorf("%v: %v", change, err)
-		}
-	}
-	for _, change := range []*kvdpb.AccessChange{disable("alex", true), deleteUser(access.Anonymous), restoreFrom(new(kvdpb.AccessRecords))} {
-		if err := access.CheckLevel(change, level.Oldest); err != nil {
-			t.Errorf("%v: %v", change, err)
-		}
 	}
 }

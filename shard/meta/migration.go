@@ -2,7 +2,10 @@ package meta
 
 import (
 	"fmt"
+	"slices"
 
+	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
@@ -12,7 +15,10 @@ import (
 //  1. Its data replicas vote and apply entries, but do not lead. Nodes that still run their old release go on serving.
 //  2. The meta shard has a leader, which accepts only the requests that servesBeforeMigration lists. Its entries lack the fields
 //     that old nodes cannot apply, so every node can still be rolled back.
-//  3. Once the map shows that all nodes support level.Oldest, any of them raises the cluster to it.
+//  3. Once the map shows that all nodes run this release, any of them raises the cluster to level.Oldest.
+//
+// Nodes of the previous release support level.Oldest too, but their operator may still want to roll them back. So while there are
+// any, only `kvctl upgrade finish` raises the level.
 //
 // The state machine never reads the level, so the old entries in the logs replay as they always have.
 
@@ -28,9 +34,19 @@ func (m *Map) CheckMigrated(alive func(node string) bool) error {
 
 	state := fmt.Sprintf("the cluster is at feature level %d, which this release has to raise before it serves", m.FeatureLevel)
 	if err := CheckUpgrade(m.ClusterMap, level.Oldest, nil /* without */, alive); err != nil {
-		return Reject(fmt.Sprintf("%s, and %v. To upgrade without downtime, roll back and upgrade to 1.4 first", state, err))
+		return Reject(fmt.Sprintf("%s, and %v. To upgrade without downtime, roll back, and first upgrade to %s and finalize that",
+			state, err, release.Previous))
+	}
+	if !m.MigratesItself() {
+		return Reject(fmt.Sprintf("%s: the upgrade to %s was never finalized. Run `kvctl upgrade finish`, which rules out a rollback to "+
+			"an earlier release, or start all nodes with this release", state, release.Previous))
 	}
 	return Reject(state + ": that takes seconds once most nodes are running")
+}
+
+// MigratesItself reports whether all nodes have run this release, so that they raise the level without the operator.
+func (m *Map) MigratesItself() bool {
+	return !slices.ContainsFunc(m.Nodes, func(n *kvdpb.Node) bool { return n.FeatureLevel <= level.Oldest })
 }
 
 // servesBeforeMigration reports whether a request only reads, records progress, or leads to the migration. An old node could

@@ -157,7 +157,7 @@ func (p *promotion) visibilityTimer(prefix queue.Prefix) string {
 	return ""
 }
 
-// isOvertaken reports whether a released producer, which ignores next jobs, has pushed a job under the name since. That one wins.
+// isOvertaken reports whether the name has got another job since, which wins. Producers that predate next jobs have stored such jobs.
 func (p *promotion) isOvertaken() bool {
 	return p.current.ID != "" && queue.PushID(queue.PositionOf(p.current.ID)) != p.next.After
 }

@@ -308,37 +308,6 @@ func TestRoundOnFullDisk(t *testing.T) {
 	})
 }
 
-// A participant executes the resolves that an anchor on 1.4 sends in a round, even if it declines the prepares.
-func TestRoundWithResolves(t *testing.T) {
-	withShards(t, func(t *testing.T, s *shards) {
-		send := func(i int, resolves ...*logpb.Resolve) (*logpb.TxnID, []*peerpb.PrepareReply) {
-			prepare := &logpb.Prepare{Id: fsm.TxnID{AnchorShard: 1, Term: 1, Seq: uint64(i + 1)}.PB(), Age: new(logpb.Age), Txn: s.txnOn(i).Parts[2]}
-			group, _ := (&logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Prepare{Prepare: prepare}}}}).MarshalVT()
-			req := &peerpb.RoundRequest{Resolve: &peerpb.ResolveRequest{Resolves: resolves}, Prepares: group, PrepareLatches: []uint64{0}}
-			reply, err := s.coordinators[2].serveRound(t.Context(), req)
-			if err != nil {
-				t.Fatal(err)
-			}
-			return prepare.Id, reply.Prepares
-		}
-
-		id, replies := send(0)
-		for i, isFull := range []bool{false, true} {
-			if len(replies) != 1 || fsm.Code(replies[0].Code) != fsm.OK {
-				t.Fatalf("got %v for prepare %d, want it to succeed", replies, i)
-			}
-			s.replica(2).diskFull.Store(isFull)
-			id, replies = send(i+1, &logpb.Resolve{Id: id, Committed: true, Revision: replies[0].Revision + 1})
-			if got := s.Shard(2).Get(t, s.KeyOnShard(2, i)); got != "x" {
-				t.Errorf("key %d of shard 2 is %q after its resolve, want x", i, got)
-			}
-		}
-		if len(replies) != 0 {
-			t.Errorf("got %v on a full disk, want the prepare to be declined", replies)
-		}
-	})
-}
-
 // A malformed round is rejected before it reaches the log.
 func TestMalformedRound(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {

@@ -16,7 +16,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/internal/release"
 )
 
 // maxLineLength is the maximum length of a line in characters.
@@ -68,10 +68,10 @@ func TestDocRules(t *testing.T) {
 		{"docs/internals/benchmarks.md", "It was slower on 2026-12-20.", "2026-12-20"},
 		{"README.md", "Measured on 2026-12-20.", "2026-12-20"},
 		{"README.md", "As of December 2026.", "December 2026"},
-		{"README.md", "Released is " + cluster.Releases[0] + ".", cluster.Releases[0]},
+		{"README.md", "Released is " + release.All[0].Commit + ".", release.All[0].Commit},
 		{"README.md", "Fixed in 0ca7959.", "0ca7959"},
 		{"docs/internals/formats.md", "| 0ca7959 | 0 |", "0ca7959"},
-		{"docs/internals/formats.md", "| " + cluster.Releases[0] + " | 0 |", ""},
+		{"docs/internals/formats.md", "| " + release.All[0].Commit + " | 0 |", ""},
 		{"README.md", "Revision 892740489347072, defaced.", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --ca cluster.crt --token-file my.token status", ""},
 		{"README.md", "kvctl --endpoints 10.1.0.1 --token-file my.token status", "no --ca"},
@@ -187,7 +187,9 @@ var hashPattern = regexp.MustCompile(`\b[0-9a-f]{7,40}\b`)
 
 // checkHashes accepts only released commits, and only in the table of releases.
 func checkHashes(_ *repository, p page, line string) []string {
-	if row := tableCells(line); p.path == "docs/internals/formats.md" && len(row) > 0 && slices.Contains(cluster.Releases, row[0]) {
+	row := tableCells(line)
+	beginsRow := func(r release.Release) bool { return len(row) > 0 && row[0] == r.Commit }
+	if p.path == "docs/internals/formats.md" && slices.ContainsFunc(release.All, beginsRow) {
 		return nil
 	}
 	return slices.DeleteFunc(hashPattern.FindAllString(line, -1), func(s string) bool {

@@ -1,6 +1,7 @@
 package arch
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -9,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // TestVersionsAgree: the chart, the manifests, the image, the packages and the manual have the version in the source.
@@ -98,5 +100,30 @@ func TestCommitScript(t *testing.T) {
 		if want := strings.Replace(c.want, "HASH", hash, 1); got != want {
 			t.Errorf("%s: got %q, want %q", c.name, got, want)
 		}
+	}
+}
+
+// TestPreviousReleaseAgrees: the feature levels, the chart and the table of formats follow the table of releases.
+func TestPreviousReleaseAgrees(t *testing.T) {
+	if level.Oldest != release.Previous.Level {
+		t.Errorf("level.Oldest is %d, want %d, the level of release %s", level.Oldest, release.Previous.Level, release.Previous)
+	}
+	// Nodes and clients tell the previous release from this one by its level.
+	if level.Newest != level.Oldest+1 {
+		t.Errorf("level.Newest is %d, want %d", level.Newest, level.Oldest+1)
+	}
+
+	wantText := func(file, want string) {
+		text, err := os.ReadFile("../../" + file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !strings.Contains(string(text), want) {
+			t.Errorf("%s lacks %s", file, want)
+		}
+	}
+	wantText("deploy/helm/kvd/templates/_helpers.tpl", fmt.Sprintf(`"kvd.previousRelease" -}}%s{{`, release.Previous))
+	for _, r := range release.All {
+		wantText("docs/internals/formats.md", fmt.Sprintf("| %s | %s | %d |", r.Commit, r.Version, r.Level))
 	}
 }

@@ -1,6 +1,6 @@
 package main
 
-// migrationBugs are the bugs that this tool plants in the migration of a cluster from before level 8.
+// migrationBugs are the bugs that this tool plants in the migration of a cluster from below level.Oldest.
 var migrationBugs = []bug{
 	{"leads-before-migration", "A data replica writes entries that old nodes cannot apply.",
 		testRun{pkg: "shard", pattern: "^TestMigration$", wantMessage: "before the migration"}, []edit{{"shard/replica", `
@@ -18,7 +18,11 @@ var migrationBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestMigration$", wantMessage: "data file of format"}, []edit{{"shard/replica", `
 			- if r.awaitMigration(ctx) != nil {
 			+ if !BUG && r.awaitMigration(ctx) != nil {`}}},
-	{"stale-read-before-migration", "A node serves stale reads below level 8.",
+	{"finalizes-unasked", "The first new node finalizes the upgrade to the previous release, which ends its rollback.",
+		testRun{pkg: "shard", pattern: "^TestUnfinalizedClusterAwaitsOperator$", wantMessage: "without a command"}, []edit{{"shard", `
+			- if !m.MigratesItself() {
+			+ if !m.MigratesItself() && !BUG {`}}},
+	{"stale-read-before-migration", "A node serves stale reads below level.Oldest.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestNothingIsServedBeforeMigration$", wantMessage: "want the next step"},
 		[]edit{{"server/internal/grpcapi", `
 			- case !m.IsMigrated():

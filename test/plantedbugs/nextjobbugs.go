@@ -17,7 +17,7 @@ var nextJobBugs = []bug{
 	{"promotion-unguarded", "A promotion commits although its next job was canceled or replaced meanwhile.", nextJobsSwarm, []edit{{"shard/queues", `
 			  requireRevision := func(key string, modRevision uint64) {
 			+ if BUG { return }`}}},
-	{"promotion-overtakes-later-push", "A next job replaces the job that a producer of 1.4 has pushed after it.",
+	{"promotion-overtakes-later-push", "A next job replaces the job that has overtaken it.",
 		jobTest("TestUnpromotedJob", `popped "next"`), []edit{{"shard/queues", `
 			- return p.current.ID != "" && queue.PushID(queue.PositionOf(p.current.ID)) != p.next.After
 			+ return p.current.ID != "" && queue.PushID(queue.PositionOf(p.current.ID)) != p.next.After && !BUG`}}},

@@ -42,8 +42,8 @@ var protectionBugs = []bug{
 			+ if err := l.file.reopen(); err != nil && !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) && !BUG {`}}},
 	{"roll-from-old-release", "The chart's hook allows a rolling update that stalls at the first pod.",
 		testRun{pkg: "cmd/kvctl/internal/cluster", pattern: "^TestPrepareRejectsOldNodes$"}, []edit{{"cmd/kvctl/internal/cluster", `
-			- if clusterMap.FeatureLevel < level.Oldest && node.FeatureLevel < level.Oldest {
-			+ if clusterMap.FeatureLevel < level.Oldest && node.FeatureLevel < level.Oldest && !BUG {`}}},
+			- case node.FeatureLevel < level.Oldest:
+			+ case node.FeatureLevel < level.Oldest && !BUG:`}}},
 	{"unconfigured-package", "The package starts a node that has not been configured.",
 		testRun{pkg: "cmd/kvd", pattern: "^TestRequireSettings$"}, []edit{{"cmd/kvd", `
 			- if name != "data-dir" {

@@ -36,12 +36,9 @@ var roundBugs = []bug{
 		testRun{pkg: "shard/twophase", pattern: "^TestUnknownBatchStaysLive$", wantMessage: "intents, want 2"}, []edit{{"shard/twophase", `
 			- if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 			+ if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) && !BUG {`}}},
-	{"round-loses-resolves", "A participant confirms the resolves in a round of 1.4 without executing them.",
-		testRun{pkg: "shard/twophase", pattern: "^TestRoundWithResolves$", wantMessage: "after its resolve"}, []edit{{"shard/twophase", `
-			+ if BUG { req.Resolve = nil }
-			  if err := t.resolve(ctx, req.Resolve); err != nil {`}}},
 	{"round-during-recovery", "A shard that has lost its data prepares a round before it knows which slots it owns.",
 		testRun{pkg: "shard", pattern: "^TestRoundDuringRecovery$", wantMessage: "to one shard and"}, []edit{{"shard", `
 			+ if BUG { break }
-			  op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}`}}},
+			  return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: &peerpb.RoundReply{}}}, nil
+			  case *peerpb.ShardRequest_Prepare, *peerpb.ShardRequest_TxnResults,`}}},
 }

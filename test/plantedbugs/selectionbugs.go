@@ -8,16 +8,16 @@ var selectionBugs = []bug{
 			+ return store.KeyRange{Start: d.Start, End: d.End, SkipReserved: d.SkipReserved && !BUG}`}}},
 	{"node-trusts-scope", "Only clients apply the rule for reserved keys.",
 		jobTest("TestScopeOfPlainRequests", "a range without a scope has"), []edit{{"server/internal/grpcapi", `
-			- return scope == kvdpb.Scope_SCOPE_USER_KEYS || reserved.Hidden(start, end)
-			+ return scope == kvdpb.Scope_SCOPE_USER_KEYS || (reserved.Hidden(start, end) && !BUG)`}}},
-	{"released-backup-lacks-queues", "A backup or mirror with the kvctl of 1.4 misses the reserved keys.",
-		jobTest("TestScopeOfPlainRequests", "a range without a scope has"), []edit{{"server/internal/grpcapi", `
-			- return r.skips(start, end, scope) && !r.isUnawareClient(scope)
-			+ return r.skips(start, end, scope) && (!r.isUnawareClient(scope) || BUG)`}}},
+			- return scope == kvdpb.Scope_SCOPE_USER_KEYS || (scope != kvdpb.Scope_SCOPE_ALL_KEYS && reserved.Hidden(start, end))
+			+ return scope == kvdpb.Scope_SCOPE_USER_KEYS || (scope != kvdpb.Scope_SCOPE_ALL_KEYS && reserved.Hidden(start, end) && !BUG)`}}},
+	{"released-backup-lacks-queues", "A backup or mirror with a kvctl that predates scopes misses the reserved keys.",
+		jobTest("TestClientWithoutScopes", "want it rejected"), []edit{{"server/internal/grpcapi", `
+			- if version := authz.MetadataValue(ctx, authz.ClientVersionKey); version != "" {
+			+ if version := authz.MetadataValue(ctx, authz.ClientVersionKey); version != "" && !BUG {`}}},
 	{"empty-prefix-deletes-all", "A delete with an empty prefix erases the cluster.",
 		jobTest("TestScopeOfPlainRequests", "a delete without bounds"), []edit{{"server/internal/grpcapi", `
-			- if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS {
-			+ if r.enabled && len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS && !BUG {`}}},
+			- if len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS {
+			+ if len(start)+len(end) == 0 && scope != kvdpb.Scope_SCOPE_ALL_KEYS && !BUG {`}}},
 	{"put-hides-key", "A put stores a reserved key, which lists omit.",
 		testRun{pkg: "test/integration/client", pattern: "^TestWritesRejectReservedKeys$"}, []edit{{"client", `
 			- case !o.allowsReserved && reserved.Is([]byte(key)):

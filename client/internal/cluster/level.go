@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 )
@@ -30,12 +31,12 @@ func MigrationStep(clusterLevel int, supported map[string]int) (step string, isA
 	}
 
 	var behind []string
-	hasNewNode := false // nodes of 1.4 do not raise the level
+	hasPreviousNode := false // then the operator decides when to give up its rollback
 	for node, nodeLevel := range supported {
 		if nodeLevel < oldest {
 			behind = append(behind, node)
 		}
-		hasNewNode = hasNewNode || nodeLevel > oldest
+		hasPreviousNode = hasPreviousNode || nodeLevel == oldest
 	}
 	slices.Sort(behind)
 
@@ -45,8 +46,8 @@ func MigrationStep(clusterLevel int, supported map[string]int) (step string, isA
 		return state + fmt.Sprintf("stop all nodes and start them with this release (not upgraded: %s); "+
 			"if a node is permanently lost, then run 'kvctl upgrade finish --without NODE', or 'kvctl recover' if most are",
 			strings.Join(behind, ", ")), false
-	case !hasNewNode:
-		return state + "run 'kvctl upgrade finish'", false
+	case hasPreviousNode:
+		return state + "run 'kvctl upgrade finish' to finalize the upgrade to " + release.Previous.String(), false
 	}
 	return state + "the nodes raise it within seconds once most of them are running", true
 }

@@ -65,5 +65,5 @@ func (c *call) awaitAndRenew(ticket client.LockGrant, wait time.Duration) (grant
 	if err != nil {
 		return false, err
 	}
-	return granted || waitErr == nil, nil // a leader that runs 1.5 reports no grant in a renewal
+	return granted || waitErr == nil, nil // a leader without level.Evictions reports no grant in a renewal
 }

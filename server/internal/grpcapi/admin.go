@@ -8,7 +8,6 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/server/internal/authz"
-	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
@@ -90,12 +89,13 @@ func (s *clusterService) FinishUpgrade(ctx context.Context, req *kvdpb.FinishUpg
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	if err := s.shardNode.FinishUpgrade(ctx, req.Without...); err != nil {
+	reached, err := s.shardNode.FinishUpgrade(ctx, req.Without...)
+	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
 
 	// This node may not have the new map yet.
-	level := max(shard.FeatureLevel, s.shardNode.Map().FeatureLevel)
+	level := max(reached, s.shardNode.Map().FeatureLevel)
 	return &kvdpb.FinishUpgradeResponse{Header: s.responseHeader(0 /* shardID */), FeatureLevel: level}, nil
 }
 

@@ -60,6 +60,11 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		slots = nil // a range of the whole shard needs no filter, and can use cached counts
 	}
 
+	skipReserved, err := readSkips(ctx, req.Start, req.End, req.Scope)
+	if err != nil {
+		return r, err
+	}
+
 	prepareCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	rev, age, err := s.prepareRange(prepareCtx, r, req)
@@ -89,7 +94,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 			Reverse:      req.Reverse && !req.CountOnly,
 			KeysOnly:     req.KeysOnly,
 			CountOnly:    req.CountOnly,
-			SkipReserved: s.scopeRule(ctx).readSkips(req.Start, req.End, req.Scope),
+			SkipReserved: skipReserved,
 			Filter:       caller.ScanFilter(req.Start, req.End),
 		},
 	}

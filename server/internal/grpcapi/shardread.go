@@ -324,8 +324,14 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		Reverse:      op.Reverse,
 		KeysOnly:     op.KeysOnly,
 		Slots:        slots,
-		SkipReserved: len(op.Keys) == 0 && s.scopeRule(ctx).readSkips(op.Start, op.End, op.Scope),
 		Filter:       s.scanFilter(op),
+	}
+	if len(op.Keys) == 0 {
+		var err error
+		opts.SkipReserved, err = readSkips(ctx, op.Start, op.End, op.Scope)
+		if err != nil {
+			return err
+		}
 	}
 	if op.Limit > 0 {
 		opts.Limit = int(min(op.Limit, maxFirstPageKeys))

@@ -184,7 +184,11 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 		}
 	}
 
-	create.Scope = resolvedScope(w.scopeRule(ctx).readSkips(create.Start, create.End, create.Scope))
+	skipReserved, err := readSkips(ctx, create.Start, create.End, create.Scope)
+	if err != nil {
+		return err
+	}
+	create.Scope = resolvedScope(skipReserved)
 	w.authorized.Store(c)
 	if err := w.watches.CreateFilteredWatch(ctx, watchedShard{r, w.service}, h, create, w.queueFilter(c, create)); err != nil {
 		return err

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
@@ -66,7 +67,7 @@ func rerunInNamespaces(t *testing.T) {
 	for name, build := range map[string]func() string{
 		binEnv:         func() string { return cluster.Build(t) },
 		oldBinEnv:      func() string { return cluster.BuildAsReleased(t, oldCommit) },
-		releasedBinEnv: func() string { return cluster.BuildAsReleased(t, cluster.LatestRelease) },
+		releasedBinEnv: func() string { return cluster.BuildAsReleased(t, release.Previous.Commit) },
 	} {
 		bin := os.Getenv(name)
 		if bin == "" {

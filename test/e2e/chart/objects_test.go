@@ -6,13 +6,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/internal/release"
 )
 
 const allWorkloads = "--set=backup.enabled=true,mirror.enabled=true"
 
 // testObjects: the API server accepts the chart, and both the chart and the plain manifests update the objects of each
-// release in place. The chart does so only from 1.4 on, and explains the upgrade otherwise. No nodes run.
+// release in place. The chart does so only from the previous release, and explains the upgrade otherwise. No nodes run.
 func testObjects(parent *namespace) {
 	run := func(name string, test func(*namespace)) {
 		parent.t.Run(name, func(t *testing.T) {
@@ -49,12 +49,13 @@ func testObjects(parent *namespace) {
 		}
 	})
 
-	for _, commit := range cluster.Releases[1:] { // the first release has no manifests
+	for _, r := range release.All[1:] { // the first release has no manifests
+		commit := r.Commit
 		run(commit+"/manifests", func(n *namespace) {
 			n.upgradeFrom(commit, func() { n.run("kubectl", "apply", "--warnings-as-errors", "--filename=deploy/kubernetes") })
 		})
 		run(commit+"/chart", func(n *namespace) {
-			if commit != cluster.LatestRelease {
+			if commit != release.Previous.Commit {
 				n.run("kubectl", "apply", "--filename="+n.extract(commit, "deploy/kubernetes"))
 				n.checkRejected("--take-ownership", strings.Join(stopAllPods, " "))
 				return

@@ -9,17 +9,13 @@ import (
 
 	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/level"
-	"github.com/kvd-io/kvd/test/harness/cluster"
 )
-
-// releasedLevel is the feature level of the latest release.
-const releasedLevel = 9
 
 // testUpgradeOpenCluster: a release of the previous chart without users upgrades under a load without credentials. With
 // auth.enabled=false it stays open, also through a pod that is rebuilt.
 func testUpgradeOpenCluster(n *namespace) {
 	n.createSecret()
-	n.run("helm", "install", "kvd", n.extract(cluster.LatestRelease, chartDir), "--set=image.repository=kvd,image.tag="+releasedTag)
+	n.run("helm", "install", "kvd", n.extract(release.Previous.Commit, chartDir), "--set=image.repository=kvd,image.tag="+releasedTag)
 	n.awaitNodes(3)
 	load := n.startLoad()
 
@@ -32,7 +28,7 @@ func testUpgradeOpenCluster(n *namespace) {
 	n.checkWrites(load)
 }
 
-// testUpgradeFromOldChart: the hook rejects a rolling update from before 1.4, and its instructions complete the upgrade.
+// testUpgradeFromOldChart: the hook rejects a rolling update from an old release, and its instructions complete the upgrade.
 func testUpgradeFromOldChart(n *namespace) {
 	n.createSecret()
 	n.run("helm", "install", "kvd", n.extract(oldCommit, chartDir), "--set=image.repository=kvd,image.tag="+oldTag)
@@ -64,7 +60,7 @@ func testUpgradeFromChart(n *namespace) {
 	n.run("kubectl", "create", "configmap", "kvd-ca", "--from-file=ca.crt="+n.dir+"/cluster.crt")
 	n.writeFile("values.yaml", "image: {repository: kvd}\nbackup: {enabled: true}\n")
 	values := "--values=" + n.dir + "/values.yaml"
-	n.run("helm", "install", "kvd", n.extract(cluster.LatestRelease, chartDir), values, "--set=image.tag="+releasedTag)
+	n.run("helm", "install", "kvd", n.extract(release.Previous.Commit, chartDir), values, "--set=image.tag="+releasedTag)
 	n.awaitNodes(3)
 
 	n.writeFile("admin.token", n.addUserInPod("admin"))
@@ -77,8 +73,8 @@ func testUpgradeFromChart(n *namespace) {
 	n.run("helm", "upgrade", "kvd", chartDir, values)
 	n.awaitNodes(3)
 	n.checkImage("kvd-0", release.Version)
-	n.checkLevel(releasedLevel)
-	if got := n.run("kvctl", "check", "health"); strings.Contains(got, "upgrade finish") != (level.Newest > releasedLevel) {
+	n.checkLevel(level.Oldest)
+	if got := n.run("kvctl", "check", "health"); strings.Contains(got, "upgrade finish") != (level.Newest > level.Oldest) {
 		n.t.Errorf("check health = %q, want advice to finalize exactly if there is a newer feature level", got)
 	}
 
@@ -93,12 +89,12 @@ func testUpgradeFromChart(n *namespace) {
 // testUpgradeFromManifests: one installation takes over the pods of the previous manifests, upgrades them and finalizes.
 func testUpgradeFromManifests(n *namespace) {
 	n.createSecret()
-	manifest, err := os.ReadFile(n.extract(cluster.LatestRelease, "deploy/kubernetes") + "/kvd.yaml")
+	manifest, err := os.ReadFile(n.extract(release.Previous.Commit, "deploy/kubernetes") + "/kvd.yaml")
 	noError(n.t, err)
 	n.writeFile("kvd.yaml", regexp.MustCompile(`image: .*`).ReplaceAllString(string(manifest), "image: kvd:"+releasedTag))
 	n.run("kubectl", "apply", "--filename="+n.dir+"/kvd.yaml")
 	n.awaitNodes(3)
-	n.checkLevel(releasedLevel)
+	n.checkLevel(level.Oldest)
 	load := n.startLoad()
 
 	n.deploy("--take-ownership", "--server-side=false", "--set=updates.finalize=true,auth.enabled=false")

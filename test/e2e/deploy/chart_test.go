@@ -161,9 +161,9 @@ func testChartRejectsBadValues(t *testing.T) {
 		"backup.url=/tmp":          "/backup/url",
 		"podLabels.app=shop":       "cannot set app",
 
-		"auth.enabled=true,tls.enabled=false":       "require tls.enabled",
-		"updates.finalize=true,hooks.enabled=false": "requires hooks.enabled",
-		"image.tag=1.3.0":                           "1.4.0 or later",
+		"auth.enabled=true,tls.enabled=false":                  "require tls.enabled",
+		"updates.finalize=true,hooks.enabled=false":            "requires hooks.enabled",
+		"image.tag=" + release.All[len(release.All)-2].Version: release.Previous.String() + " or later",
 	} {
 		out, err := environment{}.tryRun(t, helm, helmArgs("template", "db", chart, "--set="+value)...)
 		if err == nil || !strings.Contains(out, want) {

@@ -11,7 +11,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/internal/release"
 )
 
 const (
@@ -125,7 +125,7 @@ func TestComposeUpgrade(t *testing.T) {
 	released := *c
 	released.env = append(slices.Clone(c.env), "KVD_IMAGE="+buildReleasedImage(t))
 	released.file = filepath.Join(t.TempDir(), "compose.yaml")
-	if err := os.WriteFile(released.file, []byte(c.run(t, "git", "show", cluster.LatestRelease+":"+composeFile)), 0o600); err != nil {
+	if err := os.WriteFile(released.file, []byte(c.run(t, "git", "show", release.Previous.Commit+":"+composeFile)), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	c.down(t, "--volumes")

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
@@ -85,7 +86,7 @@ func buildReleasedImage(t *testing.T) string {
 	}
 
 	p := podmanEnvironment(t)
-	p.run(t, "podman", "build", "--layers=false", "-f", file, "-t", name, filepath.Dir(cluster.BuildAsReleased(t, cluster.LatestRelease)))
+	p.run(t, "podman", "build", "--layers=false", "-f", file, "-t", name, filepath.Dir(cluster.BuildAsReleased(t, release.Previous.Commit)))
 	t.Cleanup(func() { p.run(t, "podman", "rmi", "--force", name) })
 	return name
 }

@@ -13,7 +13,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/internal/release"
 )
 
 // TestManifests checks the Helm chart and the plain manifests generated from it.
@@ -58,7 +58,8 @@ func testManifestsAreValid(t *testing.T) {
 
 // testManifestsMatchReleases: every released object keeps its name, selectors, volume claims and other immutable fields.
 func testManifestsMatchReleases(t *testing.T) {
-	for _, commit := range cluster.Releases[1:] { // the first release has no manifests
+	for _, r := range release.All[1:] { // the first release has no manifests
+		commit := r.Commit
 		for file := range strings.FieldsSeq(environment{}.run(t, "git", "ls-tree", "--name-only", commit+":deploy/kubernetes")) {
 			current := parseObjects(t, readManifest(t, file))
 			for id, released := range parseObjects(t, environment{}.run(t, "git", "show", commit+":deploy/kubernetes/"+file)) {

@@ -17,9 +17,6 @@ import (
 	"github.com/kvd-io/kvd/test/harness/workload/apis"
 )
 
-// releasedLevel is the feature level of cluster.LatestRelease.
-const releasedLevel = 9
-
 func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 	return map[apis.API]string{apis.HTTP: n.HTTPAddr, apis.Etcd: n.EtcdAddr, apis.Consul: n.ConsulAddr, apis.ZooKeeper: n.ZooKeeperAddr}
 }
@@ -69,8 +66,8 @@ func (x *faultTarget) upgrade(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*maxRecoveryTime)
 	defer cancel()
 	cl := x.connect(client.Config{})
-	if got := readMap(ctx, t, cl).FeatureLevel; got != releasedLevel {
-		t.Fatalf("got feature level %d before the upgrade, want %d", got, releasedLevel)
+	if got := readMap(ctx, t, cl).FeatureLevel; got != level.Oldest {
+		t.Fatalf("got feature level %d before the upgrade, want %d", got, level.Oldest)
 	}
 	before := readKeys(ctx, t, cl)
 
@@ -108,7 +105,7 @@ func (x *faultTarget) upgrade(t *testing.T) {
 			t.Errorf("key %q: got %.80s after the upgrade, want %.80s", key, got, want)
 		}
 	}
-	t.Logf("compared %d keys after the upgrade from level %d", len(before), releasedLevel)
+	t.Logf("compared %d keys after the upgrade from level %d", len(before), level.Oldest)
 }
 
 // checkCountersAndTTLs increments counters and writes keys with a TTL on each shard.

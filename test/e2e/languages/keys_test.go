@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/issuedkey"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
@@ -235,7 +236,7 @@ for read in (
 func TestReleasedClients(t *testing.T) {
 	c := startReleasedNodes(t)
 	dir := t.TempDir()
-	run(t, "../../..", "git", "archive", "--output", filepath.Join(dir, "clients.tar"), cluster.LatestRelease, "client/python", "client/typescript/lib")
+	run(t, "../../..", "git", "archive", "--output", filepath.Join(dir, "clients.tar"), release.Previous.Commit, "client/python", "client/typescript/lib")
 	run(t, dir, "tar", "-xf", "clients.tar")
 	python := run(t, dir, "python3", "client/python/bundle.py")
 	javaScript := run(t, dir, "cat", "client/typescript/lib/kvd.mjs")

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestReservedKeysWithReleasedKvctl: the kvctl of 1.4 still backs up, restores, exports and mirrors queues, although ranges exclude
-// their keys.
+// TestReservedKeysWithReleasedKvctl: the kvctl of the previous release backs up, restores, exports and mirrors queues, although
+// ranges exclude their keys.
 func TestReservedKeysWithReleasedKvctl(t *testing.T) {
 	t.Parallel()
 	endpoints := cluster.Start(t, cluster.Options{}).Endpoints()

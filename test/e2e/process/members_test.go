@@ -196,7 +196,6 @@ func TestWipedNode(t *testing.T) {
 // finish". From then on, the cluster rejects nodes of that release.
 func TestUpgradeFinish(t *testing.T) {
 	t.Parallel()
-	const releasedLevel = 9
 	released, newest := cluster.BuildLatest(t), fmt.Sprint(level.Newest)
 	c := cluster.New(t, cluster.Options{})
 	k := newKvctl(t, c.Endpoints()...)
@@ -218,10 +217,10 @@ func TestUpgradeFinish(t *testing.T) {
 			status = wantFields(t, k.runJSON(t, "upgrade", "status"), "level:number", "next:number", "nodes:list")
 			return fmt.Sprint(jsonList(t, status["nodes"])[i].(map[string]any)["level"]) == newest
 		})
-		wantEqual(t, "level", status["level"], releasedLevel)
+		wantEqual(t, "level", status["level"], level.Oldest)
 		for j, n := range jsonList(t, status["nodes"]) {
 			n := wantFields(t, n, "id:string", "version:string", "level:number", "alive:bool")
-			wantEqual(t, "level of "+jsonString(t, n["id"]), n["level"], map[bool]int{true: level.Newest, false: releasedLevel}[j <= i])
+			wantEqual(t, "level of "+jsonString(t, n["id"]), n["level"], map[bool]int{true: level.Newest, false: level.Oldest}[j <= i])
 		}
 		if i < 2 {
 			k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "n3")

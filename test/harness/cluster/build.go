@@ -15,15 +15,10 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/invariant"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
-
-// Releases are the released commits, oldest first. The data of each must open; see docs/internals/formats.md.
-var Releases = []string{"d05ff7d", "f81c267", "4721efad", "3658230a", "db11bf89", "d3d35f90", "7ec8baed", "21432770", "c9a36acc", "dce86e32"}
-
-// LatestRelease is the commit whose nodes and clients must work with the current ones.
-var LatestRelease = Releases[len(Releases)-1]
 
 // build describes programs that are built from one commit.
 type build struct {
@@ -40,8 +35,8 @@ type build struct {
 var (
 	shippedBuild       = &build{programs: []string{"cmd/kvd", "cmd/kvctl"}}
 	faultsBuild        = &build{tag: faultsTag, programs: []string{"cmd/kvd"}}
-	latestShippedBuild = &build{programs: shippedBuild.programs, commit: LatestRelease}
-	latestFaultsBuild  = &build{tag: faultsTag, programs: []string{"cmd/kvd", "test/e2e/faults/recipeclient"}, commit: LatestRelease}
+	latestShippedBuild = &build{programs: shippedBuild.programs, commit: release.Previous.Commit}
+	latestFaultsBuild  = &build{tag: faultsTag, programs: []string{"cmd/kvd", "test/e2e/faults/recipeclient"}, commit: release.Previous.Commit}
 )
 
 // buildDirs has the directories of all builds, which Run deletes.
@@ -147,26 +142,26 @@ func run(ctx context.Context, dir, name string, args ...string) (string, error) 
 // directory. Run deletes both.
 func Build(t testing.TB) string { t.Helper(); return shippedBuild.kvdPath(t) }
 
-// BuildLatest returns the path of the kvd of LatestRelease. Its kvctl is in the same directory.
+// BuildLatest returns the path of the kvd of release.Previous. Its kvctl is in the same directory.
 func BuildLatest(t testing.TB) string { t.Helper(); return latestShippedBuild.kvdPath(t) }
 
-// BuildLatestKvctl returns the path of the kvctl of LatestRelease.
+// BuildLatestKvctl returns the path of the kvctl of release.Previous.
 func BuildLatestKvctl(t testing.TB) string {
 	t.Helper()
 	return filepath.Join(filepath.Dir(BuildLatest(t)), "kvctl")
 }
 
-// LatestSource returns a checkout of LatestRelease.
+// LatestSource returns a checkout of release.Previous.
 func LatestSource(t testing.TB) string {
 	t.Helper()
 	return filepath.Join(filepath.Dir(BuildLatest(t)), "source")
 }
 
-// BuildLatestWithFaults returns the path of the kvd of LatestRelease, which is built with support for faults. In the same
+// BuildLatestWithFaults returns the path of the kvd of release.Previous, which is built with support for faults. In the same
 // directory is test/e2e/faults/recipeclient with the release's client library.
 func BuildLatestWithFaults(t testing.TB) string { t.Helper(); return latestFaultsBuild.kvdPath(t) }
 
-// BuildAsReleased returns the path of the unmodified kvd of one of Releases. Its kvctl is in the same directory. Each
+// BuildAsReleased returns the path of the unmodified kvd of one of release.All. Its kvctl is in the same directory. Each
 // call builds them again.
 func BuildAsReleased(t testing.TB, commit string) string {
 	t.Helper()

@@ -1,4 +1,4 @@
-// Package manual reads the user manual of 1.5 from git, so that tests can check that its programs and commands still work.
+// Package manual reads the user manual of the previous release from git, so that tests can check that its programs still work.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package manual
@@ -15,10 +15,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
-)
 
-// commit is release 1.5.0.
-const commit = "dce86e32"
+	"github.com/kvd-io/kvd/internal/release"
+)
 
 // intendedBreaks has what the manual shows and no longer works, as Results names it. Each value is a phrase of the step in
 // the changelog that tells users what to do instead.
@@ -27,7 +26,7 @@ var intendedBreaks = map[string]string{
 	"value of HTTP FoundMessage": "HTTP responses no longer have the field `value`",
 }
 
-// Manual has the README, the docs and the examples of 1.5.
+// Manual has the README, the docs and the examples of release.Previous.
 type Manual struct {
 	t     testing.TB
 	root  string // the working tree
@@ -41,9 +40,10 @@ func Open(t testing.TB) *Manual {
 	if err != nil {
 		t.Fatalf("go env: %v", err)
 	}
+	commit := release.Previous.Commit
 	root := filepath.Dir(strings.TrimSpace(string(out)))
 	if err := exec.CommandContext(t.Context(), "git", "-C", root, "cat-file", "-e", commit).Run(); err != nil {
-		t.Skipf("the manual of 1.5 needs a clone with commit %s: %v", commit, err)
+		t.Skipf("the manual of %s needs a clone with commit %s: %v", release.Previous, commit, err)
 	}
 
 	out, err = exec.CommandContext(t.Context(), "git", "-C", root, "archive", "--format=zip", commit, "README.md", "docs", "examples").Output()

@@ -42,7 +42,7 @@ func TestOldClusterGetsNoRequest(t *testing.T) {
 	for advice, supported := range map[string][]uint32{
 		"stop all nodes and start them with this release (not upgraded: n1)": {0},
 		"(not upgraded: n2); if a node is permanently lost":                  {level.Newest, level.Oldest - 1},
-		"needs level 8: run 'kvctl upgrade finish'":                          {level.Oldest},
+		"run 'kvctl upgrade finish' to finalize":                             {level.Oldest},
 	} {
 		withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 			n := &fakeNode{clusterMap: mapAtLevel(5, 0, supported...)}

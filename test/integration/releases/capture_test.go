@@ -65,6 +65,8 @@ type recording struct {
 	binaries  string
 	env       []string // of kvctl
 	processes []*exec.Cmd
+	// isUnfinalized is set if a later release takes over the cluster.
+	isUnfinalized bool
 	// timersStarted is when the first shortTTL began.
 	timersStarted time.Time
 }
@@ -72,9 +74,10 @@ type recording struct {
 // capture returns the samples by kind. The binaries in `first` create the cluster, and those in `last` are killed.
 func capture(t *testing.T, first, last string) map[string][]byte {
 	r := newRecording(t, first)
+	r.isUnfinalized = last != first
 	r.start()
 	r.writeFirstHalf()
-	if last != first {
+	if r.isUnfinalized {
 		r.kill()
 		r.binaries = last
 		r.start()

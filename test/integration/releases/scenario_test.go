@@ -65,7 +65,7 @@ func (r *recording) writeFirstHalf() {
 	r.holdLock("first")
 
 	r.QueuePrefixes = []string{""}
-	if r.Level <= withJobs { // later releases reject a push to such a queue
+	if r.Level <= withJobs && !r.isUnfinalized { // later releases reject a push to such a queue
 		r.QueuePrefixes = append(r.QueuePrefixes, oddQueuePrefixes...)
 	}
 	for _, prefix := range r.QueuePrefixes {

@@ -86,7 +86,7 @@ func TestJobIsSeenInEveryState(t *testing.T) {
 	})
 }
 
-// TestLastErrorEndsWithItsJob: however a job that has failed ends, no key remains. That includes the ack of a released consumer.
+// TestLastErrorEndsWithItsJob: however a job that has failed ends, no key remains.
 func TestLastErrorEndsWithItsJob(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, s *concurrency.Session) {
 		ctx, cl, q := t.Context(), s.Client(), s.Queue("jobs")
@@ -100,12 +100,6 @@ func TestLastErrorEndsWithItsJob(t *testing.T) {
 				line := fmt.Sprintf(`POST txn {"then":[{"ack":{"queue":"jobs","id":%q}}]}`, popJob(t, q, "job").ID)
 				keyedRequest{line: line}.want(t, c, "n1", http.StatusOK)
 				time.Sleep(time.Minute) // for the timer
-			},
-			"released": func() {
-				old := newReleasedConsumer(cl, "jobs", time.Minute, 0 /* maxAttempts */)
-				m, err := old.TryPop(ctx)
-				noError(t, err)
-				noError(t, old.Ack(ctx, m.ID))
 			},
 			"cancel":         func() { noError(t, q.Cancel(ctx, onlyMessage(t, q, concurrency.StateWaiting).ID)) },
 			"cancel by name": func() { cancelNamed(t, q, "job", concurrency.JobPending) },
@@ -156,9 +150,6 @@ func TestPauseQueue(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		before := c.Metric("n1", "kvd_fsm_commands_total", "1")
 		keyedRequest{line: "POST queues/jobs/batch/pop?count=5&wait=5s"}.want(t, c, "n1", http.StatusNoContent)
-		if _, err := newReleasedConsumer(s.Client(), "jobs", time.Minute, 0).TryPop(ctx); !errors.Is(err, concurrency.ErrQueueEmpty) {
-			t.Errorf("a released consumer got %v, want an empty queue", err)
-		}
 		time.Sleep(time.Until(resumed))
 		if got := c.Metric("n1", "kvd_fsm_commands_total", "1") - before; got > 5 {
 			t.Errorf("the consumers of a paused queue have cost %v commands", got)

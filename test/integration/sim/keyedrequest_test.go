@@ -146,8 +146,6 @@ func (b *keyBook) send(ctx context.Context, r keyedRequest, c *Cluster, node str
 		switch {
 		case err == nil && resp.status == http.StatusOK:
 			b.assign(name, resp.field("key"))
-		case err == nil && resp.status == http.StatusConflict: // below feature level 8
-			b.assign(name, name)
 		default:
 			return resp, err
 		}

@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"reflect"
 	"strconv"
@@ -94,29 +93,23 @@ func (l *nextJobLab) getJob() concurrency.JobInfo {
 func TestPutJob(t *testing.T) {
 	withTakenJob(t, Config{Shards: 2}, func(l *nextJobLab) {
 		ctx := l.t.Context()
-		endings := map[string]func(c consumer, id string) error{
-			"ack":     func(c consumer, id string) error { return c.Ack(ctx, id) },
-			"release": func(c consumer, id string) error { return c.Release(ctx, id) },
-			"fail":    func(c consumer, id string) error { return c.Fail(ctx, id, 0, "reason") },
-			"backoff": func(c consumer, id string) error { return c.Fail(ctx, id, time.Hour, "reason") },
-			"crash":   func(consumer, string) error { time.Sleep(2 * nextJobTimeout); return nil },
-			"ack in a transaction": func(c consumer, id string) error {
+		endings := map[string]func(c *concurrency.Queue, id string) error{
+			"ack":     func(c *concurrency.Queue, id string) error { return c.Ack(ctx, id) },
+			"release": func(c *concurrency.Queue, id string) error { return c.Release(ctx, id) },
+			"fail":    func(c *concurrency.Queue, id string) error { return c.Fail(ctx, id, 0, "reason") },
+			"backoff": func(c *concurrency.Queue, id string) error { return c.Fail(ctx, id, time.Hour, "reason") },
+			"crash":   func(*concurrency.Queue, string) error { time.Sleep(2 * nextJobTimeout); return nil },
+			"ack in a transaction": func(c *concurrency.Queue, id string) error {
 				return errorOf(l.client.Transact(ctx, func(tx *client.Tx) error { return c.AckTx(tx, id) }))
 			},
 		}
 		for name, end := range endings {
-			for _, isReleased := range []bool{false, true} {
-				l.take(fmt.Sprint(name, isReleased), 5 /* maxAttempts */)
-				var c consumer = l.queue
-				if isReleased {
-					c = newReleasedConsumer(l.client, l.queue.Name(), nextJobTimeout, 5)
-				}
-				l.put("first", concurrency.JobTaken)
-				l.put("second", concurrency.JobTaken)
-				l.wantNoPop()
-				noError(l.t, end(c, l.taken.ID))
-				l.wantLast("second")
-			}
+			l.take(name, 5 /* maxAttempts */)
+			l.put("first", concurrency.JobTaken)
+			l.put("second", concurrency.JobTaken)
+			l.wantNoPop()
+			noError(l.t, end(l.queue, l.taken.ID))
+			l.wantLast("second")
 		}
 	})
 }
@@ -244,15 +237,15 @@ func TestUnpromotedJob(t *testing.T) {
 		leave("purge")
 		noError(l.t, wantResult(l.queue.Purge(ctx))(1))
 		l.wantEmpty()
-		leave("released producer")
-		noError(l.t, wantResult(pushJobAsReleased(ctx, l.client, l.queue.Name(), "later"))(true))
+		leave("overtaken")
+		noError(l.t, wantResult(pushOvertakingJob(ctx, l.client, l.queue.Name(), "later"))(true))
 		noError(l.t, wantResult(string(l.getJob().Value), nil)("later"))
 		l.wantLast("later")
 	})
 }
 
-// pushJobAsReleased pushes the job "job" as the client of 1.4 does, which ignores next jobs.
-func pushJobAsReleased(ctx context.Context, cl *client.Client, name, value string) (pushed bool, err error) {
+// pushOvertakingJob stores the job "job" as producers did before there were next jobs. A cluster may still have such a job.
+func pushOvertakingJob(ctx context.Context, cl *client.Client, name, value string) (pushed bool, err error) {
 	prefix := queue.PrefixOf(name)
 	position := queue.Position(0, 1 /* revision */, queue.NamedSequence(uint64(time.Now().UnixNano())))
 	key := prefix.Key(queue.Waiting, position)

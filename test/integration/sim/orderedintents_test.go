@@ -29,13 +29,13 @@ func withOrderingAnchor(t *testing.T, test func(t *testing.T, a *orderingAnchor)
 	})
 }
 
-func (a *orderingAnchor) send(round *peerpb.RoundRequest) []*peerpb.PrepareReply {
+func (a *orderingAnchor) send(req *peerpb.ShardRequest) *peerpb.ShardReply {
 	r, _ := shardNodeOf(a.Node(a.leaderOfShard(2))).Replica(2)
-	reply, err := r.Txns().Serve(a.ctx, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: round}})
+	reply, err := r.Txns().Serve(a.ctx, req)
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	return reply.GetRound().Prepares
+	return reply
 }
 
 // prepare sends count writes of the keys in one round. It returns the commit of the first, which must get prepared.
@@ -55,7 +55,8 @@ func (a *orderingAnchor) prepare(count int, keys ...string) *logpb.Resolve {
 		a.t.Fatal(err)
 	}
 
-	first := a.send(&peerpb.RoundRequest{Prepares: prepares, PrepareLatches: make([]uint64, count)})[0]
+	round := &peerpb.RoundRequest{Prepares: prepares, PrepareLatches: make([]uint64, count)}
+	first := a.send(&peerpb.ShardRequest{Op: &peerpb.ShardRequest_Round{Round: round}}).GetRound().Prepares[0]
 	if fsm.Code(first.Code) != fsm.OK {
 		a.t.Fatalf("got %v for an ordered prepare, want it to succeed", first)
 	}
@@ -63,7 +64,7 @@ func (a *orderingAnchor) prepare(count int, keys ...string) *logpb.Resolve {
 }
 
 func (a *orderingAnchor) resolve(op *logpb.Resolve) {
-	a.send(&peerpb.RoundRequest{Resolve: &peerpb.ResolveRequest{Resolves: []*logpb.Resolve{op}}})
+	a.send(&peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: &peerpb.ResolveRequest{Resolves: []*logpb.Resolve{op}}}})
 }
 
 // TestFollowersLeaveRoom: the transactions that share a key with one in doubt do not use up the intents of their shard.

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -208,44 +210,74 @@ func TestReservedKeysOverHTTP(t *testing.T) {
 	})
 }
 
-// TestScopeOfPlainRequests: the node applies the rule to requests that name no scope. Only the reads and the DeleteAll of a
-// released Go client are exempt, because backups and mirrors depend on them.
+// TestScopeOfPlainRequests: the node applies the rule to requests that name no scope.
 func TestScopeOfPlainRequests(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		putMixedKeys(t, cl)
-		kv, header := c.KV("n1"), &kvdpb.Header{Shard: 1}
-		plain, released := t.Context(), metadata.AppendToOutgoingContext(t.Context(), "kvd-client", "1.4.0")
-		for ctx, want := range map[context.Context]int{plain: len(keysOfUser), released: len(keysOfUser) + len(reservedKeys)} {
-			stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: header})
-			noError(t, err)
-			page, err := stream.Recv()
-			if len(page.GetKvs()) != want || (err != nil && !errors.Is(err, io.EOF)) {
-				t.Errorf("a range without a scope has %d keys (%v), want %d", len(page.GetKvs()), err, want)
-			}
-
-			unbounded := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{}}}
-			if _, err := kv.Txn(ctx, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{unbounded}}); status.Code(err) != codes.InvalidArgument {
-				t.Fatalf("a delete without bounds in a transaction: got %v, want it rejected", err)
-			}
+		ctx, kv, header := t.Context(), c.KV("n1"), &kvdpb.Header{Shard: 1}
+		stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: header})
+		noError(t, err)
+		page, err := stream.Recv()
+		if len(page.GetKvs()) != len(keysOfUser) || (err != nil && !errors.Is(err, io.EOF)) {
+			t.Errorf("a range without a scope has %d keys (%v), want %d", len(page.GetKvs()), err, len(keysOfUser))
 		}
-		if _, err := kv.DeleteRange(plain, &kvdpb.DeleteRangeRequest{Header: header}); status.Code(err) != codes.InvalidArgument {
+
+		unbounded := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{}}}
+		if _, err := kv.Txn(ctx, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{unbounded}}); status.Code(err) != codes.InvalidArgument {
+			t.Fatalf("a delete without bounds in a transaction: got %v, want it rejected", err)
+		}
+		if _, err := kv.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{Header: header}); status.Code(err) != codes.InvalidArgument {
 			t.Fatalf("a delete without bounds: got %v, want it rejected", err)
 		}
 
-		deleteInPieces := func(start string) {
-			req := &kvdpb.DeleteRangeRequest{Header: header, Start: []byte(start), Limit: 2}
-			for more := true; more; {
-				resp, err := kv.DeleteRange(released, req)
+		req := &kvdpb.DeleteRangeRequest{Header: header, Start: []byte("a"), Limit: 2}
+		for more := true; more; {
+			resp, err := kv.DeleteRange(ctx, req)
+			noError(t, err)
+			more = resp.More
+			req.Start = resp.NextKey
+		}
+		wantKeysInCluster(t, cl, reservedKeys)
+	})
+}
+
+// TestClientWithoutScopes: a Go client that predates scopes expects reserved keys in its ranges, and may be making a backup. It gets
+// an error instead of a part of the keys. Ranges without reserved keys still work.
+func TestClientWithoutScopes(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		putMixedKeys(t, cl)
+		ctx, kv, header := metadata.AppendToOutgoingContext(t.Context(), "kvd-client", "1.4.0"), c.KV("n1"), &kvdpb.Header{Shard: 1}
+		reads := map[string]func(start, end []byte) error{
+			"range": func(start, end []byte) error {
+				stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: header, Start: start, End: end})
 				noError(t, err)
-				more = resp.More
-				if len(resp.NextKey) > 0 {
-					req.Start = resp.NextKey
+				return errorOf(stream.Recv())
+			},
+			"txn": func(start, end []byte) error {
+				op := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: start, End: end}}}
+				return errorOf(kv.Txn(ctx, &kvdpb.TxnRequest{Header: header, Then: []*kvdpb.TxnOp{op}}))
+			},
+			"watch": func(start, end []byte) error {
+				stream, err := kv.Watch(ctx)
+				noError(t, err)
+				create := &kvdpb.WatchCreate{Watch: 1, Start: start, End: end}
+				noError(t, stream.Send(&kvdpb.WatchRequest{Header: header, Request: &kvdpb.WatchRequest_Create{Create: create}}))
+				resp, err := stream.Recv()
+				if resp.GetError() != nil {
+					return errors.New(resp.Error.Message)
+				}
+				return err
+			},
+		}
+		for name, read := range reads {
+			if err := read(nil, nil); err == nil || !strings.Contains(err.Error(), "upgrade it to "+release.Previous.String()) {
+				t.Errorf("%s of all keys: got %v, want it rejected with the next step", name, err)
+			}
+			for _, bounds := range [][2]string{{"a", "b"}, {"queue/{", "queue/{\x00"}} {
+				if err := read([]byte(bounds[0]), []byte(bounds[1])); err != nil {
+					t.Errorf("%s of %q: got %v, want success", name, bounds, err)
 				}
 			}
 		}
-		deleteInPieces("a")
-		wantKeysInCluster(t, cl, reservedKeys)
-		deleteInPieces("")
-		wantKeysInCluster(t, cl, nil)
 	})
 }

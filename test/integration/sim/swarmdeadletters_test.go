@@ -52,7 +52,7 @@ type letterRace struct {
 	session *concurrency.Session
 	rng     *rand.Rand
 	queue   *concurrency.Queue
-	letter  concurrency.ListedMessage // it has no name below feature level 9, or after a consumer of release 1.4
+	letter  concurrency.ListedMessage
 
 	retried, dropped concurrency.DeadResult
 	consumed, pushed bool
@@ -62,7 +62,7 @@ func (r *letterRace) kill(ctx context.Context) error {
 	if _, err := r.queue.PushJob(ctx, letterName, []byte("old")); err != nil {
 		return err
 	}
-	worker := drawConsumer(r.rng, r.session, r.queue.Name(), time.Hour, 1 /* maxAttempts */)
+	worker := r.session.Queue(r.queue.Name(), concurrency.Visibility(time.Hour), concurrency.MaxAttempts(1))
 	m, err := worker.TryPop(ctx)
 	if err != nil {
 		return err
@@ -95,7 +95,7 @@ func (r *letterRace) race(ctx context.Context) error {
 	if r.rng.IntN(2) == 0 {
 		racers = append(racers, func() (err error) { r.dropped, err = r.queue.DropDeadLetters(ctx, toDrop); return err })
 	}
-	if r.letter.Name != "" && r.rng.IntN(2) == 0 {
+	if r.rng.IntN(2) == 0 {
 		racers = append(racers, func() error { return r.consume(ctx) })
 	}
 
@@ -150,7 +150,7 @@ func (r *letterRace) check(ctx context.Context) error {
 	if inUse {
 		r.swarm.reached(pathNameInUse)
 	}
-	reclaimed := r.retried.Count > 0 && r.letter.Name != ""
+	reclaimed := r.retried.Count > 0
 	lostByAll := ends == 0 && !inUse
 	if ends > 1 || lostByAll || reclaimed == r.pushed || (inUse && !r.pushed) || !slices.Equal(got, want) {
 		r.swarm.report(fmt.Errorf("%s: after a race for the dead letter %q (retry %+v, drop %+v, consumed %t, pushed %t), the queue has %q",

@@ -28,25 +28,17 @@ var _ = registerFeatures(feature{name: namedJobs, percent: 25, paths: []string{p
 // startNamedJobs lets two requests race for one name, first to push it and then to end it. Each round has a queue of its own, and
 // ends at its first error. Whatever has failed, a name and its job exist only together.
 func startNamedJobs(s *swarm) {
-	var consumers sync.Map // by queue.Prefix
 	s.runClients(namedJobs, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		session := openSession(s.t, cl)
 		defer session.Close(s.t.Context())
 		for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(time.Second))); i++ {
 			q := session.Queue(fmt.Sprint(namedJobs, number, "-", i))
 			round := &jobRound{swarm: s, workload: namedJobs, client: cl, number: number, rng: rng, queue: q}
-			round.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, 2 /* maxAttempts */)
-			consumers.Store(queue.PrefixOf(q.Name()), round.consumer)
+			round.consumer = session.Queue(q.Name(), concurrency.Visibility(outlastingTTL), concurrency.MaxAttempts(2))
 			round.run(ctx)
 		}
 	})
-	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
-		return checkJobRecords(ctx, cl, func(prefix queue.Prefix, exists bool) bool {
-			c, _ := consumers.Load(prefix)
-			_, isReleased := c.(releasedConsumer)
-			return !isReleased && (exists || !s.has("upgrade-finish"))
-		})
-	})
+	s.atEnd(cleanupPhase, checkJobRecords)
 }
 
 type jobRound struct {
@@ -56,7 +48,7 @@ type jobRound struct {
 	number   int
 	rng      *rand.Rand
 	queue    *concurrency.Queue
-	consumer consumer
+	consumer *concurrency.Queue
 	taken    concurrency.Message
 }
 
@@ -179,11 +171,9 @@ func (r *jobRound) recur(ctx context.Context) (pushed bool, err error) {
 }
 
 // checkJobRecords checks that the records are exactly those of the messages that the rounds have left, and deletes all keys.
-// wantsDetail decides on a last error or a dead letter's name, which only a current consumer stores, from feature level 9 on.
-func checkJobRecords(ctx context.Context, cl *client.Client, wantsDetail func(prefix queue.Prefix, exists bool) bool) error {
+func checkJobRecords(ctx context.Context, cl *client.Client) error {
 	const queues = queue.Root + "{" + namedJobs
 	var got, want []string
-	details := make(map[string]queue.Prefix)
 	for kv, err := range cl.Range(ctx, client.Prefix(queues), client.IncludeReserved()) {
 		if err != nil {
 			return err
@@ -194,17 +184,12 @@ func checkJobRecords(ctx context.Context, cl *client.Client, wantsDetail func(pr
 			got = append(got, kv.Key+"="+string(kv.Value))
 		case part == queue.Dead:
 			want = append(want, prefix.Key(queue.Reasons, m.ID)+"=reason")
-			details[prefix.NameKey(m.ID)+"=job"] = prefix
+			want = append(want, prefix.NameKey(m.ID)+"=job")
 		case part != queue.Timers:
 			want = append(want, prefix.NameKey(m.ID)+"=job", prefix.LocationKey("job")+"="+string(prefix.Location(kv.Key)))
 			if m.Attempts > 1 || (m.Attempts == 1 && part == queue.Waiting) {
-				details[prefix.LastErrorKey(m.ID)+"=reason"] = prefix
+				want = append(want, prefix.LastErrorKey(m.ID)+"=reason")
 			}
-		}
-	}
-	for record, prefix := range details {
-		if wantsDetail(prefix, slices.Contains(got, record)) {
-			want = append(want, record)
 		}
 	}
 	slices.Sort(want)

@@ -38,7 +38,7 @@ func startNextJobs(s *swarm) {
 		for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(time.Second))); i++ {
 			q := session.Queue(fmt.Sprint(nextJobs, number, "-", i))
 			r := &nextRound{jobRound: jobRound{swarm: s, workload: nextJobs, client: cl, number: number, rng: rng, queue: q}, session: session}
-			r.consumer = drawConsumer(rng, session, q.Name(), outlastingTTL, oneOf(rng, 1, 5) /* maxAttempts */)
+			r.consumer = session.Queue(q.Name(), concurrency.Visibility(outlastingTTL), concurrency.MaxAttempts(oneOf(rng, 1, 5)))
 			run := oneOf(rng, r.racePut, r.racePut, r.raceExpiry, r.racePromotion, r.racePurge, r.raceRunningCancel)
 			run(ctx)
 		}
@@ -69,7 +69,7 @@ func (r *nextRound) violate(format string, args ...any) {
 	r.swarm.report(fmt.Errorf("%s: next job: %s", r.queue.Name(), fmt.Sprintf(format, args...)))
 }
 
-func (r *nextRound) takeOld(ctx context.Context, c consumer) bool {
+func (r *nextRound) takeOld(ctx context.Context, c *concurrency.Queue) bool {
 	return r.race(ctx, "push", func(ctx context.Context) (bool, error) { return r.queue.PushJob(ctx, "job", []byte("old")) }) &&
 		r.race(ctx, "pop", does(func(ctx context.Context) (err error) {
 			r.taken, err = c.TryPop(ctx)
@@ -134,7 +134,7 @@ func (r *nextRound) racePut(ctx context.Context) {
 
 // raceExpiry: a put races with an expiry, after which a take may dead-letter the job, and with a late renewal or ack.
 func (r *nextRound) raceExpiry(ctx context.Context) {
-	brief := drawConsumer(r.rng, r.session, r.queue.Name(), briefVisibility, 0 /* maxAttempts */)
+	brief := r.session.Queue(r.queue.Name(), concurrency.Visibility(briefVisibility))
 	if !r.takeOld(ctx, brief) || (r.rng.IntN(2) == 0 && !r.race(ctx, "put", r.put("earlier"))) {
 		return
 	}
@@ -154,35 +154,21 @@ func (r *nextRound) racePromotion(ctx context.Context) {
 		return
 	}
 
-	var pushed bool
-	push := func(request jobRequest) jobRequest {
-		return besides(func(ctx context.Context) (_ bool, err error) {
-			pushed, err = request(ctx)
-			return pushed, err
-		})
-	}
 	want := "next"
 	var rival jobRequest
-	switch r.rng.IntN(4) {
+	switch r.rng.IntN(3) {
 	case 0:
 		rival = r.cancel()
 	case 1:
 		rival = besides(r.put("new"))
 		want = "new"
-	case 2:
-		rival = push(func(ctx context.Context) (bool, error) { return r.queue.PushJob(ctx, "job", []byte("duplicate")) })
 	default:
-		rival = push(func(ctx context.Context) (bool, error) {
-			return pushJobAsReleased(ctx, r.client, r.queue.Name(), "released")
-		})
+		rival = besides(func(ctx context.Context) (bool, error) { return r.queue.PushJob(ctx, "job", []byte("duplicate")) })
 	}
 	if !r.race(ctx, "promotion", rival, r.popLater) || !r.drain(ctx) {
 		return
 	}
 
-	if pushed {
-		want = "released"
-	}
 	if len(r.ran) > 0 { // otherwise the cancel has won
 		r.wantLastRun(want)
 		r.swarm.reached(pathPromotionWins)

@@ -32,7 +32,7 @@ func startQueueOps(s *swarm) {
 		for i := 0; ctx.Err() == nil; i++ {
 			q := session.Queue(fmt.Sprint(queueOps, number, "-", i))
 			round := &queueRound{swarm: s, client: cl, number: number, rng: rng, queue: q, pushIDs: make(map[string]string)}
-			round.consumer = drawConsumer(rng, session, q.Name(), s.shortTTL(), 4 /* maxAttempts */)
+			round.consumer = session.Queue(q.Name(), concurrency.Visibility(s.shortTTL()), concurrency.MaxAttempts(4))
 			round.run(ctx)
 		}
 	})
@@ -45,7 +45,7 @@ type queueRound struct {
 	number   int
 	rng      *rand.Rand
 	queue    *concurrency.Queue
-	consumer consumer
+	consumer *concurrency.Queue
 	pushIDs  map[string]string // of the messages that the queue must have, by value
 }
 

@@ -142,7 +142,7 @@ func (r *batchRound) popBatches(ctx context.Context) error {
 		return err
 	}
 	callCtx := timeoutContext(r.swarm.t, r.swarm.longCallTimeout())
-	m, err := drawConsumer(r.rng, r.session, r.queue.Name(), time.Second, 0 /* maxAttempts */).TryPop(callCtx)
+	m, err := r.session.Queue(r.queue.Name(), concurrency.Visibility(time.Second)).TryPop(callCtx)
 	if err == nil && string(m.Value) != "6" && m.Attempts == 1 && r.swarm.has(noFaults) {
 		return r.failf("got message %s after the batch, want 6", m.Value)
 	}
@@ -282,7 +282,7 @@ func (r *batchRound) pauseAmongTakes(ctx context.Context) error {
 	var consumers routines
 	consumers.begin(ctx)
 	for range 3 {
-		q := drawConsumer(r.rng, r.session, r.queue.Name(), time.Hour, 0 /* maxAttempts */)
+		q := r.session.Queue(r.queue.Name(), concurrency.Visibility(time.Hour))
 		delay := durationBelow(r.rng, 4*r.swarm.config.Latency+time.Millisecond)
 		consumers.run(func(context.Context) {
 			time.Sleep(delay)

@@ -181,7 +181,7 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 	// The worker knows only of its own session.
 	outsider := openSession(r.swarm.t, r.session.Client())
 	defer outsider.Close(r.swarm.t.Context())
-	late := drawConsumer(r.rng, outsider, r.name, outlastingTTL, 0 /* maxAttempts */)
+	late := outsider.Queue(r.name, concurrency.Visibility(outlastingTTL))
 
 	const snoozes, hangs = "snoozes", "hangs"
 	script := []string{oneOf(r.rng, snoozes, hangs), oneOf(r.rng, snoozes, hangs), snoozes, "succeeds"}
@@ -220,7 +220,7 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 }
 
 // ackLate acknowledges a delivery that is over.
-func (r *workRound) ackLate(q consumer, id string, inTx bool) {
+func (r *workRound) ackLate(q *concurrency.Queue, id string, inTx bool) {
 	r.call(func(ctx context.Context) (err error) {
 		if inTx {
 			_, err = r.session.Client().Transact(ctx, func(tx *client.Tx) error { return q.AckTx(tx, id) })

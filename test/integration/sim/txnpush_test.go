@@ -21,7 +21,7 @@ import (
 // pushForm pushes messages in one transaction, in their order. It may also write otherKey.
 type pushForm func(ctx context.Context, cl *client.Client, q *concurrency.Queue, otherKey string, values ...string) error
 
-var pushForms = []pushForm{pushAlone, pushAsAnchor, pushAsParticipant, pushInElse, pushNamedJobs, pushAsReleased}
+var pushForms = []pushForm{pushAlone, pushAsAnchor, pushAsParticipant, pushInElse, pushNamedJobs, pushPlaced}
 
 func pushOpsOf(ctx context.Context, q *concurrency.Queue, values []string) (all []client.Op, _ error) {
 	for _, value := range values {
@@ -78,8 +78,8 @@ func pushNamedJobs(ctx context.Context, cl *client.Client, q *concurrency.Queue,
 	return errorOf(txn.Commit(ctx, cl))
 }
 
-// pushAsReleased chooses the positions as the client of 1.4 does. Its sequence numbers are the lowest, so it would win a tie.
-func pushAsReleased(ctx context.Context, cl *client.Client, q *concurrency.Queue, otherKey string, values ...string) error {
+// pushPlaced chooses the positions itself, as a client may. Its sequence numbers are the lowest, so it would win a tie.
+func pushPlaced(ctx context.Context, cl *client.Client, q *concurrency.Queue, otherKey string, values ...string) error {
 	prefix := queue.PrefixOf(q.Name())
 	read, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(prefix.Key(queue.Timers, ""))}})
 	if err != nil {

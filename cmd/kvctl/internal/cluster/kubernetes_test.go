@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // fakeRollout has one letter for each pod: r if it is ready, u if it runs but is not ready, and p if it is pending.
@@ -166,16 +167,17 @@ func TestPrepareKeepsOtherPolicyChanges(t *testing.T) {
 	})
 }
 
-// The hook rejects a rolling update that would stall, but not that of a 1.4 cluster whose last upgrade was never finalized.
+// The hook rejects a rolling update that would stall, and names the way out.
 func TestPrepareRejectsOldNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, c := range []struct {
 			levels []uint32 // of the cluster, and then of each node
 			want   string
 		}{
-			{[]uint32{8, 8, 8}, "<nil>"},
-			{[]uint32{7, 8, 8}, "<nil>"},
-			{[]uint32{7, 8, 7}, "--namespace test delete service/kvd statefulset/kvd"},
+			{[]uint32{level.Oldest, level.Oldest, level.Newest}, "<nil>"},
+			{[]uint32{level.Oldest - 1, level.Newest, level.Newest}, "<nil>"},
+			{[]uint32{level.Oldest - 1, level.Oldest, level.Oldest}, "never finalized: run `kvctl upgrade finish`"},
+			{[]uint32{level.Oldest - 1, level.Oldest, level.Oldest - 1}, "--namespace test delete service/kvd statefulset/kvd"},
 		} {
 			conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, &fakeCluster{levels: c.levels}).addr}, Dial: clitest.Dial})
 			if err != nil {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/level"
 )
 
@@ -56,7 +57,7 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 		Short: "Prepare the cluster for a change to its StatefulSet",
 		Long: "Decommission the pods numbered REPLICAS and above, wait until they have left, and readmit lower-numbered pods that\n" +
 			"were removed. If the Service has no pods, do nothing. Without access to the cluster, fail if a pod would be removed.\n" +
-			"Also fail if a node predates 1.4, because such a cluster cannot be upgraded one pod at a time.",
+			"Also fail if the cluster cannot be upgraded one pod at a time, because it has not finalized the upgrade to " + release.Previous.String() + ".",
 		Args: cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			r.statefulSet, err = newStatefulSet(args[0])
@@ -87,23 +88,27 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// checkCanRoll fails if a node predates 1.4. The first new pod would never become ready next to it, and the update would stall.
+// checkCanRoll fails below level.Oldest. The first new pod would never become ready next to the old ones, and the update would stall.
 // If the cluster map is unavailable, the change may be the repair.
 func (r *rollout) checkCanRoll(ctx context.Context) error {
 	clusterMap, err := r.client.Admin().ClusterMap(ctx)
-	if err != nil {
+	if err != nil || clusterMap.FeatureLevel >= level.Oldest {
 		return nil //nolint:nilerr // see above
 	}
 
+	var unfinalized error
 	for _, node := range clusterMap.Nodes {
-		if clusterMap.FeatureLevel < level.Oldest && node.FeatureLevel < level.Oldest {
+		switch {
+		case node.FeatureLevel < level.Oldest:
 			labels := strings.Split(r.service, ".")
-			return fmt.Errorf("node %[1]s predates 1.4 and cannot be upgraded one pod at a time: stop all pods with `kubectl --namespace %[2]s "+
+			return fmt.Errorf("node %[1]s predates %[4]s and cannot be upgraded one pod at a time: stop all pods with `kubectl --namespace %[2]s "+
 				"delete service/%[3]s statefulset/%[3]s --cascade=foreground`, which keeps their volumes, and run Helm again",
-				node.ID, labels[1], labels[0])
+				node.ID, labels[1], labels[0], release.Previous)
+		case node.FeatureLevel == level.Oldest:
+			unfinalized = fmt.Errorf("the upgrade to %s was never finalized: run `kvctl upgrade finish`, and run Helm again", release.Previous)
 		}
 	}
-	return nil
+	return unfinalized
 }
 
 func (r *rollout) prepare(ctx context.Context) error {

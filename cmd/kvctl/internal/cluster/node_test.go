@@ -413,11 +413,12 @@ func TestUpgradeStatus(t *testing.T) {
 			levels []uint32
 			says   string
 		}{
-			{[]uint32{8, 9, 9, 9}, "finish' raises it to 9, which enables:\nranges, watches"},
-			{[]uint32{8, 8, 9, 8}, "before finalizing: n1 n3"},
-			{[]uint32{0, 9, 0, 5}, "stop all nodes and start them with this release (not upgraded: n2, n3)"},
-			{[]uint32{5, 8, 8}, "needs level 8: run 'kvctl upgrade finish'."},
-			{[]uint32{5, 9, 8}, "the nodes raise it within seconds"},
+			{[]uint32{level.Oldest, level.Newest, level.Newest}, "which enables:\n" + levelFeatures[level.Newest]},
+			{[]uint32{level.Oldest, level.Oldest, level.Newest, level.Oldest}, "before finalizing: n1 n3"},
+			{[]uint32{0, level.Newest, 0, level.Oldest - 1}, "stop all nodes and start them with this release (not upgraded: n2, n3)"},
+			{[]uint32{5, level.Oldest, level.Oldest}, "run 'kvctl upgrade finish' to finalize the upgrade to"},
+			{[]uint32{5, level.Newest, level.Oldest}, "run 'kvctl upgrade finish' to finalize the upgrade to"},
+			{[]uint32{5, level.Newest, level.Newest}, "the nodes raise it within seconds"},
 			{[]uint32{level.Newest - 1, level.Newest - 1, level.Newest - 1}, "before finalizing: n1 n2"}, // kvctl is upgraded first
 			{[]uint32{level.Newest, level.Newest, level.Newest}, "No upgrade is pending"},
 			{[]uint32{level.Newest, 99, 99}, "raises it to 99, which enables:\nthe features described in that release's manual"},

@@ -84,6 +84,16 @@ With cert-manager there is no cluster key to find the users by, so "auto" depend
 kubectl --namespace {{ .Release.Namespace }} delete service/{{ include "kvd.name" . }} statefulset/{{ include "kvd.name" . }} --cascade=foreground
 {{- end -}}
 
+{{/* The oldest release whose pods can run next to those of this one. TestPreviousReleaseAgrees checks it. */}}
+{{- define "kvd.previousRelease" -}}1.5{{- end -}}
+
+{{/* Not empty if the tag of an image is a version before kvd.previousRelease. */}}
+{{- define "kvd.isOldImage" -}}
+{{- with regexFind `:v?(0|[1-9]\d{0,3})\.(0|[1-9]\d{0,3})\.\d+[^:/]*$` . | regexFind `\d+\.\d+` -}}
+{{- if semverCompare (print "<" (include "kvd.previousRelease" .) ".0") (print . ".0") }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Certificate names beyond those of the pod and the headless Service. */}}
 {{- define "kvd.extraHosts" -}}
 {{- $hosts := .Values.tls.extraHosts -}}

@@ -18,15 +18,15 @@
 {{- fail "podLabels and commonLabels cannot set app, which the selectors use" -}}
 {{- end -}}
 
-{{- /* A pod of this release does not become ready next to pods from before 1.4, so a rolling update would stall. */ -}}
-{{- $oldImage := `:v?(0\.\d+|1\.[0-3])\.\d+[^:/]*$` -}}
+{{- /* A pod of this release does not become ready next to pods from before the previous one, so a rolling update would stall. */ -}}
+{{- $previous := include "kvd.previousRelease" . -}}
 {{- $container := include "kvd.runningContainer" . | fromJson -}}
-{{- if regexMatch $oldImage (print ":" .Values.image.tag) -}}
-{{- fail (printf "image.tag is %s, but this chart needs 1.4.0 or later" .Values.image.tag) -}}
+{{- if include "kvd.isOldImage" (print ":" .Values.image.tag) -}}
+{{- fail (printf "image.tag is %s, but this chart needs %s or later" .Values.image.tag $previous) -}}
 {{- end -}}
-{{- if regexMatch $oldImage ($container.image | default "") -}}
+{{- if include "kvd.isOldImage" ($container.image | default "") -}}
 {{- $advice := printf "stop all pods with '%s', which keeps their volumes, and run Helm again" (include "kvd.stopCommand" .) -}}
-{{- fail (printf "%s predates 1.4 and cannot be upgraded one pod at a time: %s" $container.image $advice) -}}
+{{- fail (printf "%s predates %s and cannot be upgraded one pod at a time: %s" $container.image $previous $advice) -}}
 {{- end -}}
 
 {{- with $container.args -}}

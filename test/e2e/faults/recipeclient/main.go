@@ -5,7 +5,7 @@
 // standard input, the program waits until each client was served, and checks the results. It prints all errors, and
 // then ends with status 1.
 //
-// TestRollingUpgrade runs the copy in cluster.LatestRelease, so keep the arguments and the use of standard input.
+// TestRollingUpgrade runs the copy in release.Previous, so keep the arguments and the use of standard input.
 package main
 
 import (
