@@ -27,12 +27,11 @@ type shopChecker struct {
 	revisions map[*shopOp]uint64 // of the requests that have written
 	counters  map[string][]counterVersion
 
-	everStored   map[string]bool // keys
-	pushedJobs   map[string]bool // by the ID of their push
-	deadJobs     map[string]bool // until a retry gives them their names back
-	namelessJobs map[string]bool // below feature level 9, a dead letter loses its name
-	names        map[string][]nameVersion
-	removals     map[string][]jobRemoval // by name
+	everStored map[string]bool // keys
+	pushedJobs map[string]bool // by the ID of their push
+	deadJobs   map[string]bool // until a retry gives them their names back
+	names      map[string][]nameVersion
+	removals   map[string][]jobRemoval // by name
 }
 
 // counterVersion is a value of a counter. The first version is 0, and has no writer.
@@ -57,18 +56,17 @@ func (c *shopChecker) failf(format string, args ...any) {
 // checkRound returns the first violation in a round whose watches have ended.
 func (s *Shop) checkRound(ctx context.Context, cl *client.Client, r *shopRound) error {
 	c := &shopChecker{
-		shopRound:    r,
-		shop:         s,
-		prefix:       queue.PrefixOf(r.queue),
-		keys:         make(map[string]client.KeyValue),
-		revisions:    make(map[*shopOp]uint64),
-		counters:     make(map[string][]counterVersion),
-		everStored:   make(map[string]bool),
-		pushedJobs:   make(map[string]bool),
-		deadJobs:     make(map[string]bool),
-		namelessJobs: make(map[string]bool),
-		names:        make(map[string][]nameVersion),
-		removals:     make(map[string][]jobRemoval),
+		shopRound:  r,
+		shop:       s,
+		prefix:     queue.PrefixOf(r.queue),
+		keys:       make(map[string]client.KeyValue),
+		revisions:  make(map[*shopOp]uint64),
+		counters:   make(map[string][]counterVersion),
+		everStored: make(map[string]bool),
+		pushedJobs: make(map[string]bool),
+		deadJobs:   make(map[string]bool),
+		names:      make(map[string][]nameVersion),
+		removals:   make(map[string][]jobRemoval),
 	}
 	for _, name := range shopJobNames {
 		c.names[name] = []nameVersion{{state: concurrency.JobNone}}

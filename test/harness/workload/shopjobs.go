@@ -81,15 +81,10 @@ func (c *shopChecker) liveJobs() map[string]nameVersion {
 		if part == queue.Dead {
 			c.shop.Reached(pathShopDeadLetter)
 			c.deadJobs[job] = true
-			_, keepsName := c.keys[c.prefix.NameKey(m.ID)]
-			c.namelessJobs[job] = !keepsName
 			reasonKey = c.prefix.Key(queue.Reasons, m.ID)
 		}
 		if _, ok := c.keys[reasonKey]; ok { // a job that has only timed out has none
 			want[reasonKey] = "reason"
-		}
-		if c.namelessJobs[job] {
-			continue
 		}
 		want[c.prefix.NameKey(m.ID)] = name
 		if part == queue.Dead {

@@ -60,19 +60,10 @@ func startSelections(s *swarm) {
 			default:
 				var res client.CountResult
 				res, err = cl.Count(callCtx, client.Prefix(prefix))
-				if s.config.BootstrapLevel == nil { // an earlier level includes the reserved keys
-					seen = res.Count
-				}
-			}
-			if errors.Is(err, client.ErrRefused) && s.config.BootstrapLevel != nil {
-				continue
+				seen = res.Count
 			}
 			s.recorder.RecordCall(selections, number, history.CallPut, err)
 
-			// At an earlier level, a reserved key can also appear between the check of a delete and its commit.
-			if s.config.BootstrapLevel != nil {
-				continue
-			}
 			if err == nil && seen != 0 && seen != selectedKeys {
 				s.report(fmt.Errorf("a selection of %s took %d keys, want 0 or %d", prefix, seen, selectedKeys))
 			}
