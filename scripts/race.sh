@@ -18,13 +18,8 @@ virtual_time=$(awk '/testing\/synctest/ {print $1}' <<<"$packages")
 # The detector needs several GiB for the goroutines of this test and does not return them, so it gets its own process.
 many_goroutines='^TestMoreWaitersThanStreams$'
 
-# The simulator's tests take longest, and the detector's memory grows with each. So two processes share them, one after the
-# other. The bulky ones write hundreds of MiB and take minutes each, so only SHORT= runs them.
-simulator() {
-	local half='^Test[F-M]' bulky='^$'
-	[ -z "${SHORT:-}" ] || bulky='^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$'
-	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -L 1 "${race[@]}" -cpu 1 ./test/integration/sim
-}
+# Of the simulator's tests, only the swarm and the smoke tests run. The others would take hours, and reach little further code.
+simulator_tests="^(TestFaults|$(awk '$1 == "test/integration/sim" {for (i = 2; i <= NF; i++) print $i}' test/smoke.txt | paste -sd'|' -))$"
 
 step real-time "${race[@]}" $real_time
 # The detector slows the clients of the fault tests, so these run two at a time, and alongside no other package.
@@ -33,5 +28,5 @@ step processes "${race[@]}" -parallel 2 ./test/e2e/faults
 # Go 1.26), and running two concurrently crashes it.
 step virtual-time "${race[@]}" -cpu 1 -skip "$many_goroutines" $virtual_time
 step many-goroutines "${race[@]}" -cpu 1 -run "$many_goroutines" ./test/integration/client
-step simulator simulator
+step simulator "${race[@]}" -cpu 1 -run "$simulator_tests" ./test/integration/sim
 finish

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/checkout"
 )
 
 const pagePath = "../../docs/using/tutorial.md"
@@ -39,6 +41,7 @@ func TestPage(t *testing.T) {
 
 		// With -export, go list compiles the files without linking them.
 		shown = append(shown, name)
+		checkout.Track()
 		compile := exec.CommandContext(t.Context(), "go", append([]string{"list", "-export"}, shown...)...)
 		if out, err := compile.CombinedOutput(); err != nil {
 			t.Errorf("the files up to %s do not compile: %v\n%s", name, err, out)

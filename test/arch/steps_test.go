@@ -17,8 +17,9 @@ import (
 const fakeSteps = `
 every_commit a '' 'echo a >>../ran; eval "${a:-}"'
 every_commit b '' 'echo b >>../ran; eval "${b:-}"' background_step
-long c '' 'echo c >>../ran; eval "${c:-}"'
-long d '' 'echo d >>../ran; eval "${d:-}"'
+common_inputs=(common)
+long c '' 'source' 'echo c >>../ran; eval "${c:-}"' idle_step
+long d '' '*.md' 'echo d >>../ran; eval "${d:-}"'
 `
 
 // gateRun is a shell command that starts .ci/run, and its expected outcome.
@@ -29,7 +30,7 @@ type gateRun struct {
 	status  int
 }
 
-// TestStepsResume: --all repeats exactly the steps that have not passed on the same tree, and reports the flaky ones.
+// TestStepsResume: --all repeats exactly the steps that have not passed on the same inputs, and reports the flaky ones.
 func TestStepsResume(t *testing.T) {
 	// If the test was started in the background, the scripts would inherit that it ignores Ctrl-C.
 	if signal.Ignored(os.Interrupt) {
@@ -45,7 +46,7 @@ func TestStepsResume(t *testing.T) {
 			{"c=false " + all, "bc", "flaky: b, failed: c", 1},
 			{all, "c", "flaky: b, flaky: c", 0},
 			{all, "", "flaky: b, flaky: c", 0},
-			{"touch new; " + all, "abcd", "", 0},
+			{"echo 1 >common; " + all, "abcd", "", 0},
 		},
 		"only --all skips": {
 			{".ci/run", "ab", "", 0},
@@ -59,17 +60,24 @@ func TestStepsResume(t *testing.T) {
 			{"c=" + interrupt + all, "bc", "", 130},
 			{all, "cd", "", 0},
 		},
-		"changed tree": {
+		"changed inputs": {
 			{all, "abcd", "", 0},
-			{"echo 1 >source; " + all, "abcd", "", 0},
+			{"echo 1 >source; " + all, "abc", "", 0},
 			{"git commit -qam same; touch bin/ignored; " + all, "", "", 0},
-			{"echo 1 >untracked; " + all, "abcd", "", 0},
-			{"echo 2 >untracked; " + all, "abcd", "", 0},
-			{"rm source; " + all, "abcd", "", 0},
+			{"echo 1 >untracked.md; " + all, "abd", "", 0},
+			{"echo 2 >untracked.md; " + all, "abd", "", 0},
+			{"rm common; " + all, "abcd", "", 0},
+		},
+		"changed script": {
+			{all, "abcd", "", 0},
+			{`echo "scripts[2]+=' # new'" >>.ci/steps.sh; ` + all, "abc", "", 0},
+		},
+		"misspelled input": {
+			{"rm source; " + all, "abd", "failed: c", 1},
 		},
 		"change during the run": {
-			{"c='touch new' " + all, "abcd", "", 0},
-			{"rm new; " + all, "cd", "", 0},
+			{"c='echo 1 >source' " + all, "abcd", "", 0},
+			{"git checkout -q source; " + all, "c", "", 0},
 		},
 		"fresh clone": {
 			{all, "abcd", "", 0},
@@ -104,6 +112,8 @@ func newGateRepo(t *testing.T) string {
 		".gitignore":         readFile(t, ".gitignore"),
 		"scripts/steps.sh":   readFile(t, "scripts/steps.sh"),
 		"scripts/goflags.sh": "#!/bin/sh\n",
+		"common":             "",
+		"README.md":          "",
 		"source":             "",
 	} {
 		path := filepath.Join(repo, name)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/release"
 	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/test/harness/checkout"
 )
 
 // TestVersionsAgree: the chart, the manifests, the image, the packages and the manual have the version in the source.
@@ -43,9 +44,9 @@ func TestVersionsAgree(t *testing.T) {
 		}
 	}
 
-	out, err := exec.CommandContext(t.Context(), "env", "-u", "VERSION", "-u", "MAKEFLAGS", "make", "-C", "../..", "-n", "dist").CombinedOutput()
-	if want := "VERSION=" + release.Version + " "; err != nil || !strings.Contains(string(out), want) {
-		t.Errorf("make -n dist: got %q and error %v, want %q", out, err, want)
+	out := commandOutput(t, "-u", "VERSION", "make", "-n", "dist")
+	if want := "VERSION=" + release.Version + " "; !strings.Contains(out, want) {
+		t.Errorf("make -n dist: got %q, want %q", out, want)
 	}
 }
 
@@ -53,9 +54,8 @@ func TestVersionsAgree(t *testing.T) {
 func TestBuildsLinkCommit(t *testing.T) {
 	const flag = "-X " + modulePrefix + "internal/release.linkedCommit="
 	for _, target := range []string{"build", "dist"} {
-		out, err := exec.CommandContext(t.Context(), "env", "-u", "MAKEFLAGS", "make", "-C", "../..", "-n", target, "COMMIT=abc").CombinedOutput()
-		if !strings.Contains(string(out), flag+"abc") {
-			t.Errorf("make -n %s: got %q and error %v, want %q", target, out, err, flag+"abc")
+		if out := commandOutput(t, "make", "-n", target, "COMMIT=abc"); !strings.Contains(out, flag+"abc") {
+			t.Errorf("make -n %s: got %q, want %q", target, out, flag+"abc")
 		}
 	}
 
@@ -87,6 +87,7 @@ func TestCommitScript(t *testing.T) {
 		{"archive", "rm -r .git", ""},
 		{"archive in another repository", "mkdir kvd; cp -r scripts kvd; cd kvd", ""},
 	} {
+		checkout.Track()
 		cmd := exec.CommandContext(t.Context(), "sh", "-ec", clone+"; git rev-parse HEAD; "+c.prepare+"; scripts/commit.sh", script)
 		cmd.Dir = t.TempDir()
 		// Keep out the user's configuration, and the GIT_DIR of a hook.

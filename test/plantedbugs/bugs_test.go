@@ -17,6 +17,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/checkout"
 )
 
 // TestBugsMatchSource fails if the lines that a bug changes are no longer in the source. Then adapt the bug to the
@@ -90,10 +92,8 @@ func declaredTests(t *testing.T, pkg string) (names []string) {
 
 // TestBugsCompile type-checks kvd with all bugs, which is much faster than a build.
 func TestBugsCompile(t *testing.T) {
-	root, err := filepath.Abs("../..")
-	if err != nil {
-		t.Fatal(err)
-	}
+	checkout.Track()
+	root := checkout.Root()
 	changed, err := plantBugs(root, bugs)
 	if err != nil {
 		t.Fatal(err)

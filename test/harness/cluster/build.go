@@ -16,6 +16,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/test/harness/checkout"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
@@ -54,6 +55,7 @@ const (
 // ensureBuilt returns the directory with the programs. They are built once per test process, at the same time as those
 // of other builds.
 func (b *build) ensureBuilt() (string, error) {
+	checkout.Track()
 	b.once.Do(func() { b.path, b.err = b.run() })
 	return b.path, b.err
 }

@@ -14,6 +14,8 @@ import (
 	"os"
 	"os/exec"
 	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/checkout"
 )
 
 // The examples share one node. They run one at a time, after all tests.
@@ -47,6 +49,7 @@ func Endpoints() []string {
 }
 
 func start() error {
+	checkout.Track()
 	process = exec.CommandContext(context.Background(), "go", "run", "github.com/kvd-io/kvd/test/harness/examplenode/serve")
 	process.Env = append(os.Environ(), "CGO_ENABLED=0") // shares the Makefile's build cache
 	process.Stderr = os.Stderr

@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"github.com/kvd-io/kvd/internal/release"
+	"github.com/kvd-io/kvd/test/harness/checkout"
 )
 
 // intendedBreaks has what the manual shows and no longer works, as Results names it. Each value is a phrase of the step in
@@ -36,17 +37,14 @@ type Manual struct {
 // Open skips the test in a source archive or a shallow clone. CI cannot pass there, because other steps need the history too.
 func Open(t testing.TB) *Manual {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), "go", "env", "GOMOD").Output()
-	if err != nil {
-		t.Fatalf("go env: %v", err)
-	}
+	checkout.Track()
+	root := checkout.Root()
 	commit := release.Previous.Commit
-	root := filepath.Dir(strings.TrimSpace(string(out)))
 	if err := exec.CommandContext(t.Context(), "git", "-C", root, "cat-file", "-e", commit).Run(); err != nil {
 		t.Skipf("the manual of %s needs a clone with commit %s: %v", release.Previous, commit, err)
 	}
 
-	out, err = exec.CommandContext(t.Context(), "git", "-C", root, "archive", "--format=zip", commit, "README.md", "docs", "examples").Output()
+	out, err := exec.CommandContext(t.Context(), "git", "-C", root, "archive", "--format=zip", commit, "README.md", "docs", "examples").Output()
 	if err != nil {
 		t.Fatalf("git archive: %v", err)
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/secure/ca"
+	"github.com/kvd-io/kvd/test/harness/checkout"
 	"github.com/kvd-io/kvd/test/harness/loopback"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
@@ -64,11 +65,7 @@ func StartFromManual(t testing.TB, upstream string) (url, caFile string) {
 
 func blockOfManual(t testing.TB) string {
 	t.Helper()
-	goMod, err := exec.CommandContext(t.Context(), "go", "env", "GOMOD").Output()
-	if err != nil {
-		t.Fatalf("go env: %v", err)
-	}
-	path := filepath.Join(filepath.Dir(string(goMod)), "docs/operations/security.md")
+	path := filepath.Join(checkout.Root(), "docs/operations/security.md")
 	page, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)

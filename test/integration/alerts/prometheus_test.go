@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/test/harness/checkout"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -207,6 +208,7 @@ func runRuleTests(t *testing.T, groups ...testGroup) {
 // runPromtool runs promtool, which has to succeed.
 func runPromtool(t *testing.T, args ...string) {
 	t.Helper()
+	checkout.Track()
 	if out, err := exec.CommandContext(t.Context(), findPromtool(t), args...).CombinedOutput(); err != nil {
 		t.Errorf("promtool: %v\n%s", err, out)
 	}
