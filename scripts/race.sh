@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 # The detector multiplies memory use. GOGC therefore overrides the tests' high setting, and only two packages run at a time.
 export CGO_ENABLED=1 GOGC=100
-race=(go test -race -p 2 -short -timeout "${TEST_TIMEOUT:-90m}")
+race=(go test -race -p 2 -short -timeout "$TEST_TIMEOUT")
 
 # The first pattern has the packages without concurrency of their own, and the second those that get their own part.
 packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}} {{.TestImports}} {{.XTestImports}}{{end}}' ./... |

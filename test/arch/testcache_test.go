@@ -5,6 +5,7 @@ import (
 	"go/types"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 )
 
@@ -52,7 +53,7 @@ func imports(f file, path string) bool {
 
 func callsTrack(f file) bool {
 	for n := range ast.Preorder(f.ast) {
-		if call, ok := n.(*ast.CallExpr); ok && types.ExprString(call.Fun) == "checkout.Track" {
+		if call, ok := n.(*ast.CallExpr); ok && strings.TrimPrefix(types.ExprString(call.Fun), "checkout.") == "Track" {
 			return true
 		}
 	}
