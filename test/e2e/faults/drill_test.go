@@ -15,7 +15,7 @@ import (
 // see TestBlipWithSlowFollower and the swarm's drill.
 func (x *faultTarget) checkRecovery(t *testing.T, target schedule.Target, drill schedule.Drill) error {
 	t.Helper()
-	write, err := workload.AllShardsWriter(t.Context(), x.connect(client.Config{}))
+	write, err := workload.AllShardsWriter(t.Context(), x.connect(client.Config{}), x.disturbed())
 	if err != nil {
 		return err
 	}

@@ -173,6 +173,7 @@ func (r *round) run(t *testing.T) {
 
 // runAndCheck lets the faults happen while clients work, waits until the cluster has recovered, and checks the results.
 func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
+	r.recorder.Disturbed = x.disturbed()
 	r.recorder.Start()
 	work := workload.Registers{
 		Recorder:      &r.recorder,

@@ -53,7 +53,6 @@ func (g *localClients) startBackups(r *round, work *workload.Registers, lists *w
 		Lists:       lists,
 		Pause:       2 * time.Second,
 		CallTimeout: maxRecoveryTime, // the host may be busy; package sim checks how long a backup takes
-		FullDisks:   g.x.disks != nil,
 	}
 	g.backups.Bank, g.backups.Rooms = g.work.CheckableAnytime()
 	ctx, stop := context.WithCancel(g.x.t.Context())

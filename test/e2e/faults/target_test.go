@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/disk"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
+	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/operator"
 	"github.com/kvd-io/kvd/test/harness/proxy"
 	"github.com/kvd-io/kvd/test/harness/schedule"
@@ -347,4 +348,12 @@ func (x *faultTarget) repairDisks() {
 			}
 		}
 	}
+}
+
+// disturbed returns what the faults disturb. The nodes keep their default retentions.
+func (x *faultTarget) disturbed() history.Resources {
+	if x.disks != nil {
+		return history.Service | history.DiskSpace
+	}
+	return history.Service
 }

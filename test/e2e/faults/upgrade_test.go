@@ -25,6 +25,7 @@ func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 func (x *faultTarget) startAPIs() (finish func() error) {
 	cfg := apis.Config{
 		Pause:          time.Second,
+		Disturbed:      x.disturbed(),
 		HadWrongClocks: x.wrongClocks.MovedMedian,
 		Clients:        [2]*client.Client{x.connect(client.Config{}), x.connect(client.Config{})},
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {

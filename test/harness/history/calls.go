@@ -1,15 +1,11 @@
 package history
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/concurrency"
 )
 
 // Call is a kind of client call.
@@ -59,32 +55,13 @@ func callOf(op Op) Call {
 	}
 }
 
-var (
-	// definiteErrors are responses from the cluster.
-	definiteErrors = []error{client.ErrNotFound, client.ErrConditionFailed, client.ErrAnswerLost, client.ErrLeaseNotFound, concurrency.ErrQueueEmpty}
-	// outageErrors mean that a client got no service. Only a fault explains them.
-	outageErrors = []error{
-		client.ErrUnavailable, client.ErrOverloaded, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrVoid,
-		context.DeadlineExceeded, concurrency.ErrSessionLost, concurrency.ErrLockLost,
-	}
-	// faultErrors also has the errors that contention and the end of a run can cause.
-	faultErrors = append([]error{client.ErrClosed, context.Canceled, client.ErrLockHeld, client.ErrFenced}, outageErrors...)
-)
-
-// ErrProvoked marks an outage error that a workload has caused on purpose, for example with a very short deadline.
-var ErrProvoked = errors.New("provoked by the workload")
-
-func matchesAny(err error, targets []error) bool {
-	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
-}
-
 // calls counts the calls of all clients. The zero value is ready for use.
 type calls struct {
 	served, failed map[Call]int
 	lastServed     map[worker]map[Call]time.Duration // when each kind of call last succeeded; negative: never
 	servedAt       map[string][]time.Duration        // by work, in order
 	lastErr        map[worker]error
-	unexplainedErr error // first error that faults do not explain
+	unexplainedErr error // first error that the table does not permit
 }
 
 // worker is a client that does one kind of work.
@@ -131,24 +108,27 @@ func (r *Recorder) RecordCall(work string, number int, call Call, err error) {
 	caller := worker{work, number}
 	c.add(caller, call)
 
-	switch {
-	case err == nil, !matchesAny(err, faultErrors) && matchesAny(err, definiteErrors):
+	effect, isPermitted := r.Disturbed.judge(Current, err)
+	if effect == response {
 		if r.OnServed != nil {
 			r.OnServed(work)
 		}
 		c.served[call]++
 		c.servedAt[work] = append(c.servedAt[work], now)
 		c.lastServed[caller][call] = now
-	default:
+	} else {
 		c.failed[call]++
 		c.lastErr[caller] = err
-		if r.OnOutage != nil && matchesAny(err, outageErrors) && !errors.Is(err, ErrProvoked) {
-			r.OnOutage(fmt.Errorf("%s of %v at %v: %w", call, caller, now, err))
-		}
-		isExplained := matchesAny(err, faultErrors) || (r.HasManualCompactions && errors.Is(err, errOvertaken))
-		if c.unexplainedErr == nil && (!isExplained || errors.Is(err, client.ErrInternal)) {
-			c.unexplainedErr = fmt.Errorf("%s of %v at %v: %w", call, caller, now, err)
-		}
+	}
+	if isPermitted {
+		return
+	}
+
+	err = fmt.Errorf("%s of %v at %v: %w", call, caller, now, err)
+	if effect == outage && r.OnOutage != nil {
+		r.OnOutage(err)
+	} else if c.unexplainedErr == nil {
+		c.unexplainedErr = err
 	}
 }
 
@@ -177,7 +157,7 @@ func (r *Recorder) CheckCalls(since time.Duration) error {
 	return errors.Join(r.CheckErrors(), r.CheckServed(since))
 }
 
-// CheckErrors returns the first error of a call that faults do not explain.
+// CheckErrors returns the first error of a call that no disturbance of the run permits.
 func (r *Recorder) CheckErrors() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()

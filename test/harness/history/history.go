@@ -116,10 +116,10 @@ func FormatLines[T fmt.Stringer](items []T) string {
 type Recorder struct {
 	// OnServed, if not nil, is called with the workload of each request that was served.
 	OnServed func(work string)
-	// OnOutage, if not nil, is called for each request that got no service, unless its error is ErrProvoked.
+	// OnOutage, if not nil, gets the outages that the table does not permit. Otherwise CheckErrors returns them.
 	OnOutage func(err error)
-	// HasManualCompactions is set if an operator discards history that running ranges still need. See RangeOf.
-	HasManualCompactions bool
+	// Disturbed has the resources that the run's features and faults disturb. It decides which errors are permitted.
+	Disturbed Resources
 
 	start time.Time // set by Start, before anything is recorded
 
@@ -246,8 +246,7 @@ func execute(ctx context.Context, cl *client.Client, op *Op) (executed bool, err
 		op.Outcome = Done
 	case errors.As(err, &conditionErr):
 		op.Outcome, op.Revision = Rejected, conditionErr.Revision
-	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired),
-		errors.Is(err, client.ErrAnswerLost), errors.Is(err, client.ErrInternal):
+	case IsUncertain(err), WasExecuted(err), errors.Is(err, client.ErrInternal):
 		op.Outcome = Unknown
 	default:
 		return false, err

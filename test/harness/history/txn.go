@@ -124,10 +124,10 @@ func (r *Recorder) ReadLists(ctx context.Context, cl *client.Client, client int,
 }
 
 // CheckReadAtRevision reads the keys of a snapshot again at its revision, and returns an error if their values differ. It
-// returns no error if that revision was compacted.
+// returns no error if the run may have compacted that revision.
 func (r *Recorder) CheckReadAtRevision(ctx context.Context, cl *client.Client, number int, asRange bool, snapshot Snapshot) error {
 	now, err := readSnapshot(ctx, cl, asRange, snapshot)
-	if errors.Is(err, client.ErrCompacted) {
+	if r.Disturbed.Excuses(Resumed, err) {
 		now, err = snapshot, nil
 	}
 	r.RecordCall(listWorkName, number, CallReadAtRevision, err)
@@ -234,6 +234,11 @@ func (r *Recorder) executeTxn(ctx context.Context, cl *client.Client, number int
 	res, err := cl.Txn(ctx, t)
 	x.ReturnedAt = r.Elapsed()
 	r.RecordCall(listWorkName, number, CallTxn, err)
+	for _, result := range res.Results {
+		if result.Err != nil {
+			r.RecordCall(listWorkName, number, CallTxn, result.Err)
+		}
+	}
 	x.Outcome = outcomeOf(err)
 	if x.Outcome != Done {
 		x.Ops = steps

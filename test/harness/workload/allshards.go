@@ -8,10 +8,11 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // AllShardsWriter returns a function that concurrently writes one key on each shard that now owns slots.
-func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context.Context) error, err error) {
+func AllShardsWriter(ctx context.Context, cl *client.Client, disturbed history.Resources) (write func(context.Context) error, err error) {
 	m, err := cl.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("get the cluster map: %w", err)
@@ -31,7 +32,7 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 		var errs error
 		for shard, key := range keys {
 			puts.Go(func() {
-				if err := putUntilKnown(ctx, cl, key); err != nil {
+				if err := putUntilKnown(ctx, cl, key, disturbed); err != nil {
 					mu.Lock()
 					defer mu.Unlock()
 					errs = errors.Join(errs, fmt.Errorf("shard %d: %w", shard, err))
@@ -44,9 +45,11 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 }
 
 // putUntilKnown repeats a put that has outlasted the shard's dedupe records, which some tests keep for only a few seconds.
-func putUntilKnown(ctx context.Context, cl *client.Client, key string) error {
+func putUntilKnown(ctx context.Context, cl *client.Client, key string, disturbed history.Resources) error {
 	for {
-		if _, err := cl.Put(ctx, key, nil); !errors.Is(err, client.ErrRequestExpired) || ctx.Err() != nil {
+		// The caller bounds the delay itself.
+		_, err := cl.Put(ctx, key, nil)
+		if !disturbed.Excuses(history.Current, errors.Join(err, history.ErrProvoked)) || ctx.Err() != nil {
 			return err
 		}
 	}

@@ -27,9 +27,6 @@ type Backups struct {
 	Rooms       *Rooms
 	Pause       time.Duration // maximum pause between two backups
 	CallTimeout time.Duration
-	// FullDisks says that disks get full during the run. If most disks of a shard do, it drops the history holds, so
-	// backups may fail.
-	FullDisks bool
 
 	firstErr firstError
 
@@ -66,10 +63,9 @@ func (w *Backups) Run(ctx context.Context, cl *client.Client, rng *rand.Rand) {
 	for pauseRandomly(ctx, rng, w.Pause) {
 		callCtx, cancel := context.WithTimeout(ctx, w.CallTimeout)
 		err := w.takeBackup(callCtx, cl)
-		if w.FullDisks && errors.Is(err, client.ErrCompacted) {
-			err = errors.Join(client.ErrUnavailable, err)
+		if !w.Recorder.Disturbed.Excuses(history.Held, err) {
+			w.Recorder.RecordCall(BackupsWorkName, 0, history.CallBackup, err)
 		}
-		w.Recorder.RecordCall(BackupsWorkName, 0, history.CallBackup, err)
 		if err == nil {
 			w.Recorder.RecordCall(BackupsWorkName, 0, history.CallReadAtRevision, w.compareRandom(callCtx, cl, rng))
 		}
@@ -237,7 +233,7 @@ func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string
 
 	var inCluster []client.KeyValue
 	for kv, err := range cl.Range(ctx, client.IncludeReserved(), client.AtRevision(revision)) {
-		if errors.Is(err, client.ErrCompacted) {
+		if w.Recorder.Disturbed.Excuses(history.Arbitrary, err) {
 			return nil
 		}
 		if err != nil {

@@ -220,6 +220,7 @@ func (w *Bank) Watch(ctx context.Context, cl *client.Client) {
 
 		for u, err := range cl.Watch(ctx, client.Prefix(bankPrefix), client.Initial()) {
 			if err != nil {
+				w.firstErr.set(w.Recorder.Disturbed.CheckLoss(history.Resumed, err))
 				break // start a new watch
 			}
 			if u.Initial {

@@ -59,8 +59,10 @@ func (w *Counters) increment(ctx context.Context, cl *client.Client, key string)
 		settled, settleErr := unknown.Settle(settleCtx)
 		cancel()
 		switch {
-		case settleErr != nil && (ctx.Err() != nil || errors.Is(settleErr, client.ErrRequestExpired)):
+		case settleErr != nil && ctx.Err() != nil:
 			return err
+		case history.IsUncertain(settleErr):
+			return errors.Join(err, settleErr)
 		case settleErr != nil: // call Settle again
 		case settled.Executed:
 			return settled.Err

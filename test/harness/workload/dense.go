@@ -105,15 +105,15 @@ func (d *Dense) Run(ctx context.Context, cl *client.Client, number int, rng *ran
 		rng := rand.New(rand.NewPCG(rng.Uint64(), 0))
 		readers.Go(func() {
 			for d.pause(ctx, rng) {
-				d.record(number, history.CallGet, d.call(ctx, cl, rng, d.read))
+				d.Recorder.RecordCall(denseWorkName, number, history.CallGet, d.call(ctx, cl, rng, d.read))
 			}
 		})
 	}
 
 	for d.pause(ctx, rng) {
-		d.record(number, history.CallPut, d.call(ctx, cl, rng, d.write))
+		d.Recorder.RecordCall(denseWorkName, number, history.CallPut, d.call(ctx, cl, rng, d.write))
 		if rng.IntN(2) == 0 {
-			d.record(number, history.CallGet, d.call(ctx, cl, rng, d.read))
+			d.Recorder.RecordCall(denseWorkName, number, history.CallGet, d.call(ctx, cl, rng, d.read))
 		}
 	}
 }
@@ -121,7 +121,7 @@ func (d *Dense) Run(ctx context.Context, cl *client.Client, number int, rng *ran
 // WriteFenced repeatedly takes a lock, never renews it, and writes until it is fenced.
 func (d *Dense) WriteFenced(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 	record := func(err error) {
-		if errors.Is(err, client.ErrLockHeld) || errors.Is(err, client.ErrFenced) || errors.Is(err, client.ErrCompacted) {
+		if errors.Is(err, client.ErrLockHeld) || errors.Is(err, client.ErrFenced) {
 			err = nil
 		}
 		d.Recorder.RecordCall("dense-holders", number, history.CallPut, err)
@@ -148,12 +148,6 @@ func (d *Dense) WriteFenced(ctx context.Context, cl *client.Client, number int, 
 // pause is often short, so that calls come in bursts.
 func (d *Dense) pause(ctx context.Context, rng *rand.Rand) bool {
 	return pauseRandomly(ctx, rng, drawFrom(rng, d.Pause, d.Pause/20))
-}
-
-func (d *Dense) record(number int, call history.Call, err error) {
-	if !errors.Is(err, client.ErrCompacted) { // a compaction may overtake a read with several requests
-		d.Recorder.RecordCall(denseWorkName, number, call, err)
-	}
 }
 
 // call runs an operation, and keeps it if it took effect. The end of ctx does not interrupt it.
@@ -217,7 +211,7 @@ func (d *Dense) settle(ctx context.Context, o *denseOp, unknown *client.OutcomeU
 		d.failf("cannot settle %v: %v", o, err)
 	}
 	o.revision, o.sum = settled.Revision, settled.Sum
-	return settled.Executed && (settled.Err == nil || errors.Is(settled.Err, client.ErrAnswerLost))
+	return settled.Executed && history.WasExecuted(settled.Err)
 }
 
 // Finish checks that the short TTLs expire, deletes the other keys, and waits for the watchers. The other clients must have stopped.

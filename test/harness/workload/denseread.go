@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // denseRead is what a read saw of some keys.
@@ -117,7 +118,7 @@ func (d *Dense) read(ctx context.Context, o *denseOp, rng *rand.Rand) error {
 	// Without Info, the client need not learn a revision, and takes a different path.
 	o.name = "range"
 	r := d.drawRange(rng)
-	kvs, err := collectKeys(o.client.Range(ctx, r.options...))
+	kvs, err := collectKeys(history.RangeOf(ctx, o.client, r.options...))
 	o.reads = []denseRead{d.rangeRead(r, kvs)}
 	return err
 }
@@ -167,7 +168,7 @@ func (d *Dense) rangeWithInfo(ctx context.Context, o *denseOp, r denseRange) err
 		r.options = append(r.options, client.Snapshot())
 	}
 
-	kvs, err := collectKeys(o.client.Range(ctx, r.options...))
+	kvs, err := collectKeys(history.RangeOf(ctx, o.client, r.options...))
 	o.revision, o.staleness, o.reads = info.Revision, info.Staleness, []denseRead{d.rangeRead(r, kvs)}
 	return err
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // DenseWatchers is the number of clients that must call Dense.Watch.
@@ -89,7 +90,7 @@ func (d *Dense) Visit(ctx context.Context, cl *client.Client, _ int, rng *rand.R
 		}
 
 		visit, cancel := context.WithTimeout(ctx, time.Duration(rng.Int64N(int64(3*time.Second))))
-		if err := d.follow(visit, cl, w, func(client.Update) {}); err != nil && !errors.Is(err, client.ErrCompacted) {
+		if err := d.follow(visit, cl, w, func(client.Update) {}); err != nil && !d.Recorder.Disturbed.Excuses(history.Resumed, err) {
 			d.failf("%v failed: %v", w, err)
 		}
 		cancel()

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
@@ -114,7 +115,7 @@ func (w *Keyspace) follow(ctx context.Context, node *etcdclient.Conn, span **etc
 			return err
 		case resp.Canceled && resp.CompactRevision > s.upToRevision+1:
 			*span = nil // the watch was interrupted for too long
-			return nil
+			return w.Recorder.Disturbed.CheckLoss(history.EtcdRead, &client.CompactedError{Oldest: uint64(resp.CompactRevision)})
 		case resp.Canceled:
 			return fmt.Errorf("the node cancelled the watch: %v", resp)
 		case resp.Created:

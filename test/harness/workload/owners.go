@@ -197,9 +197,9 @@ func (o *owner) keysIn(prefix string) []string {
 }
 
 // record counts a request. Errors that the workload provokes are responses.
-func (o *owner) record(call history.Call, err error) {
+func (o *owner) record(call history.Call, request history.Request, err error) {
 	switch {
-	case errors.Is(err, client.ErrCompacted):
+	case request != history.Current && o.Recorder.Disturbed.Excuses(request, err):
 		o.Reached(pathReadCompacted)
 		return
 	case errors.Is(err, client.ErrRevisionAhead), errors.Is(err, client.ErrConflict):
@@ -212,9 +212,9 @@ func (o *owner) record(call history.Call, err error) {
 }
 
 // recordRead leaves out the writer's successful reads, which would hide that the reader gets no service.
-func (o *owner) recordRead(cl *client.Client, call history.Call, err error) {
+func (o *owner) recordRead(cl *client.Client, call history.Call, request history.Request, err error) {
 	if cl == o.reader || err != nil {
-		o.record(call, err)
+		o.record(call, request, err)
 	}
 }
 

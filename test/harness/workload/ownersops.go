@@ -1,12 +1,12 @@
 package workload
 
 import (
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // ownedOp is an operation of a transaction and its model.
@@ -34,9 +34,9 @@ func describeCount[T int | uint64](count T) string {
 	return fmt.Sprint("#", count)
 }
 
-func describeResult(result client.OpResult) string {
+func (o *owner) describeResult(result client.OpResult) string {
 	switch {
-	case errors.Is(result.Err, client.ErrAnswerLost):
+	case o.Recorder.Disturbed.Excuses(history.Current, result.Err):
 		return lostResult
 	case result.Err != nil:
 		return result.Err.Error()

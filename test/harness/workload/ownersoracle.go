@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // ownedKeys is the keys of an owner at one point in time.
@@ -69,6 +70,7 @@ type ownedRead struct {
 	description string
 	got         string
 	want        func(ownedKeys) string
+	request     history.Request
 
 	startedAt time.Time
 	// first and last are the states that the read may have seen, according to real time.

@@ -34,7 +34,7 @@ func (o *owner) readOnce(ctx context.Context, cl *client.Client, rng *rand.Rand)
 
 	read := o.beginRead()
 	err := form(ctx, cl, read, rng)
-	o.recordRead(cl, history.CallGet, err)
+	o.recordRead(cl, history.CallGet, read.request, err)
 	if err == nil && read.want != nil {
 		o.endRead(read)
 	}
@@ -45,6 +45,7 @@ func (o *owner) someConsistency(read *ownedRead, rng *rand.Rand, mayBeStale bool
 	switch revision, kind := o.recentRevision(rng), rng.IntN(9); {
 	case kind < 2 && revision > 0:
 		read.description = "past "
+		read.request = history.Arbitrary
 		read.first = 0
 		read.revision = revision
 		return client.AtRevision(revision)
@@ -110,6 +111,7 @@ func (o *owner) getMany(ctx context.Context, cl *client.Client, read *ownedRead,
 }
 
 func (o *owner) readRange(ctx context.Context, cl *client.Client, read *ownedRead, rng *rand.Rand) error {
+	read.request = history.Resumed
 	consistency := o.someConsistency(read, rng, true)
 	selected := o.someRange(rng, read.staleness == nil)
 	read.description += "Range " + selected.description
@@ -127,6 +129,7 @@ func (o *owner) readRange(ctx context.Context, cl *client.Client, read *ownedRea
 func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand) {
 	pauseRandomly(ctx, rng, 300*time.Millisecond)
 	read := o.beginRead()
+	read.request = history.Resumed
 	selected := o.someRange(rng, false)
 	options := slices.Concat(selected.options, []client.RangeOption{client.Limit(drawFrom(rng, 1, 1, 1, 1, 3))})
 	if rng.IntN(4) == 0 {
@@ -141,7 +144,7 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 	var kvs []client.KeyValue
 	for token := ""; token == "" || pauseRandomly(ctx, rng, maxPause); {
 		page, err := cl.RangePage(ctx, options...)
-		o.recordRead(cl, history.CallRange, err)
+		o.recordRead(cl, history.CallRange, read.request, err)
 		if err != nil {
 			return
 		}
@@ -207,6 +210,7 @@ func (o *owner) readCount(ctx context.Context, cl *client.Client, read *ownedRea
 func (o *owner) readList(ctx context.Context, cl *client.Client, read *ownedRead, rng *rand.Rand) error {
 	prefix := o.somePrefix(rng)
 	entries, err := collectAll(cl.List(ctx, prefix, ""))
+	read.request = history.Resumed
 	read.description = "List " + prefix
 	read.got = fmt.Sprint(entries)
 	read.want = func(keys ownedKeys) string {
@@ -224,6 +228,7 @@ func (o *owner) readList(ctx context.Context, cl *client.Client, read *ownedRead
 func (o *owner) readHistory(ctx context.Context, cl *client.Client, read *ownedRead, rng *rand.Rand) error {
 	key := drawFrom(rng, o.keys...)
 	versions, err := collectAll(cl.History(ctx, key))
+	read.request = history.Resumed
 	read.description = fmt.Sprintf("History %q", key)
 	read.want = func(keys ownedKeys) string { return describeKVs(keys.pick([]string{key})...) }
 	if len(versions) == 0 {
@@ -251,7 +256,7 @@ func (o *owner) readTxn(ctx context.Context, cl *client.Client, read *ownedRead,
 	result, err := cl.Txn(ctx, client.Txn{Then: clientOps(ops)})
 	for _, op := range result.Results {
 		err = errors.Join(err, op.Err)
-		read.got += describeResult(op) + ";"
+		read.got += o.describeResult(op) + ";"
 	}
 
 	read.description = fmt.Sprint("Txn ", ops)

@@ -183,7 +183,7 @@ func (w *ownerWriter) txnOf(fences []client.Fence, compares int, chosen []ownedO
 			result, err := w.client.Txn(ctx, txn)
 			results := []string{fmt.Sprint(result.Succeeded)}
 			for _, op := range result.Results {
-				results = append(results, describeResult(op))
+				results = append(results, w.describeResult(op))
 			}
 			return result.Revision, results, err
 		},

@@ -70,8 +70,12 @@ func (o *owner) watchOnce(ctx context.Context, cl *client.Client, rng *rand.Rand
 		w.options = append(w.options, client.Initial())
 	}
 
+	request := history.Resumed
+	if from > 0 {
+		request = history.Arbitrary
+	}
 	err := o.follow(ctx, cl, w, from, rng)
-	if compacted, ok := errors.AsType[*client.CompactedError](err); ok && !initial {
+	if compacted, ok := errors.AsType[*client.CompactedError](err); ok && !initial && o.Recorder.Disturbed.Excuses(request, err) {
 		o.Reached(pathWatchCompacted)
 		err = o.follow(ctx, cl, w, compacted.Oldest, rng)
 	}
@@ -82,7 +86,7 @@ func (o *owner) watchOnce(ctx context.Context, cl *client.Client, rng *rand.Rand
 	case errors.Is(err, client.ErrClusterReplaced):
 		o.firstErr.set(err)
 	case ctx.Err() == nil:
-		o.record(history.CallGet, err)
+		o.record(history.CallGet, request, err)
 	}
 }
 

@@ -91,16 +91,16 @@ func (w *ownerWriter) execute(ctx context.Context, write *ownedWrite) (*ownedSta
 	defer cancel()
 	revision, got, err := write.send(sendCtx)
 	if timeout < w.CallTimeout && errors.Is(err, context.DeadlineExceeded) {
-		w.record(history.CallTxn, errors.Join(err, history.ErrProvoked))
+		w.record(history.CallTxn, history.Current, errors.Join(err, history.ErrProvoked))
 	} else {
-		w.record(history.CallTxn, err)
+		w.record(history.CallTxn, history.Current, err)
 	}
 	if err != nil {
 		write.description += " -> " + err.Error()
 	}
 
 	switch {
-	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrAnswerLost), err != nil && write.stepwise:
+	case errors.Is(err, client.ErrOutcomeUnknown), err != nil && (write.stepwise || history.WasExecuted(err)):
 		return w.learnOutcome(ctx, write, err)
 	case err != nil:
 		return nil, w.checkRejection(write, err)
@@ -148,17 +148,17 @@ func (w *ownerWriter) learnOutcome(ctx context.Context, write *ownedWrite, write
 	defer cancel()
 	for _, unknown := range unknownOutcomes(writeErr) {
 		settled, err := unknown.Settle(ctx)
-		for err != nil && !errors.Is(err, client.ErrRequestExpired) && pauseRandomly(ctx, w.rng, time.Second) {
+		for err != nil && !history.IsUncertain(err) && pauseRandomly(ctx, w.rng, time.Second) {
 			settled, err = unknown.Settle(ctx)
 		}
 		write.description += fmt.Sprintf(" -> executed: %t at %d, %v, %v", settled.Executed, settled.Revision, settled.Err, err)
 
 		switch {
-		case errors.Is(err, client.ErrRequestExpired):
+		case w.Recorder.Disturbed.Excuses(history.Current, errors.Join(err, history.ErrProvoked)):
 			w.Reached(pathRecordExpired)
 		case err != nil:
 			return nil, fmt.Errorf("settle: %w", err)
-		case write.stepwise, errors.Is(settled.Err, client.ErrAnswerLost):
+		case write.stepwise, settled.Err != nil && history.WasExecuted(settled.Err):
 		case !settled.Executed || settled.Err != nil:
 			w.Reached(pathSettledVoid)
 			return nil, w.checkRejection(write, settled.Err)
@@ -225,7 +225,7 @@ func (w *ownerWriter) acquireLock(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, w.CallTimeout)
 	defer cancel()
 	grant, err := w.client.AcquireLock(ctx, w.lockName(), client.LockRequest{TTL: 4 * time.Second, Try: true})
-	w.record(history.CallLock, err)
+	w.record(history.CallLock, history.Current, err)
 	if err != nil {
 		return
 	}

@@ -227,7 +227,7 @@ func (s *Shop) closeRound(ctx context.Context, session *concurrency.Session, r *
 		if err := s.checkRound(ctx, cl, r); err != nil {
 			return err
 		}
-	} else if !errors.Is(err, client.ErrCompacted) {
+	} else if !s.Recorder.Disturbed.Excuses(history.Resumed, err) {
 		return fmt.Errorf("watch: %w", err)
 	}
 

@@ -42,7 +42,7 @@ func (v shopVisit) executeInGo(ctx context.Context, o *shopOp) {
 	switch bound, isSoldOut := errors.AsType[*client.BoundError](err); {
 	case err == nil:
 		o.outcome = shopExecuted
-	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrAnswerLost):
+	case errors.Is(err, client.ErrOutcomeUnknown), history.WasExecuted(err):
 		o.outcome = shopUnknown
 	case isSoldOut:
 		o.outcome = shopSoldOut

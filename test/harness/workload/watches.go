@@ -127,8 +127,8 @@ func (w *Watches) Run(ctx context.Context, cl *client.Client, number int, rng *r
 		case errors.As(err, &slow) && s.upToRevision == 0: // it has no start yet
 		case errors.As(err, &slow) && slow.Revision >= s.upToRevision:
 			s.upToRevision = slow.Revision
-		case errors.As(err, &compacted) && compacted.Oldest > s.upToRevision+1:
-			s = nil // the watch was interrupted for too long, or clocks have jumped
+		case errors.As(err, &compacted) && compacted.Oldest > s.upToRevision+1 && w.Recorder.Disturbed.Excuses(history.Resumed, err):
+			s = nil // the watch was interrupted for too long
 		case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrRevisionAhead):
 			time.Sleep(retryPause)
 		default:

@@ -23,7 +23,7 @@ import (
 // is compacted every second. Each backup must be a read of all keys at one point in time.
 func TestBackups(t *testing.T) {
 	seed, dir := seeded.Seed(t), t.TempDir()
-	var recorder history.Recorder
+	recorder := history.Recorder{Disturbed: history.Service | history.History}
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Shards: 4, Latency: 500 * time.Microsecond, MemtableBytes: memtableBytes})
 		defer c.Close()

@@ -30,7 +30,7 @@ func (f logDiskFS) Rename(from, to string) error {
 	return f.hookedFS.Rename(from, to)
 }
 
-var _ = registerFeatures(feature{name: "log-disk", percent: 30, constant: true, excludes: []string{"bolt-log"}, configure: mountLogDisks})
+var _ = registerFeatures(feature{name: "log-disk", percent: 30, constant: true, uses: nodeLog, configure: mountLogDisks})
 
 // mountLogDisks gives the log of each node in the swarm a disk of its own.
 func mountLogDisks(s *swarm) {

@@ -141,7 +141,7 @@ func (s *swarm) clientConfig(host string) client.Config {
 	for _, option := range s.clientOptions {
 		option(&cfg, rng)
 	}
-	if s.has(noFaults) {
+	if s.isFaultless() {
 		s.boundCalls(host, &cfg)
 	}
 	s.checkTraces(&cfg)
@@ -188,6 +188,8 @@ func (s *swarm) run(t *testing.T) {
 	s.t = t
 	s.started = make(chan struct{})
 	s.copying = make(chan string)
+	s.recorder.Disturbed = s.disturbed()
+	s.recorder.OnOutage = s.reportOutage
 	s.recorder.Start()
 	s.clients.begin(t.Context())
 	s.disturbers.begin(t.Context())
@@ -212,6 +214,7 @@ func (s *swarm) run(t *testing.T) {
 	s.checkCluster()
 	if !t.Failed() {
 		s.runChecks(disasterPhase)
+		s.reportMiss(s.checkWorkloadsRan())
 	}
 }
 

@@ -38,6 +38,7 @@ var _ = registerFeatures(
 		percent:    15,
 		background: true,
 		needs:      []string{"owners"},
+		uses:       smallKeyspace,
 		start:      func(s *swarm) { s.disturb("accountant", s.changeQuotas) },
 	},
 )

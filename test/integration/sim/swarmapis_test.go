@@ -18,7 +18,7 @@ import (
 
 var _ = registerFeatures(
 	apiFeature("http", "http-keys", "http-locks"),
-	apiFeature("etcd-leases", "etcd-keys", "etcd-locks"),
+	apiFeature("etcd-leases", "etcd-keys", "etcd-locks").disturbing(history.EtcdHistory),
 	apiFeature("consul", "consul-keys", "consul-locks"),
 	apiFeature("consul-catalog", "consul-catalog", "consul-health"),
 	apiFeature("zookeeper", "zookeeper-keys", "zookeeper-locks", "zookeeper-modes"),
@@ -52,6 +52,7 @@ func apiFeature(name string, kindNames ...string) feature {
 		name:    name,
 		percent: 30,
 		minLife: minLife,
+		uses:    history.LeaseMemory,
 		configure: func(s *swarm) {
 			s.config.Etcd = s.config.Etcd || api == apis.Etcd
 			s.config.Consul = s.config.Consul || api == apis.Consul
@@ -62,7 +63,7 @@ func apiFeature(name string, kindNames ...string) feature {
 			cfg := s.apiConfig(name, api, fmt.Sprint("192.0.2.", first+1))
 			for _, kindName := range kindNames {
 				s.slowWork = append(s.slowWork, kindName) // a request may wait for a lock, or for its timeout
-				if s.has(noFaults) {
+				if s.isFaultless() {
 					cfg.Timeout = s.apiTimeout(apis.Kinds[indexOf(kindName)])
 				}
 				for i := range max(clientsPerWorkload, maxAPIClients/countWorkloads(s.features)) {
@@ -78,7 +79,7 @@ func apiFeature(name string, kindNames ...string) feature {
 
 func (s *swarm) apiConfig(name string, api apis.API, host string) apis.Config {
 	rng := s.random(name)
-	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake, HadWrongClocks: s.wrongClocks.MovedMedian}
+	cfg := apis.Config{Pause: oneOf(rng, time.Second, 2*time.Second), Wake: &s.wake, Disturbed: s.disturbed(), HadWrongClocks: s.wrongClocks.MovedMedian}
 	if api == apis.Native {
 		cfg.Clients = [2]*client.Client{s.connect(name + "0"), s.connect(name + "1")}
 		cfg.LargeMessages = rng.IntN(3) == 0 && !s.has("memory-pressure") && !s.has("disk-faults")

@@ -66,7 +66,7 @@ func followAndLoseFiles(ctx context.Context, s *swarm, dir string, writer, servi
 	}()
 
 	time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
-	s.active(backupLoss)
+	began := time.Now()
 	names, err := filepath.Glob(filepath.Join(dir, oneOf(rng, "*", "*/base", "*/base/*/*.zst", "*/base/*/*.json", "*/changes/*")))
 	s.report(err)
 	for _, name := range names {
@@ -80,6 +80,9 @@ func followAndLoseFiles(ctx context.Context, s *swarm, dir string, writer, servi
 	stop()
 	if err := <-stopped; !errors.Is(err, context.Canceled) {
 		return 0, err
+	}
+	if putErr == nil {
+		s.activeSince(backupLoss, began)
 	}
 	return written.Revision, putErr
 }

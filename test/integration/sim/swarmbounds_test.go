@@ -51,15 +51,10 @@ func (s *swarm) maxLateness() time.Duration {
 	return s.scaled(maxExpiryDelay)
 }
 
-// forbidOutages fails the run for each call that gets no service, until the end of the run interrupts the clients.
-func forbidOutages(s *swarm) {
-	s.recorder.OnOutage = func(err error) {
-		isProvoked := s.has(leaseLimits) && errors.Is(err, client.ErrLeaseLimit)
-		// On a slow cluster, a slot move may rightly delay a retry for longer than a short dedupe retention.
-		mayExpire := s.has("slot-moves") && s.config.Retention.Dedupe < s.maxCallTime() && errors.Is(err, client.ErrRequestExpired)
-		if !isProvoked && !mayExpire && s.clients.ctx.Err() == nil {
-			s.reportMiss(fmt.Errorf("outage without any fault: %w", err))
-		}
+// reportOutage fails the run for an outage that nothing permits, until the end of the run interrupts the clients.
+func (s *swarm) reportOutage(err error) {
+	if s.clients.ctx.Err() == nil {
+		s.reportMiss(fmt.Errorf("outage that no feature or fault permits: %w", err))
 	}
 }
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -23,7 +22,7 @@ const (
 	itemsPerSale    = 10
 )
 
-var _ = registerFeatures(feature{name: boundedCounters, percent: 30, paths: []string{pathSoldOut}, start: startBoundedCounters})
+var _ = registerFeatures(feature{name: boundedCounters, percent: 30, uses: history.DedupeSpace, paths: []string{pathSoldOut}, start: startBoundedCounters})
 
 // sale sells itemsPerSale items. Each order creates a key, counts one counter up and another one down, and bounds one of the two.
 type sale struct {
@@ -54,7 +53,7 @@ func startBoundedCounters(s *swarm) {
 	})
 
 	// Duplicates get different responses if the sums are compacted in between.
-	usesHTTP := !slices.ContainsFunc(compactingFeatures, s.has)
+	usesHTTP := s.disturbed()&(history.History|history.Snapshots) == 0
 	s.cluster.ClientHost(keyedHost)
 	s.runClients(boundedCounters, 5, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
 		web := s.newRetryingClient(boundedCounters, number)
@@ -161,12 +160,12 @@ func (o *saleOrder) sendOverHTTP(ctx context.Context, web *retryingClient) error
 
 // record notes the outcome of an order, and returns an error if that is impossible.
 func (l *sale) record(o *saleOrder, outcome error) error {
-	if errors.Is(outcome, client.ErrOutcomeUnknown) || errors.Is(outcome, client.ErrRequestExpired) {
+	if history.IsUncertain(outcome) {
 		return nil
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.executed[o.key] = outcome == nil || errors.Is(outcome, client.ErrAnswerLost)
+	l.executed[o.key] = history.WasExecuted(outcome)
 
 	bound, isRejected := errors.AsType[*client.BoundError](outcome)
 	l.soldOut = l.soldOut || isRejected

@@ -34,12 +34,11 @@ func (s *swarm) sendDenseRequests(ctx context.Context, cl *client.Client, number
 		write, cancel := context.WithTimeout(ctx, oneOf(rng, s.callTimeout()/4, s.callTimeout()))
 		_, err := cl.Txn(write, txn)
 		cancel()
-		s.active("dense-requests")
 		s.recorder.RecordCall("dense-requests", number, history.CallTxn, err)
 		switch {
 		case err == nil:
 			acknowledged++
-		case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired), errors.Is(err, client.ErrAnswerLost):
+		case history.IsUncertain(err), history.WasExecuted(err):
 			unknown++
 		case errors.Is(err, client.ErrOverloaded):
 			s.reached("dense request rejected for memory")

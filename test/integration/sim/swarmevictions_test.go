@@ -24,11 +24,11 @@ const (
 )
 
 var _ = registerFeatures(feature{
-	name:     evictions,
-	percent:  15,
-	excludes: []string{keyFlood},
-	paths:    []string{pathEvictionNoticed, pathWaiterSucceeded},
-	start:    startEvictions,
+	name:    evictions,
+	percent: 15,
+	uses:    history.DedupeSpace | history.LeaseMemory,
+	paths:   []string{pathEvictionNoticed, pathWaiterSucceeded},
+	start:   startEvictions,
 })
 
 // startEvictions evicts a holder in Go while a waiter is enqueued over HTTP, and then that waiter.

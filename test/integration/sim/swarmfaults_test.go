@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/disk"
+	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/schedule"
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
@@ -42,27 +43,28 @@ var faultGroups = map[string][]schedule.Fault{
 }
 
 var _ = registerFeatures(
-	feature{name: noFaults, percent: 15, constant: true, background: true, configure: forbidOutages, start: boundLeaseExpiry},
+	feature{name: noFaults, percent: 15, constant: true, background: true, uses: history.Service, start: boundLeaseExpiry},
 	withFaults(feature{name: "network-faults", percent: 45}),
 	withFaults(feature{name: "process-faults", percent: 45}),
 	withFaults(feature{name: "clock-faults", percent: 50}),
-	withFaults(feature{name: "slow-disks", percent: 30, excludes: []string{"bolt-log"}}),
-	withFaults(feature{name: "disk-faults", percent: 15}),
-	withFaults(feature{name: "corruption", percent: 30, needs: []string{"scrub"}}),
+	withFaults(feature{name: "slow-disks", percent: 30, uses: nodeLog}),
+	withFaults(feature{name: "disk-faults", percent: 15, disturbs: history.DiskSpace}),
+	withFaults(feature{name: "corruption", percent: 30, needs: []string{"scrub"}, disturbs: intactReplicas}),
 	// A lost disk or data file on top of two corrupt logs could be the last copy.
-	withFaults(feature{name: "corrupt-logs", percent: 30, needs: []string{"scrub"}, excludes: []string{"bolt-log", "corruption", "membership"}}),
+	withFaults(feature{name: "corrupt-logs", percent: 30, needs: []string{"scrub"}, uses: nodeLog | intactReplicas}),
 	withFaults(feature{
-		name:    "membership",
-		percent: 15,
-		needs:   []string{"five-nodes"},
-		start:   func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
+		name:     "membership",
+		percent:  15,
+		needs:    []string{"five-nodes"},
+		disturbs: intactReplicas,
+		start:    func(s *swarm) { s.report(s.cluster.ensureOperator().SetHealAfter(s.deadline(recoverTimeout))) },
 	}),
-	feature{name: "step-delays", percent: 70, excludes: []string{noFaults}},
+	feature{name: "step-delays", percent: 70, disturbs: history.Service},
 	feature{
 		name:       "client-partitions",
 		percent:    25,
 		background: true,
-		excludes:   []string{noFaults},
+		disturbs:   history.Service,
 		start:      func(s *swarm) { s.duringFaults(s.partitionClients) },
 	},
 )
@@ -71,7 +73,7 @@ var _ = registerFeatures(
 func withFaults(f feature) feature {
 	group := faultGroups[f.name]
 	f.background = true
-	f.excludes = append(f.excludes, noFaults)
+	f.disturbs |= history.Service
 	for _, fault := range group {
 		f.paths = append(f.paths, "fault "+string(fault))
 	}
@@ -141,7 +143,7 @@ func (s *swarm) makeDisks() bool {
 
 // playDrill checks that writes resume without waiting for a slow disk.
 func (s *swarm) playDrill(target schedule.Target) {
-	write, err := workload.AllShardsWriter(s.deadline(recoverTimeout), s.admin)
+	write, err := workload.AllShardsWriter(s.deadline(recoverTimeout), s.admin, s.disturbed())
 	if err != nil {
 		s.report(err)
 		return

@@ -10,16 +10,33 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
+	"github.com/kvd-io/kvd/test/harness/schedule"
+)
+
+// Resources that only exclude features. Package history has those that also permit errors.
+const (
+	nodeLog        = history.OtherResources << iota // the Raft log is in files that the simulator controls
+	intactReplicas                                  // no replica loses its data
+	nearbyNodes                                     // round trips are short
+	slotOwners                                      // slots stay with their shards
+	nameLookups                                     // DNS works
+	memoryBudget                                    // no other feature sets or occupies it
+	smallKeyspace                                   // there are few enough keys to copy, compare or replay them all
 )
 
 // feature is a workload, a setting or a kind of fault that a seed of TestFaults may draw.
 type feature struct {
-	name     string
-	percent  int      // share of the densest seeds that draw it; for a workload, its weight among the workloads
-	needs    []string // features that it turns on too
-	excludes []string // features that cannot be in the same run
+	name    string
+	percent int      // share of the densest seeds that draw it; for a workload, its weight among the workloads
+	needs   []string // features that it turns on too
+	// uses is what the feature cannot do without, and disturbs is what it takes from the others. Two features exclude each
+	// other if one uses what the other disturbs. What a run disturbs also decides which errors it permits.
+	uses, disturbs history.Resources
 	// constant is set if the feature is in effect for the whole run. Other features are active when a request is
-	// recorded under their name, or when they call swarm.active.
+	// served under their name, or when they call swarm.active. A workload that is never active fails its run.
 	constant bool
 	// background is set if start only disturbs the cluster. Other features with a start function are workloads.
 	background bool
@@ -69,12 +86,46 @@ func withNeeds(name string) []string {
 
 // compatible reports whether features can be in one run.
 func compatible(names []string) bool {
+	uses, disturbs := resourcesOf(names)
+	return uses&disturbs == 0
+}
+
+func resourcesOf(names []string) (uses, disturbs history.Resources) {
 	for _, name := range names {
-		if slices.ContainsFunc(features[name].excludes, func(excluded string) bool { return slices.Contains(names, excluded) }) {
-			return false
-		}
+		uses |= features[name].uses
+		disturbs |= features[name].disturbs
 	}
-	return true
+	return uses, disturbs
+}
+
+// disturbed returns what this run disturbs. Part of that depends on what its features have drawn.
+func (s *swarm) disturbed() history.Resources {
+	_, disturbs := resourcesOf(s.features)
+	if !slices.Contains(s.faults, schedule.FullDisk) {
+		disturbs &^= history.DiskSpace
+	}
+	if disturbs&slotOwners != 0 && s.config.Retention.Dedupe < s.maxCallTime() {
+		disturbs |= history.Handovers
+	}
+	return disturbs
+}
+
+// isFaultless reports whether outages fail this run. That includes runs that have drawn neither noFaults nor any fault.
+func (s *swarm) isFaultless() bool { return s.disturbed()&history.Service == 0 }
+
+// checkWorkloadsRan returns an error if a workload was never active, because its checks would then pass for no reason.
+func (s *swarm) checkWorkloadsRan() error {
+	idle := slices.DeleteFunc(slices.Clone(s.features), func(name string) bool { return !features[name].isWorkload() || s.wasActive(name) })
+	if len(idle) > 0 {
+		return fmt.Errorf("these workloads did nothing: %s", strings.Join(idle, ", "))
+	}
+	return nil
+}
+
+func (a *activity) wasActive(name string) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return slices.ContainsFunc(slices.Collect(maps.Values(a.windows)), func(window map[string]bool) bool { return window[name] })
 }
 
 // randomStream returns a generator for one purpose, so that removing a feature does not change what the others draw.
@@ -166,7 +217,7 @@ func drawWorkloads(seed uint64) (drawn []string) {
 func dealFeatures(runs int) [][]string {
 	hands := make([][]string, runs)
 	hands[runs-1] = []string{noFaults}
-	hands[0] = []string{leaseLimits} // it excludes most workloads, so no hand would accept it later
+	hands[0] = []string{leaseLimits} // it excludes many workloads, so no hand would accept it later
 	for i, name := range featureNames() {
 		for offset := 0; offset < runs && name != noFaults && name != leaseLimits; offset++ {
 			hand := &hands[(i+offset)%runs]
@@ -183,7 +234,7 @@ func dealFeatures(runs int) [][]string {
 func TestDrawFeatures(t *testing.T) {
 	dealt := slices.Concat(dealFeatures(defaultRuns)...)
 	for name, f := range features {
-		for _, mentioned := range slices.Concat([]string{name}, f.needs, f.excludes) {
+		for _, mentioned := range slices.Concat([]string{name}, f.needs) {
 			if _, known := features[mentioned]; !known || !slices.Contains(dealt, mentioned) {
 				t.Errorf("feature %q is unknown, or in none of the default runs", mentioned)
 			}
@@ -198,5 +249,21 @@ func TestDrawFeatures(t *testing.T) {
 		if got := (featureFilter{exactly: drawn, without: drawn[:1]}).draw(seed, nil); slices.Contains(got, drawn[0]) {
 			t.Errorf("seed %d narrows to %v, want no %s", seed, got, drawn[0])
 		}
+	}
+}
+
+// TestIdleWorkload checks that a workload fails its run until one of its own requests is served. A fault may have no effect.
+func TestIdleWorkload(t *testing.T) {
+	s := &swarm{features: []string{"counters", "lists", "network-faults"}, activity: newActivity()}
+	s.recorder.OnServed = s.active
+	s.recorder.RecordCall("lists", 0, history.CallGet, nil)
+	s.recorder.RecordCall("counters", 0, history.CallIncrement, client.ErrUnavailable)
+	if got, want := fmt.Sprint(s.checkWorkloadsRan()), "these workloads did nothing: counters"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+
+	s.recorder.RecordCall("counters", 0, history.CallIncrement, nil)
+	if err := s.checkWorkloadsRan(); err != nil {
+		t.Error(err)
 	}
 }

@@ -66,7 +66,8 @@ func (u *gatewayUser) run(ctx context.Context, nodes []string) {
 		key, value := fmt.Sprint(gatewayUserKey(u.number), "-", round), strconv.Itoa(round)
 		code, text := u.send(ctx, http.MethodPut, node, key, value)
 		// A retry that outlives the dedupe records has an unknown outcome, which is not a rejection.
-		hasExpired := s.has("short-dedupe") && strings.Contains(text, `"reason":"request_expired"`)
+		// This request times out long before a flood can displace its record.
+		hasExpired := (s.disturbed() &^ history.DedupeSpace).Excuses(history.Current, lossIn(text))
 		if code >= http.StatusBadRequest && code <= http.StatusInternalServerError && !hasExpired {
 			s.report(fmt.Errorf("%s rejected a write of %s by its owner: %s", node, key, text))
 		}

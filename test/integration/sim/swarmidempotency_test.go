@@ -7,14 +7,12 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/test/harness/history"
-	"github.com/kvd-io/kvd/test/harness/schedule"
 )
 
 const (
@@ -27,11 +25,10 @@ const (
 var _ = registerFeatures(feature{
 	name:    idempotencyKeys,
 	percent: 25,
+	uses:    history.DedupeSpace | history.LeaseMemory,
 	paths:   []string{pathReplayedHTTP, pathReplayedIssued},
 	start:   startIdempotencyKeys,
 })
-
-var compactingFeatures = []string{"short-history", "compaction", "lost-responses"}
 
 // retryingClient is the only writer of its keys, so it knows the response that exactly one execution must give.
 type retryingClient struct {
@@ -104,6 +101,9 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 }
 
 func (c *retryingClient) newRequest(line string) keyedRequest {
+	if uses, _ := resourcesOf(c.swarm.features); uses&history.DedupeSpace == 0 {
+		c.swarm.report(fmt.Errorf("%s sends idempotency keys, so its feature must declare that it uses DedupeSpace", c.workload))
+	}
 	c.requests++
 	return keyedRequest{key: fmt.Sprint(c.workload, "/", c.number, "/", c.requests), token: c.swarm.cluster.Token, line: line, book: c.book}
 }
@@ -147,15 +147,19 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			if shortAttempts > 0 && strings.Contains(resp.body, "superseded this request") { // by the duplicate that then gave up
 				isProvoked = true
 			}
-			// Replayed values come from the history, which a full disk cuts too.
-			if resp.hasLostResult() && (slices.ContainsFunc(compactingFeatures, s.has) || slices.Contains(s.faults, schedule.FullDisk)) {
-				return resp, false
-			}
 			if strings.Contains(resp.body, "request_expired") && req.isAcknowledged() {
 				return resp, false
 			}
-			if strings.Contains(resp.body, "request expired") && s.has("short-dedupe") { // some replays are that late
+			// The workload sends some replays very late.
+			loss := errors.Join(lossIn(resp.body), history.ErrProvoked)
+			switch isExcused := s.disturbed().Excuses(history.Current, loss); {
+			case isExcused && history.WasExecuted(loss):
+				return resp, false
+			case isExcused:
 				isProvoked = true
+			case strings.Contains(resp.body, "cannot be replayed"): // a limit has rejected this duplicate, which counts as an outage
+			default:
+				s.report(s.disturbed().CheckLoss(history.Current, loss))
 			}
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
 				continue
@@ -195,9 +199,16 @@ func (r keyedResponse) isOverQuota() bool {
 	return strings.Contains(r.body, `"over_quota"`) || strings.Contains(r.body, `"attempt_void"`)
 }
 
-// hasLostResult reports whether a replay lacks the result of its write, or of an operation in its transaction.
-func (r keyedResponse) hasLostResult() bool {
-	return strings.Contains(r.body, "answer_lost") || strings.Contains(r.body, client.ErrAnswerLost.Error())
+// lossIn returns the error of an HTTP response that lacks the outcome of its write, its result, or that of an operation in its
+// transaction. It returns nil for other responses.
+func lossIn(body string) error {
+	switch {
+	case strings.Contains(body, "answer_lost"), strings.Contains(body, client.ErrAnswerLost.Error()):
+		return fmt.Errorf("%w: %s", client.ErrAnswerLost, body)
+	case strings.Contains(body, "request_expired"), strings.Contains(body, client.ErrRequestExpired.Error()):
+		return fmt.Errorf("%w: %s", client.ErrRequestExpired, body)
+	}
+	return nil
 }
 
 // mayHaveExpired reports whether the response may be due to a lease that expired between two attempts.

@@ -22,8 +22,8 @@ const (
 )
 
 var _ = registerFeatures(
-	feature{name: "increments", percent: 30, paths: []string{pathSettledIncrement}, start: startIncrements},
-	feature{name: "key-ttls", percent: 25, paths: []string{pathCounterExpired}, start: startKeyTTLs},
+	feature{name: "increments", percent: 30, uses: history.LeaseMemory, paths: []string{pathSettledIncrement}, start: startIncrements},
+	feature{name: "key-ttls", percent: 25, uses: history.LeaseMemory, paths: []string{pathCounterExpired}, start: startKeyTTLs},
 )
 
 // sharedCounter checks that each increment of a key is executed once, and returns its own sum.
@@ -77,7 +77,7 @@ func (c *sharedCounter) increment(s *swarm, cl *client.Client, fences []client.F
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired):
+	case history.IsUncertain(err):
 		c.unknown++
 	case errors.Is(err, client.ErrFenced):
 		s.report(fmt.Errorf("%s: the lock is still held: %w", c.key, err))

@@ -22,17 +22,21 @@ const (
 )
 
 var _ = registerFeatures(
-	feature{name: keyedLocks, percent: 15, paths: []string{pathStaleGrant, pathAbandonedWait}, start: startKeyedLocks},
+	feature{
+		name:    keyedLocks,
+		percent: 15,
+		uses:    history.DedupeSpace | history.LeaseMemory,
+		paths:   []string{pathStaleGrant, pathAbandonedWait},
+		start:   startKeyedLocks,
+	},
 	feature{
 		name:    keyFlood,
 		percent: 5,
 		needs:   []string{"auth"},
-		// The small table has no space for the keys of other workloads, and with a short retention it never fills. A slot move
-		// can overflow it whatever the shares, by merging the records of two shards.
-		excludes: []string{
-			idempotencyKeys, keyedLocks, httpRecipes, boundedCounters, settleBatches, pausedQueues, shop,
-			"short-dedupe", "slot-moves",
-		},
+		// With a short retention, the small table never fills. A slot move can overflow it whatever the shares, by merging the
+		// records of two shards.
+		uses:      history.Dedupe | slotOwners,
+		disturbs:  history.DedupeSpace,
 		paths:     []string{pathKeyShare},
 		configure: func(s *swarm) { s.config.Retention.DedupeRecords = 2048 },
 		start:     startKeyFlood,

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -26,23 +25,12 @@ const (
 var _ = registerFeatures(feature{
 	name:      leaseLimits,
 	percent:   5,
+	uses:      memoryBudget,
+	disturbs:  history.LeaseMemory,
 	paths:     []string{pathLeaseLimit},
 	configure: func(s *swarm) { s.config.MaxMemory = leaseLimitMemory },
 	start:     startLeaseLimits,
 })
-
-// The checkers of most workloads treat a final rejection as a violation, so only a few run alongside.
-func init() {
-	tolerant := []string{leaseLimits, "owners", "registers", "bank", "locks", "leases"}
-	limits := features[leaseLimits]
-	limits.excludes = []string{"memory-pressure"}
-	for _, name := range featureNames() {
-		if features[name].isWorkload() && !slices.Contains(tolerant, name) {
-			limits.excludes = append(limits.excludes, name)
-		}
-	}
-	features[leaseLimits] = limits
-}
 
 func fillingLock(i int) string { return fmt.Sprint("{lease-limits}", i) }
 

@@ -27,7 +27,7 @@ var _ = registerFeatures(feature{
 	background: true,
 	needs:      []string{noFaults},
 	// A slot move may stall a shard for longer, and a new node has no cached address to bridge a DNS outage.
-	excludes:  []string{"slot-moves", "dns-faults"},
+	uses:      slotOwners | nameLookups,
 	configure: addSlowJoiner,
 	start: func(s *swarm) {
 		s.duringFaults(s.drainNodes)
@@ -81,7 +81,7 @@ func (s *swarm) drainNodes(ctx context.Context) {
 
 // boundStalls keeps writing to every shard.
 func (s *swarm) boundStalls(ctx context.Context) {
-	write, err := workload.AllShardsWriter(s.deadline(recoverTimeout), s.admin)
+	write, err := workload.AllShardsWriter(s.deadline(recoverTimeout), s.admin, s.disturbed())
 	if err != nil {
 		s.report(err)
 		return

@@ -18,7 +18,7 @@ const (
 var _ = registerFeatures(feature{
 	name:       "volatile-disks",
 	percent:    60,
-	excludes:   []string{"bolt-log"},
+	uses:       nodeLog,
 	constant:   true,
 	background: true,
 	paths:      []string{pathPipelined, pathCommittedQueued},

@@ -25,11 +25,10 @@ const (
 
 var _ = registerFeatures(
 	feature{
-		name:     queueWorkers,
-		percent:  40,
-		excludes: []string{leaseLimits}, // below feature level 6, a pop needs a lease
-		paths:    []string{pathVanishedConsumers, pathDelayedBacklog},
-		start:    startQueueWorkers,
+		name:    queueWorkers,
+		percent: 40,
+		paths:   []string{pathVanishedConsumers, pathDelayedBacklog},
+		start:   startQueueWorkers,
 	},
 )
 

@@ -234,6 +234,7 @@ func (c *chain) keepWatching(ctx context.Context, cl *client.Client, _ int, _ *r
 		versions, complete := make(map[string]uint64), uint64(0)
 		for u, err := range cl.Watch(ctx, client.Prefix(c.prefix), client.Initial()) {
 			if err != nil {
+				c.swarm.report(c.swarm.disturbed().CheckLoss(history.Resumed, err))
 				break
 			}
 			for _, e := range u.Events {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 const (
@@ -18,11 +19,11 @@ const (
 )
 
 var _ = registerFeatures(feature{
-	name:     httpRecipes,
-	percent:  10,
-	excludes: []string{"short-dedupe"},
-	paths:    []string{pathLatchedCommit, pathEnsuredTTL, pathObservedHolder},
-	start:    startHTTPRecipes,
+	name:    httpRecipes,
+	percent: 10,
+	uses:    history.Dedupe | history.DedupeSpace | history.LeaseMemory,
+	paths:   []string{pathLatchedCommit, pathEnsuredTTL, pathObservedHolder},
+	start:   startHTTPRecipes,
 })
 
 // startHTTPRecipes sends the requests behind the transactions, rate limiters and leaders of the Python and TypeScript clients.

@@ -27,7 +27,7 @@ const (
 )
 
 var _ = registerFeatures(
-	feature{name: lockScopes, percent: 40, paths: []string{pathStalledHolder, pathDelayedWrite}, start: startLockScopes},
+	feature{name: lockScopes, percent: 40, uses: history.LeaseMemory, paths: []string{pathStalledHolder, pathDelayedWrite}, start: startLockScopes},
 )
 
 // scopedCounters are on the lock's shard, and on any.

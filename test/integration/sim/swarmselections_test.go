@@ -23,11 +23,11 @@ const (
 
 var _ = registerFeatures(
 	feature{name: selections, percent: 30, start: startSelections},
-	// The other features would copy, compare or replay its many keys.
 	feature{
 		name:     largeDeletes,
 		percent:  15,
-		excludes: []string{"upgrade-finish", "backups", "watches", "quotas", "disk-faults"},
+		uses:     history.DiskSpace,
+		disturbs: smallKeyspace,
 		paths:    []string{pathNewerKeySpared},
 		start:    startLargeDeletes,
 	},
@@ -85,17 +85,21 @@ func startLargeDeletes(s *swarm) {
 			return
 		}
 		for sleepFor(ctx, time.Second) {
-			s.recorder.RecordCall(largeDeletes, number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), "{large-deletes}other", nil)))
+			s.recorder.RecordCall("large-deletes-neighbor", number, history.CallPut, errorOf(cl.Put(s.deadline(3*time.Second), "{large-deletes}other", nil)))
 		}
 	})
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
-		return errorOf(cl.DeletePrefix(ctx, largeDeletePrefix))
+		if !s.wasActive(largeDeletes) { // a fault or the end of the run has interrupted it
+			s.checkLargeDelete(ctx, cl, deleter, s.random(largeDeletes))
+		}
+		return errorOf(cl.DeletePrefix(s.deadline(recoverTimeout), largeDeletePrefix))
 	})
 }
 
 // checkLargeDelete deletes a range that needs batches, and rewrites its last key after the first batch. That key must survive.
 func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client, rng *rand.Rand) {
 	const keys = client.MaxTxnKeys + 1
+	began := time.Now()
 	key := func(i int) string { return fmt.Sprintf("%s%05d", largeDeletePrefix, i) }
 	for next := 0; next < keys; {
 		var fill client.Txn
@@ -130,6 +134,9 @@ func (s *swarm) checkLargeDelete(ctx context.Context, cl, deleter *client.Client
 	left, err := listKeys(s.deadline(5*time.Second), cl, largeDeletePrefix)
 	if err == nil && (len(left) != 1 || left[0] != key(keys-1)) {
 		s.report(fmt.Errorf("a large delete has left %d keys, want only the newer one", len(left)))
+	}
+	if err == nil {
+		s.activeSince(largeDeletes, began)
 	}
 	if err == nil && isUnderWay {
 		s.reached(pathNewerKeySpared)

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/test/harness/check"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 const (
@@ -46,14 +47,23 @@ func (s *swarm) baseConfig(dir string) Config {
 	}
 }
 
-func setting(name string, percent int, configure func(s *swarm, rng *rand.Rand), excludes ...string) feature {
+func setting(name string, percent int, configure func(s *swarm, rng *rand.Rand)) feature {
 	return feature{
 		name:      name,
 		percent:   percent,
-		excludes:  excludes,
 		constant:  true,
 		configure: func(s *swarm) { configure(s, s.random(name)) },
 	}
+}
+
+func (f feature) using(resources history.Resources) feature {
+	f.uses |= resources
+	return f
+}
+
+func (f feature) disturbing(resources history.Resources) feature {
+	f.disturbs |= resources
+	return f
 }
 
 var _ = registerFeatures(
@@ -73,19 +83,19 @@ var _ = registerFeatures(
 			s.config.ClockAhead[fmt.Sprint("n", i+1)] = durationBelow(rng, time.Second)
 		}
 	}),
-	setting("bolt-log", 20, func(s *swarm, _ *rand.Rand) { s.config.LogStore = raftlog.Bolt }),
+	setting("bolt-log", 20, func(s *swarm, _ *rand.Rand) { s.config.LogStore = raftlog.Bolt }).disturbing(nodeLog),
 	setting("slow-network", 15, func(s *swarm, rng *rand.Rand) {
 		s.config.Latency = maxLatency + durationBelow(rng, maxSlowTime/2-maxLatency)
-	}),
+	}).disturbing(nearbyNodes),
 	setting("slow-syncs", 35, func(s *swarm, rng *rand.Rand) {
 		s.config.SyncDelay = durationBelow(rng, oneOf(rng, maxSlowTime/10, maxSlowTime))
-	}, "bolt-log"),
+	}).using(nodeLog),
 	setting("short-history", 30, func(s *swarm, rng *rand.Rand) {
 		s.config.Retention.History = 3*time.Second + durationBelow(rng, 15*time.Second)
-	}),
+	}).disturbing(history.History),
 	setting("short-dedupe", 15, func(s *swarm, rng *rand.Rand) {
 		s.config.Retention.Dedupe = 3*time.Second + durationBelow(rng, oneOf(rng, time.Second, time.Second, 15*time.Second))
-	}),
+	}).disturbing(history.Dedupe),
 	setting("small-batches", 25, func(s *swarm, _ *rand.Rand) {
 		s.clientOptions = append(s.clientOptions, func(cfg *client.Config, rng *rand.Rand) { cfg.MaxPending = 2 + rng.IntN(8) })
 	}),
@@ -103,19 +113,19 @@ var _ = registerFeatures(
 			cfg.ReadFrom = oneOf(rng, client.AnyReplica, client.NearestReplica, client.ReplicasInTurn, client.RandomReplica)
 		})
 	}),
-	feature{name: "slot-moves", percent: 45, background: true, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
+	feature{name: "slot-moves", percent: 45, background: true, disturbs: slotOwners, start: func(s *swarm) { s.disturb("resharder", s.moveSlots) }},
 	feature{
 		name:       "compaction",
 		percent:    40,
 		background: true,
-		configure:  func(s *swarm) { s.recorder.HasManualCompactions = true },
+		disturbs:   history.Snapshots,
 		start:      func(s *swarm) { s.disturb("compactor", s.compact) },
 	},
 	feature{
 		name:       "memory-pressure",
 		percent:    15,
 		background: true,
-		excludes:   []string{noFaults},
+		disturbs:   history.Service | memoryBudget,
 		configure:  func(s *swarm) { s.config.MaxMemory = memory.MinTotal },
 		start:      func(s *swarm) { s.duringFaults(s.occupyMemory) },
 	},

@@ -27,8 +27,8 @@ const (
 )
 
 var _ = registerFeatures(
-	feature{name: settleBatches, percent: 25, paths: []string{pathSettledBatch, pathEmptiedQueue}, start: startSettleBatches},
-	feature{name: pausedQueues, percent: 20, paths: []string{pathResumedWaiter}, start: startPausedQueues},
+	feature{name: settleBatches, percent: 25, uses: history.DedupeSpace, paths: []string{pathSettledBatch, pathEmptiedQueue}, start: startSettleBatches},
+	feature{name: pausedQueues, percent: 20, uses: history.DedupeSpace, paths: []string{pathResumedWaiter}, start: startPausedQueues},
 )
 
 // errRoundOver ends a round whose state is no longer known, or that has reported a violation.
@@ -94,7 +94,7 @@ func (r *batchRound) failf(format string, args ...any) error {
 // post decodes the response on which the runs of a request agree.
 func (r *batchRound) post(ctx context.Context, req keyedRequest, into any) error {
 	resp, ok := r.send(ctx, req)
-	if !ok || resp.hasLostResult() {
+	if !ok {
 		return errRoundOver
 	}
 	if resp.status != http.StatusOK || json.Unmarshal([]byte(resp.body), into) != nil {

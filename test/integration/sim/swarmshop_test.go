@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
 
@@ -21,7 +22,7 @@ const (
 )
 
 var _ = registerFeatures(
-	feature{name: shop, percent: 40, paths: workload.ShopPaths, start: startShop},
+	feature{name: shop, percent: 40, uses: history.DedupeSpace, paths: workload.ShopPaths, start: startShop},
 	feature{name: shopQuota, percent: 50, background: true, constant: true, needs: []string{shop}, paths: []string{pathFinalRejection}, start: limitReceipts},
 )
 
@@ -69,7 +70,7 @@ func (s *swarm) newShopSender(number int, usesIssuedKeys bool) func(context.Cont
 	if usesIssuedKeys {
 		web.book = newKeyBook(true /* isClient */)
 	}
-	if s.has(noFaults) { // a request that times out in the queue for a hot key would count as an outage
+	if s.isFaultless() { // a request that times out in the queue for a hot key would count as an outage
 		web.patience = 10 * time.Second
 	}
 

@@ -19,14 +19,15 @@ import (
 	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 	"github.com/kvd-io/kvd/internal/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // These features check that a successor cluster has everything that clients can observe, apart from the exceptions in
 // docs/operations/standby-cluster.md.
 var _ = registerFeatures(
-	feature{name: "mirror", percent: 20, constant: true, start: startSwitchover},
-	feature{name: "restore", percent: 20, constant: true, start: startRestore},
-	feature{name: "recover", percent: 15, constant: true, start: func(s *swarm) { s.atEnd(disasterPhase, s.loseQuorum) }},
+	feature{name: "mirror", percent: 20, constant: true, uses: history.LeaseMemory, start: startSwitchover},
+	feature{name: "restore", percent: 20, constant: true, uses: history.LeaseMemory, start: startRestore},
+	feature{name: "recover", percent: 15, constant: true, uses: history.LeaseMemory, start: func(s *swarm) { s.atEnd(disasterPhase, s.loseQuorum) }},
 )
 
 // followerHold is short, because the swarm waits for all holds to expire.
@@ -258,6 +259,7 @@ func startSwitchover(s *swarm) {
 			return errors.Join(err, fmt.Errorf("the promotion did not carry over %q", promoted.NotCarried))
 		}
 
+		s.active("mirror")
 		wantNewIdentities(s.t, m.target, identities)
 		want, got := s.observe(ctx, cl, prefix), s.observe(ctx, m.target, prefix)
 		_, err = cl.Admin().SetReadOnly(ctx, false) // for the next disaster
@@ -341,6 +343,7 @@ func startRestore(s *swarm) {
 		s.report(stopReading())
 		noError(s.t, err)
 
+		s.active("restore")
 		wantNewIdentities(s.t, target, identities)
 		got := s.observe(ctx, target, prefix)
 		revokeSharedLeases(ctx, cl)
@@ -381,6 +384,7 @@ func (s *swarm) loseQuorum(ctx context.Context, cl *client.Client) error {
 		s.report(fmt.Errorf("the recovery plan names %+v, want the standby", plan.Copies))
 	}
 	noError(s.t, operator.Admin().Recover(ctx, plan))
+	s.active("recover")
 	wantNewIdentities(s.t, operator, identities)
 
 	after := s.observe(ctx, operator, prefix)

@@ -8,16 +8,17 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // A scheduled fault rarely hits the few milliseconds in which a request is vulnerable. These features wake the clients
 // first, or widen those windows.
 var _ = registerFeatures(
 	disturbance(feature{name: "sudden-faults", percent: 55}, (*swarm).strikeNodes),
-	disturbance(feature{name: "lost-responses", percent: 45, needs: []string{"short-dedupe"}}, (*swarm).loseResponses),
+	disturbance(feature{name: "lost-responses", percent: 45, needs: []string{"short-dedupe"}, disturbs: history.History}, (*swarm).loseResponses),
 	disturbance(feature{name: "uneven-links", percent: 50}, (*swarm).varyLatencies),
 	disturbance(feature{name: "leader-transfers", percent: 35, needs: []string{blindBursts}}, (*swarm).transferLeaders),
-	feature{name: "failed-handovers", percent: 35, needs: []string{"slot-moves"}, excludes: []string{noFaults}},
+	feature{name: "failed-handovers", percent: 35, needs: []string{"slot-moves"}, disturbs: history.Service},
 )
 
 // longOutage exceeds the 10 s after which clients and gateways give up.
@@ -26,7 +27,7 @@ const longOutage = 11 * time.Second
 // disturbance completes a feature that repeats a fault.
 func disturbance(f feature, inject func(*swarm, context.Context, *rand.Rand)) feature {
 	f.background = true
-	f.excludes = []string{noFaults}
+	f.disturbs |= history.Service
 	f.start = func(s *swarm) {
 		s.duringFaults(func(ctx context.Context) {
 			for rng := s.random(f.name); ctx.Err() == nil; {

@@ -18,7 +18,13 @@ const (
 	floodPrefix = "ttl-flood/"
 )
 
-var _ = registerFeatures(feature{name: "ttl-flood", percent: 25, paths: []string{pathTTLExtended, pathTTLRenewed}, start: startTTLFlood})
+var _ = registerFeatures(feature{
+	name:    "ttl-flood",
+	percent: 25,
+	uses:    history.LeaseMemory,
+	paths:   []string{pathTTLExtended, pathTTLRenewed},
+	start:   startTTLFlood,
+})
 
 // ttlFlood writes bursts of keys with short TTLs, and checks when and how each one disappears.
 type ttlFlood struct {
@@ -122,6 +128,7 @@ func (f *ttlFlood) watch(ctx context.Context, cl *client.Client) {
 	for sleepFor(ctx, time.Millisecond) {
 		for update, err := range cl.Watch(ctx, client.Prefix(floodPrefix), client.DeletesOnly()) {
 			if err != nil {
+				f.swarm.report(f.swarm.disturbed().CheckLoss(history.Resumed, err))
 				sleepFor(ctx, time.Second)
 				break
 			}

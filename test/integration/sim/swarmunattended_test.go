@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/internal/dnscache"
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 var _ = registerFeatures(
@@ -23,9 +24,15 @@ var _ = registerFeatures(
 		configure: func(s *swarm) { withInitialUsers(s.t, &s.config, false) },
 		start:     startStranger,
 	},
-	feature{name: "initial-restore", percent: 15, constant: true, start: func(s *swarm) { s.atEnd(cleanupPhase, s.restoreIntoClosedCluster) }},
+	feature{
+		name:     "initial-restore",
+		percent:  15,
+		constant: true,
+		uses:     history.LeaseMemory,
+		start:    func(s *swarm) { s.atEnd(cleanupPhase, s.restoreIntoClosedCluster) },
+	},
 	feature{name: "bootstrap-veto", percent: 15, constant: true, needs: []string{"initial-users"}, configure: dropInsecure},
-	feature{name: "dns-faults", percent: 20, constant: true, configure: useFaultyDNS},
+	feature{name: "dns-faults", percent: 20, constant: true, disturbs: nameLookups, configure: useFaultyDNS},
 )
 
 // dropInsecure starts nodes without --insecure and without initial users once the cluster exists. They must still restart, join
@@ -49,7 +56,7 @@ func startStranger(s *swarm) {
 	cfg.Token = ""
 	cfg.Timeout = s.callTimeout()
 	rng := s.random("stranger")
-	s.duringFaults(func(ctx context.Context) {
+	s.clients.run(func(ctx context.Context) {
 		for endpoints := cfg.Endpoints; sleepFor(ctx, durationBelow(rng, 4*time.Second)); {
 			cfg.Endpoints = []string{oneOf(rng, endpoints...)}
 			cl, err := client.New(cfg)
@@ -59,6 +66,8 @@ func startStranger(s *swarm) {
 			}
 			if _, err := cl.Admin().ClusterMap(ctx); err == nil {
 				s.report(fmt.Errorf("%v served an unauthenticated client", cfg.Endpoints))
+			} else if errors.Is(err, client.ErrUnauthenticated) {
+				s.active("initial-users")
 			}
 			s.report(cl.Close())
 		}
@@ -128,6 +137,7 @@ func (s *swarm) restoreIntoClosedCluster(ctx context.Context, cl *client.Client)
 		}
 	}
 
+	s.active("initial-restore")
 	got := s.observe(ctx, c.Connect("checker", client.Config{Token: s.cluster.Token}), prefix, client.Prefix(prefix))
 	_, err = cl.DeletePrefix(ctx, prefix)
 	return errors.Join(err, want.compareKeys(got, true))

@@ -22,6 +22,7 @@ var _ = registerFeatures(feature{
 	percent:    15,
 	constant:   true,
 	background: true,
+	uses:       smallKeyspace,
 	paths:      []string{pathUpgradeFinish, pathMigrated},
 	configure: func(s *swarm) {
 		s.config.BootstrapLevel = new([]uint32{0, level.Oldest - 1, level.Oldest}[s.seed%3])

@@ -28,7 +28,7 @@ const (
 
 var _ = registerFeatures(
 	feature{name: httpUpdates, percent: 10, paths: []string{pathLatchedUpdate}, start: startHTTPUpdates},
-	feature{name: busyLeases, percent: 10, paths: []string{pathBusyLeaseEnd}, start: startBusyLeases},
+	feature{name: busyLeases, percent: 10, uses: history.LeaseMemory, paths: []string{pathBusyLeaseEnd}, start: startBusyLeases},
 	feature{name: lostWaiters, percent: 10, paths: []string{pathDismissal}, start: startLostWaiters},
 )
 
@@ -72,7 +72,7 @@ func (c *sharedCounters) count(err error) error {
 	switch {
 	case err == nil:
 		c.certain.Add(1)
-	case errors.Is(err, client.ErrOutcomeUnknown), errors.Is(err, client.ErrRequestExpired), errors.Is(err, client.ErrAnswerLost):
+	case history.IsUncertain(err), history.WasExecuted(err):
 		c.uncertain.Add(1)
 	}
 	return err

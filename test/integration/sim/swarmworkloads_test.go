@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/test/harness/check"
+	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
 
@@ -78,13 +79,13 @@ var _ = registerFeatures(
 	feature{name: "small-pages", percent: 20, constant: true, needs: []string{"owners"}},
 	// Its checker needs every version of the keys, and the outcome of every write.
 	feature{
-		name:     denseKeys,
-		percent:  150,
-		excludes: []string{"short-history", "short-dedupe", "disk-faults"},
-		paths:    []string{workload.PathLatchedSnapshot},
-		start:    startDense,
+		name:    denseKeys,
+		percent: 150,
+		uses:    history.History | history.DiskSpace | history.Dedupe | history.LeaseMemory,
+		paths:   []string{workload.PathLatchedSnapshot},
+		start:   startDense,
 	},
-	feature{name: blindBursts, percent: 60, needs: []string{denseKeys}, excludes: []string{"slow-network"}, configure: useNearbyNodes, start: startBlindBursts},
+	feature{name: blindBursts, percent: 60, needs: []string{denseKeys}, uses: nearbyNodes, configure: useNearbyNodes, start: startBlindBursts},
 	feature{name: "registers", percent: 35, start: startRegisters},
 	feature{name: "lists", percent: 35, start: startLists},
 	feature{name: "counters", percent: 30, start: startCounters},
@@ -93,10 +94,10 @@ var _ = registerFeatures(
 	feature{name: "pairs", percent: 30, start: startPairs},
 	feature{name: "locks", percent: 25, start: startLocks},
 	feature{name: "leases", percent: 25, start: startLeases},
-	feature{name: "long-leases", percent: 70, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
+	feature{name: "long-leases", percent: 70, uses: history.LeaseMemory, paths: workload.LongLeasesPaths, minLife: 75 * time.Second, start: startLongLeases},
 	feature{name: "queues", percent: 25, start: startQueues},
-	feature{name: "watches", percent: 20, constant: true, background: true, start: startWatches},
-	feature{name: "backups", percent: 25, start: startBackups},
+	feature{name: "watches", percent: 20, constant: true, background: true, uses: smallKeyspace, start: startWatches},
+	feature{name: "backups", percent: 25, uses: smallKeyspace, start: startBackups},
 	feature{name: "etcd", percent: 30, configure: func(s *swarm) { s.config.Etcd = true }, start: startEtcd},
 )
 
@@ -131,7 +132,7 @@ func startOwners(s *swarm) {
 
 func startDense(s *swarm) {
 	dense := s.shared.dense
-	if s.has(noFaults) {
+	if s.isFaultless() {
 		dense.OnCall = s.boundDenseCall
 		dense.Pause = max(dense.Pause, s.denseQueueTime()) // latency has no bound on keys that are always latched
 	}
@@ -251,7 +252,6 @@ func startBackups(s *swarm) {
 		Rooms:       s.shared.rooms,
 		Pause:       max(4*time.Second, s.faultTime/maxBackups),
 		CallTimeout: s.scaled(20 * time.Second),
-		FullDisks:   s.config.Disks != nil,
 	}
 	archivist, follower := s.connect("archivist"), s.connect("follower")
 	s.clients.run(func(ctx context.Context) { backups.Run(ctx, archivist, s.random("archivist")) })

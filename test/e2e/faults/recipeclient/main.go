@@ -55,6 +55,7 @@ func run(nodes []string) error {
 	}
 
 	recorder, start := history.NewRecorder(), time.Now()
+	recorder.Disturbed = history.Service | history.DiskSpace
 	work := workload.Recipes{Recorder: recorder, Seed: uint64(os.Getpid()), Connect: connect}
 	work.Start(context.Background())
 

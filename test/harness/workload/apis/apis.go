@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // API is a protocol that nodes serve.
@@ -77,6 +78,8 @@ type Config struct {
 	Timeout time.Duration
 	// OnRequest, if not nil, is called after each request that the workload has not interrupted. outage is nil if it was served.
 	OnRequest func(label string, outage error)
+	// Disturbed decides which errors are permitted.
+	Disturbed history.Resources
 	// HadWrongClocks, if not nil, reports whether the cluster's time was wrong between two times, which can shorten a delay.
 	HadWrongClocks func(from, to time.Time) bool
 

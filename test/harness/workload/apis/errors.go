@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/test/harness/history"
 )
 
 // ErrNotRecovered means that a workload did not complete its last round in time.
@@ -24,7 +25,7 @@ var (
 var (
 	errConflict     = errors.New("the condition is false, or the lock is held")
 	errNotFound     = errors.New("not found")
-	errCompacted    = fmt.Errorf("%w: compacted", errRejected)
+	errCompacted    = fmt.Errorf("%w: %w", errRejected, client.ErrCompacted)
 	errReservedID   = fmt.Errorf("%w: the ID is reserved", errRejected)
 	errSessionMoved = fmt.Errorf("%w: the session has moved", errRejected)
 	errSessionEnded = fmt.Errorf("%w: the session ended during the request", errUnknown)
@@ -37,7 +38,17 @@ func outageOf(err error) error {
 	if !isFault(err) {
 		return nil
 	}
-	return ignore(err, errCompacted, errReservedID, errSessionMoved, errSessionEnded, client.ErrCompacted, client.ErrAnswerLost)
+	return ignore(err, errReservedID, errSessionMoved, errSessionEnded, client.ErrCompacted, client.ErrAnswerLost)
+}
+
+// checkLoss returns a violation if err is a loss that the run does not permit, and else err.
+func (r *round) checkLoss(err error) error {
+	request := history.Resumed
+	if r.kind.API == Etcd {
+		request = history.EtcdRead
+	}
+	// reportRequest knows whether the round has provoked an outage.
+	return cmp.Or(r.Disturbed.CheckLoss(request, errors.Join(err, history.ErrProvoked)), err)
 }
 
 func isAny(err error, targets ...error) bool {
@@ -67,7 +78,7 @@ func classifyNative(err error) error {
 	switch {
 	case isFault(err), errors.Is(err, client.ErrInternal):
 		return err
-	case isAny(err, client.ErrOutcomeUnknown, client.ErrRequestExpired, client.ErrAnswerLost):
+	case err != nil && (history.IsUncertain(err) || history.WasExecuted(err)):
 		return fmt.Errorf("%w: %w", errUnknown, err)
 	case isAny(err, client.ErrUnavailable, client.ErrOverloaded, client.ErrVoid, client.ErrCompacted, client.ErrFenced, client.ErrLeaseNotFound,
 		concurrency.ErrSessionLost, concurrency.ErrLockLost, context.DeadlineExceeded, context.Canceled):

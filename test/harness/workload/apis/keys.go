@@ -193,5 +193,5 @@ func (k *keyRound) watchWrite(ctx context.Context) error {
 	if watchErr == nil && got.values != k.last.values {
 		return fmt.Errorf("a watch since %+v got %q, want %q", before, got.values, k.last.values)
 	}
-	return ignore(watchErr, errCompacted)
+	return ignore(k.checkLoss(watchErr), errCompacted)
 }

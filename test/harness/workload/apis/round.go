@@ -92,7 +92,7 @@ func (r *round) request(ctx context.Context, label string, send func(context.Con
 	sendCtx, cancel := context.WithTimeout(ctx, max(r.Timeout, requestTimeout))
 	defer cancel()
 	began := time.Now()
-	err := classifyNative(send(sendCtx))
+	err := r.checkLoss(classifyNative(send(sendCtx)))
 
 	r.logf("%s took %v: %v", label, time.Since(began), err)
 	r.reportRequest(ctx, label, outageOf(err))
