@@ -89,8 +89,13 @@ func (r *round) checkWaiting(ctx context.Context, q concurrency.PriorityQueue, w
 		return fmt.Errorf("the depth is %+v, want %d waiting messages", depth, len(want))
 	}
 
+	// The list takes longer with each queue of the other workloads, and can exceed every timeout on a slow network. So it must
+	// not be part of the round's last check, which is retried until it succeeds.
+	if len(want) == 0 {
+		return nil
+	}
 	names, more, err := concurrency.Queues(ctx, r.Clients[1], 100)
-	if err == nil && !more && len(want) > 0 && !slices.Contains(names, r.name) {
+	if err == nil && !more && !slices.Contains(names, r.name) {
 		return fmt.Errorf("the queues are %q, want %s among them", names, r.name)
 	}
 	return err
