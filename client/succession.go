@@ -86,7 +86,7 @@ func (a *Admin) Demote(ctx context.Context) (AccessChanged, error) {
 	return a.changeAccess(ctx, "demote the cluster", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Demote{Demote: true}})
 }
 
-// MakeStandby denies all writes except those of mirrors, until SetReadOnly(false) undoes it. It requires feature level 9.
+// MakeStandby denies all writes except those of mirrors, until SetReadOnly(false) undoes it.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) MakeStandby(ctx context.Context) (AccessChanged, error) {

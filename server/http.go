@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"runtime"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -18,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 
@@ -205,8 +207,10 @@ func (n *Node) requireGrant(grant kvdpb.Grant_Kind, page http.Handler) http.Hand
 const clusterHeader = "Kvd-Cluster"
 
 // identify names the node in a response, so that 'kvctl debug zip' notices an address that leads to another node.
+// The highest level that the node supports tells clients that it enforces level.Oldest, so they need not check the cluster's.
 func (n *Node) identify(w http.ResponseWriter) {
 	w.Header().Set("Kvd-Node", n.cfg.Name)
+	w.Header().Set("Kvd-Feature-Level", strconv.Itoa(level.Newest))
 	if n.dataOpen.Load() {
 		w.Header().Set(clusterHeader, n.shardNode.Map().GetClusterId())
 	}

@@ -22,7 +22,7 @@ var defaultWorker = sync.OnceValue(func() string {
 
 // DeadLetters makes a Queue consume the dead letters of the named queue, with their names and reasons. A pop moves them to a companion
 // queue, which Queue.Name returns, and to which all methods apply. There they start with no attempts, and keep their reasons if they
-// fail again. It needs feature level 9, and the Queue rejects pushes.
+// fail again. The Queue rejects pushes.
 func DeadLetters() QueueOption {
 	return func(q *Queue) {
 		if q.name == "" || q.consumesDead { // check reports the former

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
-// The leader of a queue's shard usually has its depth in memory. It does not below feature level 9, just after a restart or a slot move,
-// and for more than 1,000 queues. The client then reads the keys.
+// The leader of a queue's shard usually has its depth in memory. It does not just after a restart or a slot move, and for more than
+// 1,000 queues. The client then reads the keys.
 
 // Depth is the number of messages in a queue, and whether it is paused.
 type Depth struct {

@@ -258,7 +258,7 @@ func (q *Queue) keysOf(m *queue.Message) []string {
 	}
 
 	keys = append(keys, q.prefix.Key(queue.Reasons, m.ID))
-	if m.Name != "" { // a released consumer has not freed it
+	if m.Name != "" { // a stored dead letter may still hold its name
 		keys = append(keys, q.prefix.LocationKey(m.Name))
 	}
 	if queue.MayHaveName(m.ID) {

@@ -92,8 +92,6 @@ class _Batches:
             _log.warning("queue %r: %s", self._queue, error)
         elif error.reason in (*_TRANSIENT, "over_quota") or error.status == 500:
             self._outage_log.report("a request has failed", error)
-        elif error.status == 400 and "has no parameter" in str(error):
-            raise Error("unsupported", f"work needs nodes newer than kvd 1.4: upgrade them ({error})") from error
         else:
             raise error
         await transport.sleep(max(_OUTAGE_PAUSE, error._retry_at - time.monotonic()))

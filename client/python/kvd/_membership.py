@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from ._errors import _NotSent, _Refused
 
 _CLUSTER_HEADER = "Kvd-Cluster"
+_OLDEST_LEVEL = 9  # the lowest feature level of a cluster that the client supports
 
 
 class _Membership:
@@ -20,6 +21,8 @@ class _Membership:
         self._verified: set[int] = set()
         self._replaced: frozenset[str] = frozenset()  # the clusters that the client has used before
         self.cluster: str | None = None
+        self.has_older_node = False  # such a node also serves below _OLDEST_LEVEL
+        self.is_level_checked = False
 
     def may_share_cluster(self, other: "_Membership") -> bool:
         """Errs toward True, so that neither a withheld ID nor a restore removes a fence."""
@@ -47,6 +50,16 @@ class _Membership:
             return False
         self._verify({node: cluster})
         return True
+
+    def check_level(self, level: int | None) -> None:
+        """Fails if the cluster's feature level is known to be too low. A level never falls, so one success is final."""
+        if level is not None and level < _OLDEST_LEVEL:
+            raise _Refused(
+                "unsupported",
+                f"the cluster is at feature level {level}, and this client needs level {_OLDEST_LEVEL}: "
+                "upgrade all nodes, and run 'kvctl upgrade finish'",
+            )
+        self.is_level_checked = True
 
     def compare(self, node: int, responses: dict[int, str | None]) -> None:
         """Chooses the cluster from the responses of all reachable endpoints, and fails unless node belongs to it."""

@@ -221,5 +221,5 @@ def _found_job(result: Json) -> JobInfo | None:
     if result["state"] == "none":
         return None
     if "since" not in result:
-        raise Error("unsupported", "a node of kvd 1.4 reports only the state of a job")
+        raise Error("unsupported", "the node reports only the state of a job: upgrade it")
     return _job_info(result)

@@ -27,6 +27,7 @@ from ._writes import _attempt_write, _new_key_request, _request_key
 # All in seconds.
 _MAX_WAIT = 240  # per request; kvd allows less than five minutes
 _MAX_SILENCE = 50  # per attempt of a wait; many proxies give up after a minute
+_LEVEL_WAIT = 2  # for the status of a cluster, which an unreachable node delays
 _WAIT_TIMEOUT = 10  # the default timeout after a wait
 _PROBE_INTERVAL = 2
 _PROBE_TIMEOUT = 3
@@ -249,6 +250,8 @@ class _Transport:
         membership = self.nodes.membership
         if not request.is_probe and not membership.is_verified(node):
             await self._verify_cluster(node)
+        if not request.is_probe and membership.has_older_node and not membership.is_level_checked:
+            membership.check_level(await self._read_level(node))
 
         timeout = min(self.attempt_timeout, _settings.REQUEST_TIMEOUT)
         patience = self._patience(request)
@@ -350,12 +353,26 @@ class _Transport:
         """Returns the cluster ID that a node reports. It needs no quorum."""
         probe = _Request("GET", "/livez")
         try:
-            async with self.open(node, probe) as (_, _, read):
+            async with self.open(node, probe) as (_, header, read):
+                if header("Kvd-Node") and not header("Kvd-Feature-Level"):
+                    self.nodes.membership.has_older_node = True
                 await _read_all(read)
         except Error as error:
             if error.retryable or not probe.status:  # otherwise a proxy has denied the path
                 raise
         return probe.cluster
+
+    async def _read_level(self, node: int) -> int | None:
+        """Returns the cluster's feature level. It is None without the view permission, or if any node is slow."""
+        request = _Request("GET", "cluster")
+        request.is_probe = True
+        limited = replace(self, outage_log=None).within(_LEVEL_WAIT)
+        with suppress(Error, ValueError, KeyError):
+            async with limited.open(node, request) as (_, _, read):
+                return int(json.loads(await _read_all(read))["feature_level"])
+        if self.done:
+            raise _NotSent("unavailable", "the node has not reported the feature level yet", True)
+        return None
 
     async def _identify_others(self, node: int, seconds: float) -> dict[int, str | None]:
         """Returns the cluster IDs of the other nodes that respond in time."""

@@ -66,7 +66,7 @@ class _TransactionJobs:
 
     def _state_before(self, index: int, job: _JobName, stored: Json) -> JobState:
         state: JobState = stored["state"]
-        has_next = had_next = bool(stored.get("has_next") or stored.get("next"))
+        has_next = had_next = bool(stored.get("has_next"))
         for change in self._changes_before(index, job, stored):
             if change == "ack":
                 if state == "taken":  # only now does the result depend on the next job
@@ -83,13 +83,9 @@ class _TransactionJobs:
     async def _fetch(self, jobs: list[_JobName]) -> list[Json]:
         _check_size(len(self._compares) + len(jobs), "reads")
         names = [{"queue": queue, "name": name} for queue, name in jobs]
-        if len(jobs) == 1:  # nodes of 1.4 can answer this too
-            [(queue, name)] = jobs
-            found = [await self._transport.call("GET", _path("queues", queue, "job"), name=name)]
-        else:
-            body = _txn_body([{"job_state": job} for job in names], (), ())
-            response = await self._transport.send(_Request("POST", "txn", body).repeatable())
-            found = [result["job_state"] for result in response["results"]]
+        body = _txn_body([{"job_state": job} for job in names], (), ())
+        response = await self._transport.send(_Request("POST", "txn", body).repeatable())
+        found = [result["job_state"] for result in response["results"]]
         for job, fields, stored in zip(jobs, names, found):
             self._compared[job] = {**fields, "state": stored["state"]}
             self._compares.append({"job": self._compared[job]})

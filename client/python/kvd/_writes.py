@@ -23,15 +23,16 @@ async def _request_key(request: _Request, send: _Send) -> _Key:
     except Error as error:
         # The node's reason would look like the result of the write.
         if request.status in (404, 409) and not error.retryable:
-            raise Error(
-                "unsupported",
-                "the endpoint issues no idempotency keys: it must be a node of kvd 1.4 or later, "
-                f"after 'kvctl upgrade finish' ({error})",
-            ) from error
+            raise _no_keys(str(error)) from error
         raise
     if not response.get("key"):
-        raise Error("unsupported", "the response has no idempotency key: check that the endpoint is a node of kvd")
+        raise _no_keys("the response has none")
     return _Key(response["key"], requested)
+
+
+def _no_keys(cause: str) -> Error:
+    advice = "check that it is a node of kvd, and that its upgrade is complete"
+    return Error("unsupported", f"the endpoint issues no idempotency keys: {advice} ({cause})")
 
 
 async def _attempt_write(keys: _KeyStack, request: _Request, key: _Key, send: _Send) -> Json:

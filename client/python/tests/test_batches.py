@@ -291,11 +291,6 @@ class TestBlocking(WorkerCase, MockCase):
         self.assertRaisesRegex(kvd.Error, "^denied", self.work, self.client, "q", handle, concurrency=2)
         self.assertEqual(list(self.outcomes("ack")), ["a"])
 
-    def test_old_node_is_named(self) -> None:
-        message = 'POST /v1/queues has no parameter "count": valid parameters are priority'
-        self.pops.put(Response({"error": {"reason": "invalid", "message": message}}, 400))
-        self.assertRaisesRegex(kvd.Error, "^unsupported.*upgrade", self.work, self.client, "q", self.note)
-
 
 class TestAsync(TestBlocking):
     new_client = kvd.AsyncClient

@@ -12,9 +12,51 @@ from mock_node import MockCase, MockNode, Request, Response, failure
 FOUND = Response({"key": "k", "text": "", "mod_revision": 1, "create_revision": 1, "version": 1, "lease": "0"})
 
 
+class TestFeatureLevel(MockCase):
+    def older_node(self) -> MockNode:
+        """Returns a node that does not enforce the oldest level itself, and responds with self.status."""
+        node = MockNode(self, lambda request: self.status if request.path == "cluster" else FOUND)
+        node.liveness = Response({}, headers={"Kvd-Cluster": "c", "Kvd-Node": "n1"})
+        return node
+
+    def test_a_low_level_gets_no_request_until_the_upgrade_is_finalized(self) -> None:
+        node = self.older_node()
+        client = self.connect(node)
+        self.status = Response({"feature_level": 8})
+        self.assert_fails("unsupported", client.put, "k", "")
+        self.assertRaisesRegex(kvd.Error, "level 8.*kvctl upgrade finish", self.call, client.get, "k")
+        self.assertEqual(node.paths(), ["cluster"] * 2)
+
+        self.status = Response({"feature_level": 9})
+        for _ in range(2):
+            self.call(client.get, "k")
+        self.assertEqual(node.paths().count("cluster"), 3)
+
+    def test_the_view_permission_is_not_required(self) -> None:
+        node = self.older_node()
+        client = self.connect(node)
+        self.status = failure(403, "denied")
+        for _ in range(2):
+            self.call(client.get, "k")
+        self.assertEqual(node.paths().count("cluster"), 1)
+
+    def test_a_current_node_is_not_queried(self) -> None:
+        node = MockNode(self, lambda _: FOUND)
+        node.liveness = Response({}, headers={"Kvd-Cluster": "c", "Kvd-Node": "n1", "Kvd-Feature-Level": "10"})
+        self.call(self.connect(node).get, "k")
+        self.assertNotIn("cluster", node.paths())
+
+    def setUp(self) -> None:
+        super().setUp()
+        # On a busy host, the client would give up on the status.
+        patch = mock.patch("kvd._transport._LEVEL_WAIT", kvd.RETRY_TIMEOUT)
+        patch.start()
+        self.addCleanup(patch.stop)
+
+
 class TestClusters(MockCase):
     def node(self, cluster: str, checks_header: bool = True) -> MockNode:
-        """A node of 1.4 does not check the cluster that a request names."""
+        """A proxy may drop the header in which a request names its cluster."""
         def serve(request: Request) -> Response | None:
             if node.liveness is None:
                 return None
@@ -133,4 +175,8 @@ class TestAsyncClusters(TestClusters):
 
 
 class TestAsyncTokens(TestTokens):
+    new_client = kvd.AsyncClient
+
+
+class TestAsyncFeatureLevel(TestFeatureLevel):
     new_client = kvd.AsyncClient

@@ -74,6 +74,8 @@ class TestOptions(MockCase):
             return Response({})
         if request.path == "queues/q/job" and not request.body:
             return Response({"state": "none"})
+        if request.path == "txn" and (reads := request.body.count(b'"job_state"')):
+            return Response({"revision": 1, "results": [{"job_state": {"state": "none"}}] * reads})
         if request.path == "keys" and "limit" in request.params:
             return Response({"revision": 1, "kvs": [], "entries": []})
         return failure(400, "invalid")

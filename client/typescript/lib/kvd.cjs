@@ -777,10 +777,15 @@ function onAbort(signal, action) {
 }
 // Keeps a client on one cluster. Two clusters would grant the same lock twice.
 const CLUSTER_HEADER = "kvd-cluster";
+/** The lowest feature level of a cluster that the client supports. */
+const OLDEST_LEVEL = 9;
 /** How much longer than the first endpoint the others may take to report their cluster. */
 const OTHER_ENDPOINTS_WAIT_MS = 500;
 class Membership {
     cluster;
+    /** Such a node also serves below OLDEST_LEVEL. */
+    hasOlderNode = false;
+    #isLevelChecked = false;
     /** The clusters that the current one has replaced. */
     #replaced = new Set();
     #members;
@@ -801,6 +806,17 @@ class Membership {
     recordResponse(node, id) {
         if (id && this.isVerified(node))
             this.cluster ??= id;
+    }
+    get needsLevelCheck() {
+        return this.hasOlderNode && !this.#isLevelChecked;
+    }
+    /** Fails if the cluster's feature level is known to be too low. A level never falls, so one success is final. */
+    checkLevel(level) {
+        if (level !== undefined && level < OLDEST_LEVEL) {
+            throw new NotSentError("unsupported", `the cluster is at feature level ${level}, and this client needs level ${OLDEST_LEVEL}: ` +
+                "upgrade all nodes, and run 'kvctl upgrade finish'");
+        }
+        this.#isLevelChecked = true;
     }
     /** A single endpoint could be a load balancer, so nothing tells a replaced cluster from a second one. */
     checkSoleEndpoint(node) {
@@ -1002,6 +1018,8 @@ class SharedProbe {
 }
 const ATTEMPT_TIMEOUT_MS = 5_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+/** For the status of a cluster, which an unreachable node delays. */
+const LEVEL_WAIT_MS = 2_000;
 const PROBE_TIMEOUT_MS = ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS;
 /**
  * Sends single attempts to one node. It does not use fetch, which hides whether a request was sent, and resolves the
@@ -1044,7 +1062,22 @@ class Endpoint {
         // After any other error, a proxy has denied the path.
         if (error.retryable)
             throw error;
+        if (response.headers["kvd-node"] && !response.headers["kvd-feature-level"])
+            this.#membership.hasOlderNode = true;
         return response.headers[CLUSTER_HEADER];
+    }
+    /** Returns the cluster's feature level. It is undefined without the view permission, or if any node is slow. */
+    async #readLevel(scope) {
+        const limited = new Scope(Math.min(LEVEL_WAIT_MS, scope.leftMs), scope.signal);
+        try {
+            const response = await this.#request({ method: "GET", route: "/v1/cluster" }, limited);
+            return JSON.parse(await readText(response)).feature_level;
+        }
+        catch {
+            if (scope.isOver)
+                throw new NotSentError("unavailable", "the node has not reported the feature level yet", true);
+            return undefined;
+        }
     }
     /** Returns the JSON response, or undefined for status 204. */
     async send(attempt, scope) {
@@ -1062,8 +1095,11 @@ class Endpoint {
     }
     /** The scope also limits reading the response. Its end looks like a network error. */
     async open(attempt, scope) {
-        if (attempt.route !== "/readyz" && !this.#membership.isVerified(this)) {
-            await this.#membership.verify(this, scope, attempt.silenceMs);
+        if (attempt.route !== "/readyz") {
+            if (!this.#membership.isVerified(this))
+                await this.#membership.verify(this, scope, attempt.silenceMs);
+            if (this.#membership.needsLevelCheck)
+                this.#membership.checkLevel(await this.#readLevel(scope));
         }
         const response = await this.#request(attempt, scope);
         const status = response.statusCode ?? 0;
@@ -1293,12 +1329,10 @@ class KeyedWrite {
             if (status !== 404 && status !== 409)
                 throw error;
             // The node's reason would look like the result of the write.
-            const advice = "it must be a node of kvd 1.4 or later, after 'kvctl upgrade finish'";
-            throw new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${error.message})`);
+            throw noKeysError(error.message);
         });
-        if (!response?.key) {
-            throw new KvdError("unsupported", "the response has no idempotency key: check that the endpoint is a node of kvd");
-        }
+        if (!response?.key)
+            throw noKeysError("the response has none");
         this.#key = { text: response.key, requested };
     }
     /** Makes one attempt, after takeKey has succeeded. */
@@ -1340,6 +1374,10 @@ class KeyedWrite {
         this.#key = undefined;
         return true;
     }
+}
+function noKeysError(cause) {
+    const advice = "check that it is a node of kvd, and that its upgrade is complete";
+    return new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${cause})`);
 }
 const RETRY_WINDOW_MS = 45_000; // kvd honors an idempotency key for at least a minute
 const TIMEOUT_AFTER_WAIT_MS = 10_000;
@@ -1612,12 +1650,6 @@ function batchCall(queue, action, params) {
     const route = `${toRoute("queues", queue)}/${action}`;
     return { method: "POST", route, params: { ...params, worker: processName() } };
 }
-/** A node of 1.4 rejects a worker's requests for their parameters. */
-function explainOldNode(error) {
-    if (!hasReason(error, "invalid") || !/ has no parameter /.test(String(error)))
-        return error;
-    return new KvdError("unsupported", `a worker needs nodes that are newer than kvd 1.4: upgrade them first (${error})`);
-}
 async function acquireLock(cluster, name, options) {
     const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
     const lostPlace = ["not_held", "request_expired"];
@@ -1709,7 +1741,7 @@ async function popBatch(cluster, queue, params, scope) {
     catch (error) {
         // The key of a wait can expire during an outage. Messages that the request has taken return by themselves.
         if (!response && !hasReason(error, "request_expired"))
-            throw explainOldNode(error);
+            throw error;
     }
     if (!response) {
         await scope.backOff(0);
@@ -2200,7 +2232,7 @@ class Settler {
             missing = new Set((await this.#cluster.send(call, scope)).missing);
         }
         catch (error) {
-            return this.#recordFailure(batch, explainOldNode(error));
+            return this.#recordFailure(batch, error);
         }
         this.#hasFailed = false;
         for (const { taken, outcome, mayBeApplied } of batch) {
@@ -2784,7 +2816,7 @@ function toJobInfo(stored) {
     if (stored.state === "none")
         return undefined;
     if (!("since" in stored))
-        throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+        throw new KvdError("unsupported", "the node reports only the state of a job: upgrade it");
     const job = stored;
     completePayload(job);
     if (job.next)
@@ -3145,7 +3177,7 @@ class TransactionJobs {
     }
     async stateBefore(index, { queue, name }) {
         const stored = await this.#stored.read(idOf(queue, name));
-        const hadNext = Boolean(stored.has_next || stored.next);
+        const hadNext = Boolean(stored.has_next);
         let { state } = stored;
         let hasNext = hadNext;
         for (const { kind } of this.#changesBefore(index, { queue, name }, stored)) {
@@ -3174,9 +3206,6 @@ function idOf(queue, job) {
     return JSON.stringify([queue, job]);
 }
 async function readJobs(cluster, jobs, scope) {
-    // Nodes of 1.4 can answer this too.
-    if (jobs.length === 1)
-        return Promise.all(jobs.map(({ queue, name }) => readJob(cluster, queue, name, scope)));
     const ops = jobs.map((job) => ({ job_state: job }));
     const call = { method: "POST", route: "/v1/txn", body: encodeTxn(ops, {}), isRepeatable: true };
     const { results } = await cluster.send(call, scope);

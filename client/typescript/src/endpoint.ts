@@ -19,6 +19,8 @@ import type { Params } from "./types.js";
 
 export const ATTEMPT_TIMEOUT_MS = 5_000;
 export const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
+/** For the status of a cluster, which an unreachable node delays. */
+const LEVEL_WAIT_MS = 2_000;
 const PROBE_TIMEOUT_MS = ATTEMPT_TIMEOUT_MS - PROBE_INTERVAL_MS;
 
 export type Attempt = {
@@ -97,7 +99,20 @@ export class Endpoint {
     const error = await readError(response);
     // After any other error, a proxy has denied the path.
     if (error.retryable) throw error;
+    if (response.headers["kvd-node"] && !response.headers["kvd-feature-level"]) this.#membership.hasOlderNode = true;
     return response.headers[CLUSTER_HEADER] as ClusterId;
+  }
+
+  /** Returns the cluster's feature level. It is undefined without the view permission, or if any node is slow. */
+  async #readLevel(scope: Scope): Promise<number | undefined> {
+    const limited = new Scope(Math.min(LEVEL_WAIT_MS, scope.leftMs), scope.signal);
+    try {
+      const response = await this.#request({ method: "GET", route: "/v1/cluster" }, limited);
+      return JSON.parse(await readText(response)).feature_level;
+    } catch {
+      if (scope.isOver) throw new NotSentError("unavailable", "the node has not reported the feature level yet", true);
+      return undefined;
+    }
   }
 
   /** Returns the JSON response, or undefined for status 204. */
@@ -116,8 +131,9 @@ export class Endpoint {
 
   /** The scope also limits reading the response. Its end looks like a network error. */
   async open(attempt: Attempt, scope: Scope): Promise<http.IncomingMessage> {
-    if (attempt.route !== "/readyz" && !this.#membership.isVerified(this)) {
-      await this.#membership.verify(this, scope, attempt.silenceMs);
+    if (attempt.route !== "/readyz") {
+      if (!this.#membership.isVerified(this)) await this.#membership.verify(this, scope, attempt.silenceMs);
+      if (this.#membership.needsLevelCheck) this.#membership.checkLevel(await this.#readLevel(scope));
     }
 
     const response = await this.#request(attempt, scope);

@@ -79,15 +79,9 @@ export class KeyedWrite {
     const response = await node.send<{ key?: string } | undefined>({ ...attempt, onResponse }, scope).catch((error) => {
       if (status !== 404 && status !== 409) throw error;
       // The node's reason would look like the result of the write.
-      const advice = "it must be a node of kvd 1.4 or later, after 'kvctl upgrade finish'";
-      throw new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${error.message})`);
+      throw noKeysError(error.message);
     });
-    if (!response?.key) {
-      throw new KvdError(
-        "unsupported",
-        "the response has no idempotency key: check that the endpoint is a node of kvd",
-      );
-    }
+    if (!response?.key) throw noKeysError("the response has none");
     this.#key = { text: response.key, requested };
   }
 
@@ -127,4 +121,9 @@ export class KeyedWrite {
     this.#key = undefined;
     return true;
   }
+}
+
+function noKeysError(cause: string): KvdError {
+  const advice = "check that it is a node of kvd, and that its upgrade is complete";
+  return new KvdError("unsupported", `the endpoint issues no idempotency keys: ${advice} (${cause})`);
 }

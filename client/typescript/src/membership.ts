@@ -4,6 +4,8 @@ import { NotSentError } from "./errors.js";
 import { Scope } from "./scope.js";
 
 export const CLUSTER_HEADER = "kvd-cluster";
+/** The lowest feature level of a cluster that the client supports. */
+const OLDEST_LEVEL = 9;
 /** How much longer than the first endpoint the others may take to report their cluster. */
 const OTHER_ENDPOINTS_WAIT_MS = 500;
 
@@ -14,6 +16,9 @@ type Member = { readonly host: string; identify(scope: Scope, silenceMs?: number
 
 export class Membership {
   cluster?: string;
+  /** Such a node also serves below OLDEST_LEVEL. */
+  hasOlderNode = false;
+  #isLevelChecked = false;
   /** The clusters that the current one has replaced. */
   readonly #replaced = new Set<ClusterId>();
   readonly #members: () => Member[];
@@ -37,6 +42,22 @@ export class Membership {
   /** A proxy may withhold the ID from `identify`, but pass it in other responses. */
   recordResponse(node: Member, id: ClusterId): void {
     if (id && this.isVerified(node)) this.cluster ??= id;
+  }
+
+  get needsLevelCheck(): boolean {
+    return this.hasOlderNode && !this.#isLevelChecked;
+  }
+
+  /** Fails if the cluster's feature level is known to be too low. A level never falls, so one success is final. */
+  checkLevel(level: number | undefined): void {
+    if (level !== undefined && level < OLDEST_LEVEL) {
+      throw new NotSentError(
+        "unsupported",
+        `the cluster is at feature level ${level}, and this client needs level ${OLDEST_LEVEL}: ` +
+          "upgrade all nodes, and run 'kvctl upgrade finish'",
+      );
+    }
+    this.#isLevelChecked = true;
   }
 
   /** A single endpoint could be a load balancer, so nothing tells a replaced cluster from a second one. */

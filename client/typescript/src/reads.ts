@@ -96,7 +96,7 @@ export async function readJob(cluster: Cluster, queue: string, name: string, sco
 
 export function toJobInfo(stored: StoredJob): JobInfo | undefined {
   if (stored.state === "none") return undefined;
-  if (!("since" in stored)) throw new KvdError("unsupported", "a node of kvd 1.4 reports only the state of a job");
+  if (!("since" in stored)) throw new KvdError("unsupported", "the node reports only the state of a job: upgrade it");
 
   const job = stored as JobInfo;
   completePayload(job);

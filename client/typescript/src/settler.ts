@@ -8,7 +8,7 @@ import { hasReason, KvdError } from "./errors.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, pause, Scope } from "./scope.js";
 import type { TakenJob } from "./taken.js";
-import { batchCall, explainOldNode, MAX_BATCH } from "./waits.js";
+import { batchCall, MAX_BATCH } from "./waits.js";
 
 export const WORKER_RETRY_MS = 1_000;
 /** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
@@ -207,7 +207,7 @@ export class Settler {
     try {
       missing = new Set((await this.#cluster.send<{ missing?: string[] }>(call, scope)).missing);
     } catch (error) {
-      return this.#recordFailure(batch, explainOldNode(error));
+      return this.#recordFailure(batch, error);
     }
 
     this.#hasFailed = false;

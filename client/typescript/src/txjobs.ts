@@ -79,7 +79,7 @@ export class TransactionJobs {
 
   async stateBefore(index: number, { queue, name }: JobName): Promise<JobState> {
     const stored = await this.#stored.read(idOf(queue, name));
-    const hadNext = Boolean(stored.has_next || stored.next);
+    const hadNext = Boolean(stored.has_next);
     let { state } = stored;
     let hasNext = hadNext;
     for (const { kind } of this.#changesBefore(index, { queue, name }, stored)) {
@@ -106,9 +106,6 @@ function idOf(queue: string, job: string | undefined): string {
 }
 
 async function readJobs(cluster: Cluster, jobs: JobName[], scope: Scope): Promise<StoredJob[]> {
-  // Nodes of 1.4 can answer this too.
-  if (jobs.length === 1) return Promise.all(jobs.map(({ queue, name }) => readJob(cluster, queue, name, scope)));
-
   const ops = jobs.map((job) => ({ job_state: job }));
   const call = { method: "POST", route: "/v1/txn", body: encodeTxn(ops, {}), isRepeatable: true };
   const { results } = await cluster.send<TxnResult>(call, scope);

@@ -51,12 +51,6 @@ export function batchCall(queue: string, action: "batch/pop" | "settle", params?
   return { method: "POST", route, params: { ...params, worker: processName() } };
 }
 
-/** A node of 1.4 rejects a worker's requests for their parameters. */
-export function explainOldNode(error: unknown): unknown {
-  if (!hasReason(error, "invalid") || !/ has no parameter /.test(String(error))) return error;
-  return new KvdError("unsupported", `a worker needs nodes that are newer than kvd 1.4: upgrade them first (${error})`);
-}
-
 /** A grant, or with `waiting`, a place in the queue of a lock. */
 type Contender = Lock & { waiting?: boolean };
 
@@ -161,7 +155,7 @@ export async function popBatch(
     });
   } catch (error) {
     // The key of a wait can expire during an outage. Messages that the request has taken return by themselves.
-    if (!response && !hasReason(error, "request_expired")) throw explainOldNode(error);
+    if (!response && !hasReason(error, "request_expired")) throw error;
   }
   if (!response) {
     await scope.backOff(0);

@@ -344,12 +344,4 @@ describe("batches", { timeout: 240_000 }, () => {
     assert.deepEqual((await node.confirm()).outcomes, ["ack a"]);
     await denied;
   });
-
-  test("a node of 1.4 is named as the cause", async (t) => {
-    const node = await startScriptedNode(t);
-    const rejected = assert.rejects(startWorker(t, node.client, () => {}).done, /unsupported: .* newer than kvd 1.4/);
-    const message = 'POST /v1/queues has no parameter "count": valid parameters are priority, visibility';
-    (await node.pop()).reply({ error: { reason: "invalid", message } }, 400);
-    await rejected;
-  });
 });

@@ -8,7 +8,7 @@ import { type TestContext, test } from "node:test";
 import { Client } from "kvd";
 import { fails, startMock } from "./helpers.js";
 
-/** A node responds with its URL as the value of every key. One of 1.4 does not check the cluster of a request. */
+/** A node responds with its URL as the value of every key. A proxy may drop the cluster of a request. */
 async function startNode(t: TestContext, cluster: string, checksHeader = true) {
   const node = await startMock(t, ({ headers }, res) => {
     const isForOther = checksHeader && (headers["kvd-cluster"] ?? node.cluster) !== node.cluster;
@@ -25,6 +25,44 @@ function connect(...nodes: { url: string }[]): Client {
 }
 
 const servedBy = async (client: Client) => (await client.get("k"))?.key;
+
+/** Starts a node that does not enforce the oldest level itself. Without a level, it denies the cluster's status. */
+async function startOlderNode(t: TestContext, status: { feature_level?: number }) {
+  const node = await startMock(t, (_, res, { pathname }) => {
+    if (pathname !== "/v1/cluster") res.end('{"key": "k"}');
+    else res.writeHead(status.feature_level ? 200 : 403).end(JSON.stringify(status));
+  });
+  node.identity["Kvd-Node"] = "n1";
+  const queries = () => node.requests.filter(({ pathname }) => pathname === "/v1/cluster").length;
+  return { node, client: new Client([node.url]), queries };
+}
+
+test("a low feature level gets no request until the upgrade is finalized", async (t) => {
+  const status = { feature_level: 8 };
+  const { node, client, queries } = await startOlderNode(t, status);
+  await fails(client.put("k", ""), "unsupported");
+  await assert.rejects(client.get("k"), /level 8.*kvctl upgrade finish/);
+  assert.deepEqual([queries(), node.requests.length], [2, 2]);
+
+  status.feature_level = 9;
+  await client.get("k");
+  await client.get("k");
+  assert.equal(queries(), 3);
+});
+
+test("the view permission is not required", async (t) => {
+  const { client, queries } = await startOlderNode(t, {});
+  await client.get("k");
+  await client.get("k");
+  assert.equal(queries(), 1);
+});
+
+test("a current node is not queried for the feature level", async (t) => {
+  const { node, client, queries } = await startOlderNode(t, {});
+  node.identity["Kvd-Feature-Level"] = "10";
+  await client.get("k");
+  assert.equal(queries(), 0);
+});
 
 test("different clusters are refused until they agree", async (t) => {
   const [a, b] = [await startNode(t, "a"), await startNode(t, "b")];

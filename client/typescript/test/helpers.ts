@@ -64,10 +64,11 @@ export async function startMock(
   { hidesKeys = true } = {},
 ) {
   const state = { hangs: false, isDown: false, cluster: "", readiness: 200, probes: 0, requests: [] as URL[] };
+  const identity: Record<string, string> = {};
   const server = createServer((req, res) => {
     const url = new URL(req.url ?? "", "http://127.0.0.1");
     if (state.isDown) return void res.destroy();
-    if (url.pathname === "/livez") return void res.writeHead(200, { "Kvd-Cluster": state.cluster }).end();
+    if (url.pathname === "/livez") return void res.writeHead(200, { "Kvd-Cluster": state.cluster, ...identity }).end();
     if (url.pathname === KEYS_PATH && hidesKeys) return void res.end('{"key": "issued"}');
     if (url.pathname === "/readyz") state.probes++;
     else state.requests.push(url);
@@ -78,7 +79,12 @@ export async function startMock(
   await once(server.listen(0, "127.0.0.1"), "listening");
   const close = () => server.close().closeAllConnections();
   t.after(close);
-  return Object.assign(state, { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, server, close });
+  return Object.assign(state, {
+    url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`,
+    server,
+    close,
+    identity,
+  });
 }
 
 /** Runs a program in which c is a client, and collects its stderr. */

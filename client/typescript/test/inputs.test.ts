@@ -45,12 +45,15 @@ async function newObserver(t: TestContext): Promise<(invoke: Invoke, options: ob
       if (ms) searchParams.set(name, String(Math.round(ms / 20_000)));
     }
     const conditions = [req.headers["if-match"], req.headers["if-none-match"]];
-    seen.push([pathname, String(searchParams), conditions, await readBody(req)]);
+    const body = await readBody(req);
+    seen.push([pathname, String(searchParams), conditions, body]);
+    const results = body.match(/"job_state"/g)?.map(() => ({ job_state: { state: "none" } }));
 
     // These let calls get as far as their last request.
     if (pathname.endsWith("/work/batch/pop") && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
     else if (pathname.endsWith("/nack") || pathname.endsWith("/settle")) res.end("{}");
     else if (pathname.endsWith("/job") && req.method === "GET") res.end('{"state": "none"}');
+    else if (results) res.end(JSON.stringify({ revision: 1, results }));
     else if (searchParams.get("limit") === "1") res.end('{"revision": 1, "kvs": []}');
     else res.writeHead(400).end('{"error": {"reason": "invalid"}}');
   });

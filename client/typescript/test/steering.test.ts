@@ -52,7 +52,7 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     }
   });
 
-  test("the state from a node of 1.4 is not taken for an empty job", async (t) => {
+  test("a mere state is not taken for an empty job", async (t) => {
     const node = await startMock(t, (_, res) => res.end('{"state": "pending", "push_id": "1"}'));
     await fails(new Client([node.url]).getJob("q", "n"), "unsupported");
   });

@@ -30,9 +30,7 @@ func parseLeaseCursor(token string) (leaseCursor, error) {
 // leasePart is a lease with some of its keys and locks.
 type leasePart struct {
 	client.LeaseInfo
-	more bool
-	// next is nil after the last part, and if a leader that runs 1.4 withholds the rest.
-	next *leaseCursor
+	next *leaseCursor // nil after the last part
 }
 
 func (c *call) readLeasePart(ctx context.Context, id uint64, at leaseCursor) (leasePart, error) {
@@ -48,8 +46,8 @@ func (c *call) readLeasePart(ctx context.Context, id uint64, at leaseCursor) (le
 	if len(info.Locks) > 0 {
 		next.lock = slices.Max(info.Locks)
 	}
-	part := leasePart{LeaseInfo: info, more: info.MoreKeys || moreLocks}
-	if part.more && next != at {
+	part := leasePart{LeaseInfo: info}
+	if info.MoreKeys || moreLocks {
 		part.next = &next
 	}
 	return part, nil
@@ -85,7 +83,7 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 			LeaseState: jsonapi.NewLeaseState(&part.LeaseInfo),
 			Keys:       jsonapi.PrintableNames(part.Keys),
 			Locks:      jsonapi.PrintableNames(part.Locks),
-			More:       part.more,
+			More:       part.next != nil,
 		},
 		KeysBase64:  exactNames(part.Keys),
 		LocksBase64: exactNames(part.Locks),

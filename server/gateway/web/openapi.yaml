@@ -301,7 +301,7 @@ paths:
       summary: Get the holders and waiters of a lock
       description: To observe a leader, pass holder and wait. The response then comes when the first holder changes, or the wait ends.
       parameters:
-        - {name: after, in: query, schema: {type: integer, format: int64}, description: "Skips the tickets up to this fencing token, to continue a queue that was cut. If the shard's leader runs 1.4, the rest is empty"}
+        - {name: after, in: query, schema: {type: integer, format: int64}, description: "Skips the tickets up to this fencing token, to continue a queue that was cut"}
         - {name: holder, in: query, schema: {type: integer, format: int64}, description: "The fencing token of the last known holder, or 0 for none"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for another holder. Must be less than 5m}
       responses: {"200": {description: The lock, content: {application/json: {schema: {$ref: "#/components/schemas/Lock"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -455,7 +455,7 @@ paths:
     put:
       operationId: putJob
       summary: Put a named job
-      description: The body is the message. It replaces a pending job of that name, and runs next after a taken one. Requires feature level 9.
+      description: The body is the message. It replaces a pending job of that name, and runs next after a taken one.
       requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: page 7}}}
       parameters:
         - {$ref: "#/components/parameters/job"}
@@ -899,7 +899,7 @@ components:
         running: {type: boolean, description: "Also delete a job that a consumer has, and its next job"}
     PutJobOp:
       type: object
-      description: Replaces a pending job of that name, and runs next after a taken one. Requires feature level 9
+      description: Replaces a pending job of that name, and runs next after a taken one
       required: [queue, name]
       properties:
         queue: {type: string}
@@ -963,7 +963,7 @@ components:
         keys_base64: {type: array, items: {type: string}, description: "All keys in the same order, if one is quoted because it is not UTF-8"}
         locks_base64: {type: array, items: {type: string}, description: The same for the locks}
         more: {type: boolean, description: "The keys or locks are incomplete. A shard lists at most 10,000 keys, and 4 MiB of each"}
-        next_token: {type: string, description: "Set with more, unless a leader that runs 1.4 cannot list the rest"}
+        next_token: {type: string, description: Set with more}
     Leases:
       type: object
       required: [leases]

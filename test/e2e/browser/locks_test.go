@@ -5,7 +5,6 @@ package browser
 import (
 	"fmt"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -138,27 +137,6 @@ func TestLockPage(t *testing.T) {
 	noError(t, err)
 	page.goTo(ui + "lock/delayed")
 	page.awaitText("until its lock delay is over")
-}
-
-// TestLockOnOlderLeader: if a leader lists no tickets after the first ones, the page says what it covers.
-func TestLockOnOlderLeader(t *testing.T) {
-	t.Parallel()
-	first := jsonapi.Lock{Lock: "l", Queue: []jsonapi.Ticket{{Token: 1, Held: true, Lease: "1"}, {Token: 2, Lease: "2"}}, Waiting: 1500, More: true}
-	rest := jsonapi.Lock{Lock: "l", Queue: []jsonapi.Ticket{}, Waiting: 1500, More: true}
-	var requests atomic.Int64
-	node := fakeNode(t, func(path string) any {
-		switch path {
-		case "whoami":
-			return map[string]any{"mode": "off", "rights": []string{}}
-		case "locks":
-			return []jsonapi.Lock{rest, first}[requests.Add(1)%2]
-		}
-		return nil
-	})
-
-	page := startBrowser(t).openTab(node.URL + "/ui/#/lock/l")
-	page.awaitText("cover the first 2 holders and waiters")
-	page.awaitText("Waiters\n1,500")
 }
 
 // TestLeasePage: the list finds a lease by its key or lock, and links lead to them even if their names are not UTF-8.

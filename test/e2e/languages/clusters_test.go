@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestMixedClusters: no client takes a lock if its endpoints belong to different clusters, also if one of them runs 1.4.
+// TestMixedClusters: no client takes a lock if its endpoints belong to different clusters, also if one of them runs the previous release.
 func TestMixedClusters(t *testing.T) {
 	const python = `
 import asyncio, sys, kvd

@@ -46,7 +46,6 @@ type fakeNode struct {
 	recovery       kvdpb.RecoveryServer
 	backup         kvdpb.BackupServer
 	leases         kvdpb.LeaseServer
-	locks          kvdpb.LockServer
 
 	// These handlers are called without mu, because they may take long.
 	onRange       func(*kvdpb.RangeRequest, kvdpb.KV_RangeServer) error
@@ -113,9 +112,6 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	}
 	if n.leases != nil {
 		kvdpb.RegisterLeaseServer(s, n.leases)
-	}
-	if n.locks != nil {
-		kvdpb.RegisterLockServer(s, n.locks)
 	}
 
 	var serving sync.WaitGroup

@@ -126,7 +126,7 @@ var otherCalls = map[string]string{
 		"AcquireLock RenewLock ReleaseLock UpdateLock ForceReleaseLock AwaitLock AwaitLockEnd LockState Locks ObserveLock",
 	"JobTxn":  "Plan ConfirmUnsent",
 	"Barrier": "Wait",
-	"Queue": "Depth Stats List Find Waiting WaitingMessages Dead DeadLetters GetJob JobState TakenAt Wait PushOps AckOp " +
+	"Queue": "Depth Stats List Find Waiting WaitingMessages Dead DeadLetters GetJob JobState TakenAt Wait PushOps " +
 		"Pop PopMany TryPop TryPopMany Do Work Settle Ack Nack NackAfter Fail Release Renew",
 }
 

@@ -113,10 +113,10 @@ func TestNamedJobEnds(t *testing.T) {
 				id := pop()
 				succeeds(cl.Transact(ctx, func(tx *client.Tx) error { return q.AckTx(tx, id) }))
 			},
-			"AckOp": func() {
-				inFlight, ack, err := q.AckOp(ctx, pop())
+			"AckOps": func() {
+				inFlight, ack, err := concurrency.AckOps(ctx, cl, []concurrency.JobOp{q.AckJobOp(pop())})
 				noError(t, err)
-				succeeds(cl.Txn(ctx, client.Txn{If: []client.Compare{inFlight}, Then: []client.Op{ack}}))
+				succeeds(cl.Txn(ctx, client.Txn{If: inFlight, Then: ack}))
 				time.Sleep(3 * time.Second) // for the timer
 			},
 			"cancel by ID": func() { noError(t, q.Cancel(ctx, onlyMessage(t, q, concurrency.StateWaiting).ID)) },

@@ -148,14 +148,14 @@ func TestQueueAckInDoubt(t *testing.T) {
 		q := s.Queue(keys[1], concurrency.Visibility(2*time.Second))
 		noError(t, q.Push(ctx, []byte("first")))
 		noError(t, q.Push(ctx, []byte("second")))
-		taken, ack, err := q.AckOp(ctx, popJob(t, q, "first").ID)
+		taken, ack, err := concurrency.AckOps(ctx, cl, []concurrency.JobOp{q.AckJobOp(popJob(t, q, "first").ID)})
 		noError(t, err)
 
 		var work sync.WaitGroup
 		defer work.Wait()
 		other := c.Connect("other", client.Config{})
 		work.Go(func() {
-			_, _ = other.Txn(ctx, client.Txn{If: []client.Compare{taken}, Then: []client.Op{client.OpPut(keys[2], nil), ack}})
+			_, _ = other.Txn(ctx, client.Txn{If: taken, Then: []client.Op{client.OpPut(keys[2], nil), ack[0]}})
 		})
 		time.Sleep(5 * time.Second)
 		if _, err := q.TryPop(ctx); err != nil {

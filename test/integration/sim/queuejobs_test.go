@@ -118,9 +118,9 @@ func TestJobTransactions(t *testing.T) {
 			if i%2 == 0 {
 				noError(t, q.Renew(t.Context(), m.ID))
 			}
-			inFlight, ack, err := q.AckOp(t.Context(), m.ID)
+			inFlight, ack, err := concurrency.AckOps(t.Context(), cl, []concurrency.JobOp{q.AckJobOp(m.ID)})
 			noError(t, err)
-			_, err = cl.Txn(t.Context(), client.Txn{If: []client.Compare{inFlight}, Then: []client.Op{ack}})
+			_, err = cl.Txn(t.Context(), client.Txn{If: inFlight, Then: ack})
 			noError(t, err)
 		}
 		wantQueueDepth(t, q, concurrency.Depth{})

@@ -20,8 +20,7 @@ func newAuth(a *cli.App) *cobra.Command {
 			"  observe  like off, but nodes count the requests that would be denied\n" +
 			"  on       clients have only the permissions granted by their roles\n\n" +
 			"To enable authentication, create users and roles and distribute credentials to all clients. Then run 'kvctl auth\n" +
-			"observe', check 'kvctl auth status' for clients that would be denied, and run 'kvctl auth on'. If the cluster was\n" +
-			"upgraded, finalize the upgrade first (see 'kvctl upgrade status').",
+			"observe', check 'kvctl auth status' for clients that would be denied, and run 'kvctl auth on'.",
 	}
 
 	cli.AddCommands(cmd, newAuthStatus(a),

@@ -90,8 +90,8 @@ func subtreeOf(p client.Permission) (subtree []client.Permission) {
 	return subtree
 }
 
-// expandSubtrees replaces each permission on a znode with those on its subtree. The cluster does so too, unless its meta
-// leader runs 1.4. If onlyZnodes is set, any other permission is an error.
+// expandSubtrees replaces each permission on a znode with those on its subtree. The cluster does so for a grant too,
+// but the summary has to list them. If onlyZnodes is set, any other permission is an error.
 func expandSubtrees(permissions []client.Permission, onlyZnodes bool) ([]client.Permission, error) {
 	var expanded []client.Permission
 	for _, p := range permissions {

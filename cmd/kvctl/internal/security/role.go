@@ -41,7 +41,7 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			// A revocation stays as it is, so that the cluster also removes a plain prefix that 1.4 has granted.
+			// A revocation stays as it is, so that the cluster also removes a plain prefix that an earlier release has granted.
 			if verb == "grant" || subtree {
 				permissions, err = expandSubtrees(permissions, subtree)
 				if err != nil {

@@ -402,7 +402,7 @@ func TestMissingMetrics(t *testing.T) {
 	}
 }
 
-// TestUnnamedQueues: a queue that a node does not name, as one of 1.4 never does, still has a line.
+// TestUnnamedQueues: a queue that a node does not name still has a line.
 func TestUnnamedQueues(t *testing.T) {
 	c := healthyCluster()
 	c.Nodes[1] = constantSamples("n2", map[string]float32{deadLettersMetric: 7, pausedMetric: 3 * 3600})

@@ -15,7 +15,7 @@ const keyTable = tableCard({ kind: "half", title: "Keys", empty: "No keys are at
 const lockTable = tableCard({ kind: "half", title: "Locks", empty: "No locks are held or awaited.", columns: [text("Lock", String, linkTo("lock"))] })
 
 /**
- * getWholeLease returns a lease with all its keys and locks. Only a leader that runs 1.4 leaves more.
+ * getWholeLease returns a lease with all its keys and locks.
  * @type {typeof getLease}
  */
 async function getWholeLease(signal, id) {
@@ -39,13 +39,13 @@ export async function draw(id, signal) {
   const { data: lease, age } = await wholeLease(signal, id)
   if (!lease) return [path, notFound()]
 
-  const { keys, locks, more } = lease
+  const { keys, locks } = lease
   return [
     path,
     totals(fact("Expires in", timeLeft(lease), { note: !lease.ending && "unless it is renewed" }), fact("TTL", span(1000 * lease.ttl_s)),
-      fact("Granted", ago(lease.revision)), fact("Keys", (more ? "over " : "") + whole(keys.length)), fact("Locks", whole(locks.length))),
+      fact("Granted", ago(lease.revision)), fact("Keys", whole(keys.length)), fact("Locks", whole(locks.length))),
     age,
-    keyTable(keys, "", more && hint(`The lease has more keys. This list and its filter cover ${whole(keys.length)}. Upgrade all nodes to see the others.`)),
+    keyTable(keys),
     lockTable(locks),
   ]
 }

@@ -28,7 +28,7 @@ async function getLock(signal, name) {
   for (;;) {
     const page = await get("locks", { key: name, after: queue.at(-1)?.token }, signal)
     queue.push(...page.queue)
-    if (!page.more || page.queue.length === 0) return { ...page, queue }
+    if (!page.more) return { ...page, queue }
   }
 }
 
@@ -95,16 +95,13 @@ export async function draw(name, signal) {
   const holders = lock.queue.filter(t => t.held).map(t => ({ ...t, lock: name, mayRelease: mayRelease(t) }))
   const waiters = lock.queue.filter(t => !t.held).map((t, i) => ({ ...t, place: i + 1 }))
 
-  const holdersAreCut = lock.more && waiters.length === 0
   const noHolder = lock.delayed ? "The last holder's lease has expired. No client gets the lock until its lock delay is over." : "No client holds this lock."
   return [
     h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Locks"), " › ", h("b", {}, name)),
     totals(fact("State", holders.length > 0 ? "held" : lock.delayed ? "delayed" : "free", { note: holders.length > 0 && modeOf(holders[0]) }),
-      fact("Holders", (holdersAreCut ? "≥ " : "") + whole(holders.length)), fact("Waiters", whole(lock.more ? lock.waiting : waiters.length))),
+      fact("Holders", whole(holders.length)), fact("Waiters", whole(waiters.length))),
     age,
-    lock.more && h("p", { class: "note" },
-      `This page and its filters cover the first ${whole(lock.queue.length)} holders and waiters. Upgrade all nodes to see the others.`),
     holderTable(holders, "", null, noHolder),
-    waiterTable(waiters, "", null, lock.waiting > 0 ? "The waiters are not shown." : "No waiters."),
+    waiterTable(waiters, "", null, "No waiters."),
   ]
 }
