@@ -316,15 +316,15 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 	}
 
 	opts := store.RangeOptions{
-		Start:        op.Start,
-		End:          op.End,
-		Revision:     res.Revision,
-		Limit:        maxFirstPageKeys,
-		MaxBytes:     maxFirstPageBytes,
-		Reverse:      op.Reverse,
-		KeysOnly:     op.KeysOnly,
-		Slots:        slots,
-		Filter:       s.scanFilter(op),
+		Start:    op.Start,
+		End:      op.End,
+		Revision: res.Revision,
+		Limit:    maxFirstPageKeys,
+		MaxBytes: maxFirstPageBytes,
+		Reverse:  op.Reverse,
+		KeysOnly: op.KeysOnly,
+		Slots:    slots,
+		Filter:   s.scanFilter(op),
 	}
 	if len(op.Keys) == 0 {
 		var err error
