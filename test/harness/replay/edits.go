@@ -57,9 +57,9 @@ var edits = []edit{
 	{"runtime/mgc.go", 1, "func GC() {", "@ if replayInBubble() { replay.collectionRequested = true; return };"},
 	{"runtime/synctest.go", 1, "bubble.now = next", "@; unlock(&bubble.mu); replayCollect(bubble); lock(&bubble.mu)"},
 
-	// Every process has the same identity, and has used no resources.
+	// Every process has the same identity, and has used no resources. Linux never assigns this ID, so /proc has no metrics for it.
 	{"os/exec.go", 1, "\npackage os", importRuntime},
-	{"os/exec.go", 1, "func Getpid() int {", "@ if replayruntime.Replaying() { return 4242 };"},
+	{"os/exec.go", 1, "func Getpid() int {", "@ if replayruntime.Replaying() { return 9999999 };"},
 	{"os/sys.go", 1, "\npackage os", importRuntime},
 	{"os/sys.go", 1, "func Hostname() (name string, err error) {", `@ if replayruntime.Replaying() { return "simulator", nil };`},
 	{syscallFile, 1, "\npackage syscall", importRuntime},

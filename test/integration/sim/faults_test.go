@@ -3,6 +3,7 @@ package sim
 import (
 	"cmp"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -171,12 +172,7 @@ func (s *search) runSeed(t *testing.T, number int64, preferred []string) {
 		t.Fatal(err)
 	}
 	if number <= s.twice && replay.Available() {
-		if got, want := tryRun(t.Context(), t, spec).fingerprint(), result.fingerprint(); got != want {
-			t.Errorf("the replay differs:\ngot  %s\nwant %s", got, want)
-			s.failures.add(differentReplays, failure{spec: spec})
-		} else {
-			t.Log("the replay is equal")
-		}
+		s.checkReplay(t, spec, result, dir)
 	}
 
 	s.summary.Add(result.Counts, len(result.Causes) > 0)
@@ -193,6 +189,24 @@ func (s *search) runSeed(t *testing.T, number int64, preferred []string) {
 		}
 	}
 	results.KeepFailure(t, kept)
+}
+
+// checkReplay repeats the run that has left its files in dir. If the result differs, it keeps the files of both runs.
+func (s *search) checkReplay(t *testing.T, spec runSpec, want runResult, dir string) {
+	replayDir := t.TempDir()
+	got, err := spec.execute(t.Context(), replayDir, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got.fingerprint() == want.fingerprint() {
+		t.Log("the replay is equal")
+		return
+	}
+
+	t.Errorf("the replay differs:\ngot  %s\nwant %s", got.fingerprint(), want.fingerprint())
+	if s.failures.add(differentReplays, failure{spec: spec}) <= maxKeptRuns {
+		results.KeepFailure(t, results.Run{Name: fmt.Sprintf("replays-%d", spec.Seed), Command: spec.command(), Dirs: []string{dir, replayDir}})
+	}
 }
 
 // drawLife returns for how long faults occur.
