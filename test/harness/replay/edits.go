@@ -33,6 +33,11 @@ var edits = []edit{
 	{"runtime/select.go", 1, "cheaprandn(", "randn("},
 	{"runtime/time.go", 1, "cheaprand()", "rand32()"},
 
+	// A select locks its channels, and starts their timers, in the order of their creation instead of their addresses.
+	{"runtime/chan.go", 1, "\tlock mutex", "@; serial uintptr"},
+	{"runtime/chan.go", 1, "c.elemtype = elem", "@; c.serial = replayChannels.Add(1)"},
+	{"runtime/select.go", 1, "return uintptr(unsafe.Pointer(c))", "return c.serial"},
+
 	// Hashes depend neither on the process nor on addresses.
 	{"runtime/alg.go", 2, "bootstrapRand()", "uint64(i+1) * 0x9e3779b97f4a7c15"},
 	{"internal/runtime/maps/map.go", 5, "typ.Hasher(", "replayHash(typ, "},
