@@ -26,7 +26,7 @@ go_files='*.go *go.mod *go.sum'
 manual='README.md docs/using docs/operations docs/compatibility'
 
 # Steps that --all adds. They draw fresh seeds.
-long swarm-search '' test/integration/sim 'make swarm SHORT=' background_step
+long swarm-search '' test/integration/sim 'make swarm SHORT= REACH=800' background_step
 long simulator '' 'test/integration/sim docs/using/latency.md' 'make test-sim SHORT=' background_step
 # This cluster outlives the retention of history and dedupe records.
 long swarm-retention '' test/integration/sim \

@@ -42,8 +42,8 @@ const (
 	quietTime      = 10 * time.Second // after that, until every client is served
 	busyTime       = 2 * time.Second  // first part of quietTime, without pauses between requests
 	stuckLimit     = 2 * time.Minute  // real time; a virtual second must take less, even on a busy host
-	// fullReachTime is the real time from which on the test must reach all feature pairs and rare paths.
-	fullReachTime = time.Hour
+	// unaimedRuns is how many runs of a search draw their features freely, before most aim at what is still missing.
+	unaimedRuns = 30
 	// checkTimeout limits the check of one tag, in real time. A linearizable history takes a thousandth of it, but
 	// the host may be busy. A history that is not linearizable could take forever.
 	checkTimeout = time.Minute
@@ -56,8 +56,8 @@ const cannotReplay = `seeds cannot replay, because this test was built without t
 //
 // By default, a few runs use each feature at least once. The environment changes that:
 //
-//   - DURATION is the real time of all runs. After a quarter of it, most runs aim at the feature pairs and rare
-//     paths that are still missing.
+//   - DURATION is the real time of a search. Its later runs aim at the feature pairs and rare paths that are still missing.
+//   - REACH searches until none is missing, and fails if that takes more than this number of runs.
 //   - VIRTUAL is the total virtual time, and LIFE is the virtual time per run.
 //   - SEED selects a single run.
 //   - FEATURES lists the exact features of each run. WITH adds some, and WITHOUT removes some.
@@ -69,24 +69,20 @@ func TestFaults(t *testing.T) {
 		return
 	}
 
-	virtual, duration := durationFromEnv(t, "VIRTUAL"), durationFromEnv(t, "DURATION")
-	life := durationFromEnv(t, "LIFE")
-	if duration == 0 {
-		life = cmp.Or(life, unlessShort(defaultRunTime, shortRunTime))
-		virtual = cmp.Or(virtual, defaultRuns*life)
-		life = min(life, virtual)
-	}
-	twice, err := strconv.ParseInt(cmp.Or(os.Getenv("TWICE"), "0"), 10, 64)
-	if err != nil {
-		t.Fatalf("TWICE must be a number of runs: %v", err)
-	}
-
 	s := &search{
-		filter:  filterFromEnv(t),
-		life:    life,
-		twice:   twice,
-		summary: results.NewSummary("virtual time", "runs"),
-		reach:   newReach(),
+		filter:   filterFromEnv(t),
+		life:     durationFromEnv(t, "LIFE"),
+		virtual:  durationFromEnv(t, "VIRTUAL"),
+		duration: durationFromEnv(t, "DURATION"),
+		maxRuns:  runsFromEnv(t, "REACH"),
+		twice:    runsFromEnv(t, "TWICE"),
+		summary:  results.NewSummary("virtual time", "runs"),
+		reach:    newReach(),
+	}
+	if !s.aims() {
+		s.life = cmp.Or(s.life, unlessShort(defaultRunTime, shortRunTime))
+		s.virtual = cmp.Or(s.virtual, defaultRuns*s.life)
+		s.life = min(s.life, s.virtual)
 	}
 	hasSeed := os.Getenv("SEED") != ""
 	shrinkTime := durationFromEnv(t, "SHRINK")
@@ -97,14 +93,14 @@ func TestFaults(t *testing.T) {
 	if hasSeed {
 		t.Run("run 1", func(t *testing.T) { s.runSeed(t, 1, nil) })
 	} else {
-		s.runSeeds(t, virtual, duration)
+		s.runSeeds(t)
 	}
 
-	s.reach.report(t, duration >= fullReachTime && !hasSeed && !s.filter.narrows())
+	s.reach.report(t, s.maxRuns > 0 && !hasSeed)
 	s.summary.Log(t)
 	s.failures.log(t)
 	switch {
-	case !replay.Available() && twice > 0:
+	case !replay.Available() && s.twice > 0:
 		t.Errorf("TWICE: %s", cannotReplay)
 	case !replay.Available():
 		t.Log(cannotReplay)
@@ -119,19 +115,29 @@ type search struct {
 	life   time.Duration // 0: each seed draws its own
 	twice  int64
 
+	// One of these ends the search.
+	virtual, duration time.Duration
+	maxRuns           int64
+
 	summary  *results.Summary
 	reach    *reach
 	failures failedRuns
 }
 
-// runSeeds runs new seeds on all processors, for duration of real time or else for the virtual time.
-func (s *search) runSeeds(t *testing.T, virtual, duration time.Duration) {
+// aims reports whether the search is long enough to aim at what is missing.
+func (s *search) aims() bool { return s.duration > 0 || s.maxRuns > 0 }
+
+// runSeeds runs new seeds on all processors.
+func (s *search) runSeeds(t *testing.T) {
 	began := time.Now()
 	more := func(run int64) bool {
-		if duration > 0 {
-			return time.Since(began) < duration
+		switch {
+		case s.maxRuns > 0:
+			return run <= s.maxRuns && !s.reach.isComplete()
+		case s.duration > 0:
+			return time.Since(began) < s.duration
 		}
-		return time.Duration(run-1)*s.life < virtual
+		return time.Duration(run-1)*s.life < s.virtual
 	}
 
 	dealt := dealFeatures(defaultRuns)
@@ -142,9 +148,9 @@ func (s *search) runSeeds(t *testing.T, virtual, duration time.Duration) {
 			for run := started.Add(1); more(run); run = started.Add(1) {
 				var preferred []string
 				switch {
-				case duration == 0 && run <= defaultRuns && !s.filter.narrows():
+				case !s.aims() && run <= defaultRuns && !s.filter.narrows():
 					preferred = dealt[run-1]
-				case duration > 0 && time.Since(began) > duration/4 && run%3 != 0:
+				case s.aims() && run > unaimedRuns && (run%3 != 0 || s.maxRuns > 0):
 					preferred = s.reach.suggest(randomStream(seeded.NewSeed(t), run))
 				}
 				t.Run(fmt.Sprintf("run %d", run), func(t *testing.T) { s.runSeed(t, run, preferred) })
@@ -153,7 +159,7 @@ func (s *search) runSeeds(t *testing.T, virtual, duration time.Duration) {
 	}
 	workers.Wait()
 
-	if duration == 0 && s.summary.Runs() >= defaultRuns && !s.filter.narrows() {
+	if !s.aims() && s.summary.Runs() >= defaultRuns && !s.filter.narrows() {
 		s.summary.CheckServed(t)
 	}
 }
@@ -230,4 +236,14 @@ func durationFromEnv(t *testing.T, name string) time.Duration {
 		t.Fatalf("%s: %v", name, err)
 	}
 	return d
+}
+
+// runsFromEnv returns a number of runs from the environment, or 0 if the variable is not set.
+func runsFromEnv(t *testing.T, name string) int64 {
+	t.Helper()
+	runs, err := strconv.ParseInt(cmp.Or(os.Getenv(name), "0"), 10, 64)
+	if err != nil {
+		t.Fatalf("%s must be a number of runs: %v", name, err)
+	}
+	return runs
 }

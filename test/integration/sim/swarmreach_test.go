@@ -232,11 +232,18 @@ func (r *reach) suggest(rng *rand.Rand) (chosen []string) {
 	return chosen
 }
 
+// isComplete reports whether all feature pairs and rare paths were reached.
+func (r *reach) isComplete() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(unreached(r.pairs))+len(unreached(r.paths)) == 0
+}
+
 func unreached(counts map[string]int) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(counts)), func(name string) bool { return counts[name] > 0 })
 }
 
-// TestSuggestionsReachAllPairs checks that one run per feature, a fraction of an hour, can bring all features together.
+// TestSuggestionsReachAllPairs checks that one run per feature can bring all features together.
 func TestSuggestionsReachAllPairs(t *testing.T) {
 	r := newReach()
 	clear(r.paths)
