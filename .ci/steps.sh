@@ -3,13 +3,13 @@
 # A background_step does not depend on real time, and uses the CPU time that the others leave idle. An idle_step waits
 # until those are done.
 
-# Steps for every commit. Their random tests have pinned seeds. The background steps start when their package is compiled.
+# Steps for every commit. Their random tests have pinned seeds. The background step starts when its package is compiled.
 every_commit lint-scripts 'shellcheck actionlint' 'make lint-scripts'
 every_commit proto-check proto 'make proto-check'
 every_commit proto-breaking proto 'make proto-breaking'
 every_commit test '' 'SEEDS=1 make test'
 every_commit test-sim '' 'SEEDS=1 make test-sim' background_step
-every_commit swarm '' 'SEEDS=2 VIRTUAL=3m TWICE=1 make swarm' background_step
+every_commit swarm '' 'SEEDS=2 VIRTUAL=3m TWICE=1 make swarm'
 every_commit lint lint 'make lint'
 every_commit test-core '' 'SEEDS=1 make test-core'
 every_commit upgrade '' 'SEEDS=1 make test-upgrade'

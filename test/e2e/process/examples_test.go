@@ -45,7 +45,7 @@ func runExamples(t *testing.T, c *cluster.Cluster, file string) string {
 	}
 
 	program := strings.Replace(string(source), "package "+parsed.Name.Name, "package main", 1)
-	program += fmt.Sprintf("\nfunc endpoints() []string { return %#v }\nfunc main() {\n", c.Endpoints())
+	program += fmt.Sprintf("\nfunc config() client.Config { return client.Config{Endpoints: %#v} }\nfunc main() {\n", c.Endpoints())
 	for _, decl := range parsed.Decls {
 		if f, ok := decl.(*ast.FuncDecl); ok && strings.HasPrefix(f.Name.Name, "Example") {
 			program += f.Name.Name + "()\n"

@@ -41,7 +41,7 @@ const (
 	moveTimeout    = 2 * time.Minute  // until all replicas are where they should be
 	quietTime      = 10 * time.Second // after that, until every client is served
 	busyTime       = 2 * time.Second  // first part of quietTime, without pauses between requests
-	stuckLimit     = 2 * time.Minute  // real time; a virtual second must take less, even on a busy host
+	stuckLimit     = 10 * time.Minute // real time; a virtual second must take less, even at the lowest priority on a busy host
 	// unaimedRuns is how many runs of a search draw their features freely, before most aim at what is still missing.
 	unaimedRuns = 30
 	// checkTimeout limits the check of one tag, in real time. A linearizable history takes a thousandth of it, but

@@ -75,7 +75,12 @@ func shrinkRun(spec runSpec, stillFails func(runSpec) bool) runSpec {
 
 // smallerRuns returns the run with half its life, and without each half, each quarter and finally each one of its features.
 func (r runSpec) smallerRuns() (smaller []runSpec) {
-	if life := (r.Life / 2).Truncate(time.Second); life >= minShrunkLife {
+	// A feature that lacks the life that it needs would fail for that reason.
+	minLife := minShrunkLife
+	for _, name := range r.Features {
+		minLife = max(minLife, features[name].minLife)
+	}
+	if life := (r.Life / 2).Truncate(time.Second); life >= minLife {
 		shorter := r
 		shorter.Life = life
 		smaller = append(smaller, shorter)
