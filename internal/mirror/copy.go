@@ -18,6 +18,7 @@ import (
 type Differences struct {
 	Added, Changed, Deleted, Same uint64
 
+	expired     uint64 // deleted keys whose TTL has elapsed in the source
 	overwritten uint64 // changed keys whose value differs
 	reverted    uint64 // overwritten keys that the source has not written since the cursor's revision
 	own         uint64 // changed or deleted keys that clients have written to the target

@@ -97,7 +97,7 @@ func (m *mirror) reopenIfRejected(ctx context.Context, claimErr error) error {
 //
 //   - anything, if the source's history has changed through a recovery, a restore or a rollback
 //   - a key of the target's own
-//   - most keys
+//   - most keys, apart from those that have expired
 func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	first := m.partitions[0]
 	cursor := first.cursor
@@ -119,7 +119,7 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 		return err
 	}
 
-	keys := diff.Deleted + diff.Changed + diff.Same
+	lost, kept := diff.Deleted-diff.expired, diff.Changed+diff.Same
 	switch {
 	case diff.own > 0:
 		return m.ownWritesError(ctx, diff)
@@ -128,8 +128,8 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	case diff.reverted > 0, historyChanged && diff.Deleted+diff.overwritten > 0:
 		return fmt.Errorf("%w: the source's history has changed, and a copy would delete %d keys and overwrite %d; %s",
 			ErrWouldReplace, diff.Deleted, diff.overwritten, refillAdvice)
-	case diff.Deleted > keys-diff.Deleted:
-		return fmt.Errorf("%w: a copy would delete %d of its %d keys; pass --replace to proceed", ErrWouldReplace, diff.Deleted, keys)
+	case lost > kept:
+		return fmt.Errorf("%w: a copy would delete %d of its %d keys; pass --replace to proceed", ErrWouldReplace, diff.Deleted, diff.Deleted+kept)
 	case historyChanged && m.mirrorsAccess():
 		return m.checkAccessLoss(ctx, cursor)
 	}
@@ -182,6 +182,10 @@ func (m *mirror) checkAccessLoss(ctx context.Context, cursor Cursor) error {
 func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
 	if pair.Have == nil || (p.skipLeased && pair.Have.Lease != 0) {
 		return
+	}
+
+	if expiry := pair.Have.Expiry; pair.Want == nil && expiry != nil && expiry.Left() <= ttlGrace {
+		d.expired++
 	}
 
 	// The cursor of a former standby has no revision if it was promoted during a copy.

@@ -128,6 +128,46 @@ func TestMirrorCopiesAgain(t *testing.T) {
 	}
 }
 
+// TestMirrorAfterMostKeysVanished: a mirror that has missed the expiry of most keys syncs again by itself. It stops if they were
+// deleted long before their TTL elapsed.
+func TestMirrorAfterMostKeysVanished(t *testing.T) {
+	const shortTTL = 5 * time.Second
+	for _, ttl := range []time.Duration{shortTTL, time.Hour} {
+		t.Run(ttl.String(), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				east, west := startTwoClusters(t, 1)
+				defer west.Close()
+				defer east.Close()
+				from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
+				m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{HistoryHold: time.Second})
+				defer m.stop()
+				m.awaitCopied(put(t, from, "kept", "1"))
+				for i := range 20 {
+					noError(t, errorOf(from.Put(t.Context(), fmt.Sprint("session/", i), nil, client.WithTTL(ttl))))
+				}
+				m.awaitCopied(put(t, from, "kept", "2"))
+
+				m.stop()
+				time.Sleep(2 * shortTTL)
+				noError(t, errorOf(from.DeletePrefix(t.Context(), "session/")))
+				last := put(t, from, "kept", "3")
+				noError(t, errorOf(from.Admin().Compact(t.Context(), client.Compaction{})))
+				m.start()
+				if ttl > shortTTL {
+					m.awaitRejection()
+					return
+				}
+
+				m.awaitCopied(last)
+				compareKeys(t, from, to)
+				if reports, _ := m.reportsAndError(); !strings.Contains(reports, "deleted 20") {
+					t.Errorf("the mirror reported %q, want a sync that deletes the 20 expired keys", reports)
+				}
+			})
+		})
+	}
+}
+
 // TestMirrorWrongCluster checks that a mirror deletes nothing if its source is the wrong cluster, or was replaced by
 // an empty one.
 func TestMirrorWrongCluster(t *testing.T) {
