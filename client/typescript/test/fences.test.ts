@@ -61,7 +61,7 @@ async function startRecorder(t: TestContext, cluster = "a") {
     } else if (pathname === "/v1/watch") {
       res.end("event: end\ndata: {}\n\n");
     } else {
-      const results = [{ get: { kv: null } }, { get: { kv: null } }];
+      const results = Array(2).fill({ get: { kv: null }, job_state: { state: "none" } });
       const lists = { kvs: [], entries: [], versions: [], queues: [], messages: [], queue: [], locks: [] };
       req.resume();
       res.end(JSON.stringify({ ...LOCK, ...lists, revision: 1, state: "none", succeeded: true, results }));
