@@ -61,7 +61,7 @@ func TestEmptyFlags(t *testing.T) {
 			return status, errs.String()
 		}
 
-		endpoint := "--endpoints=" + clitest.Nobody
+		endpoint := "--endpoints=" + clitest.Unreachable
 		if status, stderr := run("context", "add", "prod", endpoint); status != cli.ExitOK || stderr != "" {
 			t.Fatalf("context add: status %d, %s", status, stderr)
 		}

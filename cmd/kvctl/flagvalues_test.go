@@ -20,7 +20,7 @@ var emptyFlagsWithMeaning = []string{
 // TestEmptyAndMistypedFlags: each flag of flagCases rejects an unset variable, and a word in place of another type, before it connects.
 func TestEmptyAndMistypedFlags(t *testing.T) {
 	t.Parallel()
-	endpoint := "--endpoints=" + clitest.Nobody
+	endpoint := "--endpoints=" + clitest.Unreachable
 	placeholders := strings.NewReplacer("@", "name", "$1", "900000000000001", "$2", "900000000000002", " &", "")
 	for _, c := range flagCases {
 		before, after, hasCommand := strings.Cut(placeholders.Replace(c.command), " -- ")

@@ -17,7 +17,7 @@ import (
 // TestMessagesForMistakes: frequent mistakes have short messages that say what to do.
 func TestMessagesForMistakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const nobody = clitest.Nobody
+		const nobody = clitest.Unreachable
 		for args, want := range map[string]string{
 			"get":                   "kvctl: usage: kvctl get KEY - ",
 			"queue ack jobs":        "kvctl: usage: kvctl queue ack NAME ID - ",
@@ -56,7 +56,7 @@ func TestNoZooKeeperResponds(t *testing.T) {
 func TestNoNodeResponds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 15 * time.Second
-		const nobody = clitest.Nobody
+		const nobody = clitest.Unreachable
 		var calls sync.WaitGroup
 		for _, args := range []string{
 			"get a", "range", "history a", "del --prefix a", "status", "check health", "lock list", "lease list", "watch", "watch a --timeout 5s",
@@ -78,7 +78,7 @@ func TestNoNodeResponds(t *testing.T) {
 // TestNotReady: check ready prints a short reason, without the text that gRPC adds.
 func TestNotReady(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const nobody = clitest.Nobody
+		const nobody = clitest.Unreachable
 		status, out, errs := kvctl(t, "check", "ready", "--endpoints", nobody)
 		want := nobody + ": connection refused\n"
 		if status != cli.ExitFailed || out != want || !strings.HasPrefix(errs, "kvctl: check failed: 1 of 1 endpoints are not ready - ") {
@@ -90,7 +90,7 @@ func TestNotReady(t *testing.T) {
 // TestInterrupted: after Ctrl-C, the error does not list the attempts until then.
 func TestInterrupted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const closedAddr = clitest.Nobody
+		const closedAddr = clitest.Unreachable
 		const ended = " - the command did not complete"
 		for args, want := range map[string]string{
 			"get a":           `get "a": interrupted` + ended,

@@ -40,8 +40,8 @@ func StartNode(t *testing.T, register func(*grpc.Server)) string {
 	})
 }
 
-// Nobody is an address at which Dial finds no server.
-const Nobody = "nobody.invalid:7400"
+// Unreachable is an address at which Dial finds no server.
+const Unreachable = "unreachable.invalid:7400"
 
 var (
 	listeners   sync.Map // *bufconn.Listener by address

@@ -317,7 +317,7 @@ func TestAwaitStopHasLimit(t *testing.T) {
 
 		for limit, wantUsageError := range map[string]bool{"0": false, "1": false, "5m": true} {
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-			args := []string{"kubernetes", "await-stop", "--timeout", "1h", "--endpoints", clitest.Nobody}
+			args := []string{"kubernetes", "await-stop", "--timeout", "1h", "--endpoints", clitest.Unreachable}
 			env := []string{"POD=kvd-0", "NAMESPACE=test", stopWaitEnv + "=" + limit, "KVCTL_CONFIG=" + t.TempDir() + "/none"}
 			status := stalled.Run(ctx, args, nil, io.Discard, io.Discard, env)
 			if ctx.Err() != nil {

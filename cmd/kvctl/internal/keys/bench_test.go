@@ -14,7 +14,7 @@ import (
 // TestBenchFlags: errors about flags name the valid values.
 func TestBenchFlags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		bench := []string{"--endpoints", clitest.Nobody, "--timeout", "100ms", "bench"}
+		bench := []string{"--endpoints", clitest.Unreachable, "--timeout", "100ms", "bench"}
 		for _, c := range []struct{ args, want string }{
 			{"put --distribution normal", "must be uniform or zipf"},
 			{"put --distribution each", "must be uniform or zipf"},
