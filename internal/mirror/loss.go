@@ -184,6 +184,7 @@ func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
 		return
 	}
 
+	// The target's TTL is ttlGrace longer than the source's.
 	if expiry := pair.Have.Expiry; pair.Want == nil && expiry != nil && expiry.Left() <= ttlGrace {
 		d.expired++
 	}
