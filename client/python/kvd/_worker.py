@@ -84,8 +84,8 @@ class _Worker:
         self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts, dead)
         self._bell = transport.runtime.bell()
         self._posted: deque[Callable[[], None]] = deque()
-        # The handlers that are about to get a thread. The last one rings the bell for those that have finished by then,
-        # or short jobs would be split into smaller batches. That saves a third of the requests.
+        # The handlers that are about to begin. Requests wait for the last one, so that all which return immediately
+        # share them. Only one pop is in flight, so the parts of a split batch would keep waiting for each other.
         self._starting: set[_Delivery] = set()
 
         self._held: dict[str, _Delivery] = {}  # those that have no outcome yet, by ID
@@ -136,8 +136,9 @@ class _Worker:
         if now >= self._grace_end:
             self._end_grace(now)
         self._start_handlers(now)
-        self._send_settle(now)
-        self._send_pop()
+        if not self._starting or now >= self._renewal_due or self._is_stopping:
+            self._send_settle(now)
+            self._send_pop()
 
         # The call cannot return while an aborted handler has its thread, so the end of the grace has to force it out.
         has_callers_thread = self._runner.uses_caller and self._running and self._grace_end < math.inf
@@ -260,7 +261,7 @@ class _Worker:
 
     def _note_started(self, delivery: _Delivery) -> None:
         self._starting.discard(delivery)
-        if self._posted and not self._starting:
+        if not self._starting:
             self._bell.ring()
 
     def _report(self, delivery: _Delivery, error: BaseException | None) -> None:

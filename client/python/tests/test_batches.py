@@ -5,6 +5,7 @@ import json
 import os
 import queue
 import socket
+import sys
 import threading
 import time
 import unittest
@@ -81,6 +82,15 @@ class TestBlocking(WorkerCase, MockCase):
             until(lambda: len(self.outcomes("ack")) == 4)
         self.assertLessEqual(len(self.settles()), 3)
         self.assertEqual({r.params["worker"] for r in self.node.requests}, {f"{socket.gethostname()}:{os.getpid()}"})
+
+    def test_handlers_that_return_immediately_share_the_next_requests(self) -> None:
+        # A thread then runs until it blocks, so the host cannot interrupt a handler that has begun.
+        self.addCleanup(sys.setswitchinterval, sys.getswitchinterval())
+        sys.setswitchinterval(60)
+        self.deliver(*"abcde")
+        with self.working(self.client, "q", self.note, concurrency=10, visibility=600):
+            until(lambda: self.settles() and len(self.counts()) == 2)
+        self.assertEqual((self.counts()[:2], [len(jobs) for jobs in self.settles()]), ([10, 10], [5]))
 
     def test_batches_stay_within_the_limit(self) -> None:
         with self.working(self.client, "q", self.note, concurrency=5000):

@@ -2442,6 +2442,10 @@ class QueueWorker {
             else if (settler.isHeld(taken))
                 void this.#handle(taken);
         }
+        // The handlers that return immediately share the next pop. Only one is in flight, so the parts of a split batch would
+        // keep waiting for each other. They return in this turn of the event loop, and the settler frees them in the next.
+        await nextTurn();
+        await nextTurn();
         if (isAlone)
             await this.#until(() => this.#isIdle);
     }

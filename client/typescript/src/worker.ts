@@ -1,5 +1,6 @@
 // Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
 
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMs, toRoute } from "./arguments.js";
 import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
@@ -179,6 +180,11 @@ export class QueueWorker {
       if (this.#isStopping) settler.finish(taken, releaseOf(taken));
       else if (settler.isHeld(taken)) void this.#handle(taken);
     }
+
+    // The handlers that return immediately share the next pop. Only one is in flight, so the parts of a split batch would
+    // keep waiting for each other. They return in this turn of the event loop, and the settler frees them in the next.
+    await nextTurn();
+    await nextTurn();
     if (isAlone) await this.#until(() => this.#isIdle);
   }
 

@@ -45,6 +45,14 @@ describe("batches", { timeout: 240_000 }, () => {
     await worker.stop();
   });
 
+  test("the handlers that return immediately share the next requests", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, async () => {}, { concurrency: 10 });
+    (await node.pop()).deliver(ids(5));
+    assert.deepEqual([(await node.confirm()).entries.length, (await node.pop()).count], [5, 10]);
+    await worker.stop();
+  });
+
   for (const [name, handler] of Object.entries({ acks: () => {}, failures: throwing("\u0001".repeat(2000)) })) {
     test(`a request has at most 1,000 ${name}, and less than 1 MiB`, async (t) => {
       const node = await startScriptedNode(t);

@@ -39,8 +39,8 @@ export class VirtualClock {
 
   /** Waits until the client can continue only after a held response, or after time has passed. */
   async idle(): Promise<void> {
-    // Between a response and the next request, the client may pass one turn of the event loop.
-    for (let turns = 0; turns < 3; turns++) {
+    // Between a response and the next request, the client may pass two turns of the event loop.
+    for (let turns = 0; turns < 4; turns++) {
       await timers.setImmediate();
       if ([...this.#open].some((id) => !this.held.has(id))) turns = -1;
     }
