@@ -14,10 +14,9 @@ import (
 // batcher executes the requests of many callers in batches. While a batch is in progress, further requests accumulate for
 // the next one, which amortizes its cost.
 type batcher[T any] struct {
-	session *Session
-	// lifetime is the context of the batches: Session.ctx, or Session.background for requests that a function of Do
-	// still needs while Close waits for it.
-	lifetime        context.Context //nolint:containedctx // see above
+	owner           lifetime
+	ctx             context.Context //nolint:containedctx // of the batches; if it ends, so has the owner
+	isOff           bool            // see Unbatched
 	maxBatch        int             // maximum number of requests in a batch
 	waitAfterCancel time.Duration   // how long a canceled caller waits for a batch that has already started
 	execute         func(ctx context.Context, batch []*batchedRequest[T])
@@ -38,19 +37,20 @@ type batchedRequest[T any] struct {
 // client.ErrOutcomeUnknown.
 func (c *batcher[T]) submit(ctx context.Context, op T) error {
 	req := &batchedRequest[T]{ctx: ctx, op: op, done: make(chan error, 1)}
-	if client.IsIdempotent(ctx) { // its writes have their own identity, so they cannot be shared
+	// The writes of an idempotent request have their own identity, so they cannot be shared.
+	if c.isOff || client.IsIdempotent(ctx) {
 		c.execute(ctx, []*batchedRequest[T]{req})
 		return <-req.done
 	}
 
 	c.mu.Lock()
-	accepting := c.lifetime.Err() == nil
+	accepting := c.ctx.Err() == nil
 	if accepting && !c.running {
-		accepting = c.session.releases.spawn(c.run)
+		accepting = c.owner.spawn(c.run)
 	}
 	if !accepting {
 		c.mu.Unlock()
-		return c.session.Err()
+		return c.owner.err()
 	}
 	c.pending = append(c.pending, req)
 	c.running = true
@@ -71,9 +71,9 @@ func (c *batcher[T]) submit(ctx context.Context, op T) error {
 			return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, context.Cause(ctx))
 		}
 
-	case <-c.lifetime.Done():
+	case <-c.ctx.Done():
 		if c.withdraw(req) {
-			return c.session.Err()
+			return c.owner.err()
 		}
 		return c.withSessionErr(<-req.done) // the batch ends with the session
 	}
@@ -81,7 +81,7 @@ func (c *batcher[T]) submit(ctx context.Context, op T) error {
 
 // withSessionErr adds the error of the session, if it has ended, because that may be the cause of err.
 func (c *batcher[T]) withSessionErr(err error) error {
-	if sessionErr := c.session.Err(); err != nil && sessionErr != nil {
+	if sessionErr := c.owner.err(); err != nil && sessionErr != nil {
 		return fmt.Errorf("%w: %w", sessionErr, err)
 	}
 	return err
@@ -114,6 +114,6 @@ func (c *batcher[T]) run() {
 		c.pending = c.pending[n:]
 		c.mu.Unlock()
 
-		c.execute(c.lifetime, batch)
+		c.execute(c.ctx, batch)
 	}
 }

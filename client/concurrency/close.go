@@ -149,7 +149,7 @@ func (s *Session) beginCall() error {
 		return s.Err()
 	}
 	// An idle renewLoop does not update the clock, and an earlier suspension must not count against a new lease.
-	s.suspendedTime.Store(int64(suspended()))
+	s.pollClock()
 	return nil
 }
 

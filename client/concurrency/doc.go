@@ -1,14 +1,14 @@
 // Package concurrency provides mutexes, read-write locks, semaphores, elections, barriers, queues, and jobs that run on
 // only one of many hosts.
 //
-// All primitives belong to a [Session], created by [NewSession]:
+// [NewQueue] opens a queue, and [Queue.Work] processes its jobs. All other primitives belong to a [Session], created by
+// [NewSession]:
 //
 //   - one holder at a time: [Session.Mutex]; many readers or one writer: [Session.RWMutex]; up to n holders:
 //     [Session.Semaphore]
 //   - one leader: [Session.Election], and [Election.Lead] to run a function while leading
 //   - run once, on any host: [Session.Once]
 //   - wait for others: [Session.Barrier], [Session.DoubleBarrier]
-//   - distribute work: [Session.Queue], [Session.PriorityQueue], and [Queue.Work] to process the jobs
 //
 // They are built from the leases, locks, fences, transactions and watches of package client. The cluster grants a lock
 // in the order of the requests.

@@ -58,20 +58,14 @@ func ExampleElection_Lead() {
 
 // Hand out work: a message is hidden while a function works on it. If the function fails, or its
 // process dies, the message is delivered again.
-func ExampleSession_Queue() {
+func ExampleNewQueue() {
 	c, err := client.New(config())
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
 
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer session.Close(context.Background())
-
-	queue := session.Queue("mails")
+	queue := concurrency.NewQueue(c, "mails")
 	if err := queue.Push(context.Background(), []byte("welcome")); err != nil {
 		log.Fatal(err)
 	}

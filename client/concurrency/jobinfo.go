@@ -1,7 +1,6 @@
 package concurrency
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -37,10 +36,10 @@ type NextJob struct {
 
 // GetJob returns the job that has a name, as of one point in time. It returns the same errors as PushJob.
 func (q *Queue) GetJob(ctx context.Context, name string) (info JobInfo, err error) {
-	if err := cmp.Or(q.JobStateOp(name).check(), q.session.Err()); err != nil {
+	if err := q.JobStateOp(name).check(); err != nil {
 		return info, err
 	}
-	_, err = q.session.client.Transact(ctx, func(tx *client.Tx) (err error) {
+	_, err = q.client.Transact(ctx, func(tx *client.Tx) (err error) {
 		info, err = q.readJob(txStore{tx}, name)
 		return err
 	})

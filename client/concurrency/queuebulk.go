@@ -63,7 +63,7 @@ func (q *Queue) runBulk(ctx context.Context, op bulkOp, total int) (count int, _
 			continue
 		}
 
-		res, err := q.session.client.Txn(ctx, txn)
+		res, err := q.client.Txn(ctx, txn)
 		switch {
 		case errors.Is(err, client.ErrConditionFailed):
 			limit = max(1, limit/2)
@@ -91,7 +91,7 @@ func (q *Queue) runBulk(ctx context.Context, op bulkOp, total int) (count int, _
 
 // planBatch returns the transaction that changes the next n messages.
 func (q *Queue) planBatch(ctx context.Context, op bulkOp, limit int) (txn client.Txn, n int, err error) {
-	b := newJobBranch(&jobReads{ctx: ctx, client: q.session.client, entries: make(map[string]queue.Entry), isRead: make(map[string]bool)})
+	b := newJobBranch(&jobReads{ctx: ctx, client: q.client, entries: make(map[string]queue.Entry), isRead: make(map[string]bool)})
 	n, err = op.plan(b, limit)
 	txn.Then = b.appendWrites(nil /* ops */)
 	for _, key := range b.keys {
@@ -115,7 +115,7 @@ func (q *Queue) confirmUnplanned(ctx context.Context, cause error) error {
 	if !errors.Is(cause, client.ErrDenied) && !errors.Is(cause, client.ErrInvalid) {
 		return cause
 	}
-	return q.session.client.Internal().ConfirmUnsent(ctx, q.endMark(), cause)
+	return q.client.Internal().ConfirmUnsent(ctx, q.endMark(), cause)
 }
 
 func bulkReplayError(cause error) error {

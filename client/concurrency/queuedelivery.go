@@ -25,7 +25,7 @@ func (q *Queue) checkID(id string) error {
 	if !hasBothParts || strings.Contains(id, "/") {
 		return fmt.Errorf("queue %q: %w: %q is not the ID of a popped message", q.name, client.ErrInvalid, id)
 	}
-	if _, isRevoked := q.session.revoked.Load(id); isRevoked {
+	if _, isRevoked := q.shared.revoked.Load(id); isRevoked {
 		return q.notTaken(id)
 	}
 	return q.check()

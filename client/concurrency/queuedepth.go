@@ -43,7 +43,7 @@ func (q *Queue) stats(ctx context.Context, needsAge bool) (stats QueueStats, _ e
 	if err := q.check(); err != nil {
 		return stats, err
 	}
-	resp, err := q.session.client.Internal().QueueDepth(ctx, q.name)
+	resp, err := q.client.Internal().QueueDepth(ctx, q.name)
 	if resp.GetCounted() {
 		stats.Depth = Depth{Waiting: resp.Waiting, Taken: resp.Taken, Dead: resp.Dead, Delayed: resp.Delayed, Paused: resp.Paused}
 		if resp.WaitingSinceMs != 0 {
@@ -79,7 +79,7 @@ const maxKeysCountedLocally = 1000
 
 func (q *Queue) countKeys(ctx context.Context) (d Depth, err error) {
 	// The revision must hold for the whole queue: a read of one part does not wait for a cross-shard commit to another.
-	page, err := q.session.client.RangePage(ctx, client.Prefix(string(q.prefix)), client.Limit(1), client.KeysOnly())
+	page, err := q.client.RangePage(ctx, client.Prefix(string(q.prefix)), client.Limit(1), client.KeysOnly())
 	if err != nil || len(page.KVs) == 0 {
 		return d, err
 	}
@@ -122,7 +122,7 @@ func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, rev
 		if rev != 0 {
 			opts = append(opts, client.AtRevision(rev))
 		}
-		page, err := q.session.client.RangePage(ctx, opts...)
+		page, err := q.client.RangePage(ctx, opts...)
 		if err != nil {
 			return 0, 0, err
 		}
@@ -139,6 +139,6 @@ func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, rev
 		}
 	}
 
-	rest, err := q.session.client.Count(ctx, prefix, client.From(from), client.To(end), client.AtRevision(rev))
+	rest, err := q.client.Count(ctx, prefix, client.From(from), client.To(end), client.AtRevision(rev))
 	return n + rest.Count, rev, err
 }

@@ -41,7 +41,7 @@ func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
 	bucket := fmt.Sprintf("%012x", rand.Uint64()>>16)
 	timer := q.prefix.Key(queue.Timers, bucket)
 	txn := client.Txn{Then: []client.Op{opPutRecord(timer, nil /* value */, client.WithTTL(q.visibility+q.slack()))}}
-	d := deliveries{usableUntil: q.session.now().Add(q.slack())}
+	d := deliveries{usableUntil: q.shared.now().Add(q.slack())}
 	for i := range found {
 		m := &found[i]
 		txn.If = append(txn.If, client.IfModRevision(m.Key, client.Equal, m.ModRevision))
@@ -59,7 +59,7 @@ func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
 		}
 	}
 
-	res, err := q.session.client.Txn(ctx, txn)
+	res, err := q.client.Txn(ctx, txn)
 	if err != nil || !res.Succeeded {
 		return deliveries{}, err
 	}

@@ -72,6 +72,33 @@ func (q *Queue) outcomeOf(m Message, err error, stopping bool) Outcome {
 	return Outcome{ID: m.ID, Action: ActionFail, Delay: q.backoffAfter(m.Attempts), Reason: describe(err), MaxAttempts: maxAttempts}
 }
 
+// consumerFault returns the cause of a handler's error if every job would fail in the same way: a session is lost, or a lock around the
+// consumer is gone. Otherwise it returns nil.
+func (q *Queue) consumerFault(ctx context.Context, handlerErr error) error {
+	isFenced, isVerdict := false, false
+	for cause := range causes(handlerErr) { // errors.Is would not return from a cycle
+		if cause == ErrSessionLost { //nolint:errorlint // see above
+			return handlerErr
+		}
+		isFenced = isFenced || cause == client.ErrFenced //nolint:errorlint // see above
+		switch cause.(type) {                            //nolint:errorlint // see above
+		case snoozeError, giveUpError:
+			isVerdict = true
+		}
+	}
+
+	// The error need not show the loss. For example, a put with the session's lease only finds that missing.
+	if lost := q.lifetime.err(); handlerErr != nil && !isVerdict && errors.Is(lost, ErrSessionLost) {
+		return fmt.Errorf("%w, and a handler has failed: %s", lost, describe(handlerErr))
+	}
+	if !isFenced || client.LockScopeOf(ctx) == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
+	defer cancel()
+	return q.client.Internal().ScopeLoss(ctx)
+}
+
 // describe returns the text of an error, followed by that of each cause that it omits, within MaxReasonSize.
 func describe(err error) string {
 	var text string

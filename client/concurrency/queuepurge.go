@@ -44,7 +44,7 @@ func (q *Queue) Purge(ctx context.Context) (n int, err error) {
 	if _, isCompanion := q.prefix.Parent(); isCompanion || q.onlyDrains() || err != nil {
 		return n, err
 	}
-	consumed, err := q.session.Queue(q.name, DeadLetters()).purge(ctx)
+	consumed, err := NewQueue(q.client, q.name, DeadLetters()).purge(ctx)
 	return n + consumed, err
 }
 
@@ -107,7 +107,7 @@ func (p *purge) deleteNextJobs(ctx context.Context, read queue.Reader) error {
 		if len(ops) == 0 {
 			continue
 		}
-		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
+		res, err := q.client.Txn(ctx, client.Txn{Then: ops})
 		if err != nil {
 			return err
 		}
@@ -184,7 +184,7 @@ func (p *purge) tryDelete(ctx context.Context, batch []queue.Message, records ma
 	for _, key := range keys {
 		txn.Then = append(txn.Then, client.OpDelete(key))
 	}
-	res, err := q.session.client.Txn(ctx, txn)
+	res, err := q.client.Txn(ctx, txn)
 	if err != nil || !res.Succeeded {
 		return false, err
 	}
@@ -205,7 +205,7 @@ func (p *purge) tryDelete(ctx context.Context, batch []queue.Message, records ma
 // deleteMovingJob deletes a named job wherever it is. Transact latches its records after a conflict, so no consumer can outrun it.
 func (p *purge) deleteMovingJob(ctx context.Context, job *queue.Message) error {
 	q := p.queue
-	_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
+	_, err := q.client.Transact(ctx, func(tx *client.Tx) error {
 		s := txStore{tx}
 		name, err := q.prefix.NameOf(s.get, job.ID)
 		if name == "" || err != nil {

@@ -193,7 +193,7 @@ func (q *Queue) deleteUnchanged(ctx context.Context, entries []queue.Entry) erro
 		txn.If = append(txn.If, client.IfModRevision(e.Key, client.Less, e.ModRevision+1))
 		txn.Then = append(txn.Then, client.OpDelete(e.Key))
 	}
-	res, err := q.session.client.Txn(ctx, txn)
+	res, err := q.client.Txn(ctx, txn)
 	if res.Succeeded || len(entries) == 1 || err != nil {
 		return err
 	}

@@ -221,7 +221,7 @@ func (c *cancellation) changedAt(ctx context.Context, revision uint64) (int, err
 	for _, target := range before {
 		keys[target.keys[0]] = true
 	}
-	after, err := c.queue.session.client.Internal().GetEach(ctx, slices.Collect(maps.Keys(keys)), revision, isRecord)
+	after, err := c.queue.client.Internal().GetEach(ctx, slices.Collect(maps.Keys(keys)), revision, isRecord)
 	return len(keys) - len(after), err
 }
 

@@ -23,23 +23,8 @@ type scopeBatcher struct {
 
 // checkScope is the first step of a call that writes in the caller's scope, but not with its first request.
 func (q *Queue) checkScope(ctx context.Context) error {
-	if err := q.session.client.Internal().CheckScope(ctx); err != nil {
+	if err := q.client.Internal().CheckScope(ctx); err != nil {
 		return fmt.Errorf("queue %q: %w", q.name, err)
-	}
-	return nil
-}
-
-// scopeLoss returns client.ErrFenced if a handler has failed because a lock around its consumer is gone. That is not the job's fault.
-func (q *Queue) scopeLoss(ctx context.Context, handlerErr error) error {
-	if client.LockScopeOf(ctx) == nil {
-		return nil
-	}
-	for cause := range causes(handlerErr) {
-		if cause == client.ErrFenced { //nolint:errorlint // errors.Is would not return from a cycle
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
-			defer cancel()
-			return q.session.client.Internal().ScopeLoss(ctx)
-		}
 	}
 	return nil
 }
@@ -59,8 +44,9 @@ func (q *Queue) joinPushes(scope *client.LockScope) *scopeBatcher {
 	b := q.pushes.byScope[scope]
 	if b == nil {
 		b = &scopeBatcher{batcher: batcher[*pushRequest]{
-			session:  q.session,
-			lifetime: scope.Enter(q.session.ctx),
+			owner:    untilClientCloses,
+			ctx:      scope.Enter(context.Background()),
+			isOff:    q.isUnbatched,
 			maxBatch: queue.MaxBatch,
 			execute:  q.pushAll,
 		}}

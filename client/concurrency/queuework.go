@@ -57,11 +57,12 @@ func OnError(report func(Message, error)) WorkOption {
 // or at the end of the Grace. An aborted handler can no longer settle its job, and counts toward the Concurrency until it returns.
 //
 // When ctx ends, Work takes no more jobs, and releases those that fail from then on. After the Grace, it releases the rest, and returns nil
-// without waiting for their handlers. Session.Close has the same effect without a grace, and Work then returns ErrSessionClosed.
+// without waiting for their handlers. If the queue comes from a session, Session.Close has the same effect without a grace, and Work
+// then returns ErrSessionClosed.
 //
-// Work outlasts outages and the loss of the session. It stops in the same way, and returns the error, only if a retry cannot help, as
-// after client.ErrInvalid, client.ErrDenied, client.ErrUnauthenticated and client.ErrClosed. That includes a handler's
-// client.ErrFenced if a lock in the scope of ctx is gone.
+// Work outlasts outages. It stops in the same way, and returns the error, only if a retry cannot help, as after client.ErrInvalid,
+// client.ErrDenied, client.ErrUnauthenticated and client.ErrClosed. That includes a handler that fails with ErrSessionLost, with
+// client.ErrFenced if a lock in the scope of ctx is gone, or with any error once the session of the queue is lost. Its job keeps its attempt.
 func (q *Queue) Work(ctx context.Context, handle func(context.Context, Message) error, opts ...WorkOption) error {
 	o := workOptions{concurrency: 1, grace: DefaultGrace}
 	for _, opt := range opts {
@@ -74,10 +75,12 @@ func (q *Queue) Work(ctx context.Context, handle func(context.Context, Message) 
 		return err
 	}
 
-	if !q.session.calls.enter() {
-		return fmt.Errorf("queue %q: %w", q.name, ErrSessionClosed)
+	if session := q.lifetime.session; session != nil {
+		if !session.calls.enter() {
+			return fmt.Errorf("queue %q: %w", q.name, ErrSessionClosed)
+		}
+		defer session.calls.leave()
 	}
-	defer q.session.calls.leave()
 	return newWorker(q, handle, o).run(ctx)
 }
 

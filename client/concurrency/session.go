@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -73,12 +72,9 @@ type Session struct {
 	ctx    context.Context //nolint:containedctx // see above
 	cancel context.CancelCauseFunc
 
-	positionSequence atomic.Uint64                // see pushRequest.sequence
-	clockReading     atomic.Pointer[clockReading] // see Queue.clusterTime
-	suspendedTime    atomic.Int64                 // see now
-	wake             chan struct{}                // wakes an idle renewLoop; capacity 1
-	revoked          sync.Map                     // has the IDs of the deliveries whose handlers Work has aborted, until they return
-	stopOnReplaced   func()                       // unregisters the callback for replaced clusters
+	hostClock
+	wake           chan struct{} // wakes an idle renewLoop; capacity 1
+	stopOnReplaced func()        // unregisters the callback for replaced clusters
 
 	// See shutDown for the order in which these end.
 	calls     *gate          // calls that may acquire something, and the functions of Do
@@ -109,7 +105,7 @@ type renewal struct {
 	lock  *Held // nil if the session is lost with the lease
 }
 
-// defaultOwner is cached, because the HTTP gateway opens a session for each request to a queue.
+// defaultOwner is cached, because reading the host's name is a system call.
 var defaultOwner = sync.OnceValue(func() string {
 	host, _ := os.Hostname()
 	return fmt.Sprintf("%s/%d", host, os.Getpid())
@@ -145,8 +141,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 
 	s.background, s.stopBackground = context.WithCancelCause(context.Background())
 	s.ctx, s.cancel = context.WithCancelCause(s.background)
-	s.positionSequence.Store(rand.Uint64N(1 << 47)) // half the range of its 12 hex digits
-	s.suspendedTime.Store(int64(suspended()))
+	s.pollClock()
 
 	// In the new cluster, the same IDs may identify other clients' leases, so they must not be renewed.
 	s.stopOnReplaced = c.Internal().OnReplaced(func() { s.endAsLost(client.ErrClusterReplaced) })
@@ -212,21 +207,6 @@ func (s *Session) reportEviction(lock *Held) {
 	}
 }
 
-// now reads a clock that, like the cluster's and unlike Go's, keeps running while the host is suspended. The suspended
-// time is updated before each check of the leases.
-func (s *Session) now() time.Time { return time.Now().Add(time.Duration(s.suspendedTime.Load())) }
-
-// pollClock is now after an update of suspendedTime, because the host may just have resumed.
-func (s *Session) pollClock() time.Time {
-	s.suspendedTime.Store(int64(suspended()))
-	return s.now()
-}
-
-// pollExpired reports whether deadline has passed by pollClock.
-func (s *Session) pollExpired(deadline time.Time) bool {
-	return !s.pollClock().Before(deadline)
-}
-
 // validUntil returns a conservative expiry time for a lease whose renewal was sent at the given time. The cluster measures
 // the TTL from the request's arrival, which is later.
 func (s *Session) validUntil(sent time.Time) time.Time {
@@ -255,7 +235,7 @@ func (s *Session) renewLoop() {
 	renewed := make(chan error, 1)
 	renewing := false
 	for {
-		s.suspendedTime.Store(int64(suspended()))
+		s.pollClock()
 		leases, validUntil := s.collectLeasesOrMarkIdle()
 		now := s.now()
 		// Count from the oldest request, not from its response: a slow renewal must not leave less time for the next.

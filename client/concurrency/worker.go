@@ -21,8 +21,7 @@ import (
 //	pop ──▶ held ──▶ decided ──▶ settle ──▶ confirmed
 //	        renewed   has its outcome
 //
-// A job occupies a slot until its handler has returned and its outcome has been sent, so the next pop overlaps the settle. The requests
-// use a session of the worker's own. That holds no leases, and is lost only if the cluster is replaced.
+// A job occupies a slot until its handler has returned and its outcome has been sent, so the next pop overlaps the settle.
 
 var (
 	// errStopped aborts the handlers that are still running at the end of a shutdown.
@@ -34,7 +33,7 @@ var (
 type heldJob struct {
 	Message
 	cancel    context.CancelCauseFunc // nil unless its handler is running
-	renewedAt time.Time               // when its visibility timeout began at the earliest, on the clock of Session.now
+	renewedAt time.Time               // when its visibility timeout began at the earliest, by hostClock
 	gone      bool                    // a renewal has found it missing, so it needs no further request
 	outcome   Outcome                 // set once it is decided
 
@@ -44,9 +43,10 @@ type heldJob struct {
 
 type worker struct {
 	workOptions
-	source *Queue // the caller's
-	queue  *Queue // the same in the worker's session
-	handle func(context.Context, Message) error
+	source     *Queue // the caller's
+	queue      *Queue // the same for the worker's requests, whose lifetime ends if the cluster is replaced
+	disconnect func() // cancels the requests in flight, and discards their results
+	handle     func(context.Context, Message) error
 
 	held     map[*heldJob]struct{} // the jobs without an outcome
 	decided  []*heldJob            // the jobs whose outcome has to be sent
@@ -76,23 +76,23 @@ type worker struct {
 
 func newWorker(q *Queue, handle func(context.Context, Message) error, o workOptions) *worker {
 	w := &worker{workOptions: o, source: q, handle: handle, held: make(map[*heldJob]struct{}), wake: make(chan struct{}, 1)}
-	w.openSession()
+	w.connect()
 	return w
 }
 
-func (w *worker) openSession() {
+func (w *worker) connect() {
 	source := w.source
-	session, _ := NewSession(source.session.client) // only a TTL can be invalid
-	w.queue = session.Queue(source.name,
-		Visibility(source.visibility), MaxAttempts(source.maxAttempts), WallClock(source.wallClock), Worker(source.worker))
-	w.queue.consumesDead = source.consumesDead
-}
+	ctx, cancel := context.WithCancelCause(context.Background())
+	unregister := source.client.Internal().OnReplaced(func() { cancel(client.ErrClusterReplaced) })
+	w.disconnect = func() {
+		unregister()
+		cancel(errStopped)
+		w.requests.Wait()
+	}
 
-// closeSession cancels the requests in flight, and discards their results.
-func (w *worker) closeSession(ctx context.Context) {
-	w.queue.session.stopBackground(ErrSessionClosed)
-	w.requests.Wait()
-	_ = w.queue.session.Close(ctx) // it has no leases to revoke
+	w.queue = newQueue(source.client, lifetime{pops: ctx, settles: ctx}, source.name,
+		Visibility(source.visibility), MaxAttempts(source.maxAttempts), WallClock(source.wallClock), Worker(source.worker), Unbatched())
+	w.queue.consumesDead = source.consumesDead
 }
 
 // post lets the loop run an event.
@@ -112,22 +112,29 @@ func (w *worker) takeEvents() []func() {
 }
 
 func (w *worker) run(ctx context.Context) error {
-	defer w.closeSession(ctx)
+	defer func() { w.disconnect() }()
 	waitCtx, stopWaiting := context.WithCancel(context.Background())
 	w.stopWaiting = stopWaiting
 	defer stopWaiting()
 
 	values := context.WithoutCancel(ctx)
-	stopped, closing := ctx.Done(), w.source.session.closing
+	stopped := ctx.Done()
+	mustReturn := false
+	var closing <-chan struct{}
+	if session := w.source.lifetime.session; session != nil {
+		closing = session.closing
+	}
 	for {
 		// In this order: a handler that has failed because of a shutdown must find the worker stopping.
 		events := w.takeEvents()
 		if isClosed(stopped) {
 			stopped = nil
+			mustReturn = true
 			w.stop(nil /* err */)
 		}
 		if isClosed(closing) {
 			closing = nil
+			mustReturn = true
 			w.stop(fmt.Errorf("queue %q: %w", w.source.name, ErrSessionClosed))
 			w.abortAll(ErrSessionClosed)
 		}
@@ -139,7 +146,8 @@ func (w *worker) run(ctx context.Context) error {
 			if len(w.decided) == 0 && !w.popping && !w.settling && w.errorReports == 0 {
 				return w.err
 			}
-			if w.flushOver == nil {
+			// A session is lost in an outage. While the caller waits, the releases must outlast that, or their jobs would lose an attempt.
+			if w.flushOver == nil && mustReturn {
 				w.flushOver = time.After(cleanUpTimeout)
 			}
 		}
@@ -162,8 +170,8 @@ func (w *worker) run(ctx context.Context) error {
 					w.source.name, errStopped, w.source.visibility))
 			}
 			return w.err
-		case <-w.queue.session.Done():
-			w.startOver(ctx)
+		case <-w.queue.lifetime.pops.Done():
+			w.startOver()
 		}
 	}
 }
@@ -189,10 +197,10 @@ func (w *worker) stop(err error) {
 }
 
 // startOver continues in a cluster that has replaced the old one. It settles none of the old deliveries, whose IDs mean nothing there.
-func (w *worker) startOver(ctx context.Context) {
-	w.abortAll(w.queue.session.Err())
-	w.closeSession(ctx)
-	w.openSession()
+func (w *worker) startOver() {
+	w.abortAll(client.ErrClusterReplaced)
+	w.disconnect()
+	w.connect()
 
 	w.decided = nil
 	w.popping = false
@@ -200,13 +208,13 @@ func (w *worker) startOver(ctx context.Context) {
 	w.settleFailed = false
 }
 
-// request calls send in a goroutine, and lets the loop run the event that it returns, unless the session has been replaced.
+// request calls send in a goroutine, and lets the loop run the event that it returns, unless the cluster has been replaced.
 func (w *worker) request(send func(ctx context.Context, q *Queue) (event func())) {
 	q := w.queue
 	w.requests.Go(func() {
-		event := send(q.session.background, q)
+		event := send(q.lifetime.settles, q)
 		w.post(func() {
-			if q.session.Err() == nil {
+			if q.lifetime.err() == nil {
 				event()
 			}
 		})
@@ -251,7 +259,7 @@ func (w *worker) pop(waitCtx, values context.Context) {
 			return func() { w.popping = false }
 		}
 		messages, err := q.TryPopMany(ctx, free)
-		receivedAt := q.session.now()
+		receivedAt := q.shared.now()
 		isEmpty := errors.Is(err, ErrQueueEmpty)
 		if err != nil && !isEmpty && !isPermanent(err) {
 			_ = notify.Pause(waitCtx, retryPause)
@@ -310,16 +318,18 @@ func (w *worker) start(values context.Context, job *heldJob, begun func()) {
 				err = fmt.Errorf("the handler panicked: %v\n%s", value, debug.Stack())
 			}
 			if ctx.Err() != nil {
-				w.source.session.revoked.Delete(job.ID) // the loop may have exited
+				w.source.shared.revoked.Delete(job.ID) // the loop may have exited
 			}
 			cancel(nil)
 			w.post(func() { w.handlerReturned(job, err) })
 		}()
 		begun()
 		err = w.handle(ctx, job.Message)
-		if loss := w.source.scopeLoss(ctx, err); loss != nil {
-			// Every job would fail in the same way, and use up its attempts.
-			w.post(func() { w.stop(fmt.Errorf("queue %q: %w", w.source.name, loss)) })
+		if ctx.Err() != nil {
+			return
+		}
+		if fault := w.source.consumerFault(ctx, err); fault != nil {
+			w.post(func() { w.stop(fmt.Errorf("queue %q: %w", w.source.name, fault)) })
 		}
 	}()
 }
@@ -331,7 +341,7 @@ func (w *worker) handlerReturned(job *heldJob, err error) {
 		return
 	}
 	w.abortedHandlers--
-	w.source.session.revoked.Delete(job.ID)
+	w.source.shared.revoked.Delete(job.ID)
 }
 
 // decide ends the renewals of a held job, and gives it the outcome for a handler's result.
@@ -352,7 +362,7 @@ func (w *worker) abort(job *heldJob, cause error) {
 		return
 	}
 	// In this order: a handler that reacts to its context must already be unable to settle the job.
-	w.source.session.revoked.Store(job.ID, struct{}{})
+	w.source.shared.revoked.Store(job.ID, struct{}{})
 	job.cancel(cause)
 	w.abortedHandlers++
 	job.mayBeGone.Store(true)
@@ -376,7 +386,7 @@ func (w *worker) scheduleCheck() {
 func (w *worker) checkHeld() {
 	w.renewalsDue = true
 	validFor := w.queue.visibility - w.queue.visibility/marginFraction
-	now := w.queue.session.pollClock()
+	now := w.queue.shared.pollClock()
 	for job := range w.held {
 		if now.Sub(job.renewedAt) >= validFor && !job.gone {
 			w.abort(job, errors.New("the job could not be renewed within its visibility timeout"))
@@ -389,7 +399,7 @@ func (w *worker) settle() {
 	if w.settling {
 		return
 	}
-	sentAt := w.queue.session.now()
+	sentAt := w.queue.shared.now()
 	jobs := w.decided
 	outcomes := make([]Outcome, 0, len(jobs))
 	for _, job := range jobs {
@@ -412,7 +422,7 @@ func (w *worker) settle() {
 	w.decided = nil
 	w.settling = true
 	w.request(func(ctx context.Context, q *Queue) func() {
-		missing, err := q.Settle(ctx, outcomes...)
+		missing, err := q.settleAlone(ctx, outcomes)
 		if err != nil && !isPermanent(err) {
 			_ = notify.Pause(ctx, min(retryPause, q.visibility/marginFraction))
 		}

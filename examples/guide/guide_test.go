@@ -347,7 +347,7 @@ func TestWorker(t *testing.T) {
 		noError(t, s.jobs.Push(t.Context(), []byte(status)))
 	}
 	s.drain(func(ctx context.Context) error {
-		return sendWebhooks(ctx, s.session, func(_ context.Context, url string) (int, error) { return strconv.Atoi(url) })
+		return sendWebhooks(ctx, s.client, func(_ context.Context, url string) (int, error) { return strconv.Atoi(url) })
 	})
 	s.onlyDeadLetter("the endpoint is gone")
 	page, err := s.jobs.List(t.Context(), concurrency.StateDelayed, 2, "" /* token */)

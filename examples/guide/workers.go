@@ -7,13 +7,14 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
 // postFunc sends a webhook, and returns the status of its response.
 type postFunc func(ctx context.Context, url string) (status int, err error)
 
-func sendWebhooks(ctx context.Context, session *concurrency.Session, post postFunc) error {
+func sendWebhooks(ctx context.Context, c *client.Client, post postFunc) error {
 	send := func(ctx context.Context, job concurrency.Message) error {
 		status, err := post(ctx, string(job.Value))
 		switch {
@@ -26,6 +27,6 @@ func sendWebhooks(ctx context.Context, session *concurrency.Session, post postFu
 		}
 		return err
 	}
-	webhooks := session.Queue("webhooks", concurrency.MaxAttempts(5))
+	webhooks := concurrency.NewQueue(c, "webhooks", concurrency.MaxAttempts(5))
 	return webhooks.Work(ctx, send, concurrency.Concurrency(20), concurrency.Timeout(time.Minute))
 }

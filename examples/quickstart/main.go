@@ -36,16 +36,16 @@ func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer
 	}
 	defer func() { _ = c.Close() }()
 
+	if worker {
+		fmt.Fprintln(out, "shipping orders until Ctrl-C; try: kvctl get '{shop}/orders/"+order+"'")
+		return ship(ctx, c, concurrency.NewQueue(c, "{shop}/shipping"))
+	}
+
 	session, err := concurrency.NewSession(c)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, session.Close(ctx)) }()
-
-	if worker {
-		fmt.Fprintln(out, "shipping orders until Ctrl-C; try: kvctl get '{shop}/orders/"+order+"'")
-		return ship(ctx, c, session.Queue("{shop}/shipping"))
-	}
 
 	switch err := checkout(ctx, c, session, order); {
 	case errors.Is(err, client.ErrOutOfBounds):
@@ -59,12 +59,13 @@ func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer
 }
 
 func checkout(ctx context.Context, c *client.Client, session *concurrency.Session, order string) error {
+	shipping := concurrency.NewQueue(c, "{shop}/shipping")
 	return session.Mutex("{shop}/carts/alice").Do(ctx, func(ctx context.Context, _ uint64) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error { // commits only while the lock is held
 			return errors.Join(
-				tx.Increment("{shop}/stock/tea", -1, client.Min(0)),        // a counter with a floor
-				tx.Put("{shop}/orders/"+order, []byte("1 tea")),            // state
-				session.Queue("{shop}/shipping").PushTx(tx, []byte(order)), // a job
+				tx.Increment("{shop}/stock/tea", -1, client.Min(0)), // a counter with a floor
+				tx.Put("{shop}/orders/"+order, []byte("1 tea")),     // state
+				shipping.PushTx(tx, []byte(order)),                  // a job
 			)
 		})
 		return err

@@ -29,22 +29,18 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		log.Fatal(err)
-	}
 
 	visibility := concurrency.Visibility(10 * time.Second)
 	a := &app{
 		client:    c,
-		flows:     newWorkflows(session, os.Getenv("NAME")),
+		flows:     newWorkflows(c, os.Getenv("NAME")),
 		name:      os.Getenv("NAME"),
-		shop:      shop{c, session.Queue("timeouts", visibility)},
-		ticks:     session.Queue("ticks", visibility),
-		customers: session.Queue("customers", visibility),
-		emails:    session.Queue("emails", visibility),
+		shop:      shop{c, concurrency.NewQueue(c, "timeouts", visibility)},
+		ticks:     concurrency.NewQueue(c, "ticks", visibility),
+		customers: concurrency.NewQueue(c, "customers", visibility),
+		emails:    concurrency.NewQueue(c, "emails", visibility),
 	}
-	if err := errors.Join(a.run(), session.Close(context.Background()), c.Close()); err != nil {
+	if err := errors.Join(a.run(), c.Close()); err != nil {
 		log.Fatal(err)
 	}
 }

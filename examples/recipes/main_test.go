@@ -63,17 +63,14 @@ func TestLatePayment(t *testing.T) {
 		}
 	}
 	ctx, c := t.Context(), kvdtest.Start(t).Client()
-	session, err := concurrency.NewSession(c)
-	check(err)
-	defer session.Close(ctx)
-	s := shop{client: c, timeouts: session.Queue("timeouts")}
+	s := shop{client: c, timeouts: concurrency.NewQueue(c, "timeouts")}
 	wantRejection := func() {
 		t.Helper()
 		if paid, err := s.payOrder(ctx, "17"); paid || err != nil {
 			t.Fatalf("got %t (%v), want a rejected payment", paid, err)
 		}
 	}
-	_, err = c.Put(ctx, "app/stock/tea", []byte("1"))
+	_, err := c.Put(ctx, "app/stock/tea", []byte("1"))
 	check(err)
 	check(s.placeOrder(ctx, "17", "tea", 0 /* timeout */))
 

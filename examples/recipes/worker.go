@@ -10,13 +10,8 @@ import (
 )
 
 // runWorker returns when ctx is done. process may run more than once for a job, but each job is counted exactly once.
-func runWorker(ctx context.Context, c *client.Client, process func(ctx context.Context, job string) error) (err error) {
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, session.Close(context.WithoutCancel(ctx))) }()
-	jobs := session.Queue("jobs", concurrency.Visibility(10*time.Second), concurrency.MaxAttempts(5))
+func runWorker(ctx context.Context, c *client.Client, process func(ctx context.Context, job string) error) error {
+	jobs := concurrency.NewQueue(c, "jobs", concurrency.Visibility(10*time.Second), concurrency.MaxAttempts(5))
 
 	return jobs.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		if err := process(ctx, string(job.Value)); err != nil {

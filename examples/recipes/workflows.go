@@ -19,18 +19,18 @@ type workflows struct {
 	batches, questions, specs int // each is counted by one goroutine
 }
 
-func newWorkflows(session *concurrency.Session, name string) *workflows {
+func newWorkflows(c *client.Client, name string) *workflows {
 	visibility := concurrency.Visibility(10 * time.Second)
 	return &workflows{
 		fanIn: fanIn{
-			client:    session.Client(),
-			parts:     session.Queue("parts", visibility, concurrency.MaxAttempts(5)),
-			merges:    session.Queue("merges", visibility),
-			deadParts: session.Queue("parts", visibility, concurrency.DeadLetters()),
+			client:    c,
+			parts:     concurrency.NewQueue(c, "parts", visibility, concurrency.MaxAttempts(5)),
+			merges:    concurrency.NewQueue(c, "merges", visibility),
+			deadParts: concurrency.NewQueue(c, "parts", visibility, concurrency.DeadLetters()),
 		},
 		name:    name,
-		tasks:   session.Queue("tasks", visibility),
-		objects: session.Queue("objects", visibility),
+		tasks:   concurrency.NewQueue(c, "tasks", visibility),
+		objects: concurrency.NewQueue(c, "objects", visibility),
 	}
 }
 

@@ -27,12 +27,12 @@ func (s *shop) dispatch(ctx context.Context) error {
 }
 
 // shipOrders is the work of the leader.
-func (s *shop) shipOrders(ctx context.Context, session *concurrency.Session) error {
+func (s *shop) shipOrders(ctx context.Context) error {
 	if err := s.announce(ctx); err != nil {
 		return err
 	}
 
-	shipments := session.Queue(queueName, concurrency.MaxAttempts(5))
+	shipments := concurrency.NewQueue(s.kv, queueName, concurrency.MaxAttempts(5))
 	err := shipments.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		id := string(job.Value)
 		status := fmt.Sprintf("shipped by %s", s.carrier.Load())

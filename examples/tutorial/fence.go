@@ -2,15 +2,13 @@ package main
 
 import (
 	"context"
-
-	"github.com/kvd-io/kvd/client/concurrency"
 )
 
 const dispatcherKey = "shop/dispatcher"
 
 func init() {
 	commands["announce"] = func(ctx context.Context, s *shop) error {
-		return s.lead(ctx, func(ctx context.Context, _ *concurrency.Session) error {
+		return s.lead(ctx, func(ctx context.Context) error {
 			if err := s.announce(ctx); err != nil {
 				return err
 			}

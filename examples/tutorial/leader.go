@@ -16,7 +16,7 @@ const (
 
 func init() {
 	commands["elect"] = func(ctx context.Context, s *shop) error {
-		return s.lead(ctx, func(ctx context.Context, _ *concurrency.Session) error {
+		return s.lead(ctx, func(ctx context.Context) error {
 			<-ctx.Done()
 			return context.Cause(ctx)
 		})
@@ -24,7 +24,7 @@ func init() {
 }
 
 // leaderFunc is the work of a leader. It must return when ctx is done.
-type leaderFunc func(ctx context.Context, session *concurrency.Session) error
+type leaderFunc func(ctx context.Context) error
 
 // lead opens a session, and runs work whenever this instance is the leader.
 func (s *shop) lead(ctx context.Context, work leaderFunc) (err error) {
@@ -37,6 +37,6 @@ func (s *shop) lead(ctx context.Context, work leaderFunc) (err error) {
 	s.log.Printf("%s is a candidate", s.name)
 	return session.Election(election).Lead(ctx, []byte(s.name), func(ctx context.Context, token uint64) error {
 		s.log.Printf("%s leads with token %d", s.name, token)
-		return work(ctx, session)
+		return work(ctx)
 	})
 }

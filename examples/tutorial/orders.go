@@ -19,15 +19,9 @@ func init() {
 }
 
 // placeOrder stores an order and enqueues its shipment, atomically.
-func (s *shop) placeOrder(ctx context.Context, id string) (err error) {
-	session, err := concurrency.NewSession(s.kv)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, session.Close(ctx)) }()
-
-	shipments := session.Queue(queueName)
-	_, err = s.kv.Transact(ctx, func(tx *client.Tx) error {
+func (s *shop) placeOrder(ctx context.Context, id string) error {
+	shipments := concurrency.NewQueue(s.kv, queueName)
+	_, err := s.kv.Transact(ctx, func(tx *client.Tx) error {
 		_, err := tx.Get(orderPrefix + id)
 		if err == nil {
 			return fmt.Errorf("order %s already exists", id)

@@ -147,15 +147,10 @@ func (t *Txn) ResolveQueueOps(ctx context.Context, c *client.Client, txn client.
 	if n := max(len(t.If), len(t.Then)+len(t.Else)); n > client.MaxTxnOps {
 		return concurrency.JobTxn{}, fmt.Errorf("txn: %w: %d operations or compares, the limit is %d", client.ErrInvalid, n, client.MaxTxnOps)
 	}
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		return r.txn, err
-	}
-	defer func() { _ = session.Close(ctx) }() // it has no lease, and the commit does not need it
 	queues := make(map[string]*concurrency.Queue)
 	r.queue = func(name string) *concurrency.Queue {
 		if queues[name] == nil {
-			queues[name] = session.Queue(name, opts...)
+			queues[name] = concurrency.NewQueue(c, name, opts...)
 		}
 		return queues[name]
 	}
@@ -173,6 +168,7 @@ func (t *Txn) ResolveQueueOps(ctx context.Context, c *client.Client, txn client.
 			r.txn.IfJobs = append(r.txn.IfJobs, holds)
 		}
 	}
+	var err error
 	r.txn.Then, r.txn.ThenJobs, err = r.resolveBranch(ctx, t.Then, txn.Then)
 	if err != nil {
 		return r.txn, err

@@ -17,8 +17,8 @@ var workerBugs = []bug{
 			+ job.outcome = w.source.outcomeOf(job.Message, err, w.stopping && !BUG)`}}},
 	{"aborted-handler-acks", "A handler acknowledges its job after the time limit.",
 		narrowSwarm("late-acks", "violation: .*late ack"), []edit{{"client/concurrency", `
-			- w.source.session.revoked.Store(job.ID, struct{}{})
-			+ if !BUG { w.source.session.revoked.Store(job.ID, struct{}{}) }`}}},
+			- w.source.shared.revoked.Store(job.ID, struct{}{})
+			+ if !BUG { w.source.shared.revoked.Store(job.ID, struct{}{}) }`}}},
 	{"suspect-runs-with-others", "A job that has crashed a worker runs its last attempt next to others.",
 		crashingWorkersSwarm, []edit{{"client/concurrency", `
 			- w.draining = m.Alone
@@ -33,6 +33,6 @@ var workerBugs = []bug{
 			+ if d.Alone && attempts > 1 && !BUG {`}}},
 	{"unrenewed-job-keeps-running", "A partitioned worker runs a job that another one can receive.",
 		jobTest("TestWorkOutlastsOutage", "was aborted after"), []edit{{"client/concurrency", `
-			- now := w.queue.session.pollClock()
-			+ now := w.queue.session.pollClock(); if BUG { validFor *= 2 }`}}},
+			- now := w.queue.shared.pollClock()
+			+ now := w.queue.shared.pollClock(); if BUG { validFor *= 2 }`}}},
 }

@@ -136,20 +136,17 @@ func (s clientSession) KeepAlive(ctx context.Context) error {
 	return err
 }
 
-func (s clientSession) Close() error { return closeSession(s.Session) }
-
-// closeSession closes a session, which may take DefaultTimeout to release its locks.
-func closeSession(s *concurrency.Session) error {
+// Close may take DefaultTimeout to release the locks.
+func (s clientSession) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), DefaultTimeout)
 	defer cancel()
-	return s.Close(ctx)
+	return s.Session.Close(ctx)
 }
 
-// ClientQueue is a Client with a queue, which uses its own session.
+// ClientQueue is a Client with a queue.
 type ClientQueue struct {
 	Client
-	session *concurrency.Session
-	queue   *concurrency.Queue
+	queue *concurrency.Queue
 }
 
 var _ Queuer = (*ClientQueue)(nil)
@@ -157,13 +154,9 @@ var _ Queuer = (*ClientQueue)(nil)
 // QueueName returns the name of the queue for a key prefix.
 func QueueName(prefix string) string { return prefix + "queue" }
 
-// NewClientQueue returns a ClientQueue. The caller must close it.
-func NewClientQueue(c Client, name string) (*ClientQueue, error) {
-	s, err := concurrency.NewSession(c.KV)
-	if err != nil {
-		return nil, err
-	}
-	return &ClientQueue{c, s, s.Queue(name)}, nil
+// NewClientQueue returns a ClientQueue.
+func NewClientQueue(c Client, name string) *ClientQueue {
+	return &ClientQueue{Client: c, queue: concurrency.NewQueue(c.KV, name)}
 }
 
 // PushAndPop implements Queuer.
@@ -177,6 +170,3 @@ func (q *ClientQueue) PushAndPop(ctx context.Context, message []byte) error {
 	}
 	return q.queue.Ack(ctx, m.ID)
 }
-
-// Close closes the session, but not the client.
-func (q *ClientQueue) Close() error { return closeSession(q.session) }

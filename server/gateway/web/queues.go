@@ -75,24 +75,16 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 			return err
 		}
 
-		session, err := concurrency.NewSession(c.client)
-		if err != nil {
-			return err
+		opts := []concurrency.QueueOption{
+			concurrency.Unbatched(), concurrency.MaxAttempts(int(maxAttempts)), concurrency.Worker(c.textParam("worker")), c.queueClock(),
 		}
-		defer func() {
-			closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
-			defer cancel()
-			_ = session.Close(closeCtx) // after an error, the session ends with its lease
-		}()
-
-		opts := []concurrency.QueueOption{concurrency.MaxAttempts(int(maxAttempts)), concurrency.Worker(c.textParam("worker")), c.queueClock()}
 		if dead {
 			opts = append(opts, concurrency.DeadLetters())
 		}
 		if visibility != 0 {
 			opts = append(opts, concurrency.Visibility(visibility))
 		}
-		return handler(ctx, c, session.PriorityQueue(name, opts...), id)
+		return handler(ctx, c, concurrency.PriorityQueue{Queue: concurrency.NewQueue(c.client, name, opts...)}, id)
 	}
 }
 

@@ -28,7 +28,7 @@ const (
 
 // queueScan measures the queues that the caller may read.
 type queueScan struct {
-	session *concurrency.Session
+	client  *client.Client
 	selects func(name string) bool
 	visit   func(name string, stats concurrency.QueueStats) // its calls do not overlap
 
@@ -40,8 +40,8 @@ type queueScan struct {
 }
 
 // run visits each selected queue once, and returns the number of keys that it has read.
-func (s *queueScan) run(ctx context.Context, cl *client.Client) (looked int, err error) {
-	s.readable, err = cl.Internal().Readable(ctx)
+func (s *queueScan) run(ctx context.Context) (looked int, err error) {
+	s.readable, err = s.client.Internal().Readable(ctx)
 	if err != nil || !s.readable.Overlaps(queue.Root) {
 		return 0, err
 	}
@@ -114,7 +114,7 @@ func (s *queueScan) measure(ctx context.Context, keys []queue.Entry, last string
 			continue
 		}
 		s.requests.Go(func() error {
-			stats, err := s.session.Queue(name).Stats(ctx)
+			stats, err := concurrency.NewQueue(s.client, name).Stats(ctx)
 			if err == nil {
 				s.report(name, stats)
 			}

@@ -93,7 +93,7 @@ func parseQueueRank(token string) (rankedQueue, error) {
 
 // searchQueues responds with a page of the queues that ?contains= selects, in the order of ?sort=. It examines all queues, but keeps
 // only about a page of them.
-func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, limit int) (err error) {
+func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 	var order queueOrder
 	order.field = "queue"
 	if c.hasParam("sort") {
@@ -123,7 +123,7 @@ func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, l
 	}
 	prefix, text := c.textParam("prefix"), strings.ToLower(c.textParam("contains"))
 	scan := queueScan{
-		session: session,
+		client: c.client,
 		selects: func(name string) bool {
 			return strings.HasPrefix(name, prefix) && strings.Contains(strings.ToLower(name), text)
 		},
@@ -140,7 +140,7 @@ func (c *call) searchQueues(ctx context.Context, session *concurrency.Session, l
 			}
 		},
 	}
-	out.Looked, err = scan.run(ctx, c.client)
+	out.Looked, err = scan.run(ctx)
 	if err != nil {
 		return err
 	}

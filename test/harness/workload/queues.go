@@ -66,19 +66,13 @@ const (
 	maxAttempts = 3
 )
 
-func (w *Queues) openQueue(s *concurrency.Session) *concurrency.Queue {
-	return s.Queue("queue", concurrency.Visibility(w.Visibility), concurrency.MaxAttempts(maxAttempts))
+func (w *Queues) openQueue(cl *client.Client) *concurrency.Queue {
+	return concurrency.NewQueue(cl, "queue", concurrency.Visibility(w.Visibility), concurrency.MaxAttempts(maxAttempts))
 }
 
 // Run is the work of one client until ctx ends.
 func (w *Queues) Run(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
-	s, err := concurrency.NewSession(cl)
-	if err != nil {
-		w.setErr(err)
-		return
-	}
-	defer func() { _ = s.Close(context.WithoutCancel(ctx)) }() // the session has no lease, so nothing is left if this fails
-	q := w.openQueue(s)
+	q := w.openQueue(cl)
 	var pops repeatLimiter
 	for pauseRandomly(ctx, rng, w.Pause) {
 		if pops.limitRepeats(rng.IntN(4) > 0) {
@@ -318,13 +312,7 @@ const checkConsumers = 8
 // Check takes the remaining messages, and returns the first broken promise of the whole run. Each pushed message must
 // have been delivered by then.
 func (w *Queues) Check(ctx context.Context, cl *client.Client) error {
-	s, err := concurrency.NewSession(cl)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = s.Close(context.WithoutCancel(ctx)) }()
-
-	q := w.openQueue(s)
+	q := w.openQueue(cl)
 	for {
 		depth, err := q.Depth(ctx)
 		if err != nil {

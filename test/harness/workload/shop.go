@@ -99,16 +99,16 @@ func (r *shopRound) markerKey(id string) string { return r.key("marker/" + id) }
 func (r *shopRound) receiptKey(id string) string { return ShopReceipts + r.queue + "/" + id }
 
 // Manage runs and checks rounds until ctx ends. The callers must stop at the same time.
-func (s *Shop) Manage(ctx context.Context, session *concurrency.Session, rng *rand.Rand) {
+func (s *Shop) Manage(ctx context.Context, cl *client.Client, rng *rand.Rand) {
 	closing := context.WithoutCancel(ctx)
 	var previous *shopRound
 	for number := 0; ; number++ {
-		round := s.openRound(ctx, session.Client(), number)
+		round := s.openRound(ctx, cl, number)
 		s.mu.Lock()
 		s.current = round
 		s.mu.Unlock()
 		if previous != nil {
-			if err := s.closeRound(closing, session, previous); err != nil {
+			if err := s.closeRound(closing, cl, previous); err != nil {
 				s.failure.set(fmt.Errorf("%s: %w", previous.queue, err))
 			}
 		}
@@ -119,7 +119,7 @@ func (s *Shop) Manage(ctx context.Context, session *concurrency.Session, rng *ra
 		for range shopBurstsPerRound {
 			s.awaitBurst(ctx)
 		}
-		s.interruptPurge(ctx, session.Queue(round.queue), round, rng)
+		s.interruptPurge(ctx, concurrency.NewQueue(cl, round.queue), round, rng)
 		s.awaitBurst(ctx)
 		previous = round
 	}
@@ -198,7 +198,7 @@ func (s *Shop) interruptPurge(ctx context.Context, q *concurrency.Queue, r *shop
 }
 
 // closeRound waits for the callers of a round, purges its queue, checks it, and deletes its keys.
-func (s *Shop) closeRound(ctx context.Context, session *concurrency.Session, r *shopRound) error {
+func (s *Shop) closeRound(ctx context.Context, cl *client.Client, r *shopRound) error {
 	r.calls.Wait()
 	ctx, cancel := context.WithTimeout(ctx, shopCloseTimeout)
 	defer cancel()
@@ -210,9 +210,8 @@ func (s *Shop) closeRound(ctx context.Context, session *concurrency.Session, r *
 		})
 	}
 
-	cl := session.Client()
 	err := persist(func(ctx context.Context) error {
-		if _, err := session.Queue(r.queue).Purge(ctx); err != nil {
+		if _, err := concurrency.NewQueue(cl, r.queue).Purge(ctx); err != nil {
 			return err
 		}
 		end := []client.Op{client.OpPut(r.prefixes[0]+shopEndKey, nil), client.OpPut(r.prefixes[1]+shopEndKey, nil, client.AllowReserved())}

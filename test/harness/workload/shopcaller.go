@@ -15,9 +15,9 @@ import (
 
 // ShopCaller is one client of a Shop.
 type ShopCaller struct {
-	Number  int
-	Rand    *rand.Rand
-	Session *concurrency.Session
+	Number int
+	Rand   *rand.Rand
+	Client *client.Client
 	// Send, if set, carries the writes that the checker follows. It sends "METHOD PATH BODY" with an idempotency key, and records the
 	// call. ok is false if the outcome is unknown.
 	Send     func(ctx context.Context, line string) (status int, body string, ok bool)
@@ -106,7 +106,7 @@ func (s *Shop) Run(ctx context.Context, caller ShopCaller) {
 		if round == nil {
 			continue
 		}
-		q := caller.Session.Queue(round.queue, concurrency.Visibility(s.Visibility), concurrency.MaxAttempts(2))
+		q := concurrency.NewQueue(caller.Client, round.queue, concurrency.Visibility(s.Visibility), concurrency.MaxAttempts(2))
 		v := shopVisit{ShopCaller: caller, shop: s, round: round, queue: q}
 		for range 1 + v.Rand.IntN(3) {
 			pauseRandomly(ctx, v.Rand, s.Pause/10)
@@ -179,7 +179,7 @@ func (v shopVisit) work(ctx context.Context) {
 	case 1:
 		v.record(v.queue.Fail(call, pop.id, drawFrom(v.Rand, 0, time.Second), "reason"))
 	case 2:
-		v.record(v.Session.Queue(v.round.queue, concurrency.MaxAttempts(1)).Fail(call, pop.id, 0 /* delay */, "reason"))
+		v.record(concurrency.NewQueue(v.Client, v.round.queue, concurrency.MaxAttempts(1)).Fail(call, pop.id, 0 /* delay */, "reason"))
 	case 3:
 		v.record(errors.Join(v.retryDeadLetter(call), v.queue.Renew(call, pop.id)))
 	default:

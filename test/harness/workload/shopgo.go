@@ -83,7 +83,7 @@ func (v shopVisit) callQueue(ctx context.Context, o *shopOp) (err error) {
 
 func (v shopVisit) transact(ctx context.Context, o *shopOp) error {
 	o.sums = make([]int64, len(o.increments))
-	_, err := v.Session.Client().Transact(ctx, func(tx *client.Tx) error {
+	_, err := v.Client.Transact(ctx, func(tx *client.Tx) error {
 		err := tx.Put(v.round.markerKey(o.id), []byte(thenBranch))
 		for i, increment := range o.increments {
 			err = errors.Join(err, tx.Increment(increment.key, increment.add, client.Min(0), client.SumInto(&o.sums[i])))
@@ -139,7 +139,7 @@ func (v shopVisit) commitJobTxn(ctx context.Context, o *shopOp) error {
 	default:
 	}
 
-	res, err := txn.Commit(ctx, v.Session.Client())
+	res, err := txn.Commit(ctx, v.Client)
 	o.ranElse = !res.Succeeded
 	if err != nil || o.ranElse {
 		return err

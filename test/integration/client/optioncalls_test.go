@@ -190,6 +190,9 @@ var optionCalls = map[string]optionCall{
 		return errorOf(s.session.Election(s.dir, opts...).Campaign(s.ctx, nil))
 	}),
 
+	"NewQueue": callWith(func(s *optionScene, opts []concurrency.QueueOption) {
+		s.work(concurrency.NewQueue(s.session.Client(), s.dir, opts...))
+	}),
 	"Session.Queue": callWith(func(s *optionScene, opts []concurrency.QueueOption) { s.work(s.session.Queue(s.dir, opts...)) }),
 	"Session.PriorityQueue": callWith(func(s *optionScene, opts []concurrency.QueueOption) {
 		s.work(s.session.PriorityQueue(s.dir, opts...).Queue)

@@ -132,6 +132,7 @@ func requestedProgress() *client.ProgressRequester {
 var harmlessOptions = map[string]string{
 	"Internal.Unplaced":            "only package concurrency passes it, in transactions; see TestTxnPushOrder",
 	"AllowReserved":                "only kvd's own writers pass it; see TestWritesRejectReservedKeys",
+	"Unbatched":                    "only the gateways pass it, and it changes no result",
 	"NoCopy":                       "it only saves allocations",
 	"Tx.Put, WithPrev":             "the call has no result",
 	"Client.Get, Instant":          "the result has no revision",

@@ -46,8 +46,7 @@ func startShop(s *swarm) {
 
 	s.cluster.ClientHost(keyedHost)
 	s.runClients(shop, shopCallers, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
-		caller := workload.ShopCaller{Number: number, Rand: rng, Session: openSession(s.t, cl), IsWorker: number < 2}
-		defer caller.Session.Close(s.t.Context())
+		caller := workload.ShopCaller{Number: number, Rand: rng, Client: cl, IsWorker: number < 2}
 		isLast := number == shopCallers-1
 		if number%2 == 1 || isLast {
 			// A late attempt with a key of the caller's own may be applied again once that key has expired.
@@ -56,9 +55,7 @@ func startShop(s *swarm) {
 		work.Run(ctx, caller)
 	})
 	s.runClients(shopManager, 1, func(ctx context.Context, cl *client.Client, _ int, rng *rand.Rand) {
-		session := openSession(s.t, cl)
-		defer session.Close(s.t.Context())
-		work.Manage(ctx, session, rng)
+		work.Manage(ctx, cl, rng)
 	})
 	s.atEnd(cleanupPhase, work.Check)
 	s.slowWork = append(s.slowWork, shop)

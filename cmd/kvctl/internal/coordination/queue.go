@@ -40,8 +40,8 @@ func withQueue(
 	a *cli.App, cmd *cobra.Command, name string, opts []concurrency.QueueOption,
 	do func(context.Context, concurrency.PriorityQueue) error,
 ) error {
-	return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-		return do(ctx, s.PriorityQueue(name, opts...))
+	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+		return do(ctx, concurrency.PriorityQueue{Queue: concurrency.NewQueue(c, name, opts...)})
 	})
 }
 
@@ -70,14 +70,14 @@ func newQueuePop(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-				q := s.PriorityQueue(f.name, f.options()...)
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				q := concurrency.PriorityQueue{Queue: concurrency.NewQueue(c, f.name, f.options()...)}
 				m, err := popMessage(ctx, q, wait)
 				switch {
 				case err != nil:
 					return err
 				case len(f.command) > 0:
-					return runForMessage(ctx, a, s.Client(), q, m, &f)
+					return runForMessage(ctx, a, c, q, m, &f)
 				}
 				return printMessage(a, &m)
 			})

@@ -31,16 +31,9 @@ func listQueueNames(a *cli.App, cmd *cobra.Command, prefix string, limit int, to
 			}
 		}
 
-		session, err := concurrency.NewSession(c)
-		if err != nil {
-			return err
-		}
-		// The session never acquires a lease, so a failed Close leaks nothing.
-		defer func() { _ = session.Close(ctx) }()
-
 		list := jsonapi.Queues{Queues: make([]jsonapi.Queue, len(names)), More: token != "", NextToken: token}
 		for i, name := range names {
-			stats, err := session.Queue(name).Stats(ctx)
+			stats, err := concurrency.NewQueue(c, name).Stats(ctx)
 			if err != nil {
 				return err
 			}

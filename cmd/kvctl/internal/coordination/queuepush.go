@@ -41,13 +41,13 @@ func newQueuePush(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) (err error) {
-				q, res := s.Queue(args[0]), concurrency.JobResult{Pushed: true}
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) (err error) {
+				q, res := concurrency.NewQueue(c, args[0]), concurrency.JobResult{Pushed: true}
 				switch {
 				case f.replace:
-					res, err = commitJob(ctx, s, q.ReplaceJobOp(f.job, value, opts...))
+					res, err = commitJob(ctx, c, q.ReplaceJobOp(f.job, value, opts...))
 				case cmd.Flags().Changed("name"):
-					res, err = commitJob(ctx, s, q.PushJobOp(f.job, value, opts...))
+					res, err = commitJob(ctx, c, q.PushJobOp(f.job, value, opts...))
 				default:
 					res.PushID, err = q.Enqueue(ctx, value, opts...)
 					err = cli.SettleOutcome(ctx, err, func(client.Settled) error { return nil })
@@ -92,8 +92,8 @@ func newQueuePut(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-				res, err := commitJob(ctx, s, s.Queue(args[0]).PutJobOp(f.job, value, opts...))
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				res, err := commitJob(ctx, c, concurrency.NewQueue(c, args[0]).PutJobOp(f.job, value, opts...))
 				if err != nil {
 					return err
 				}
@@ -162,8 +162,8 @@ func (f *pushFlags) report(a *cli.App, res jsonapi.PushResponse) error {
 }
 
 // commitJob executes an operation on a named job, and settles an unknown outcome.
-func commitJob(ctx context.Context, s *concurrency.Session, op concurrency.JobOp) (concurrency.JobResult, error) {
-	res, err := concurrency.JobTxn{ThenJobs: []concurrency.JobOp{op}}.Commit(ctx, s.Client())
+func commitJob(ctx context.Context, c *client.Client, op concurrency.JobOp) (concurrency.JobResult, error) {
+	res, err := concurrency.JobTxn{ThenJobs: []concurrency.JobOp{op}}.Commit(ctx, c)
 	if len(res.Jobs) == 0 {
 		return concurrency.JobResult{}, err
 	}

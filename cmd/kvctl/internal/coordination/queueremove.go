@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/jsonapi"
@@ -37,10 +38,10 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 				opts = append(opts, concurrency.CancelRunning())
 			}
 
-			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-				q := s.Queue(args[0])
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				q := concurrency.NewQueue(c, args[0])
 				if !hasIDs {
-					res, err := commitJob(ctx, s, q.CancelJobOp(job, opts...))
+					res, err := commitJob(ctx, c, q.CancelJobOp(job, opts...))
 					return reportCanceledJob(a, job, res, err)
 				}
 

@@ -64,8 +64,8 @@ func newQueueWork(a *cli.App) *cobra.Command {
 			if f.dead {
 				opts = append(opts, concurrency.DeadLetters())
 			}
-			return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
-				return f.work(ctx, a, s.Client(), s.PriorityQueue(f.name, opts...).Queue)
+			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				return f.work(ctx, a, c, concurrency.NewQueue(c, f.name, opts...))
 			})
 		},
 	}

@@ -269,16 +269,11 @@ func loadKeys(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Co
 }
 
 // measure runs the benchmark, first setting up a queue if the workload needs one.
-func measure(ctx context.Context, a *cli.App, c bench.Client, cfg bench.Config) (res bench.Result, err error) {
+func measure(ctx context.Context, a *cli.App, c bench.Client, cfg bench.Config) (bench.Result, error) {
 	if cfg.Operation != bench.Queue {
 		return runBench(ctx, a, c, cfg, cfg.Operation)
 	}
-	q, err := bench.NewClientQueue(c, bench.QueueName(cfg.Prefix))
-	if err != nil {
-		return res, err
-	}
-	defer func() { err = errors.Join(err, q.Close()) }()
-	return runBench(ctx, a, q, cfg, cfg.Operation)
+	return runBench(ctx, a, bench.NewClientQueue(c, bench.QueueName(cfg.Prefix)), cfg, cfg.Operation)
 }
 
 func runBench(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Config, label string) (bench.Result, error) {
