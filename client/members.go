@@ -19,7 +19,7 @@ type Members struct {
 	// Open lists the changes in progress.
 	Open   []Move
 	Policy Policy
-	// ShardAdvice is set if there are fewer shards than nodes. It says what the cluster will do, or what an operator should.
+	// ShardAdvice is set if the cluster may need more shards. It says what the cluster will do, or what an operator should.
 	ShardAdvice string
 }
 
@@ -54,6 +54,7 @@ type Move struct {
 	Doing string
 	Since time.Duration
 	Why   string // why the change is blocked, and the remedy
+	Cause string // why the slots move; empty for a replica
 	// Copied is the number of bytes that are copied already, and Of is the total.
 	Copied, Of uint64
 }
@@ -103,6 +104,7 @@ func newMoves(work []*kvdpb.OpenWork) []Move {
 			Doing:   w.Doing,
 			Since:   time.Duration(w.SinceMs) * time.Millisecond,
 			Why:     w.Why,
+			Cause:   w.Cause,
 			Copied:  w.Copied,
 			Of:      w.Of,
 		}

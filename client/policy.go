@@ -25,7 +25,7 @@ type Policy struct {
 	// AskToJoin requires new nodes to be approved with SetNodeState(ctx, NodeActive, false, name). Otherwise any node with a
 	// cluster certificate can join or, without TLS, any node that can reach the others.
 	AskToJoin bool
-	// AutoShards makes the cluster add shards until each node can lead one. It is enabled in new clusters that were
+	// AutoShards makes the cluster add shards when more would help. It is enabled in new clusters that were
 	// started without --shards. Reducing the number of shards below the number of nodes disables it.
 	AutoShards bool
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A local three-node cluster for trying things out.
+# A local cluster of three nodes and four shards, for trying things out.
 # usage: scripts/cluster.sh start | stop | kill N | status
 #   start   start any stopped nodes (data in KVD_CLUSTER_DIR, default ./kvd-data/cluster)
 #   stop    stop all nodes gracefully
@@ -60,7 +60,7 @@ start_node() {
 	local n=$1
 	if pid_of "$n" >/dev/null; then echo "n$n is already running"; return; fi
 	mkdir -p "$dir"
-	"$kvd" start --name "n$n" --data-dir "$dir/n$n" \
+	"$kvd" start --name "n$n" --data-dir "$dir/n$n" --shards 4 \
 		--listen-client "127.0.0.1:$(client_port "$n")" \
 		--listen-peer "127.0.0.1:$(peer_port "$n")" \
 		--listen-http "127.0.0.1:$(http_port "$n")" \

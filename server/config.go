@@ -32,7 +32,7 @@ const (
 	DefaultListenPeer   = "127.0.0.1:7401"
 	DefaultListenHTTP   = "127.0.0.1:7402"
 	DefaultAdminSocket  = "admin.sock" // in the data directory; only 'kvd' applies this default
-	DefaultShards       = shard.DefaultShards
+	DefaultShards       = 4            // of "kvd dev" and package kvdtest, so that applications are tested with cross-shard transactions
 	DefaultReplicas     = shard.DefaultReplicas
 	DefaultDrainTimeout = 5 * time.Second
 	DefaultSlowCall     = time.Second
@@ -81,9 +81,9 @@ type Config struct {
 	// A new node also uses these addresses to discover and join an existing cluster; a node that is not listed always
 	// joins. After the first start, the node uses the cluster map on disk.
 	InitialCluster map[string]string
-	// Shards is the number of shards in a new cluster. By default, a cluster starts with DefaultShards and adds more as
-	// nodes join. For an existing data directory, Shards must be 0 or the number the cluster was created with, unless
-	// shards have since been added or removed.
+	// Shards is the number of shards in a new cluster. By default, it has one, or one per node if there are more nodes
+	// than replicas, and adds more when they would help. For an existing data directory, Shards must be 0 or the number the
+	// cluster was created with, unless shards have since been added or removed.
 	Shards int
 	// Replicas is the replication factor of a new cluster. It defaults to 3, capped at the number of nodes.
 	Replicas int

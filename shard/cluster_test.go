@@ -93,6 +93,7 @@ func (c *cluster) config(name string) Config {
 		Version:         "test",
 		InitialCluster:  c.initialCluster,
 		Shards:          2,
+		FixedSlots:      true,
 		Replicas:        len(c.names),
 		FS:              vfs.OS,
 		Logger:          testLogger(),

@@ -20,6 +20,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/fixedslots"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/faultfs"
@@ -32,6 +33,7 @@ const (
 	envClock      = "FAULTS_CLOCK"       // file holding the wall clock offset in ns, as a native-endian int64
 	envLogEntries = "FAULTS_LOG_ENTRIES" // number of log entries that leaders keep for lagging followers
 	envControl    = "FAULTS_CONTROL"     // HOST:PORT that accepts commands, one per connection
+	envFixedSlots = "FAULTS_FIXED_SLOTS" // if set, contended slots are not gathered
 )
 
 // commandTimeout bounds the execution of a command.
@@ -157,6 +159,11 @@ func parseRetention(entries string) (shard.Retention, error) {
 	r.CatchUpBytes = 0
 	r.History = time.Minute
 	return r, nil
+}
+
+// nodeContext returns the context with which to open the nodes.
+func (*faults) nodeContext(ctx context.Context) context.Context {
+	return fixedslots.NewContext(ctx, os.Getenv(envFixedSlots) != "")
 }
 
 // setNodes enables commands that need open nodes.

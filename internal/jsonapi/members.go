@@ -54,7 +54,8 @@ type Move struct {
 	Slots       int    `json:"slots"`
 	Doing       string `json:"doing"`
 	SinceMS     int64  `json:"since_ms"`
-	Why         string `json:"why"` // why the move waits; may be empty
+	Why         string `json:"why"`             // why the move waits; may be empty
+	Cause       string `json:"cause,omitempty"` // why the slots move
 	CopiedBytes uint64 `json:"copied"`
 	TotalBytes  uint64 `json:"of"`
 }
@@ -72,6 +73,7 @@ func NewMoves(moves []client.Move) []Move {
 			Doing:       m.Doing,
 			SinceMS:     m.Since.Milliseconds(),
 			Why:         m.Why,
+			Cause:       m.Cause,
 			CopiedBytes: m.Copied,
 			TotalBytes:  m.Of,
 		}
@@ -83,7 +85,7 @@ func NewMoves(moves []client.Move) []Move {
 type Plan struct {
 	Open   []Move   `json:"open"`
 	Silent []Silent `json:"silent"`
-	// ShardAdvice is set if there are fewer shards than nodes.
+	// ShardAdvice is set if the cluster may need more shards.
 	ShardAdvice string `json:"shard_advice,omitempty"`
 }
 
@@ -115,7 +117,7 @@ type Policy struct {
 	Paused      bool   `json:"paused"`
 	PausedMS    int64  `json:"paused_ms"`   // how long the plan has been paused
 	Join        string `json:"join"`        // "open" or "ask"
-	AutoShards  bool   `json:"auto_shards"` // the cluster adds shards until each node can lead one
+	AutoShards  bool   `json:"auto_shards"` // the cluster adds shards when more would help
 }
 
 // NewPolicy converts a policy.

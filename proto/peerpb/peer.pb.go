@@ -153,7 +153,7 @@ func (x IntegrityReply_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use IntegrityReply_State.Descriptor instead.
 func (IntegrityReply_State) EnumDescriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{67, 0}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{69, 0}
 }
 
 // Hello is the first message on a connection, from the node that dialed.
@@ -1851,15 +1851,18 @@ type ReplicaReport struct {
 	Term    uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`      // the term in which the replica leads; 0: it is not the leader
 	Members []*MemberReport        `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"` // the Raft configuration; only from the leader
 	// The rest comes from the leader, too.
-	Layout        uint64         `protobuf:"varint,6,opt,name=layout,proto3" json:"layout,omitempty"`                           // the revision at which the shard's slots last changed
-	Slots         []byte         `protobuf:"bytes,7,opt,name=slots,proto3" json:"slots,omitempty"`                              // slots that the shard owns, if the cluster map has another layout; a bitmap, as in SlotStep
-	Moves         []*MoveReport  `protobuf:"bytes,8,rep,name=moves,proto3" json:"moves,omitempty"`                              // moves that bring slots to the shard
-	Load          uint64         `protobuf:"varint,9,opt,name=load,proto3" json:"load,omitempty"`                               // rough number of commands and reads per second
-	HotSlots      []*SlotLoad    `protobuf:"bytes,10,rep,name=hot_slots,json=hotSlots,proto3" json:"hot_slots,omitempty"`       // slots with much of the load, the busiest first
-	Removable     bool           `protobuf:"varint,11,opt,name=removable,proto3" json:"removable,omitempty"`                    // the shard is being removed, and no request can need it any more
-	QuotaUsage    []*PrefixUsage `protobuf:"bytes,12,rep,name=quota_usage,json=quotaUsage,proto3" json:"quota_usage,omitempty"` // for each quota whose keys have been counted
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Layout         uint64         `protobuf:"varint,6,opt,name=layout,proto3" json:"layout,omitempty"`                                       // the revision at which the shard's slots last changed
+	Slots          []byte         `protobuf:"bytes,7,opt,name=slots,proto3" json:"slots,omitempty"`                                          // slots that the shard owns, if the cluster map has another layout; a bitmap, as in SlotStep
+	Moves          []*MoveReport  `protobuf:"bytes,8,rep,name=moves,proto3" json:"moves,omitempty"`                                          // moves that bring slots to the shard
+	Load           uint64         `protobuf:"varint,9,opt,name=load,proto3" json:"load,omitempty"`                                           // rough number of commands and reads per second
+	HotSlots       []*SlotLoad    `protobuf:"bytes,10,rep,name=hot_slots,json=hotSlots,proto3" json:"hot_slots,omitempty"`                   // slots with much of the load, the busiest first
+	Removable      bool           `protobuf:"varint,11,opt,name=removable,proto3" json:"removable,omitempty"`                                // the shard is being removed, and no request can need it any more
+	QuotaUsage     []*PrefixUsage `protobuf:"bytes,12,rep,name=quota_usage,json=quotaUsage,proto3" json:"quota_usage,omitempty"`             // for each quota whose keys have been counted
+	ContendedPairs []*SlotPair    `protobuf:"bytes,14,rep,name=contended_pairs,json=contendedPairs,proto3" json:"contended_pairs,omitempty"` // slots of different shards for which transactions queue together
+	Large          bool           `protobuf:"varint,15,opt,name=large,proto3" json:"large,omitempty"`                                        // the shard has too much data to be the only one
+	SteadyLoad     *SteadyLoad    `protobuf:"bytes,16,opt,name=steady_load,json=steadyLoad,proto3" json:"steady_load,omitempty"`             // set if the leader has been busy for minutes
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ReplicaReport) Reset() {
@@ -1983,6 +1986,125 @@ func (x *ReplicaReport) GetQuotaUsage() []*PrefixUsage {
 	return nil
 }
 
+func (x *ReplicaReport) GetContendedPairs() []*SlotPair {
+	if x != nil {
+		return x.ContendedPairs
+	}
+	return nil
+}
+
+func (x *ReplicaReport) GetLarge() bool {
+	if x != nil {
+		return x.Large
+	}
+	return false
+}
+
+func (x *ReplicaReport) GetSteadyLoad() *SteadyLoad {
+	if x != nil {
+		return x.SteadyLoad
+	}
+	return nil
+}
+
+// SlotPair is two slots that transactions write together.
+type SlotPair struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
+	Partner       uint32                 `protobuf:"varint,2,opt,name=partner,proto3" json:"partner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlotPair) Reset() {
+	*x = SlotPair{}
+	mi := &file_peerpb_peer_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotPair) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotPair) ProtoMessage() {}
+
+func (x *SlotPair) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotPair.ProtoReflect.Descriptor instead.
+func (*SlotPair) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *SlotPair) GetSlot() uint32 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
+}
+
+func (x *SlotPair) GetPartner() uint32 {
+	if x != nil {
+		return x.Partner
+	}
+	return 0
+}
+
+// SteadyLoad describes the load of a leader that stays busy.
+type SteadyLoad struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	MultiSlotPercent uint32                 `protobuf:"varint,1,opt,name=multi_slot_percent,json=multiSlotPercent,proto3" json:"multi_slot_percent,omitempty"` // share of the transactions with keys in several slots
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *SteadyLoad) Reset() {
+	*x = SteadyLoad{}
+	mi := &file_peerpb_peer_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SteadyLoad) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SteadyLoad) ProtoMessage() {}
+
+func (x *SteadyLoad) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SteadyLoad.ProtoReflect.Descriptor instead.
+func (*SteadyLoad) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *SteadyLoad) GetMultiSlotPercent() uint32 {
+	if x != nil {
+		return x.MultiSlotPercent
+	}
+	return 0
+}
+
 // PrefixUsage is the number and size of a shard's keys with a prefix.
 type PrefixUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1995,7 +2117,7 @@ type PrefixUsage struct {
 
 func (x *PrefixUsage) Reset() {
 	*x = PrefixUsage{}
-	mi := &file_peerpb_peer_proto_msgTypes[22]
+	mi := &file_peerpb_peer_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2007,7 +2129,7 @@ func (x *PrefixUsage) String() string {
 func (*PrefixUsage) ProtoMessage() {}
 
 func (x *PrefixUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[22]
+	mi := &file_peerpb_peer_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2020,7 +2142,7 @@ func (x *PrefixUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixUsage.ProtoReflect.Descriptor instead.
 func (*PrefixUsage) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{22}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PrefixUsage) GetPrefix() []byte {
@@ -2058,7 +2180,7 @@ type MoveReport struct {
 
 func (x *MoveReport) Reset() {
 	*x = MoveReport{}
-	mi := &file_peerpb_peer_proto_msgTypes[23]
+	mi := &file_peerpb_peer_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2192,7 @@ func (x *MoveReport) String() string {
 func (*MoveReport) ProtoMessage() {}
 
 func (x *MoveReport) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[23]
+	mi := &file_peerpb_peer_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2205,7 @@ func (x *MoveReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReport.ProtoReflect.Descriptor instead.
 func (*MoveReport) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{23}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MoveReport) GetMove() uint64 {
@@ -2133,7 +2255,7 @@ type SlotLoad struct {
 
 func (x *SlotLoad) Reset() {
 	*x = SlotLoad{}
-	mi := &file_peerpb_peer_proto_msgTypes[24]
+	mi := &file_peerpb_peer_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2267,7 @@ func (x *SlotLoad) String() string {
 func (*SlotLoad) ProtoMessage() {}
 
 func (x *SlotLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[24]
+	mi := &file_peerpb_peer_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2280,7 @@ func (x *SlotLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotLoad.ProtoReflect.Descriptor instead.
 func (*SlotLoad) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{24}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SlotLoad) GetSlot() uint32 {
@@ -2196,7 +2318,7 @@ type MemberReport struct {
 
 func (x *MemberReport) Reset() {
 	*x = MemberReport{}
-	mi := &file_peerpb_peer_proto_msgTypes[25]
+	mi := &file_peerpb_peer_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2208,7 +2330,7 @@ func (x *MemberReport) String() string {
 func (*MemberReport) ProtoMessage() {}
 
 func (x *MemberReport) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[25]
+	mi := &file_peerpb_peer_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2221,7 +2343,7 @@ func (x *MemberReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberReport.ProtoReflect.Descriptor instead.
 func (*MemberReport) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{25}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MemberReport) GetNode() string {
@@ -2287,7 +2409,7 @@ type SnapshotBegin struct {
 
 func (x *SnapshotBegin) Reset() {
 	*x = SnapshotBegin{}
-	mi := &file_peerpb_peer_proto_msgTypes[26]
+	mi := &file_peerpb_peer_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2421,7 @@ func (x *SnapshotBegin) String() string {
 func (*SnapshotBegin) ProtoMessage() {}
 
 func (x *SnapshotBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[26]
+	mi := &file_peerpb_peer_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2434,7 @@ func (x *SnapshotBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotBegin.ProtoReflect.Descriptor instead.
 func (*SnapshotBegin) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{26}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SnapshotBegin) GetGroup() uint64 {
@@ -2402,7 +2524,7 @@ type SnapshotProgress struct {
 
 func (x *SnapshotProgress) Reset() {
 	*x = SnapshotProgress{}
-	mi := &file_peerpb_peer_proto_msgTypes[27]
+	mi := &file_peerpb_peer_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2414,7 +2536,7 @@ func (x *SnapshotProgress) String() string {
 func (*SnapshotProgress) ProtoMessage() {}
 
 func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[27]
+	mi := &file_peerpb_peer_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2427,7 +2549,7 @@ func (x *SnapshotProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotProgress.ProtoReflect.Descriptor instead.
 func (*SnapshotProgress) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{27}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SnapshotProgress) GetConsumed() int64 {
@@ -2447,7 +2569,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_peerpb_peer_proto_msgTypes[28]
+	mi := &file_peerpb_peer_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2459,7 +2581,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[28]
+	mi := &file_peerpb_peer_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2472,7 +2594,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{28}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SnapshotResponse) GetTerm() uint64 {
@@ -2517,7 +2639,7 @@ type ShardRequest struct {
 
 func (x *ShardRequest) Reset() {
 	*x = ShardRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[29]
+	mi := &file_peerpb_peer_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2529,7 +2651,7 @@ func (x *ShardRequest) String() string {
 func (*ShardRequest) ProtoMessage() {}
 
 func (x *ShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[29]
+	mi := &file_peerpb_peer_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2542,7 +2664,7 @@ func (x *ShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRequest.ProtoReflect.Descriptor instead.
 func (*ShardRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{29}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardRequest) GetShard() uint32 {
@@ -2793,7 +2915,7 @@ type ShardReply struct {
 
 func (x *ShardReply) Reset() {
 	*x = ShardReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[30]
+	mi := &file_peerpb_peer_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2805,7 +2927,7 @@ func (x *ShardReply) String() string {
 func (*ShardReply) ProtoMessage() {}
 
 func (x *ShardReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[30]
+	mi := &file_peerpb_peer_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2818,7 +2940,7 @@ func (x *ShardReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReply.ProtoReflect.Descriptor instead.
 func (*ShardReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{30}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ShardReply) GetNotLeader() bool {
@@ -3042,7 +3164,7 @@ type SlotsReply struct {
 
 func (x *SlotsReply) Reset() {
 	*x = SlotsReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[31]
+	mi := &file_peerpb_peer_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3054,7 +3176,7 @@ func (x *SlotsReply) String() string {
 func (*SlotsReply) ProtoMessage() {}
 
 func (x *SlotsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[31]
+	mi := &file_peerpb_peer_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3067,7 +3189,7 @@ func (x *SlotsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotsReply.ProtoReflect.Descriptor instead.
 func (*SlotsReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{31}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SlotsReply) GetSlots() []byte {
@@ -3129,7 +3251,7 @@ type FormerSlots struct {
 
 func (x *FormerSlots) Reset() {
 	*x = FormerSlots{}
-	mi := &file_peerpb_peer_proto_msgTypes[32]
+	mi := &file_peerpb_peer_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3141,7 +3263,7 @@ func (x *FormerSlots) String() string {
 func (*FormerSlots) ProtoMessage() {}
 
 func (x *FormerSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[32]
+	mi := &file_peerpb_peer_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3154,7 +3276,7 @@ func (x *FormerSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FormerSlots.ProtoReflect.Descriptor instead.
 func (*FormerSlots) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{32}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FormerSlots) GetSlots() []byte {
@@ -3192,7 +3314,7 @@ type CopyRequest struct {
 
 func (x *CopyRequest) Reset() {
 	*x = CopyRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[33]
+	mi := &file_peerpb_peer_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3204,7 +3326,7 @@ func (x *CopyRequest) String() string {
 func (*CopyRequest) ProtoMessage() {}
 
 func (x *CopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[33]
+	mi := &file_peerpb_peer_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3217,7 +3339,7 @@ func (x *CopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRequest.ProtoReflect.Descriptor instead.
 func (*CopyRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{33}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CopyRequest) GetMove() uint64 {
@@ -3287,7 +3409,7 @@ type CopyReply struct {
 
 func (x *CopyReply) Reset() {
 	*x = CopyReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[34]
+	mi := &file_peerpb_peer_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3299,7 +3421,7 @@ func (x *CopyReply) String() string {
 func (*CopyReply) ProtoMessage() {}
 
 func (x *CopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[34]
+	mi := &file_peerpb_peer_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3312,7 +3434,7 @@ func (x *CopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyReply.ProtoReflect.Descriptor instead.
 func (*CopyReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{34}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CopyReply) GetVersions() []*logpb.Version {
@@ -3410,7 +3532,7 @@ type MetaRequest struct {
 
 func (x *MetaRequest) Reset() {
 	*x = MetaRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[35]
+	mi := &file_peerpb_peer_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3422,7 +3544,7 @@ func (x *MetaRequest) String() string {
 func (*MetaRequest) ProtoMessage() {}
 
 func (x *MetaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[35]
+	mi := &file_peerpb_peer_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3435,7 +3557,7 @@ func (x *MetaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRequest.ProtoReflect.Descriptor instead.
 func (*MetaRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{35}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetaRequest) GetOp() isMetaRequest_Op {
@@ -3648,7 +3770,7 @@ type NodeChange struct {
 
 func (x *NodeChange) Reset() {
 	*x = NodeChange{}
-	mi := &file_peerpb_peer_proto_msgTypes[36]
+	mi := &file_peerpb_peer_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3660,7 +3782,7 @@ func (x *NodeChange) String() string {
 func (*NodeChange) ProtoMessage() {}
 
 func (x *NodeChange) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[36]
+	mi := &file_peerpb_peer_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3673,7 +3795,7 @@ func (x *NodeChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeChange.ProtoReflect.Descriptor instead.
 func (*NodeChange) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{36}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *NodeChange) GetNodes() []string {
@@ -3711,7 +3833,7 @@ type ShardChange struct {
 
 func (x *ShardChange) Reset() {
 	*x = ShardChange{}
-	mi := &file_peerpb_peer_proto_msgTypes[37]
+	mi := &file_peerpb_peer_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3723,7 +3845,7 @@ func (x *ShardChange) String() string {
 func (*ShardChange) ProtoMessage() {}
 
 func (x *ShardChange) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[37]
+	mi := &file_peerpb_peer_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3736,7 +3858,7 @@ func (x *ShardChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardChange.ProtoReflect.Descriptor instead.
 func (*ShardChange) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{37}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ShardChange) GetAdd() uint32 {
@@ -3785,7 +3907,7 @@ type CreateKeyspace struct {
 
 func (x *CreateKeyspace) Reset() {
 	*x = CreateKeyspace{}
-	mi := &file_peerpb_peer_proto_msgTypes[38]
+	mi := &file_peerpb_peer_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3797,7 +3919,7 @@ func (x *CreateKeyspace) String() string {
 func (*CreateKeyspace) ProtoMessage() {}
 
 func (x *CreateKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[38]
+	mi := &file_peerpb_peer_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3810,7 +3932,7 @@ func (x *CreateKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspace.ProtoReflect.Descriptor instead.
 func (*CreateKeyspace) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{38}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CreateKeyspace) GetName() string {
@@ -3838,7 +3960,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_peerpb_peer_proto_msgTypes[39]
+	mi := &file_peerpb_peer_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3850,7 +3972,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[39]
+	mi := &file_peerpb_peer_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3863,7 +3985,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{39}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PolicyChange) GetFrom() *kvdpb.Policy {
@@ -3909,7 +4031,7 @@ type MetaReply struct {
 
 func (x *MetaReply) Reset() {
 	*x = MetaReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[40]
+	mi := &file_peerpb_peer_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3921,7 +4043,7 @@ func (x *MetaReply) String() string {
 func (*MetaReply) ProtoMessage() {}
 
 func (x *MetaReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[40]
+	mi := &file_peerpb_peer_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3934,7 +4056,7 @@ func (x *MetaReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaReply.ProtoReflect.Descriptor instead.
 func (*MetaReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{40}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MetaReply) GetRejection() string {
@@ -4044,7 +4166,7 @@ type QuotaUsage struct {
 
 func (x *QuotaUsage) Reset() {
 	*x = QuotaUsage{}
-	mi := &file_peerpb_peer_proto_msgTypes[41]
+	mi := &file_peerpb_peer_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4056,7 +4178,7 @@ func (x *QuotaUsage) String() string {
 func (*QuotaUsage) ProtoMessage() {}
 
 func (x *QuotaUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[41]
+	mi := &file_peerpb_peer_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4069,7 +4191,7 @@ func (x *QuotaUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUsage.ProtoReflect.Descriptor instead.
 func (*QuotaUsage) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{41}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *QuotaUsage) GetQuotas() []*kvdpb.QuotaUse {
@@ -4090,7 +4212,7 @@ type AccessRequest struct {
 
 func (x *AccessRequest) Reset() {
 	*x = AccessRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[42]
+	mi := &file_peerpb_peer_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4102,7 +4224,7 @@ func (x *AccessRequest) String() string {
 func (*AccessRequest) ProtoMessage() {}
 
 func (x *AccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[42]
+	mi := &file_peerpb_peer_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4115,7 +4237,7 @@ func (x *AccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRequest.ProtoReflect.Descriptor instead.
 func (*AccessRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{42}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *AccessRequest) GetChange() *kvdpb.AccessChange {
@@ -4142,7 +4264,7 @@ type AccessReply struct {
 
 func (x *AccessReply) Reset() {
 	*x = AccessReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[43]
+	mi := &file_peerpb_peer_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4154,7 +4276,7 @@ func (x *AccessReply) String() string {
 func (*AccessReply) ProtoMessage() {}
 
 func (x *AccessReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[43]
+	mi := &file_peerpb_peer_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4167,7 +4289,7 @@ func (x *AccessReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessReply.ProtoReflect.Descriptor instead.
 func (*AccessReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{43}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *AccessReply) GetRevision() uint64 {
@@ -4194,7 +4316,7 @@ type AccessAwait struct {
 
 func (x *AccessAwait) Reset() {
 	*x = AccessAwait{}
-	mi := &file_peerpb_peer_proto_msgTypes[44]
+	mi := &file_peerpb_peer_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4206,7 +4328,7 @@ func (x *AccessAwait) String() string {
 func (*AccessAwait) ProtoMessage() {}
 
 func (x *AccessAwait) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[44]
+	mi := &file_peerpb_peer_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4219,7 +4341,7 @@ func (x *AccessAwait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessAwait.ProtoReflect.Descriptor instead.
 func (*AccessAwait) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{44}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *AccessAwait) GetRevision() uint64 {
@@ -4239,7 +4361,7 @@ type AccessFetch struct {
 
 func (x *AccessFetch) Reset() {
 	*x = AccessFetch{}
-	mi := &file_peerpb_peer_proto_msgTypes[45]
+	mi := &file_peerpb_peer_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4251,7 +4373,7 @@ func (x *AccessFetch) String() string {
 func (*AccessFetch) ProtoMessage() {}
 
 func (x *AccessFetch) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[45]
+	mi := &file_peerpb_peer_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4264,7 +4386,7 @@ func (x *AccessFetch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessFetch.ProtoReflect.Descriptor instead.
 func (*AccessFetch) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{45}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *AccessFetch) GetSince() uint64 {
@@ -4292,7 +4414,7 @@ type AccessRecords struct {
 
 func (x *AccessRecords) Reset() {
 	*x = AccessRecords{}
-	mi := &file_peerpb_peer_proto_msgTypes[46]
+	mi := &file_peerpb_peer_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4304,7 +4426,7 @@ func (x *AccessRecords) String() string {
 func (*AccessRecords) ProtoMessage() {}
 
 func (x *AccessRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[46]
+	mi := &file_peerpb_peer_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4317,7 +4439,7 @@ func (x *AccessRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecords.ProtoReflect.Descriptor instead.
 func (*AccessRecords) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{46}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *AccessRecords) GetRevision() uint64 {
@@ -4380,7 +4502,7 @@ type LeaseRegisterSlotReply struct {
 
 func (x *LeaseRegisterSlotReply) Reset() {
 	*x = LeaseRegisterSlotReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[47]
+	mi := &file_peerpb_peer_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4392,7 +4514,7 @@ func (x *LeaseRegisterSlotReply) String() string {
 func (*LeaseRegisterSlotReply) ProtoMessage() {}
 
 func (x *LeaseRegisterSlotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[47]
+	mi := &file_peerpb_peer_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4405,7 +4527,7 @@ func (x *LeaseRegisterSlotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRegisterSlotReply.ProtoReflect.Descriptor instead.
 func (*LeaseRegisterSlotReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{47}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LeaseRegisterSlotReply) GetRegistered() bool {
@@ -4431,7 +4553,7 @@ type LeaseDropReply struct {
 
 func (x *LeaseDropReply) Reset() {
 	*x = LeaseDropReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[48]
+	mi := &file_peerpb_peer_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4443,7 +4565,7 @@ func (x *LeaseDropReply) String() string {
 func (*LeaseDropReply) ProtoMessage() {}
 
 func (x *LeaseDropReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[48]
+	mi := &file_peerpb_peer_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4456,7 +4578,7 @@ func (x *LeaseDropReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDropReply.ProtoReflect.Descriptor instead.
 func (*LeaseDropReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{48}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
@@ -4479,7 +4601,7 @@ type PrepareReply struct {
 
 func (x *PrepareReply) Reset() {
 	*x = PrepareReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[49]
+	mi := &file_peerpb_peer_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4491,7 +4613,7 @@ func (x *PrepareReply) String() string {
 func (*PrepareReply) ProtoMessage() {}
 
 func (x *PrepareReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[49]
+	mi := &file_peerpb_peer_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4504,7 +4626,7 @@ func (x *PrepareReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareReply.ProtoReflect.Descriptor instead.
 func (*PrepareReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{49}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PrepareReply) GetCode() uint32 {
@@ -4553,7 +4675,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[50]
+	mi := &file_peerpb_peer_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4565,7 +4687,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[50]
+	mi := &file_peerpb_peer_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4578,7 +4700,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{50}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ResolveRequest) GetResolves() []*logpb.Resolve {
@@ -4611,7 +4733,7 @@ type ResolveReply struct {
 
 func (x *ResolveReply) Reset() {
 	*x = ResolveReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4623,7 +4745,7 @@ func (x *ResolveReply) String() string {
 func (*ResolveReply) ProtoMessage() {}
 
 func (x *ResolveReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[51]
+	mi := &file_peerpb_peer_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4636,7 +4758,7 @@ func (x *ResolveReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveReply.ProtoReflect.Descriptor instead.
 func (*ResolveReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{51}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
 }
 
 // RoundRequest carries prepares, which the participant proposes as one group.
@@ -4650,7 +4772,7 @@ type RoundRequest struct {
 
 func (x *RoundRequest) Reset() {
 	*x = RoundRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4662,7 +4784,7 @@ func (x *RoundRequest) String() string {
 func (*RoundRequest) ProtoMessage() {}
 
 func (x *RoundRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[52]
+	mi := &file_peerpb_peer_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4675,7 +4797,7 @@ func (x *RoundRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoundRequest.ProtoReflect.Descriptor instead.
 func (*RoundRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{52}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RoundRequest) GetPrepares() []byte {
@@ -4703,7 +4825,7 @@ type RoundReply struct {
 
 func (x *RoundReply) Reset() {
 	*x = RoundReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4715,7 +4837,7 @@ func (x *RoundReply) String() string {
 func (*RoundReply) ProtoMessage() {}
 
 func (x *RoundReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[53]
+	mi := &file_peerpb_peer_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4728,7 +4850,7 @@ func (x *RoundReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoundReply.ProtoReflect.Descriptor instead.
 func (*RoundReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{53}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RoundReply) GetPrepares() []*PrepareReply {
@@ -4751,7 +4873,7 @@ type TurnRequest struct {
 
 func (x *TurnRequest) Reset() {
 	*x = TurnRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4763,7 +4885,7 @@ func (x *TurnRequest) String() string {
 func (*TurnRequest) ProtoMessage() {}
 
 func (x *TurnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[54]
+	mi := &file_peerpb_peer_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4776,7 +4898,7 @@ func (x *TurnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TurnRequest.ProtoReflect.Descriptor instead.
 func (*TurnRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{54}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TurnRequest) GetLatch() uint64 {
@@ -4821,7 +4943,7 @@ type LatchAccess struct {
 
 func (x *LatchAccess) Reset() {
 	*x = LatchAccess{}
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4833,7 +4955,7 @@ func (x *LatchAccess) String() string {
 func (*LatchAccess) ProtoMessage() {}
 
 func (x *LatchAccess) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[55]
+	mi := &file_peerpb_peer_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4846,7 +4968,7 @@ func (x *LatchAccess) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatchAccess.ProtoReflect.Descriptor instead.
 func (*LatchAccess) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{55}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LatchAccess) GetKind() uint32 {
@@ -4893,7 +5015,7 @@ type TurnReply struct {
 
 func (x *TurnReply) Reset() {
 	*x = TurnReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4905,7 +5027,7 @@ func (x *TurnReply) String() string {
 func (*TurnReply) ProtoMessage() {}
 
 func (x *TurnReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[56]
+	mi := &file_peerpb_peer_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4918,7 +5040,7 @@ func (x *TurnReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TurnReply.ProtoReflect.Descriptor instead.
 func (*TurnReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{56}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TurnReply) GetGranted() bool {
@@ -4938,7 +5060,7 @@ type InquireRequest struct {
 
 func (x *InquireRequest) Reset() {
 	*x = InquireRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4950,7 +5072,7 @@ func (x *InquireRequest) String() string {
 func (*InquireRequest) ProtoMessage() {}
 
 func (x *InquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[57]
+	mi := &file_peerpb_peer_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4963,7 +5085,7 @@ func (x *InquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireRequest.ProtoReflect.Descriptor instead.
 func (*InquireRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{57}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *InquireRequest) GetIds() []*logpb.TxnID {
@@ -4987,7 +5109,7 @@ type InquireReply struct {
 
 func (x *InquireReply) Reset() {
 	*x = InquireReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4999,7 +5121,7 @@ func (x *InquireReply) String() string {
 func (*InquireReply) ProtoMessage() {}
 
 func (x *InquireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[58]
+	mi := &file_peerpb_peer_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5012,7 +5134,7 @@ func (x *InquireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InquireReply.ProtoReflect.Descriptor instead.
 func (*InquireReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *InquireReply) GetVerdicts() []*Verdict {
@@ -5058,7 +5180,7 @@ type Verdict struct {
 
 func (x *Verdict) Reset() {
 	*x = Verdict{}
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5070,7 +5192,7 @@ func (x *Verdict) String() string {
 func (*Verdict) ProtoMessage() {}
 
 func (x *Verdict) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[59]
+	mi := &file_peerpb_peer_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5083,7 +5205,7 @@ func (x *Verdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verdict.ProtoReflect.Descriptor instead.
 func (*Verdict) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Verdict) GetRunning() bool {
@@ -5128,7 +5250,7 @@ type TxnResultsRequest struct {
 
 func (x *TxnResultsRequest) Reset() {
 	*x = TxnResultsRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5140,7 +5262,7 @@ func (x *TxnResultsRequest) String() string {
 func (*TxnResultsRequest) ProtoMessage() {}
 
 func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[60]
+	mi := &file_peerpb_peer_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5275,7 @@ func (x *TxnResultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsRequest.ProtoReflect.Descriptor instead.
 func (*TxnResultsRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *TxnResultsRequest) GetRevision() uint64 {
@@ -5194,7 +5316,7 @@ type TxnResultsReply struct {
 
 func (x *TxnResultsReply) Reset() {
 	*x = TxnResultsReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5206,7 +5328,7 @@ func (x *TxnResultsReply) String() string {
 func (*TxnResultsReply) ProtoMessage() {}
 
 func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[61]
+	mi := &file_peerpb_peer_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5219,7 +5341,7 @@ func (x *TxnResultsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResultsReply.ProtoReflect.Descriptor instead.
 func (*TxnResultsReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *TxnResultsReply) GetResults() []*kvdpb.TxnResult {
@@ -5254,7 +5376,7 @@ type IntegrityRequest struct {
 
 func (x *IntegrityRequest) Reset() {
 	*x = IntegrityRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5266,7 +5388,7 @@ func (x *IntegrityRequest) String() string {
 func (*IntegrityRequest) ProtoMessage() {}
 
 func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[62]
+	mi := &file_peerpb_peer_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5279,7 +5401,7 @@ func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityRequest.ProtoReflect.Descriptor instead.
 func (*IntegrityRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *IntegrityRequest) GetShard() uint32 {
@@ -5371,7 +5493,7 @@ type OpenCopy struct {
 
 func (x *OpenCopy) Reset() {
 	*x = OpenCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5383,7 +5505,7 @@ func (x *OpenCopy) String() string {
 func (*OpenCopy) ProtoMessage() {}
 
 func (x *OpenCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[63]
+	mi := &file_peerpb_peer_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5396,7 +5518,7 @@ func (x *OpenCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenCopy.ProtoReflect.Descriptor instead.
 func (*OpenCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *OpenCopy) GetMinIndex() uint64 {
@@ -5424,7 +5546,7 @@ type ReadCopy struct {
 
 func (x *ReadCopy) Reset() {
 	*x = ReadCopy{}
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5436,7 +5558,7 @@ func (x *ReadCopy) String() string {
 func (*ReadCopy) ProtoMessage() {}
 
 func (x *ReadCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[64]
+	mi := &file_peerpb_peer_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5449,7 +5571,7 @@ func (x *ReadCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopy.ProtoReflect.Descriptor instead.
 func (*ReadCopy) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{64}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReadCopy) GetCopy() uint64 {
@@ -5478,7 +5600,7 @@ type CompareRequest struct {
 
 func (x *CompareRequest) Reset() {
 	*x = CompareRequest{}
-	mi := &file_peerpb_peer_proto_msgTypes[65]
+	mi := &file_peerpb_peer_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5490,7 +5612,7 @@ func (x *CompareRequest) String() string {
 func (*CompareRequest) ProtoMessage() {}
 
 func (x *CompareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[65]
+	mi := &file_peerpb_peer_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5503,7 +5625,7 @@ func (x *CompareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareRequest.ProtoReflect.Descriptor instead.
 func (*CompareRequest) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{65}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CompareRequest) GetRevision() uint64 {
@@ -5538,7 +5660,7 @@ type Outvoted struct {
 
 func (x *Outvoted) Reset() {
 	*x = Outvoted{}
-	mi := &file_peerpb_peer_proto_msgTypes[66]
+	mi := &file_peerpb_peer_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5550,7 +5672,7 @@ func (x *Outvoted) String() string {
 func (*Outvoted) ProtoMessage() {}
 
 func (x *Outvoted) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[66]
+	mi := &file_peerpb_peer_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5563,7 +5685,7 @@ func (x *Outvoted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outvoted.ProtoReflect.Descriptor instead.
 func (*Outvoted) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{66}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Outvoted) GetNumber() uint64 {
@@ -5603,7 +5725,7 @@ type IntegrityReply struct {
 
 func (x *IntegrityReply) Reset() {
 	*x = IntegrityReply{}
-	mi := &file_peerpb_peer_proto_msgTypes[67]
+	mi := &file_peerpb_peer_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5615,7 +5737,7 @@ func (x *IntegrityReply) String() string {
 func (*IntegrityReply) ProtoMessage() {}
 
 func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[67]
+	mi := &file_peerpb_peer_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5628,7 +5750,7 @@ func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegrityReply.ProtoReflect.Descriptor instead.
 func (*IntegrityReply) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{67}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *IntegrityReply) GetState() IntegrityReply_State {
@@ -5728,7 +5850,7 @@ type DelayReport struct {
 
 func (x *DelayReport) Reset() {
 	*x = DelayReport{}
-	mi := &file_peerpb_peer_proto_msgTypes[68]
+	mi := &file_peerpb_peer_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5740,7 +5862,7 @@ func (x *DelayReport) String() string {
 func (*DelayReport) ProtoMessage() {}
 
 func (x *DelayReport) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[68]
+	mi := &file_peerpb_peer_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5753,7 +5875,7 @@ func (x *DelayReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DelayReport.ProtoReflect.Descriptor instead.
 func (*DelayReport) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{68}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *DelayReport) GetMean() *Delays {
@@ -5795,7 +5917,7 @@ type Delays struct {
 
 func (x *Delays) Reset() {
 	*x = Delays{}
-	mi := &file_peerpb_peer_proto_msgTypes[69]
+	mi := &file_peerpb_peer_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5807,7 +5929,7 @@ func (x *Delays) String() string {
 func (*Delays) ProtoMessage() {}
 
 func (x *Delays) ProtoReflect() protoreflect.Message {
-	mi := &file_peerpb_peer_proto_msgTypes[69]
+	mi := &file_peerpb_peer_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5820,7 +5942,7 @@ func (x *Delays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delays.ProtoReflect.Descriptor instead.
 func (*Delays) Descriptor() ([]byte, []int) {
-	return file_peerpb_peer_proto_rawDescGZIP(), []int{69}
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *Delays) GetCpuWaitNs() int64 {
@@ -6005,7 +6127,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x10disk_full_reason\x18\x04 \x01(\tR\x0ediskFullReason\x12+\n" +
 	"\x11unreachable_peers\x18\x05 \x03(\tR\x10unreachablePeers\x12\x1d\n" +
 	"\n" +
-	"free_bytes\x18\x06 \x01(\x04R\tfreeBytes\"\xb2\x03\n" +
+	"free_bytes\x18\x06 \x01(\x04R\tfreeBytes\"\xc2\x04\n" +
 	"\rReplicaReport\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
@@ -6021,7 +6143,17 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	" \x03(\v2\x15.kvd.peer.v1.SlotLoadR\bhotSlots\x12\x1c\n" +
 	"\tremovable\x18\v \x01(\bR\tremovable\x129\n" +
 	"\vquota_usage\x18\f \x03(\v2\x18.kvd.peer.v1.PrefixUsageR\n" +
-	"quotaUsage\"O\n" +
+	"quotaUsage\x12>\n" +
+	"\x0fcontended_pairs\x18\x0e \x03(\v2\x15.kvd.peer.v1.SlotPairR\x0econtendedPairs\x12\x14\n" +
+	"\x05large\x18\x0f \x01(\bR\x05large\x128\n" +
+	"\vsteady_load\x18\x10 \x01(\v2\x17.kvd.peer.v1.SteadyLoadR\n" +
+	"steadyLoad\"8\n" +
+	"\bSlotPair\x12\x12\n" +
+	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x18\n" +
+	"\apartner\x18\x02 \x01(\rR\apartner\":\n" +
+	"\n" +
+	"SteadyLoad\x12,\n" +
+	"\x12multi_slot_percent\x18\x01 \x01(\rR\x10multiSlotPercent\"O\n" +
 	"\vPrefixUsage\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12\x14\n" +
@@ -6360,7 +6492,7 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
 	(IntegrityReply_State)(0),        // 1: kvd.peer.v1.IntegrityReply.State
@@ -6386,170 +6518,174 @@ var file_peerpb_peer_proto_goTypes = []any{
 	(*BootstrapPlan)(nil),            // 21: kvd.peer.v1.BootstrapPlan
 	(*NodeReport)(nil),               // 22: kvd.peer.v1.NodeReport
 	(*ReplicaReport)(nil),            // 23: kvd.peer.v1.ReplicaReport
-	(*PrefixUsage)(nil),              // 24: kvd.peer.v1.PrefixUsage
-	(*MoveReport)(nil),               // 25: kvd.peer.v1.MoveReport
-	(*SlotLoad)(nil),                 // 26: kvd.peer.v1.SlotLoad
-	(*MemberReport)(nil),             // 27: kvd.peer.v1.MemberReport
-	(*SnapshotBegin)(nil),            // 28: kvd.peer.v1.SnapshotBegin
-	(*SnapshotProgress)(nil),         // 29: kvd.peer.v1.SnapshotProgress
-	(*SnapshotResponse)(nil),         // 30: kvd.peer.v1.SnapshotResponse
-	(*ShardRequest)(nil),             // 31: kvd.peer.v1.ShardRequest
-	(*ShardReply)(nil),               // 32: kvd.peer.v1.ShardReply
-	(*SlotsReply)(nil),               // 33: kvd.peer.v1.SlotsReply
-	(*FormerSlots)(nil),              // 34: kvd.peer.v1.FormerSlots
-	(*CopyRequest)(nil),              // 35: kvd.peer.v1.CopyRequest
-	(*CopyReply)(nil),                // 36: kvd.peer.v1.CopyReply
-	(*MetaRequest)(nil),              // 37: kvd.peer.v1.MetaRequest
-	(*NodeChange)(nil),               // 38: kvd.peer.v1.NodeChange
-	(*ShardChange)(nil),              // 39: kvd.peer.v1.ShardChange
-	(*CreateKeyspace)(nil),           // 40: kvd.peer.v1.CreateKeyspace
-	(*PolicyChange)(nil),             // 41: kvd.peer.v1.PolicyChange
-	(*MetaReply)(nil),                // 42: kvd.peer.v1.MetaReply
-	(*QuotaUsage)(nil),               // 43: kvd.peer.v1.QuotaUsage
-	(*AccessRequest)(nil),            // 44: kvd.peer.v1.AccessRequest
-	(*AccessReply)(nil),              // 45: kvd.peer.v1.AccessReply
-	(*AccessAwait)(nil),              // 46: kvd.peer.v1.AccessAwait
-	(*AccessFetch)(nil),              // 47: kvd.peer.v1.AccessFetch
-	(*AccessRecords)(nil),            // 48: kvd.peer.v1.AccessRecords
-	(*LeaseRegisterSlotReply)(nil),   // 49: kvd.peer.v1.LeaseRegisterSlotReply
-	(*LeaseDropReply)(nil),           // 50: kvd.peer.v1.LeaseDropReply
-	(*PrepareReply)(nil),             // 51: kvd.peer.v1.PrepareReply
-	(*ResolveRequest)(nil),           // 52: kvd.peer.v1.ResolveRequest
-	(*ResolveReply)(nil),             // 53: kvd.peer.v1.ResolveReply
-	(*RoundRequest)(nil),             // 54: kvd.peer.v1.RoundRequest
-	(*RoundReply)(nil),               // 55: kvd.peer.v1.RoundReply
-	(*TurnRequest)(nil),              // 56: kvd.peer.v1.TurnRequest
-	(*LatchAccess)(nil),              // 57: kvd.peer.v1.LatchAccess
-	(*TurnReply)(nil),                // 58: kvd.peer.v1.TurnReply
-	(*InquireRequest)(nil),           // 59: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 60: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 61: kvd.peer.v1.Verdict
-	(*TxnResultsRequest)(nil),        // 62: kvd.peer.v1.TxnResultsRequest
-	(*TxnResultsReply)(nil),          // 63: kvd.peer.v1.TxnResultsReply
-	(*IntegrityRequest)(nil),         // 64: kvd.peer.v1.IntegrityRequest
-	(*OpenCopy)(nil),                 // 65: kvd.peer.v1.OpenCopy
-	(*ReadCopy)(nil),                 // 66: kvd.peer.v1.ReadCopy
-	(*CompareRequest)(nil),           // 67: kvd.peer.v1.CompareRequest
-	(*Outvoted)(nil),                 // 68: kvd.peer.v1.Outvoted
-	(*IntegrityReply)(nil),           // 69: kvd.peer.v1.IntegrityReply
-	(*DelayReport)(nil),              // 70: kvd.peer.v1.DelayReport
-	(*Delays)(nil),                   // 71: kvd.peer.v1.Delays
-	nil,                              // 72: kvd.peer.v1.Delays.RoundTripNsEntry
-	(*kvdpb.Node)(nil),               // 73: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 74: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 75: kvd.log.v1.Prepare
-	(*logpb.LeaseRegisterSlot)(nil),  // 76: kvd.log.v1.LeaseRegisterSlot
-	(*logpb.LeaseDrop)(nil),          // 77: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 78: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 79: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 80: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 81: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 82: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 83: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 84: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 85: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 86: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 87: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 88: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 89: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 90: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 91: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 92: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 93: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 94: kvd.log.v1.LeaseSlot
-	(*logpb.BranchRejections)(nil),   // 95: kvd.log.v1.BranchRejections
-	(*logpb.Resolve)(nil),            // 96: kvd.log.v1.Resolve
-	(*logpb.Age)(nil),                // 97: kvd.log.v1.Age
-	(*logpb.TxnID)(nil),              // 98: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 99: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 100: kvd.v1.TxnResult
+	(*SlotPair)(nil),                 // 24: kvd.peer.v1.SlotPair
+	(*SteadyLoad)(nil),               // 25: kvd.peer.v1.SteadyLoad
+	(*PrefixUsage)(nil),              // 26: kvd.peer.v1.PrefixUsage
+	(*MoveReport)(nil),               // 27: kvd.peer.v1.MoveReport
+	(*SlotLoad)(nil),                 // 28: kvd.peer.v1.SlotLoad
+	(*MemberReport)(nil),             // 29: kvd.peer.v1.MemberReport
+	(*SnapshotBegin)(nil),            // 30: kvd.peer.v1.SnapshotBegin
+	(*SnapshotProgress)(nil),         // 31: kvd.peer.v1.SnapshotProgress
+	(*SnapshotResponse)(nil),         // 32: kvd.peer.v1.SnapshotResponse
+	(*ShardRequest)(nil),             // 33: kvd.peer.v1.ShardRequest
+	(*ShardReply)(nil),               // 34: kvd.peer.v1.ShardReply
+	(*SlotsReply)(nil),               // 35: kvd.peer.v1.SlotsReply
+	(*FormerSlots)(nil),              // 36: kvd.peer.v1.FormerSlots
+	(*CopyRequest)(nil),              // 37: kvd.peer.v1.CopyRequest
+	(*CopyReply)(nil),                // 38: kvd.peer.v1.CopyReply
+	(*MetaRequest)(nil),              // 39: kvd.peer.v1.MetaRequest
+	(*NodeChange)(nil),               // 40: kvd.peer.v1.NodeChange
+	(*ShardChange)(nil),              // 41: kvd.peer.v1.ShardChange
+	(*CreateKeyspace)(nil),           // 42: kvd.peer.v1.CreateKeyspace
+	(*PolicyChange)(nil),             // 43: kvd.peer.v1.PolicyChange
+	(*MetaReply)(nil),                // 44: kvd.peer.v1.MetaReply
+	(*QuotaUsage)(nil),               // 45: kvd.peer.v1.QuotaUsage
+	(*AccessRequest)(nil),            // 46: kvd.peer.v1.AccessRequest
+	(*AccessReply)(nil),              // 47: kvd.peer.v1.AccessReply
+	(*AccessAwait)(nil),              // 48: kvd.peer.v1.AccessAwait
+	(*AccessFetch)(nil),              // 49: kvd.peer.v1.AccessFetch
+	(*AccessRecords)(nil),            // 50: kvd.peer.v1.AccessRecords
+	(*LeaseRegisterSlotReply)(nil),   // 51: kvd.peer.v1.LeaseRegisterSlotReply
+	(*LeaseDropReply)(nil),           // 52: kvd.peer.v1.LeaseDropReply
+	(*PrepareReply)(nil),             // 53: kvd.peer.v1.PrepareReply
+	(*ResolveRequest)(nil),           // 54: kvd.peer.v1.ResolveRequest
+	(*ResolveReply)(nil),             // 55: kvd.peer.v1.ResolveReply
+	(*RoundRequest)(nil),             // 56: kvd.peer.v1.RoundRequest
+	(*RoundReply)(nil),               // 57: kvd.peer.v1.RoundReply
+	(*TurnRequest)(nil),              // 58: kvd.peer.v1.TurnRequest
+	(*LatchAccess)(nil),              // 59: kvd.peer.v1.LatchAccess
+	(*TurnReply)(nil),                // 60: kvd.peer.v1.TurnReply
+	(*InquireRequest)(nil),           // 61: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 62: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 63: kvd.peer.v1.Verdict
+	(*TxnResultsRequest)(nil),        // 64: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 65: kvd.peer.v1.TxnResultsReply
+	(*IntegrityRequest)(nil),         // 66: kvd.peer.v1.IntegrityRequest
+	(*OpenCopy)(nil),                 // 67: kvd.peer.v1.OpenCopy
+	(*ReadCopy)(nil),                 // 68: kvd.peer.v1.ReadCopy
+	(*CompareRequest)(nil),           // 69: kvd.peer.v1.CompareRequest
+	(*Outvoted)(nil),                 // 70: kvd.peer.v1.Outvoted
+	(*IntegrityReply)(nil),           // 71: kvd.peer.v1.IntegrityReply
+	(*DelayReport)(nil),              // 72: kvd.peer.v1.DelayReport
+	(*Delays)(nil),                   // 73: kvd.peer.v1.Delays
+	nil,                              // 74: kvd.peer.v1.Delays.RoundTripNsEntry
+	(*kvdpb.Node)(nil),               // 75: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 76: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 77: kvd.log.v1.Prepare
+	(*logpb.LeaseRegisterSlot)(nil),  // 78: kvd.log.v1.LeaseRegisterSlot
+	(*logpb.LeaseDrop)(nil),          // 79: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 80: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 81: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 82: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 83: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 84: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 85: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 86: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 87: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 88: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 89: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 90: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 91: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 92: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 93: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 94: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 95: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 96: kvd.log.v1.LeaseSlot
+	(*logpb.BranchRejections)(nil),   // 97: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 98: kvd.log.v1.Resolve
+	(*logpb.Age)(nil),                // 99: kvd.log.v1.Age
+	(*logpb.TxnID)(nil),              // 100: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 101: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 102: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,   // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
 	6,   // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
 	13,  // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
 	15,  // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	73,  // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	75,  // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
 	21,  // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
 	20,  // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	74,  // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	76,  // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
 	23,  // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
-	27,  // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
-	25,  // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
-	26,  // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
-	24,  // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
-	75,  // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
-	52,  // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	59,  // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	62,  // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
-	76,  // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	77,  // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
-	37,  // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
-	35,  // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
-	54,  // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
-	56,  // 22: kvd.peer.v1.ShardRequest.turn:type_name -> kvd.peer.v1.TurnRequest
-	51,  // 23: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
-	53,  // 24: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	60,  // 25: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	63,  // 26: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
-	49,  // 27: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
-	50,  // 28: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
-	42,  // 29: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
-	36,  // 30: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
-	33,  // 31: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
-	55,  // 32: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
-	58,  // 33: kvd.peer.v1.ShardReply.turn:type_name -> kvd.peer.v1.TurnReply
-	34,  // 34: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
-	78,  // 35: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	79,  // 36: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
-	22,  // 37: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
-	38,  // 38: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
-	41,  // 39: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	73,  // 40: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	80,  // 41: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
-	44,  // 42: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	40,  // 43: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
-	81,  // 44: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
-	39,  // 45: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
-	82,  // 46: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
-	83,  // 47: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	83,  // 48: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	84,  // 49: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	85,  // 50: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	74,  // 51: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
-	45,  // 52: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	86,  // 53: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
-	87,  // 54: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
-	43,  // 55: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
-	88,  // 56: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
-	89,  // 57: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	90,  // 58: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	91,  // 59: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	92,  // 60: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	93,  // 61: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	94,  // 62: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
-	95,  // 63: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
-	96,  // 64: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	51,  // 65: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	97,  // 66: kvd.peer.v1.TurnRequest.age:type_name -> kvd.log.v1.Age
-	57,  // 67: kvd.peer.v1.TurnRequest.accesses:type_name -> kvd.peer.v1.LatchAccess
-	98,  // 68: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	61,  // 69: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	99,  // 70: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	100, // 71: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	65,  // 72: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
-	66,  // 73: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
-	67,  // 74: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
-	68,  // 75: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
-	1,   // 76: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
-	71,  // 77: kvd.peer.v1.DelayReport.mean:type_name -> kvd.peer.v1.Delays
-	71,  // 78: kvd.peer.v1.DelayReport.sustained:type_name -> kvd.peer.v1.Delays
-	72,  // 79: kvd.peer.v1.Delays.round_trip_ns:type_name -> kvd.peer.v1.Delays.RoundTripNsEntry
-	80,  // [80:80] is the sub-list for method output_type
-	80,  // [80:80] is the sub-list for method input_type
-	80,  // [80:80] is the sub-list for extension type_name
-	80,  // [80:80] is the sub-list for extension extendee
-	0,   // [0:80] is the sub-list for field type_name
+	29,  // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
+	27,  // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
+	28,  // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
+	26,  // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
+	24,  // 13: kvd.peer.v1.ReplicaReport.contended_pairs:type_name -> kvd.peer.v1.SlotPair
+	25,  // 14: kvd.peer.v1.ReplicaReport.steady_load:type_name -> kvd.peer.v1.SteadyLoad
+	77,  // 15: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	54,  // 16: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	61,  // 17: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	64,  // 18: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	78,  // 19: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	79,  // 20: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	39,  // 21: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
+	37,  // 22: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
+	56,  // 23: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
+	58,  // 24: kvd.peer.v1.ShardRequest.turn:type_name -> kvd.peer.v1.TurnRequest
+	53,  // 25: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
+	55,  // 26: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
+	62,  // 27: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	65,  // 28: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	51,  // 29: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
+	52,  // 30: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
+	44,  // 31: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
+	38,  // 32: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
+	35,  // 33: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
+	57,  // 34: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
+	60,  // 35: kvd.peer.v1.ShardReply.turn:type_name -> kvd.peer.v1.TurnReply
+	36,  // 36: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
+	80,  // 37: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	81,  // 38: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	22,  // 39: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
+	40,  // 40: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
+	43,  // 41: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
+	75,  // 42: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	82,  // 43: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	46,  // 44: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
+	42,  // 45: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
+	83,  // 46: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	41,  // 47: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
+	84,  // 48: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
+	85,  // 49: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	85,  // 50: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	86,  // 51: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	87,  // 52: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	76,  // 53: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	47,  // 54: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
+	88,  // 55: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
+	89,  // 56: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	45,  // 57: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
+	90,  // 58: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
+	91,  // 59: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	92,  // 60: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	93,  // 61: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	94,  // 62: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	95,  // 63: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	96,  // 64: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
+	97,  // 65: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	98,  // 66: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	53,  // 67: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	99,  // 68: kvd.peer.v1.TurnRequest.age:type_name -> kvd.log.v1.Age
+	59,  // 69: kvd.peer.v1.TurnRequest.accesses:type_name -> kvd.peer.v1.LatchAccess
+	100, // 70: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	63,  // 71: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	101, // 72: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	102, // 73: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	67,  // 74: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	68,  // 75: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	69,  // 76: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	70,  // 77: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	1,   // 78: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
+	73,  // 79: kvd.peer.v1.DelayReport.mean:type_name -> kvd.peer.v1.Delays
+	73,  // 80: kvd.peer.v1.DelayReport.sustained:type_name -> kvd.peer.v1.Delays
+	74,  // 81: kvd.peer.v1.Delays.round_trip_ns:type_name -> kvd.peer.v1.Delays.RoundTripNsEntry
+	82,  // [82:82] is the sub-list for method output_type
+	82,  // [82:82] is the sub-list for method input_type
+	82,  // [82:82] is the sub-list for extension type_name
+	82,  // [82:82] is the sub-list for extension extendee
+	0,   // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }
@@ -6557,7 +6693,7 @@ func file_peerpb_peer_proto_init() {
 	if File_peerpb_peer_proto != nil {
 		return
 	}
-	file_peerpb_peer_proto_msgTypes[29].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[31].OneofWrappers = []any{
 		(*ShardRequest_Prepare)(nil),
 		(*ShardRequest_Resolve)(nil),
 		(*ShardRequest_Inquire)(nil),
@@ -6571,7 +6707,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardRequest_Round)(nil),
 		(*ShardRequest_Turn)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[30].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[32].OneofWrappers = []any{
 		(*ShardReply_Prepare)(nil),
 		(*ShardReply_Resolve)(nil),
 		(*ShardReply_Inquire)(nil),
@@ -6584,7 +6720,7 @@ func file_peerpb_peer_proto_init() {
 		(*ShardReply_Round)(nil),
 		(*ShardReply_Turn)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[35].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[37].OneofWrappers = []any{
 		(*MetaRequest_Members)(nil),
 		(*MetaRequest_Report)(nil),
 		(*MetaRequest_FinishUpgrade)(nil),
@@ -6598,8 +6734,8 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}
-	file_peerpb_peer_proto_msgTypes[60].OneofWrappers = []any{}
-	file_peerpb_peer_proto_msgTypes[62].OneofWrappers = []any{
+	file_peerpb_peer_proto_msgTypes[62].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[64].OneofWrappers = []any{
 		(*IntegrityRequest_OpenCopy)(nil),
 		(*IntegrityRequest_ReadCopy)(nil),
 		(*IntegrityRequest_Compare)(nil),
@@ -6611,7 +6747,7 @@ func file_peerpb_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   71,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -99,3 +99,51 @@ func TestRemovalEndsAutoShards(t *testing.T) {
 		}
 	}
 }
+
+// TestSplitOnlyShard: the only shard is split if it is large, or if its leader stays busy and more leaders would help. A node
+// that may be a replacement makes no difference.
+func TestSplitOnlyShard(t *testing.T) {
+	busy := func(multiSlotShare float64, busiestSlot uint64) Group {
+		return Group{StaysBusy: true, MultiSlotShare: multiSlotShare, BusySlots: []SlotLoad{{Load: busiestSlot}}}
+	}
+	for _, c := range []struct {
+		name          string
+		report        Group
+		nodes, shards int
+		advice        string
+	}{
+		{"idle", Group{}, 3, 1, ""},
+		{"idle with spare nodes", Group{}, 6, 1, "3 of 6 nodes store no data"},
+		{"large", Group{Large: true}, 3, 4, "is large"},
+		{"large with spare nodes", Group{Large: true}, 6, 6, "is large"},
+		{"mostly single keys", busy(0.1, 10), 3, 3, "stays busy"},
+		{"one tag", busy(0, 19_000), 6, 1, "store no data"},
+		{"many transactions", busy(0.3, 10), 3, 1, ""},
+		{"many transactions while a node is replaced", busy(0.3, 10), 4, 1, "store no data"},
+		{"many transactions with spare nodes", busy(0.3, 10), 6, 6, "stays busy"},
+		{"only transactions", busy(1, 10), 6, 1, "store no data"},
+		{"only transactions with many nodes", busy(1, 10), 12, 12, "stays busy"},
+	} {
+		s := newSimulation(t, 3, 1, 3)
+		s.clusterMap.Policy = &kvdpb.Policy{AutoShards: true}
+		for i := 4; i <= c.nodes; i++ {
+			s.join(nodeName(i))
+		}
+		s.run(time.Hour)
+		s.loads = map[uint32]uint64{metaShard: 1, 1: 20_000}
+		s.reports = map[uint32]Group{1: c.report}
+
+		f := s.facts()
+		f.StableNodes = ActiveNodes(f)
+		if got := len(planFully(t, f).Shards); got != c.shards {
+			t.Errorf("%s: got %d shards, want %d", c.name, got, c.shards)
+		}
+		if got := ShardAdvice(f); !strings.Contains(got, c.advice) || (c.advice == "" && got != "") {
+			t.Errorf("%s: got the advice %q, want %q", c.name, got, c.advice)
+		}
+		s.clusterMap.Policy = nil
+		if got := len(planFully(t, s.facts()).Shards); got != 1 {
+			t.Errorf("%s: got %d shards without the policy, want 1", c.name, got)
+		}
+	}
+}

@@ -41,6 +41,9 @@ func (c *cluster) mayStartMove(t transfer, running []*kvdpb.Move) bool {
 	if !c.policyAllows(len(running)) || slices.ContainsFunc(running, t.sharesShard) {
 		return false
 	}
+	if t.gathers() { // a few slots keep no node busy
+		return true
+	}
 
 	moves := make(map[string]int)
 	for _, m := range running {

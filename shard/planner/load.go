@@ -115,35 +115,38 @@ func isChainWorthMoving(chain []leaderMove) bool {
 	return gain >= 2*heaviest*heaviest
 }
 
-// relieveHotShard moves slots from a hot shard to the one with the least load. It does so only after shards were
-// added, removed or rebalanced, so that no slot moves unless the operator or the policy has asked for it.
+// relieveHotShard moves slots from a hot shard to the one with the least load. It does so only once slots have
+// moved for another reason, or an operator has rebalanced them.
 func (c *cluster) relieveHotShard() bool {
 	slotsMoving := c.slots.targets != nil || len(c.slots.moves) > 0
 	if c.slots.owners == nil || slotsMoving || c.facts.Map.GetPolicy().GetPaused() {
 		return false
 	}
 	for _, s := range c.hotShards() {
-		if c.isLoadSettled(s) && c.offload(s) {
+		if c.isLoadSettled(s) && c.offload(s, kvdpb.MoveCause_MOVE_CAUSE_HOT_SHARD) {
 			return true
 		}
 	}
 	return false
 }
 
-// hotShards returns the shards with at least minHotLoad, and more than twice the average load of the others, the busiest
-// first. It returns none while the load of any shard is unknown.
+// isHot reports whether a shard would be hot with a load: that is at least minHotLoad, and more than twice the average of
+// the other shards.
+func (c *cluster) isHot(s *shard, load float64) bool {
+	othersLoad := -s.load
+	for _, other := range c.shards[1:] {
+		othersLoad += other.load
+	}
+	return load >= minHotLoad && load*float64(len(c.shards)-2) > 2*othersLoad
+}
+
+// hotShards returns the hot shards, the busiest first. It returns none while the load of any shard is unknown.
 func (c *cluster) hotShards() (hot []*shard) {
-	sum := 0.0
-	others := float64(len(c.shards) - 2)
 	for _, s := range c.shards[1:] {
 		if s.group == nil || s.group.Load == 0 {
 			return nil
 		}
-		sum += s.load
-	}
-
-	for _, s := range c.shards[1:] {
-		if s.load >= minHotLoad && s.load*others > 2*(sum-s.load) {
+		if s.load >= minHotLoad && c.isHot(s, s.load) { // the first test saves a sum for each idle shard
 			hot = append(hot, s)
 		}
 	}
@@ -167,7 +170,7 @@ func (s *shard) dominantSlot() *SlotLoad {
 
 // offload moves slots from a busy shard to the one with the least load, so that both have about the same load. It
 // returns false if that would gain too little.
-func (c *cluster) offload(busy *shard) bool {
+func (c *cluster) offload(busy *shard, cause kvdpb.MoveCause) bool {
 	var to *shard
 	for _, s := range c.shards[1:] {
 		eligible := s != busy && !s.leaving && s.group != nil && c.isLoadSettled(s)
@@ -178,7 +181,7 @@ func (c *cluster) offload(busy *shard) bool {
 			to = s
 		}
 	}
-	if to == nil || busy.leaving || busy.dominantSlot() != nil {
+	if to == nil || busy.leaving || busy.dominantSlot() != nil || c.slots.gatheredLoad(busy) > busy.load/2 {
 		return false
 	}
 
@@ -188,7 +191,7 @@ func (c *cluster) offload(busy *shard) bool {
 	}
 
 	for _, slotID := range picked {
-		c.slots.setTarget(slotID, to.id)
+		c.slots.setTarget(slotID, to.id, cause)
 	}
 	busy.load -= load
 	to.load += load
@@ -197,7 +200,7 @@ func (c *cluster) offload(busy *shard) bool {
 }
 
 // pickSlots picks slots of a shard whose load adds up to the wanted load, or a little less. It takes the busiest first,
-// because fewer slots have less data to copy.
+// because fewer slots have less data to copy. It takes no gathered slots.
 func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load float64) {
 	loads := make(map[uint16]float64)
 	rest := s.load
@@ -222,6 +225,7 @@ func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load floa
 		}
 	}
 
+	kept = slices.DeleteFunc(kept, p.gatheredSlots().Has)
 	slices.SortStableFunc(kept, func(a, b uint16) int { return cmp.Compare(loads[b], loads[a]) })
 	for _, slotID := range kept {
 		if load+loads[slotID] <= want {
@@ -284,7 +288,7 @@ func (c *cluster) rebalance() error {
 // offloadFirst offloads the first of the shards that can be relieved, and reports whether there was one.
 func (c *cluster) offloadFirst(shards []*shard) bool {
 	for _, s := range shards {
-		if s.group != nil && c.offload(s) {
+		if s.group != nil && c.offload(s, kvdpb.MoveCause_MOVE_CAUSE_REBALANCE) {
 			return true
 		}
 	}
@@ -309,12 +313,7 @@ func (c *cluster) loadAdvice() (advice []*kvdpb.OpenWork) {
 			continue
 		}
 
-		advice = append(advice, &kvdpb.OpenWork{
-			Shard: s.id,
-			Slots: 1, // see IsAdvice
-			Doing: waiting,
-			Why:   why,
-		})
+		advice = append(advice, newAdvice(s, why))
 	}
 	return advice
 }
@@ -324,6 +323,15 @@ const (
 	rebalanceAdvice = "it has far more load than the other shards. Run `kvctl rebalance`"
 )
 
+func newAdvice(s *shard, text string) *kvdpb.OpenWork {
+	return &kvdpb.OpenWork{
+		Shard: s.id,
+		Slots: 1, // see IsAdvice
+		Doing: waiting,
+		Why:   text,
+	}
+}
+
 // IsAdvice reports whether an entry is advice for operators, not work that the cluster will do. Such entries have
 // slots, but no shard that gets them.
 func IsAdvice(w *kvdpb.OpenWork) bool { return w.Slots > 0 && w.ToShard == 0 }
@@ -331,7 +339,7 @@ func IsAdvice(w *kvdpb.OpenWork) bool { return w.Slots > 0 && w.ToShard == 0 }
 // HideKeys redacts key names in open work, for callers without permission to see them.
 func HideKeys(open []*kvdpb.OpenWork) {
 	for _, w := range open {
-		if IsAdvice(w) && w.Why != rebalanceAdvice {
+		if IsAdvice(w) && w.Why != rebalanceAdvice && w.Why != noCapacityAdvice {
 			w.Why = fmt.Sprintf(oneKeyAdvice, "one key or {tag} (visible to operators)")
 		}
 	}

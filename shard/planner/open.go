@@ -49,7 +49,7 @@ func AllOpenWork(f Facts) []*kvdpb.OpenWork {
 	_, open := Plan(f)
 	for _, w := range open {
 		same := func(b *kvdpb.OpenWork) bool {
-			return b.Shard == w.Shard && b.From == w.From && b.To == w.To && b.ToShard == w.ToShard
+			return b.Shard == w.Shard && b.From == w.From && b.To == w.To && b.ToShard == w.ToShard && b.Cause == w.Cause
 		}
 		if i := slices.IndexFunc(begun, same); i >= 0 {
 			w.Doing = begun[i].Doing
@@ -68,7 +68,7 @@ func (c *cluster) openWork() (work []*kvdpb.OpenWork) {
 		work = append(work, c.openMembers(s)...)
 	}
 	work = append(work, c.openMoves()...)
-	return append(work, c.loadAdvice()...)
+	return slices.Concat(work, c.loadAdvice(), c.gatherAdvice())
 }
 
 // openMembers returns the open work on a shard's replicas.

@@ -51,7 +51,7 @@ func (c *cluster) currentShares() (shares []*share, unassigned []uint16) {
 	var settled, pending []uint16
 	for slotID := range uint16(slot.Count) {
 		if byID[c.slots.plannedOwner(slotID)] == nil {
-			c.slots.setTarget(slotID, c.slots.owners[slotID])
+			c.slots.setTarget(slotID, c.slots.owners[slotID], kvdpb.MoveCause_MOVE_CAUSE_UNSPECIFIED)
 		}
 		switch id := c.slots.plannedOwner(slotID); {
 		case byID[id] == nil:
@@ -70,6 +70,14 @@ func (c *cluster) currentShares() (shares []*share, unassigned []uint16) {
 		sh := byID[c.slots.plannedOwner(slotID)]
 		sh.slots = append(sh.slots, slotID)
 	}
+
+	// Gathered slots are given up last, and side by side, so that they stay together.
+	gathered := c.slots.gatheredSlots()
+	gatheredFirst := func(a, b uint16) int { return compareBool(gathered.Has(b), gathered.Has(a)) }
+	for _, sh := range shares {
+		slices.SortStableFunc(sh.slots, gatheredFirst)
+	}
+	slices.SortStableFunc(unassigned, gatheredFirst)
 	return shares, unassigned
 }
 
@@ -85,7 +93,7 @@ func toleratedCounts(n int) (low, high int) {
 //
 // If some shards have hot slots, the counts are uneven on purpose. They are not corrected then, and these shards get no
 // slots.
-func (c *cluster) reshard(added []uint32) {
+func (c *cluster) reshard(added []uint32, cause kvdpb.MoveCause) {
 	shares, unassigned := c.currentShares()
 	hot := c.shardsWithHotSlots()
 	low, high := toleratedCounts(len(shares))
@@ -118,7 +126,7 @@ func (c *cluster) reshard(added []uint32) {
 		}
 	}
 
-	c.distribute(shares, unassigned)
+	c.distribute(shares, unassigned, cause)
 }
 
 // shardsWithHotSlots returns the busy shards whose load per slot is far above the average. A shard that offload has
@@ -146,7 +154,7 @@ func (c *cluster) equalizeSlots() {
 	low, high := toleratedCounts(len(shares))
 	outOfRange := func(sh *share) bool { return len(sh.slots) < low || len(sh.slots) > high }
 	if slices.ContainsFunc(shares, outOfRange) {
-		c.distribute(shares, unassigned)
+		c.distribute(shares, unassigned, kvdpb.MoveCause_MOVE_CAUSE_REBALANCE)
 	}
 }
 
@@ -166,7 +174,7 @@ func FillEmptyShards(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 			sh.maxSlots = sh.minSlots
 		}
 	}
-	c.distribute(shares, unassigned)
+	c.distribute(shares, unassigned, kvdpb.MoveCause_MOVE_CAUSE_SHARD_ADDED)
 	return c.toMap()
 }
 
@@ -174,7 +182,7 @@ func FillEmptyShards(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 //
 // It pairs donors and recipients sequentially, so there are fewer transfers than shards involved. That matters because
 // each move scans the whole source shard and changes the cluster map.
-func (c *cluster) distribute(shares []*share, spare []uint16) {
+func (c *cluster) distribute(shares []*share, spare []uint16, cause kvdpb.MoveCause) {
 	// Find the highest common count (level) that fits once it is clamped to each share's limits.
 	countAt := func(sh *share, level int) int { return min(max(level, sh.minSlots), sh.maxSlots) }
 	totalAt := func(level int) (n int) {
@@ -203,7 +211,7 @@ func (c *cluster) distribute(shares []*share, spare []uint16) {
 	slices.SortStableFunc(spare, func(a, b uint16) int { return cmp.Compare(c.slots.owners[a], c.slots.owners[b]) })
 	for i, sh := range shares {
 		for _, slotID := range spare[:missing[i]] {
-			c.slots.setTarget(slotID, sh.shard.id)
+			c.slots.setTarget(slotID, sh.shard.id, cause)
 		}
 		spare = spare[missing[i]:]
 	}

@@ -36,6 +36,7 @@ type simulation struct {
 	now             time.Time
 	sizes           map[uint32]uint64 // sizes of shards, if not shardSize
 	loads           map[uint32]uint64 // loads of shards
+	reports         map[uint32]Group  // further reports of leaders: busy slots, contention, and whether they have outgrown one shard
 	mayLoseMajority bool              // shards may have lost their majority, so some checks do not apply
 	removedReplicas map[string]bool   // replicas removed since the last event, as "shard node"; they must not return
 	resized         time.Time         // time at which slots last moved, or a shard was removed
@@ -157,6 +158,9 @@ func (s *simulation) facts() Facts {
 		if s.ensureLeader(g) {
 			group := s.slots.report(*s.updateFollowers(g))
 			group.Load = s.loads[id]
+			extra := s.reports[id]
+			group.BusySlots, group.ContendedPairs = extra.BusySlots, extra.ContendedPairs
+			group.Large, group.StaysBusy, group.MultiSlotShare = extra.Large, extra.StaysBusy, extra.MultiSlotShare
 			f.Groups[id] = group
 		}
 	}

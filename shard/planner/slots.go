@@ -2,11 +2,9 @@ package planner
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/ring"
 )
@@ -41,8 +39,10 @@ func SlotOwners(m *kvdpb.ClusterMap) *[slot.Count]uint32 {
 
 // slotPlan is the part of the cluster map that says where slots are, and where they should go.
 type slotPlan struct {
-	owners     []uint32 // by slot; nil until shards are first added, removed or rebalanced
-	targets    []uint32 // by slot: the shard that should get it, 0 if it stays; nil if all stay
+	owners     []uint32          // by slot; nil until shards are first added, removed or rebalanced
+	targets    []uint32          // by slot: the shard that should get it, 0 if it stays; nil if all stay
+	causes     []kvdpb.MoveCause // by slot: why it has its target; nil if targets is
+	gathered   []uint32          // see kvdpb.ClusterMap.Gathered
 	moves      []*kvdpb.Move
 	lastMove   uint64 // highest id that any move was given
 	changed    bool
@@ -50,13 +50,13 @@ type slotPlan struct {
 }
 
 func readSlotPlan(m *kvdpb.ClusterMap) slotPlan {
-	p := slotPlan{moves: m.Moves, lastMove: m.LastMove}
+	p := slotPlan{gathered: m.Gathered, moves: m.Moves, lastMove: m.LastMove}
 	if len(m.Owners) != slot.Count {
 		return p
 	}
 	p.owners = m.Owners
 	for _, o := range m.Overrides {
-		p.setTarget(uint16(o.GetSlot()%slot.Count), o.GetShard())
+		p.setTarget(uint16(o.GetSlot()%slot.Count), o.GetShard(), o.GetCause())
 	}
 	p.changed = false
 	return p
@@ -71,7 +71,7 @@ func (c *cluster) storeOwners() {
 }
 
 // setTarget sets the shard that should get a slot.
-func (p *slotPlan) setTarget(slotID uint16, shard uint32) {
+func (p *slotPlan) setTarget(slotID uint16, shard uint32, cause kvdpb.MoveCause) {
 	if shard == p.owners[slotID] {
 		shard = 0
 	}
@@ -80,11 +80,13 @@ func (p *slotPlan) setTarget(slotID uint16, shard uint32) {
 			return
 		}
 		p.targets = make([]uint32, slot.Count)
+		p.causes = make([]kvdpb.MoveCause, slot.Count)
 	}
-	if p.targets[slotID] != shard {
+	if p.targets[slotID] != shard || p.causes[slotID] != cause {
 		p.changed = true
 	}
 	p.targets[slotID] = shard
+	p.causes[slotID] = cause
 }
 
 // plannedOwner returns the shard that will own a slot once all transfers are done.
@@ -107,12 +109,13 @@ func (p *slotPlan) movingSlots() *slot.Set {
 // writeTo stores the plan in a map.
 func (p *slotPlan) writeTo(m *kvdpb.ClusterMap) {
 	m.Owners = p.owners
+	m.Gathered = p.gathered
 	m.Moves = p.moves
 	m.LastMove = p.lastMove
 	m.Overrides = nil
 	for slotID, shard := range p.targets {
 		if shard != 0 && shard != p.owners[slotID] {
-			m.Overrides = append(m.Overrides, &kvdpb.SlotOverride{Slot: uint32(slotID), Shard: shard})
+			m.Overrides = append(m.Overrides, &kvdpb.SlotOverride{Slot: uint32(slotID), Shard: shard, Cause: p.causes[slotID]})
 		}
 	}
 }
@@ -282,58 +285,6 @@ func slotsOfMove(m *kvdpb.Move) *slot.Set {
 	return set
 }
 
-// transfer is a set of slots that one shard should give to another.
-type transfer struct {
-	from, to *shard
-	slots    *slot.Set
-}
-
-// pendingTransfers returns the transfers for which the map has no move yet. Those from shards that are being removed
-// come first, then those with the most slots.
-func (c *cluster) pendingTransfers() []transfer {
-	if c.slots.targets == nil {
-		return nil
-	}
-
-	moving := c.slots.movingSlots()
-	byID := make(map[uint32]*shard, len(c.shards))
-	for _, s := range c.shards[1:] {
-		byID[s.id] = s
-	}
-
-	var transfers []transfer
-	slots := make(map[[2]uint32]*slot.Set) // by the ids of both shards; nil if one of them does not exist
-	for i, to := range c.slots.targets {
-		from := c.slots.owners[i]
-		slotID := uint16(i)
-		if to == 0 || from == to || moving.Has(slotID) {
-			continue
-		}
-
-		pair := [2]uint32{from, to}
-		set, ok := slots[pair]
-		if !ok {
-			if byID[from] != nil && byID[to] != nil {
-				set = new(slot.Set)
-				transfers = append(transfers, transfer{byID[from], byID[to], set})
-			}
-			slots[pair] = set
-		}
-		if set != nil {
-			set.Add(slotID)
-		}
-	}
-
-	slices.SortFunc(transfers, func(a, b transfer) int {
-		return cmp.Or(
-			compareBool(b.from.leaving, a.from.leaving),
-			cmp.Compare(b.slots.Len(), a.slots.Len()),
-			cmp.Compare(a.from.id, b.from.id),
-			cmp.Compare(a.to.id, b.to.id))
-	})
-	return transfers
-}
-
 // growingShards returns the shards that will get more slots than they have now.
 func (p *slotPlan) growingShards() (ids []uint32) {
 	incoming := slot.CountByShard(p.targets)
@@ -353,166 +304,4 @@ func (p *slotPlan) slotCount(id uint32) int {
 		p.slotCounts = slot.CountByShard(p.owners)
 	}
 	return p.slotCounts[id]
-}
-
-// sharesShard reports whether a move involves one of the two shards.
-func (t *transfer) sharesShard(m *kvdpb.Move) bool {
-	shards := []uint32{t.from.id, t.to.id}
-	return slices.Contains(shards, m.GetFrom()) || slices.Contains(shards, m.GetTo())
-}
-
-// mayPreempt reports whether a transfer may replace a move whose handover is blocked. The move restarts later. The
-// transfer must have more slots than remain in the move, or two moves could preempt each other forever.
-func (c *cluster) mayPreempt(m *kvdpb.Move, t transfer) bool {
-	r := c.progressOf(m)
-	if r == nil || r.Doing != HandoverBlocked {
-		return false
-	}
-	// A new owner without a layout must not lose its move; see isObsolete.
-	hasLayout := slices.ContainsFunc(c.shards, func(s *shard) bool { return s.id == m.GetTo() && s.layoutRevision > 0 })
-	if !hasLayout {
-		return false
-	}
-
-	remaining := 0
-	for slotID := range slotsOfMove(m).All() {
-		if c.slots.owners[slotID] == m.GetFrom() {
-			remaining++
-		}
-	}
-	return t.slots.Len() > remaining
-}
-
-// startMove starts the next transfer that is possible, by adding a move to the map.
-func (c *cluster) startMove() bool {
-	for _, t := range c.pendingTransfers() {
-		if c.whyBlocked(t) != "" {
-			continue
-		}
-
-		// Any move that shares a shard with the transfer is preemptible, or the transfer would be blocked.
-		c.slots.moves = slices.DeleteFunc(slices.Clone(c.slots.moves), t.sharesShard)
-		c.slots.lastMove++
-		c.slots.moves = append(c.slots.moves, &kvdpb.Move{
-			Id:    c.slots.lastMove,
-			From:  t.from.id,
-			To:    t.to.id,
-			Slots: t.slots[:],
-		})
-		c.slots.changed = true
-		return true
-	}
-	return false
-}
-
-// whyBlocked returns the reason why a transfer cannot start now, or "". The new owner needs all its replicas, and both
-// shards must be able to lose a voter.
-func (c *cluster) whyBlocked(t transfer) string {
-	if c.facts.Map.GetPolicy().GetPaused() {
-		return pausedReason
-	}
-
-	for _, s := range []*shard{t.from, t.to} {
-		switch {
-		case s.group == nil:
-			return fmt.Sprintf("shard %d has no leader yet", s.id)
-		case s == t.to && s.settled() && len(s.stayingMembers()) < c.wantedReplicas:
-			return fmt.Sprintf("shard %d is waiting for its replicas: %s", s.id, c.whyNoNewReplica(s))
-		case s == t.to && !s.settled():
-			return fmt.Sprintf("shard %d is waiting for its replicas", s.id)
-		}
-		if spare, ok := SpareVoters(c.facts.Map, *s.group); ok && spare == 0 {
-			return fmt.Sprintf("shard %d would lose quorum if one more node failed. "+
-				"Bring its unreachable nodes back, or wait for new replicas", s.id)
-		}
-	}
-
-	others := slices.DeleteFunc(slices.Clone(c.slots.moves), func(m *kvdpb.Move) bool { return c.mayPreempt(m, t) })
-	if !c.mayStartMove(t, others) {
-		return "queued behind other slot moves"
-	}
-	return c.whyNoSpace(t)
-}
-
-// whyNoSpace returns a reason that names the disk which has too little space for a transfer, or "". Slots need the
-// space even on a node that has them already, because the old owner keeps its copy for a while. Space that other moves
-// will need is reserved for them.
-func (c *cluster) whyNoSpace(t transfer) string {
-	for _, name := range c.nodesOf(t.to.id) {
-		if n := c.byName[name]; n != nil && !n.hasSpaceFor(c.estimateBytes(t.from.id, t.slots.Len())) {
-			return fmt.Sprintf("the disk on %s has no space for the slots: add space, or add a node", name)
-		}
-	}
-	return ""
-}
-
-// estimateBytes estimates the size of n slots of a shard.
-func (c *cluster) estimateBytes(id uint32, n int) uint64 {
-	leader := c.facts.Groups[id].Leader.Node
-	shardBytes := c.facts.Nodes[leader].Replicas[id]
-	bytesPerSlot := shardBytes / uint64(max(c.slots.slotCount(id), 1))
-	return bytesPerSlot * uint64(n)
-}
-
-// openRemovals returns the open work on shards that have no slots left and wait to be removed.
-func (c *cluster) openRemovals() (open []*kvdpb.OpenWork) {
-	for _, s := range c.shards {
-		if s.group != nil && c.isDrained(s) {
-			w := &kvdpb.OpenWork{
-				Shard: s.id,
-				Doing: waiting,
-				Why:   "it has no slots left and will be removed once clients can no longer retry old requests on it",
-			}
-			if s.layoutRevision > 0 { // revision at which the last slots left
-				age := c.facts.Now.Sub(revision.Time(s.layoutRevision))
-				w.SinceMs = uint64(max(age, 0).Milliseconds())
-			}
-			open = append(open, w)
-		}
-	}
-	return open
-}
-
-// openMoves returns the open work on slots, and on shards that are being removed.
-func (c *cluster) openMoves() []*kvdpb.OpenWork {
-	open := c.openRemovals()
-	if len(c.slots.moves) == 0 && c.slots.targets == nil {
-		return open
-	}
-
-	addWork := func(from, to uint32, n int) *kvdpb.OpenWork {
-		w := &kvdpb.OpenWork{
-			Shard:   from,
-			ToShard: to,
-			Slots:   uint32(n),
-			Doing:   beginning,
-			Of:      c.estimateBytes(from, n),
-		}
-		open = append(open, w)
-		return w
-	}
-
-	for _, m := range c.slots.moves {
-		w := addWork(m.GetFrom(), m.GetTo(), slotsOfMove(m).Len())
-		if _, hasLeader := c.facts.Groups[m.GetTo()]; !hasLeader {
-			w.Doing = waiting
-			w.Why = fmt.Sprintf("shard %d has no leader", m.GetTo())
-		}
-		if r := c.progressOf(m); r != nil {
-			w.Doing = r.Doing
-			w.Why = r.Why
-			w.Copied = r.CopiedBytes
-			w.Of = cmp.Or(r.TotalBytes, w.Of)
-			if w.Doing == HandoverBlocked {
-				w.Doing = waiting
-			}
-		}
-	}
-
-	for _, t := range c.pendingTransfers() {
-		w := addWork(t.from.id, t.to.id, t.slots.Len())
-		w.Doing = waiting
-		w.Why = cmp.Or(c.whyBlocked(t), "queued behind other slot moves")
-	}
-	return open
 }

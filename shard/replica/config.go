@@ -31,6 +31,7 @@ type Config struct {
 	Retention             Retention
 	MinFileBytesToRewrite int64          // see store.Config; 0 selects the store's default
 	ShrinkLimits          shrink.Divisor // for tests
+	FixedSlots            bool           // for tests: report no contention
 
 	// Raft.
 	Transport  *transport.Transport

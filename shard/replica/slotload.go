@@ -39,6 +39,7 @@ const (
 type slotLoad struct {
 	total     atomic.Uint64
 	commands  atomic.Uint64 // the part of total that is not reads
+	multiSlot atomic.Uint64 // the commands with keys in several slots, while slots is set
 	slots     atomic.Pointer[slotCounters]
 	wantedTag atomic.Uint32          // 1 + the slot whose tag should be captured, or 0 for none
 	tag       atomic.Pointer[[]byte] // the tag, once a key of that slot was counted
@@ -54,6 +55,7 @@ type slotLoad struct {
 	busySlots     []*peerpb.SlotLoad
 	busiestTag    []byte // most frequent tag in the busiest slot
 	tagLead       int    // its lead over the other tags; see vote
+	streak        busyStreak
 }
 
 // slotCounters count commands and reads by slot. The last counter is for those without a single key.
@@ -90,31 +92,51 @@ func (l *slotLoad) countCommands(commands []*logpb.Command) {
 		case *logpb.Command_Take:
 			l.countKey(counters, op.Take.Prefix)
 		case *logpb.Command_Txn:
-			// A transaction is one command, so attribute it to its first put.
-			if i := slices.IndexFunc(op.Txn.Then, func(w *logpb.Write) bool { return w.GetPut() != nil }); i >= 0 {
-				l.countKey(counters, op.Txn.Then[i].GetPut().Key)
-			} else {
-				counters[slot.Count].Add(1)
-			}
+			l.countTxn(counters, op.Txn)
 		default:
 			counters[slot.Count].Add(1)
 		}
 	}
 }
 
-func (l *slotLoad) countKey(slots *slotCounters, key []byte) {
+// countTxn attributes a transaction, which is one command, to its first write.
+func (l *slotLoad) countTxn(counters *slotCounters, txn *logpb.Txn) {
+	home := uint16(slot.Count)
+	isMultiSlot := false
+	for w := range txn.Writes() {
+		key, _, _ := w.Span()
+		if home == slot.Count {
+			home = l.countKey(counters, key)
+		} else if slot.Of(key) != home {
+			isMultiSlot = true
+			break
+		}
+	}
+
+	isElsewhere := func(c *logpb.Compare) bool { return slot.Of(c.Key) != home }
+	switch {
+	case home == slot.Count:
+		counters[slot.Count].Add(1)
+	case isMultiSlot || slices.ContainsFunc(txn.Compares, isElsewhere):
+		l.multiSlot.Add(1)
+	}
+}
+
+// countKey counts a command or read, and returns its slot.
+func (l *slotLoad) countKey(slots *slotCounters, key []byte) uint16 {
 	slotID := slot.Of(key)
 	slots[slotID].Add(1)
 
 	wanted := uint32(slotID) + 1
 	if l.wantedTag.Load() != wanted {
-		return
+		return slotID
 	}
 	if claimed := l.wantedTag.CompareAndSwap(wanted, 0); claimed {
 		tag := slot.Tag(key)
 		tag = bytes.Clone(tag[:min(len(tag), maxTag)]) // the caller may reuse the key's memory
 		l.tag.Store(&tag)
 	}
+	return slotID
 }
 
 // sample returns the load to report for a replica that leads. Call it about once a second. Small changes of the load
@@ -134,6 +156,7 @@ func (l *slotLoad) sample(leadership *Leadership, owns func(uint16) bool) (load 
 		l.reported = 0
 		l.busySlots = nil
 		l.slots.Store(nil)
+		l.streak = busyStreak{}
 	}
 
 	elapsed := now.Sub(l.sampledAt)
@@ -169,6 +192,16 @@ func (l *slotLoad) perSecond() float64 {
 		return 0
 	}
 	return l.rate
+}
+
+// steadyLoad returns nil unless the leader has been busy for minutes. Call it after sample. keys counts the shard's keys.
+func (l *slotLoad) steadyLoad(keys func() uint64) *peerpb.SteadyLoad {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.leadership != nil && time.Since(l.streak.last.at) >= loadWindow {
+		l.streak.add(loadCounts{at: time.Now(), requests: l.total.Load(), multiSlot: l.multiSlot.Load(), keys: keys()})
+	}
+	return l.streak.steady
 }
 
 // findBusySlots updates the busiest slots once in a loadWindow, and the most frequent tag of the first one.

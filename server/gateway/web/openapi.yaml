@@ -1229,6 +1229,7 @@ components:
               doing: {type: string}
               since_ms: {type: integer, format: int64}
               why: {type: string}
+              cause: {type: string, description: Why the slots move}
               copied: {type: integer, format: int64}
               of: {type: integer, format: int64}
         policy:
@@ -1240,7 +1241,7 @@ components:
             paused: {type: boolean}
             paused_ms: {type: integer, format: int64}
             join: {type: string, enum: [open, ask]}
-            auto_shards: {type: boolean, description: The cluster adds shards until each node can lead one}
+            auto_shards: {type: boolean, description: The cluster adds shards when more would help}
     Values: {type: array, items: {type: [number, "null"]}, description: "Samples, oldest first. A missing sample is null"}
     Hour:
       type: object

@@ -37,6 +37,15 @@ func TestOutcomeSlotOfRanges(t *testing.T) {
 	if got, ok := homeOn(3, allSlots); !ok || m.Owners[got] != 3 { // as clients of the first release send it
 		t.Errorf("shard 3 decides, and it is remembered in slot %d, which shard %d has", got, m.Owners[got])
 	}
+	m.LayoutRevisionSum = 1
+	if _, ok := homeOn(3, allSlots); !ok {
+		t.Error("slots have moved, and shard 3 rejects a request without an identity, which no retry looks for")
+	}
+	allSlots.Attempt = new(kvdpb.Attempt)
+	if _, ok := homeOn(3, allSlots); ok {
+		t.Error("slots have moved, and shard 3 accepts a request whose outcome may have moved too")
+	}
+	m.LayoutRevisionSum = 0
 	allSlots.Header = &kvdpb.Header{Cluster: 1}
 	if got, ok := homeOn(3, allSlots); ok {
 		t.Errorf("slot 0 has moved, and shard 3 remembers in slot %d what its next owner may have executed", got)

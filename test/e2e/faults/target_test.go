@@ -112,7 +112,7 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		Shards:    shardCount,
 		Dir:       logs,
 		Args:      args,
-		Faults:    &cluster.Faults{LogEntries: logEntries},
+		Faults:    &cluster.Faults{LogEntries: logEntries, Gathers: s.releasedProgram != ""},
 		Etcd:      true,
 		Consul:    s.releasedProgram != "",
 		ZooKeeper: s.releasedProgram != "",

@@ -35,6 +35,8 @@ const WaitTimeout = 5 * time.Minute
 type Options struct {
 	Nodes  int
 	Shards int
+	// DefaultShards starts the nodes without a number of shards, and Shards is ignored.
+	DefaultShards bool
 	// The last Joiners nodes do not belong to the first members. They join when they are started.
 	Joiners int
 	// Args are added to each node's command line.
@@ -245,7 +247,9 @@ func (c *Cluster) Command(i int, extra ...string) *exec.Cmd {
 		"start", "--name", n.Name, "--data-dir", n.DataDir,
 		"--listen-client", n.ClientAddr, "--listen-peer", n.PeerAddr, "--listen-http", n.HTTPAddr,
 		"--initial-cluster", strings.Join(initial, ","),
-		"--shards", fmt.Sprint(c.options.Shards),
+	}
+	if !c.options.DefaultShards {
+		args = append(args, "--shards", fmt.Sprint(c.options.Shards))
 	}
 	if n.TLSDir != "" {
 		args = append(args, "--tls-dir", n.TLSDir)

@@ -20,12 +20,15 @@ const (
 	envClock      = "FAULTS_CLOCK"
 	envLogEntries = "FAULTS_LOG_ENTRIES"
 	envControl    = "FAULTS_CONTROL"
+	envFixedSlots = "FAULTS_FIXED_SLOTS"
 )
 
 // Faults makes the nodes run a kvd with support for fault injection.
 type Faults struct {
 	// LogEntries is how many log entries a shard keeps for followers that were down; 0: the default.
 	LogEntries int
+	// Gathers lets the planner gather contended slots. Without it, transactions keep crossing shards.
+	Gathers bool
 }
 
 // env returns the environment variables that enable faults in a node.
@@ -41,6 +44,9 @@ func (n *Node) env(f *Faults) []string {
 	}
 	if f.LogEntries > 0 {
 		env = append(env, fmt.Sprint(envLogEntries, "=", f.LogEntries))
+	}
+	if !f.Gathers {
+		env = append(env, envFixedSlots+"=1")
 	}
 	return env
 }

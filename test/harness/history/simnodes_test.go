@@ -5,4 +5,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-func init() { sim.Register(embed.Open) }
+func init() {
+	sim.Register(embed.Open)
+	sim.FixSlots()
+}

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/fixedslots"
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/internal/shrink"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -65,6 +66,8 @@ type Config struct {
 	Nodes, Shards int
 	// DefaultShards starts the nodes without a number of shards, and Shards is ignored.
 	DefaultShards bool
+	// Gathers lets the planner gather contended slots, even after a call of FixSlots.
+	Gathers bool
 	// Zones has the zone of each node, by name.
 	Zones map[string]string
 	// Joiners is how many of the nodes do not bootstrap the cluster. They are the last ones, and join when the test
@@ -328,7 +331,8 @@ func (c *Cluster) StartNode(name string) {
 		c.cfg.ConfigureNode(&cfg)
 	}
 
-	n, err := openNode(shrink.NewContext(c.t.Context(), c.cfg.ShrinkLimits), cfg)
+	ctx := fixedslots.NewContext(c.t.Context(), slotsAreFixed && !c.cfg.Gathers)
+	n, err := openNode(shrink.NewContext(ctx, c.cfg.ShrinkLimits), cfg)
 	if err != nil {
 		c.t.Fatalf("open %s: %v", name, err)
 	}

@@ -16,17 +16,20 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// TestClusterGrowsByItself starts nine more nodes for a default cluster of three, and runs no command. No request may
+// TestClusterGrowsByItself starts nine more nodes for a cluster of three with several shards. No request may
 // fail, and puts, ranges and watches may not pause for more than a second. In the end each node leads data, and none
 // leads more than 1.3 times its share of the keys, all of which are equally busy.
 func TestClusterGrowsByItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const maxPause, maxImbalance, keys = time.Second, 1.3, 6000
 		nodes := unlessShort(12, 6)
-		c := Start(t, Config{Nodes: nodes, Joiners: nodes - 3, DefaultShards: true, Latency: time.Millisecond})
+		c := Start(t, Config{Nodes: nodes, Joiners: nodes - 3, Shards: 4, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1", "n2", "n3")
 		cl := c.Connect("app", client.Config{})
+		if _, _, err := cl.Admin().SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{AutoShards: new(true)}, false); err != nil {
+			t.Fatal(err)
+		}
 		key := func(n int) string { return fmt.Sprint("key/", n%keys) }
 		ctx, stop := context.WithCancel(t.Context())
 		var clients sync.WaitGroup
@@ -110,6 +113,37 @@ func TestClusterGrowsByItself(t *testing.T) {
 			}
 		}
 	})
+}
+
+// TestInitialShards: a default cluster starts with one shard unless it has more nodes than replicas. Replacing a node adds
+// no shard.
+func TestInitialShards(t *testing.T) {
+	for founders, want := range map[int]int{3: 1, 5: 5} {
+		synctest.Test(t, func(t *testing.T) {
+			c := Start(t, Config{Nodes: founders + 1, Joiners: 1, DefaultShards: true, Latency: time.Millisecond})
+			defer c.Close()
+			c.WaitReady(recoverTimeout, c.Names()[:founders]...)
+			cl := c.Connect("app", client.Config{})
+			if got := len(clusterMapOf(t, cl).Shards); got != want {
+				t.Fatalf("%d nodes start with %d shards, want %d", founders, got, want)
+			}
+			if want > 1 {
+				return
+			}
+
+			c.StartNode("n4")
+			time.Sleep(planner.StableNodesAfter + 10*time.Second)
+			if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeDecommissioned, false, "n1"); err != nil {
+				t.Fatal(err)
+			}
+			if err := check.AwaitMembers(timeoutContext(t, moveTimeout), cl, c.NamesExcept("n1")); err != nil {
+				t.Fatal(err)
+			}
+			if got := len(clusterMapOf(t, cl).Shards); got != 1 {
+				t.Errorf("got %d shards after replacing a node, want 1", got)
+			}
+		})
+	}
 }
 
 // eachNodeLeadsData reports whether nothing moves, and all nodes lead a shard other than the meta shard.

@@ -26,3 +26,9 @@ var openNode = func(context.Context, server.Config) (EmbeddedNode, error) {
 func Register[N EmbeddedNode](open func(context.Context, server.Config) (N, error)) {
 	openNode = func(ctx context.Context, cfg server.Config) (EmbeddedNode, error) { return open(ctx, cfg) }
 }
+
+var slotsAreFixed bool
+
+// FixSlots keeps all clusters of a test binary from gathering contended slots, unless Config.Gathers is set. Otherwise a
+// test of cross-shard contention would silently become a test of one shard. Call it in an init function.
+func FixSlots() { slotsAreFixed = true }

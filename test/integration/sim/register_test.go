@@ -2,4 +2,7 @@ package sim
 
 import "github.com/kvd-io/kvd/server/embed"
 
-func init() { Register(embed.Open) }
+func init() {
+	Register(embed.Open)
+	FixSlots()
+}

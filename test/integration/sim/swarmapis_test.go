@@ -145,7 +145,7 @@ func (s *swarm) apiRecorder(featureName, kindName string, number int) func(strin
 func (s *swarm) sessionWasTooShort(featureName string, err error) bool {
 	isDisconnect := featureName == "zookeeper" && strings.HasSuffix(err.Error(), "EOF")
 	isLost := isDisconnect || errors.Is(err, concurrency.ErrSessionLost)
-	return isLost && s.has("slot-moves") && apis.OutlastsSessions(s.maxCallTime())
+	return isLost && s.movesSlots() && apis.OutlastsSessions(s.maxCallTime())
 }
 
 // runAPI stops a workload with the other clients. It must then complete its round and another within moveTimeout.

@@ -45,7 +45,7 @@ func (s *swarm) denseQueueTime() time.Duration {
 }
 
 func (s *swarm) maxLateness() time.Duration {
-	if s.has("slot-moves") {
+	if s.movesSlots() {
 		return s.scaled(maxExpiryDelay + maxHandoverPause)
 	}
 	return s.scaled(maxExpiryDelay)
@@ -121,7 +121,7 @@ func (s *swarm) awaitExpiry(ctx context.Context, cl *client.Client, id uint64) e
 			return nil //nolint:nilerr // the lease has expired, or the run has ended
 		case err != nil:
 			return fmt.Errorf("read lease %d: %w", id, err)
-		case restarts > maxLeaseRestarts && !s.has("slot-moves"):
+		case restarts > maxLeaseRestarts && !s.movesSlots():
 			return fmt.Errorf("the TTL of lease %d has restarted %d times without any fault", id, restarts)
 		case state.Left > remaining:
 			due = time.Now().Add(state.Left)

@@ -100,9 +100,9 @@ func (s *swarm) drawSchedule() {
 	config.MeanClusterGap = s.faultTime
 	// The drill measures the effect of one slow disk, so nothing else may delay its writes.
 	undisturbed := !slices.ContainsFunc([]string{
-		"slow-network", "slow-syncs", "step-delays", "slot-moves", "client-partitions", "memory-pressure", "sudden-faults", "lost-responses", "uneven-links",
+		"slow-network", "slow-syncs", "step-delays", "client-partitions", "memory-pressure", "sudden-faults", "lost-responses", "uneven-links",
 		"leader-transfers", "gray-failures",
-	}, s.has)
+	}, s.has) && !s.movesSlots()
 	if rest, ok := config.AfterDrill(); ok && s.has("slow-disks") && undisturbed {
 		config = rest
 		s.drill = new(schedule.RandomDrill(rng))

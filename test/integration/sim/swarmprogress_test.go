@@ -29,7 +29,7 @@ func (s *swarm) measureRates() map[string]int {
 // awaitRecovery checks that the nodes, the pending moves and then every client recover in time.
 func (s *swarm) awaitRecovery() {
 	s.cluster.AwaitRecovery(recoverTimeout)
-	if s.has("slot-moves") {
+	if s.movesSlots() {
 		s.reportMiss(check.AwaitNoMoves(s.deadline(moveTimeout), s.admin))
 	}
 

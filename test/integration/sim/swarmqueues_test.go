@@ -99,7 +99,7 @@ func (p *workerPool) complete(q *concurrency.Queue, m concurrency.Message) (firs
 
 // deliveryBound allows for the commits of a slow pop, and for a slot move.
 func (p *workerPool) deliveryBound() time.Duration {
-	if p.swarm.has("slot-moves") {
+	if p.swarm.movesSlots() {
 		return p.swarm.scaled(maxDeliveryDelay + maxHandoverPause)
 	}
 	return p.swarm.scaled(maxDeliveryDelay)

@@ -101,7 +101,10 @@ var _ = registerFeatures(
 	}),
 	setting(smallLimits, 40, func(s *swarm, rng *rand.Rand) {
 		s.config.ShrinkLimits = oneOf[shrink.Divisor](rng, 100, 2000, 30_000)
-		if s.has("slot-moves") { // a move copies one page per round trip, and must outpace the writers
+		if s.has(defaultLayout) {
+			s.config.ShrinkLimits = splitDivisor
+		}
+		if s.movesSlots() { // a move copies one page per round trip, and must outpace the writers
 			s.config.ShrinkLimits = min(s.config.ShrinkLimits, 2000)
 			if s.has("ttl-flood") {
 				s.config.ShrinkLimits = 100

@@ -92,7 +92,7 @@ func startHTTPUpdates(s *swarm) {
 						s.reached(pathLatchedUpdate)
 					}
 					// Leaders also change without faults, but not that often.
-					if u.latches > maxLeaseRestarts && s.has(noFaults) && !s.has("slot-moves") {
+					if u.latches > maxLeaseRestarts && s.has(noFaults) && !s.movesSlots() {
 						s.reportMiss(fmt.Errorf("a transaction over HTTP needed %+v without any fault", u))
 					}
 				})

@@ -67,7 +67,7 @@ func (w *sharedWorkloads) init(s *swarm) {
 		Wake:        &s.wake,
 		Pause:       oneOf(s.random("owners"), 500*time.Millisecond, time.Second, 2*time.Second),
 		CallTimeout: s.callTimeout(),
-		SlotsMove:   s.has("slot-moves"),
+		SlotsMove:   s.movesSlots(),
 		Quotas:      s.has("quotas"),
 		LargeValues: s.has("small-pages"),
 	}

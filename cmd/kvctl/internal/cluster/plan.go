@@ -23,7 +23,8 @@ import (
 //	To             a replica is added                shard 3  -> n4
 //	From           a replica leaves a node           shard 3  n2 leaving
 //
-// Copied and Of are the bytes copied so far and in total. Why is the reason that a move is waiting.
+// Copied and Of are the bytes copied so far and in total. Why is the reason that a move is waiting, and Cause the
+// reason that slots move at all.
 
 // unreachableText describes an unreachable node, as in "n1 is unreachable: replaced in 6m, on n4".
 func unreachableText(n client.Member) string {
@@ -43,8 +44,9 @@ func newPlan(a *cli.App) *cobra.Command {
 			"unreachable nodes and when their replicas will be replaced. A slot is a partition of the keyspace that moves between\n" +
 			"shards as a unit.\n\n" +
 			"Replicas move when nodes join, fail or are removed ('kvctl node remove'), when the replication factor changes\n" +
-			"('kvctl policy set'), or when nodes are unbalanced. Slots move when shards are added or removed ('kvctl shard'), or\n" +
-			"when load is uneven. To review moves before they start, run 'kvctl plan pause' first.",
+			"('kvctl policy set'), or when nodes are unbalanced. Slots move when shards are added or removed ('kvctl shard'), when\n" +
+			"load is uneven, or when transactions queue for keys on different shards. To review moves before they start, run\n" +
+			"'kvctl plan pause' first.",
 		Example: "  kvctl plan --watch",
 	}
 	cli.AddCommands(cmd, newPlanPause(a), newPlanResume(a))
@@ -290,6 +292,9 @@ func moveStatus(m client.Move) string {
 
 	if m.Why != "" {
 		text += ": " + cli.OneLine(m.Why)
+	}
+	if m.Cause != "" {
+		text += " (" + cli.OneLine(m.Cause) + ")"
 	}
 	return text
 }

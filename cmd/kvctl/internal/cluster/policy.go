@@ -119,7 +119,7 @@ func newPolicySet(a *cli.App) *cobra.Command {
 		"maximum number of concurrent replica moves and of concurrent slot moves (0 applies only the per-node limit)")
 	cmd.Flags().StringVar(&join, "join", joinOpen,
 		"join policy: open (any node with a cluster certificate) or ask (only nodes admitted with 'kvctl node keep ID')")
-	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards until there is one per node: on or off")
+	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards when more would help: on or off")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
 	return cmd
 }

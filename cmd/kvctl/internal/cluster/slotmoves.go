@@ -21,7 +21,7 @@ const severalShards = math.MaxUint32
 // mergeWaitingMoves merges slot moves that are waiting for the same reason into one line. There can be many, because a new
 // shard receives slots from every other shard.
 func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
-	index := make(map[string]int) // reason to index in merged
+	index := make(map[[2]string]int) // by reason and cause: the index in merged
 	for _, m := range open {
 		isWaitingSlotMove := m.ToShard != 0 && m.Why != ""
 		if !isWaitingSlotMove {
@@ -29,9 +29,10 @@ func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
 			continue
 		}
 
-		i, ok := index[m.Why]
+		key := [2]string{m.Why, m.Cause}
+		i, ok := index[key]
 		if !ok {
-			index[m.Why] = len(merged)
+			index[key] = len(merged)
 			merged = append(merged, m)
 			continue
 		}
