@@ -67,6 +67,8 @@ type Config struct {
 	// OnQueueChanges is called with the writes of an entry that can make messages available, once they are readable. It must not
 	// block. May be nil.
 	OnQueueChanges func([]QueueChange)
+	// OnDeliveriesEnded is called likewise with the deliveries that an entry has ended.
+	OnDeliveriesEnded func([]DeliveryEnd)
 	// OnLayoutChange is called when the shard has received or given up slots and readers can see that, or when a loaded
 	// state has slots that were moved. It must not block. May be nil.
 	OnLayoutChange func()
@@ -147,6 +149,9 @@ func New(cfg Config) *FSM {
 	}
 	if cfg.OnQueueChanges == nil {
 		cfg.OnQueueChanges = func([]QueueChange) {}
+	}
+	if cfg.OnDeliveriesEnded == nil {
+		cfg.OnDeliveriesEnded = func([]DeliveryEnd) {}
 	}
 	if cfg.OnLeaseEnd == nil {
 		cfg.OnLeaseEnd = func(uint64, bool) {}

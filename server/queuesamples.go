@@ -20,9 +20,11 @@ const maxSampledQueues = 20
 // queueFigures are the sampled metrics of queues, by their names in package samples.
 var queueFigures = map[string]func(s *queueSeries) float64{
 	"dead_letters":                   func(s *queueSeries) float64 { return float64(s.counts[queue.StateDead]) },
-	"kvd_queue_oldest_age_seconds":   func(s *queueSeries) float64 { return s.ages[0].Seconds() },
-	"kvd_queue_oldest_taken_seconds": func(s *queueSeries) float64 { return s.ages[1].Seconds() },
-	"kvd_queue_paused_seconds":       func(s *queueSeries) float64 { return s.ages[2].Seconds() },
+	"kvd_queue_oldest_age_seconds":   func(s *queueSeries) float64 { return s.ages[ageWaiting].Seconds() },
+	"kvd_queue_oldest_taken_seconds": func(s *queueSeries) float64 { return s.ages[ageRunning].Seconds() },
+	"kvd_queue_paused_seconds":       func(s *queueSeries) float64 { return s.ages[agePaused].Seconds() },
+	"kvd_queue_no_worker_seconds":    func(s *queueSeries) float64 { return s.ages[ageNoWorker].Seconds() },
+	"kvd_queue_failing_seconds":      func(s *queueSeries) float64 { return s.ages[ageFailing].Seconds() },
 }
 
 // sampledMetrics returns the metrics from which the node keeps samples for its findings.

@@ -21,6 +21,7 @@ type JobInfo struct {
 	Due      time.Time // when its delay ends; zero unless it is delayed
 	Worker   string    // that has taken it, if that is known
 	Reason   string    // why its last attempt has failed
+	FailedBy string    // the worker of that attempt, if that is known
 	Next     *NextJob  // only for a taken job; see PutJob
 
 	// ModRevision changes whenever the job or its next job does, and perhaps with a renewal. See JobCompare.WithModRevision.
@@ -112,18 +113,22 @@ func (q *Queue) readJob(s txStore, name string) (JobInfo, error) {
 	info.Due = m.Due()
 
 	_, state, _ := queue.StateOf(stored.Key)
-	_, reason, worker := q.detailKeys(job.message.ID, state)
-	for key, field := range map[string]*string{reason: &info.Reason, worker: &info.Worker} {
-		if key == "" {
-			continue
-		}
-		record, err := s.get(key)
+	_, reason, timer := q.detailKeys(job.message.ID, state)
+	if reason != "" {
+		record, err := s.get(reason)
 		if err != nil {
 			return info, err
 		}
-		*field = string(record.Value)
+		failure := queue.DecodeFailure(record.Value)
+		info.Reason = failure.Reason
+		info.FailedBy = failure.Worker
 	}
-	return info, nil
+	if timer == "" {
+		return info, nil
+	}
+	record, err := s.get(timer)
+	info.Worker = string(record.Value)
+	return info, err
 }
 
 // readNext returns nil unless a name has a next job that the leader will promote.

@@ -25,6 +25,22 @@ const (
 	keysPerBulkMessage = 16
 )
 
+// revisionLimit confines a bulk operation to what its caller has seen. The guards of a batch keep it valid until the commit, so it does
+// not depend on the release of any node.
+type revisionLimit struct{ upTo *uint64 }
+
+// excludes reports whether a key was written after the limit.
+func (l revisionLimit) excludes(modRevision uint64) bool {
+	return l.upTo != nil && modRevision > *l.upTo
+}
+
+func (l revisionLimit) check(q *Queue) error {
+	if l.upTo != nil && *l.upTo == 0 {
+		return fmt.Errorf("queue %q: %w: the revision to stop at is 0: pass that of a depth or a list", q.name, client.ErrInvalid)
+	}
+	return nil
+}
+
 // bulkOp changes many messages of a queue.
 type bulkOp interface {
 	// isDone reports whether no message is left to look at.

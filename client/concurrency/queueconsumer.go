@@ -12,7 +12,7 @@ import (
 // MaxWorkerSize is the maximum size of a worker's name, which must be UTF-8.
 const MaxWorkerSize = limits.MaxWorkerBytes
 
-// Worker sets the name that List shows for the messages that this consumer has taken. The default is HOST:PID.
+// Worker sets the name that List shows for the messages that this consumer has taken, or has failed. The default is HOST:PID.
 func Worker(name string) QueueOption { return func(q *Queue) { q.worker = name } }
 
 var defaultWorker = sync.OnceValue(func() string {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -21,47 +22,111 @@ type Depth struct {
 	Paused  bool
 }
 
+// QueueStatus says whether a queue is late, and why.
+type QueueStatus string
+
+// The statuses of a queue, which has the first that applies.
+const (
+	// QueuePaused means that it delivers nothing until Resume.
+	QueuePaused = QueueStatus(queue.StatusPaused)
+	// QueueNoWorker means that a message has been available for a minute, during which none was in flight.
+	QueueNoWorker = QueueStatus(queue.StatusNoWorker)
+	// QueueFailing means that its last three attempts have failed.
+	QueueFailing = QueueStatus(queue.StatusFailing)
+	// QueueBehind means that a message has been available for a minute, although its workers are running.
+	QueueBehind = QueueStatus(queue.StatusBehind)
+	// QueueOK means that it is not late.
+	QueueOK = QueueStatus(queue.StatusOK)
+)
+
+// QueueHealth says why a queue is late.
+type QueueHealth struct {
+	// Status is empty if it is unknown, as while the leader of the queue's shard runs release 1.5.
+	Status QueueStatus
+	// These describe a recent failure of a job that will be retried, or in a failing queue, of a dead letter. FailedAt is on the
+	// cluster's clock, and zero if there is no such failure.
+	LastError, FailedBy string
+	FailedAt            time.Time
+}
+
 // QueueStats has the same measurements as the metrics of a queue.
 type QueueStats struct {
 	Depth
+	QueueHealth
 	// WaitingSince is when the oldest available message began to wait, on the cluster's clock. It is zero if none is available.
 	WaitingSince time.Time
+	// Revision limits a bulk operation to the messages that the depth counts; see DeadSet and CancelUpTo.
+	Revision uint64
 }
 
 // Depth returns a consistent count of the messages in the queue. It returns the same errors as client.RangePage.
 func (q *Queue) Depth(ctx context.Context) (Depth, error) {
-	stats, err := q.stats(ctx, false /* needsAge */)
+	stats, err := q.stats(ctx, true /* onlyDepth */)
 	return stats.Depth, err
 }
 
-// Stats returns the depth of the queue and the age of its backlog. It returns the same errors as Depth.
+// Stats returns the depth of the queue, the age of its backlog, and why it is late. It returns the same errors as Depth.
 func (q *Queue) Stats(ctx context.Context) (QueueStats, error) {
-	return q.stats(ctx, true /* needsAge */)
+	return q.stats(ctx, false /* onlyDepth */)
 }
 
-func (q *Queue) stats(ctx context.Context, needsAge bool) (stats QueueStats, _ error) {
+func (q *Queue) stats(ctx context.Context, onlyDepth bool) (stats QueueStats, err error) {
 	if err := q.check(); err != nil {
 		return stats, err
 	}
 	resp, err := q.client.Internal().QueueDepth(ctx, q.name)
-	if resp.GetCounted() {
-		stats.Depth = Depth{Waiting: resp.Waiting, Taken: resp.Taken, Dead: resp.Dead, Delayed: resp.Delayed, Paused: resp.Paused}
-		if resp.WaitingSinceMs != 0 {
-			stats.WaitingSince = time.UnixMilli(resp.WaitingSinceMs)
-		}
-		return stats, nil
+	if resp.GetCounted() && resp.Revision == 0 && !onlyDepth {
+		resp, err = q.depthAfterRevision(ctx)
 	}
 
-	if err == nil {
-		stats.Depth, err = q.countKeys(ctx)
-	}
-	if err == nil && needsAge {
-		stats.WaitingSince, err = q.readAge(ctx, stats.Depth)
+	switch {
+	case resp.GetCounted():
+		stats.Depth = Depth{Waiting: resp.Waiting, Taken: resp.Taken, Dead: resp.Dead, Delayed: resp.Delayed, Paused: resp.Paused}
+		stats.WaitingSince = timeOfMs(resp.WaitingSinceMs)
+		stats.Revision = resp.Revision
+	case err == nil:
+		stats.Depth, stats.Revision, err = q.countKeys(ctx)
+		if err == nil && !onlyDepth {
+			stats.WaitingSince, err = q.readAge(ctx, stats.Depth)
+		}
 	}
 	if err != nil {
 		return QueueStats{}, fmt.Errorf("depth of queue %q: %w", q.name, err)
 	}
+
+	stats.QueueHealth = QueueHealth{
+		Status:    QueueStatus(resp.GetStatus()),
+		LastError: string(resp.GetLastError()),
+		FailedBy:  string(resp.GetFailedBy()),
+		FailedAt:  timeOfMs(resp.GetFailedAtMs()),
+	}
+	if stats.Status == "" && stats.Paused {
+		stats.Status = QueuePaused
+	}
 	return stats, nil
+}
+
+// depthAfterRevision requests the depth from a leader that lacks level.FailureWorkers, and so reports no revision.
+func (q *Queue) depthAfterRevision(ctx context.Context) (*kvdpb.QueueDepthResponse, error) {
+	// In this order: a bulk operation up to the revision must not reach a message that the counts lack.
+	page, err := q.client.RangePage(ctx, client.Prefix(string(q.prefix)), client.Limit(1), client.KeysOnly())
+	if err != nil {
+		return nil, err
+	}
+	resp, err := q.client.Internal().QueueDepth(ctx, q.name)
+	if err != nil {
+		return nil, err
+	}
+	resp.Revision = page.Revision
+	return resp, nil
+}
+
+// timeOfMs converts a Unix time in which 0 means none.
+func timeOfMs(ms int64) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(ms)
 }
 
 func (q *Queue) readAge(ctx context.Context, d Depth) (waitingSince time.Time, err error) {
@@ -77,14 +142,15 @@ func (q *Queue) readAge(ctx context.Context, d Depth) (waitingSince time.Time, e
 // rest, which is faster but includes keys of other queues.
 const maxKeysCountedLocally = 1000
 
-func (q *Queue) countKeys(ctx context.Context) (d Depth, err error) {
+// countKeys returns the depth, and the revision at which it has read it.
+func (q *Queue) countKeys(ctx context.Context) (d Depth, rev uint64, err error) {
 	// The revision must hold for the whole queue: a read of one part does not wait for a cross-shard commit to another.
 	page, err := q.client.RangePage(ctx, client.Prefix(string(q.prefix)), client.Limit(1), client.KeysOnly())
 	if err != nil || len(page.KVs) == 0 {
-		return d, err
+		return d, page.Revision, err
 	}
 
-	rev := page.Revision
+	rev = page.Revision
 	parts := []struct {
 		name string
 		end  string
@@ -98,16 +164,16 @@ func (q *Queue) countKeys(ctx context.Context) (d Depth, err error) {
 	for _, part := range parts {
 		*part.n, rev, err = q.count(ctx, part.name, part.end, rev)
 		if err != nil {
-			return d, err
+			return d, rev, err
 		}
 	}
 	next, _, err := q.count(ctx, queue.NextJobs, "" /* end */, rev)
 	if err != nil {
-		return d, err
+		return d, rev, err
 	}
 	d.Delayed += next
 	d.Paused, err = q.prefix.IsPaused(q.reader(ctx, client.AtRevision(rev)).Get)
-	return d, err
+	return d, rev, err
 }
 
 // count counts the messages of a part, up to the key end if set, at rev (0 means the current revision). It also returns

@@ -13,8 +13,6 @@ import (
 type FoundMessage struct {
 	ListedMessage
 	State MessageState
-	// Expired means that the visibility timeout of a taken message has expired, so that it waits for another consumer.
-	Expired bool
 	// NextRevision is when a job was last put to follow this taken one, or 0 if there is none. GetJob returns that job.
 	NextRevision uint64
 }
@@ -118,7 +116,9 @@ func (q *Queue) describeMessage(read queue.Reader, m *queue.Message) (found Foun
 	found.Since = revision.Time(m.ModRevision)
 	found.Due = m.Due()
 	found.Name = string(get(name).Value)
-	found.Reason = string(get(reason).Value)
+	failure := queue.DecodeFailure(get(reason).Value)
+	found.Reason = failure.Reason
+	found.FailedBy = failure.Worker
 	if state != queue.StateTaken {
 		return found, err
 	}

@@ -34,26 +34,38 @@ func (q *Queue) detailKeys(id string, state queue.State) (name, reason, worker s
 	return name, q.prefix.PossibleLastError(id), worker
 }
 
-// addRecords sets the names, the reasons and the workers of listed messages.
+// addRecords sets the names, the failures and the workers of listed messages, and whether they have timed out.
 func (q *Queue) addRecords(ctx context.Context, messages []ListedMessage, state queue.State) error {
 	var keys []string
 	for _, m := range messages {
-		name, reason, worker := q.detailKeys(m.ID, state)
-		keys = append(keys, name, reason, worker)
+		name, reason, timer := q.detailKeys(m.ID, state)
+		keys = append(keys, name, reason, timer)
 	}
 	records, err := q.readKeys(ctx, keys, 0 /* revision */)
 	if err != nil {
 		return err
 	}
 
+	var withoutTimer []string
 	for i := range messages {
 		m := &messages[i]
-		name, reason, worker := q.detailKeys(m.ID, state)
+		name, reason, timer := q.detailKeys(m.ID, state)
+		failure := queue.DecodeFailure(records[reason].Value)
 		m.Name = string(records[name].Value)
-		m.Reason = string(records[reason].Value)
-		m.Worker = string(records[worker].Value)
+		m.Reason = failure.Reason
+		m.FailedBy = failure.Worker
+		m.Worker = string(records[timer].Value)
+		if state == queue.StateTaken && records[timer].Lease == 0 {
+			withoutTimer = append(withoutTimer, q.prefix.TakenKey(m.ID))
+		}
 	}
-	return nil
+
+	// A delivery that has ended since it was listed has no timer either.
+	remaining, err := q.readKeys(ctx, withoutTimer, 0 /* revision */)
+	for i := range messages {
+		_, messages[i].Expired = remaining[q.prefix.TakenKey(messages[i].ID)]
+	}
+	return err
 }
 
 // addDetails sets what the response to a take at a revision says about its messages.
@@ -76,7 +88,7 @@ func (q *Queue) addDetails(ctx context.Context, messages []Message, revision uin
 			return err
 		}
 		m.Name = string(records[details.Name].Value)
-		m.Reason = string(records[details.LastError].Value)
+		m.Reason = queue.DecodeFailure(records[details.LastError].Value).Reason
 		m.Alone = len(expired) > 0
 	}
 	return nil

@@ -23,12 +23,17 @@ var (
 	ErrNoMessage = errors.New("no such message")
 	// ErrInFlight means that a consumer has the message, and its visibility timeout has not expired.
 	ErrInFlight = errors.New("message is in flight")
+	// ErrChanged means that a message was not canceled, because it has changed after the revision of CancelUpTo.
+	ErrChanged = errors.New("message has changed since the given revision")
 )
 
 // CancelOption is an option for canceling messages.
 type CancelOption func(*cancelOptions)
 
-type cancelOptions struct{ running bool }
+type cancelOptions struct {
+	running bool
+	limit   revisionLimit
+}
 
 func newCancelOptions(opts []CancelOption) (o cancelOptions) {
 	for _, opt := range opts {
@@ -40,16 +45,24 @@ func newCancelOptions(opts []CancelOption) (o cancelOptions) {
 // CancelRunning also cancels a message that a consumer has. Its ack then fails with ErrNotTaken, and its next renewal aborts its handler.
 func CancelRunning() CancelOption { return func(o *cancelOptions) { o.running = true } }
 
+// CancelUpTo leaves the messages that have changed after a revision: those that were pushed, taken or requeued since, and running jobs
+// that have got a next job. Take it from MessagePage or QueueStats. It is for Cancel and CancelMany; for a name, see
+// JobCompare.WithModRevision.
+func CancelUpTo(revision uint64) CancelOption {
+	return func(o *cancelOptions) { o.limit.upTo = &revision }
+}
+
 // CancelResult is the result of CancelMany. IDs that it does not mention had no message.
 type CancelResult struct {
 	Canceled int
 	InFlight []string // the IDs of the messages that consumers have, sorted
+	Changed  []string // those that CancelUpTo has left, sorted
 }
 
 // Cancel deletes a message that no consumer has, so that it is not delivered again. id is the ID that its push returned, or its
 // current ID from List. For a push ID, Cancel reads the keys of all messages in the queue.
 //
-// Errors: ErrNoMessage, ErrInFlight, client.ErrInvalid, and any error from client.Txn.
+// Errors: ErrNoMessage, ErrInFlight, ErrChanged, client.ErrInvalid, and any error from client.Txn.
 func (q *Queue) Cancel(ctx context.Context, id string, opts ...CancelOption) error {
 	res, err := q.CancelMany(ctx, []string{id}, opts...)
 	switch {
@@ -57,6 +70,8 @@ func (q *Queue) Cancel(ctx context.Context, id string, opts ...CancelOption) err
 		return err
 	case len(res.InFlight) > 0:
 		err = ErrInFlight
+	case len(res.Changed) > 0:
+		err = ErrChanged
 	default:
 		err = ErrNoMessage
 	}
@@ -77,10 +92,13 @@ func (q *Queue) CancelMany(ctx context.Context, ids []string, opts ...CancelOpti
 	}
 
 	c := &cancellation{cancelOptions: newCancelOptions(opts), queue: q, ids: slices.Compact(slices.Sorted(slices.Values(ids)))}
+	if err := c.limit.check(q); err != nil {
+		return res, err
+	}
 	for _, id := range c.ids {
 		switch keys := q.listedKeys(id); {
 		case len(keys) > 0:
-			c.located = append(c.located, cancelTarget{id, keys})
+			c.located = append(c.located, cancelTarget{id: id, keys: keys})
 		case queue.IsPushID(id):
 			c.unlocated = append(c.unlocated, id)
 		default:
@@ -92,6 +110,7 @@ func (q *Queue) CancelMany(ctx context.Context, ids []string, opts ...CancelOpti
 	if err != nil {
 		return res, fmt.Errorf("cancel messages in queue %q: %w", q.name, err)
 	}
+	res.Changed = slices.Sorted(slices.Values(c.changed))
 	return res, nil
 }
 
@@ -107,8 +126,9 @@ func (q *Queue) listedKeys(id string) (keys []string) {
 
 // cancelTarget is an ID, and the keys at which its message is expected.
 type cancelTarget struct {
-	id   string
-	keys []string
+	id          string
+	keys        []string
+	modRevision uint64 // only set by findMessages
 }
 
 // cancellation is the bulkOp of CancelMany.
@@ -120,13 +140,14 @@ type cancellation struct {
 	located   []cancelTarget
 	unlocated []string // these need a scan
 	inFlight  []string
+	changed   []string
 	last      cancelPlan
 }
 
 // cancelPlan is what a plan has found for the first located messages.
 type cancelPlan struct {
-	seen, deleted   int
-	moved, inFlight []string
+	seen, deleted            int
+	moved, inFlight, changed []string
 }
 
 func (c *cancellation) isDone() bool { return len(c.located)+len(c.unlocated) == 0 }
@@ -184,6 +205,15 @@ func (c *cancellation) planOne(b jobBranch, target cancelTarget) error {
 	}
 
 	m := q.messageAt(target.keys[i])
+	changed, err := c.hasChanged(b.get, &m)
+	if err != nil {
+		return err
+	}
+	if changed {
+		c.last.changed = append(c.last.changed, target.id)
+		return nil
+	}
+
 	if timer, isTaken := q.visibilityTimer(&m); isTaken && !c.running {
 		if b.entries[timer].Lease != 0 {
 			c.last.inFlight = append(c.last.inFlight, target.id)
@@ -204,10 +234,32 @@ func (c *cancellation) planOne(b jobBranch, target cancelTarget) error {
 	return nil
 }
 
+// hasChanged reports whether canceling a message would delete a job that was written after the limit: that one, or its next job.
+func (c *cancellation) hasChanged(get queue.Getter, m *queue.Message) (bool, error) {
+	if c.limit.upTo == nil {
+		return false, nil
+	}
+	q := c.queue
+	stored, err := get(m.Key)
+	changed := c.limit.excludes(stored.ModRevision)
+	if _, isTaken := q.visibilityTimer(m); changed || !isTaken || !c.running || err != nil {
+		return changed, err
+	}
+
+	name, err := q.prefix.NameOf(get, m.ID)
+	if name == "" || err != nil {
+		return false, err
+	}
+	key, _ := q.prefix.NextKeys(name)
+	next, err := get(key)
+	return c.limit.excludes(next.ModRevision), err
+}
+
 func (c *cancellation) advance() {
 	c.located = c.located[c.last.seen:]
 	c.unlocated = append(c.unlocated, c.last.moved...)
 	c.inFlight = append(c.inFlight, c.last.inFlight...)
+	c.changed = append(c.changed, c.last.changed...)
 }
 
 func (c *cancellation) skipped() []string { return slices.Sorted(slices.Values(c.inFlight)) }
@@ -225,10 +277,17 @@ func (c *cancellation) changedAt(ctx context.Context, revision uint64) (int, err
 	return len(keys) - len(after), err
 }
 
-func (c *cancellation) leftAt(ctx context.Context, revision uint64) (ids []string, err error) {
+// leftAt returns the messages that were in flight, and sets those that had changed.
+func (c *cancellation) leftAt(ctx context.Context, revision uint64) (ids []string, _ error) {
 	left, err := c.queue.findMessages(c.queue.reader(ctx, client.AtRevision(revision)), c.ids)
+	c.changed = nil
 	for _, target := range left {
-		ids = append(ids, target.id)
+		// If running jobs are canceled too, only the limit can have left one.
+		if c.limit.excludes(target.modRevision) || (c.running && c.limit.upTo != nil) {
+			c.changed = append(c.changed, target.id)
+		} else {
+			ids = append(ids, target.id)
+		}
 	}
 	slices.Sort(ids)
 	return ids, err
@@ -265,7 +324,7 @@ func (q *Queue) findMessages(read queue.Reader, ids []string) (found []cancelTar
 					ambiguous = fmt.Errorf("%w: several messages have the ID %s: use %s or %s instead", client.ErrInvalid, id, other, m.ID)
 				}
 				firstMatch[id] = m.ID
-				found = append(found, cancelTarget{id, []string{m.Key}})
+				found = append(found, cancelTarget{id: id, keys: []string{m.Key}, modRevision: m.ModRevision})
 			}
 		}
 		return ambiguous == nil

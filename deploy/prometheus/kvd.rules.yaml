@@ -338,6 +338,25 @@ groups:
           description: "A message in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}. Run `kvctl queue list`, and check the queue's workers."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuenotserved
 
+      # The minute bridges a failover or a slot move.
+      - alert: KvdQueueNoWorker
+        expr: max by (cluster, queue) (max_over_time(kvd_queue_no_worker_seconds[1m])) > 120
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Queue has no worker
+          description: "The queue {{ $labels.queue }} has had jobs but no worker for {{ $value | humanizeDuration }}. Run `kvctl queue list`, and start the queue's workers."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuenoworker
+
+      - alert: KvdQueueFailing
+        expr: max by (cluster, queue) (max_over_time(kvd_queue_failing_seconds[1m])) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Jobs keep failing
+          description: "Every attempt in the queue {{ $labels.queue }} has failed for {{ $value | humanizeDuration }}. Run `kvctl queue list` to see its last error."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdqueuefailing
+
       - alert: KvdJobHung
         expr: max by (cluster, queue) (kvd_queue_oldest_taken_seconds) > 3600
         for: 2m

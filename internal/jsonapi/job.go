@@ -20,7 +20,8 @@ type Job struct {
 	Attempts *int        `json:"attempts,omitempty"`
 	Since    string      `json:"since,omitempty"` // when it was last pushed, taken or given back, in RFC 3339
 	Worker   string      `json:"worker,omitempty"`
-	Reason   string      `json:"reason,omitempty"` // why its last attempt has failed
+	Reason   string      `json:"reason,omitempty"`    // why its last attempt has failed
+	FailedBy string      `json:"failed_by,omitempty"` // the worker of that attempt
 	Next     *JobContent `json:"next,omitempty"`
 	// ModRevision changes with the job; see JobCompare.
 	ModRevision uint64 `json:"mod_revision,omitempty"`
@@ -47,6 +48,7 @@ func NewJob(info concurrency.JobInfo) Job {
 		Since:       info.Since.UTC().Format(time.RFC3339),
 		Worker:      info.Worker,
 		Reason:      info.Reason,
+		FailedBy:    info.FailedBy,
 		ModRevision: info.ModRevision,
 	}
 	if next := info.Next; next != nil {

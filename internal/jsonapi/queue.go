@@ -39,9 +39,11 @@ func NewMessage(m *concurrency.Message) Message {
 // ListedMessage is a message in a list.
 type ListedMessage struct {
 	Message
-	Since  string `json:"since"`            // when it entered its state, in RFC 3339
-	Due    string `json:"due,omitempty"`    // when its delay ends
-	Worker string `json:"worker,omitempty"` // that has a taken message
+	Since    string `json:"since"`               // when it entered its state, in RFC 3339
+	Due      string `json:"due,omitempty"`       // when its delay ends
+	Worker   string `json:"worker,omitempty"`    // that has a taken message
+	Expired  bool   `json:"expired,omitempty"`   // its visibility timeout has expired
+	FailedBy string `json:"failed_by,omitempty"` // the worker of the failure that Reason describes
 }
 
 // Messages is a page of the messages in one state.
@@ -49,11 +51,12 @@ type Messages struct {
 	Messages  []ListedMessage `json:"messages,omitzero"`
 	More      bool            `json:"more"`
 	NextToken string          `json:"next_token,omitempty"`
+	Revision  uint64          `json:"revision"` // see BulkRequest
 }
 
 // NewMessages converts a page.
 func NewMessages(page concurrency.MessagePage) Messages {
-	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken}
+	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken, Revision: page.Revision}
 	for _, m := range page.Messages {
 		out.Messages = append(out.Messages, NewListedMessage(m))
 	}
@@ -63,9 +66,11 @@ func NewMessages(page concurrency.MessagePage) Messages {
 // NewListedMessage converts a message of a page.
 func NewListedMessage(m concurrency.ListedMessage) ListedMessage {
 	listed := ListedMessage{
-		Message: NewMessage(&m.Message),
-		Since:   m.Since.UTC().Format(time.RFC3339),
-		Worker:  m.Worker,
+		Message:  NewMessage(&m.Message),
+		Since:    m.Since.UTC().Format(time.RFC3339),
+		Worker:   m.Worker,
+		Expired:  m.Expired,
+		FailedBy: m.FailedBy,
 	}
 	if !m.Due.IsZero() {
 		listed.Due = m.Due.UTC().Format(time.RFC3339)
@@ -120,7 +125,7 @@ type MessageID struct {
 	ID string `json:"id"`
 }
 
-// Depth is the number of messages in a queue.
+// Depth is the number of messages in a queue, and why it is late.
 type Depth struct {
 	Waiting uint64 `json:"waiting"`
 	Taken   uint64 `json:"taken"`
@@ -129,11 +134,32 @@ type Depth struct {
 	Paused  bool   `json:"paused"`
 	// OldestAge is the number of seconds that the oldest available message has waited.
 	OldestAge int64 `json:"oldest_age_s,omitempty"`
+	QueueHealth
+	Revision uint64 `json:"revision,omitempty"` // see BulkRequest
+}
+
+// QueueHealth says why a queue is late.
+type QueueHealth struct {
+	Status    concurrency.QueueStatus `json:"status,omitempty"`
+	LastError string                  `json:"last_error,omitempty"`
+	FailedBy  string                  `json:"failed_by,omitempty"`
+	FailedAt  string                  `json:"failed_at,omitempty"` // in RFC 3339
+}
+
+// NewQueueHealth converts the health of a queue.
+func NewQueueHealth(h concurrency.QueueHealth) QueueHealth {
+	out := QueueHealth{Status: h.Status, LastError: h.LastError, FailedBy: h.FailedBy}
+	if !h.FailedAt.IsZero() {
+		out.FailedAt = h.FailedAt.UTC().Format(time.RFC3339)
+	}
+	return out
 }
 
 // NewDepth converts the measurements of a queue.
 func NewDepth(s concurrency.QueueStats) Depth {
 	d := Depth{Waiting: s.Waiting, Taken: s.Taken, Dead: s.Dead, Delayed: s.Delayed, Paused: s.Paused}
+	d.QueueHealth = NewQueueHealth(s.QueueHealth)
+	d.Revision = s.Revision
 	if !s.WaitingSince.IsZero() {
 		d.OldestAge = max(0, int64(time.Since(s.WaitingSince)/time.Second))
 	}

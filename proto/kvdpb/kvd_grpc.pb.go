@@ -1906,7 +1906,7 @@ type QueueClient interface {
 	Take(ctx context.Context, in *QueueTakeRequest, opts ...grpc.CallOption) (*QueueTakeResponse, error)
 	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
 	Await(ctx context.Context, in *QueueAwaitRequest, opts ...grpc.CallOption) (*QueueAwaitResponse, error)
-	// Depth returns the counts that the leader keeps for a queue. It is linearizable.
+	// Depth returns the counts that the leader keeps for a queue, which are linearizable, and the queue's status.
 	Depth(ctx context.Context, in *QueueDepthRequest, opts ...grpc.CallOption) (*QueueDepthResponse, error)
 }
 
@@ -1959,7 +1959,7 @@ type QueueServer interface {
 	Take(context.Context, *QueueTakeRequest) (*QueueTakeResponse, error)
 	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
 	Await(context.Context, *QueueAwaitRequest) (*QueueAwaitResponse, error)
-	// Depth returns the counts that the leader keeps for a queue. It is linearizable.
+	// Depth returns the counts that the leader keeps for a queue, which are linearizable, and the queue's status.
 	Depth(context.Context, *QueueDepthRequest) (*QueueDepthResponse, error)
 	mustEmbedUnimplementedQueueServer()
 }

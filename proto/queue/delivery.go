@@ -10,7 +10,7 @@ import (
 //	key       meaning
 //	t/BUCKET  its value names the consumer that has the bucket's message
 //	t/0       the queue is paused; it has no TTL
-//	w/P       the last error of a message that is not dead; the revision in P is 0, so it stays when the message moves
+//	w/P       the last error of a message that is not dead, as a Failure; the revision in P is 0, so it stays when the message moves
 //	.dead/    the companion: a queue to which a take first moves dead letters, with their names and reasons
 
 const (
@@ -58,14 +58,14 @@ func (p Prefix) MayHaveFailed(attempts int) bool {
 
 // PossibleLastError is LastErrorKey, but also returns "" if the ID shows that this is the first attempt, so that its ack costs no more.
 func (p Prefix) PossibleLastError(id string) string {
-	if attempt := attemptOf(id); attempt > 0 && !p.MayHaveFailed(attempt-1) {
+	if attempt := AttemptOf(id); attempt > 0 && !p.MayHaveFailed(attempt-1) {
 		return ""
 	}
 	return p.LastErrorKey(id)
 }
 
-// attemptOf returns the number of a delivery, or 0 for a message that is not taken.
-func attemptOf(id string) int {
+// AttemptOf returns the number of a delivery, or 0 for a message that is not taken.
+func AttemptOf(id string) int {
 	_, digits, _ := strings.Cut(id, ".")
 	attempt, _ := strconv.Atoi(digits)
 	return attempt
@@ -119,7 +119,7 @@ func (p Prefix) DetailsOf(id string, delivered, maxAttempts int) DetailKeys {
 	if MayHaveName(id) {
 		keys.Name = p.NameKey(id)
 	}
-	if earlier := attemptOf(id) - 1; delivered == 1 && NeedsIsolation(earlier, maxAttempts) {
+	if earlier := AttemptOf(id) - 1; delivered == 1 && NeedsIsolation(earlier, maxAttempts) {
 		keys.Expired = p.DeliveryKey(PositionOf(id), earlier)
 	}
 	return keys

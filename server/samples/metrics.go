@@ -126,6 +126,8 @@ var recordedMetrics = []recordedMetric{
 	{name: "kvd_queue_oldest_age_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_queue_oldest_taken_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_queue_paused_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_queue_no_worker_seconds", kind: kindMaxMagnitude},
+	{name: "kvd_queue_failing_seconds", kind: kindMaxMagnitude},
 	{name: "dead_letters", kind: kindSum, series: []series{{"kvd_queue_messages", "state", []string{"dead"}}}},
 	{name: "kvd_clock_offset_seconds", kind: kindMaxMagnitude},
 	{name: "kvd_certificate_warning", kind: kindMaxMagnitude},

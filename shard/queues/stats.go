@@ -13,6 +13,9 @@ import (
 // maxCountedQueues limits the non-empty queues whose messages a shard counts separately.
 const maxCountedQueues = 1000
 
+// unknownCounts stands for the counts of a queue that the tally lacks, so that each state is read.
+var unknownCounts = queue.Counts{queue.StateWaiting: 1, queue.StateDelayed: 1, queue.StateTaken: 1}
+
 var byQueueAndState = &store.Grouping{
 	Prefix:    []byte(queue.Root),
 	MaxGroups: maxCountedQueues,
@@ -36,11 +39,12 @@ type Stats struct {
 	WaitingSince time.Time    // see queue.Prefix.WaitingSince
 	TakenSince   time.Time    // when the oldest message that a consumer still has was delivered
 	PausedSince  time.Time
+	Health
 }
 
-// ReadStats describes the queues whose messages are counted, and those that are furthest behind. Only the latter have times. untracked
-// counts the messages of the queues beyond maxCountedQueues. There are no counts while CountMessages has not finished. After an error,
-// the counts are still valid, but times may be missing or outdated.
+// ReadStats describes the queues whose messages are counted, and those that are furthest behind. Only the latter have times and a
+// health. untracked counts the messages of the queues beyond maxCountedQueues. There are no counts while CountMessages has not
+// finished. After an error, the counts are still valid, but times may be missing or outdated.
 func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue.Counts, firstErr error) {
 	st, now := qs.replica.Store(), revision.Time(qs.now())
 	tally, _ := st.Tally()
@@ -57,9 +61,19 @@ func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue
 	behind := qs.survey.prefixes()
 	qs.surveyMu.Unlock()
 
+	qs.mu.Lock()
+	failing := qs.activity.failingQueues(now)
+	qs.mu.Unlock()
+	for prefix := range failing {
+		if _, ok := behind[prefix]; !ok {
+			behind[prefix] = ""
+		}
+	}
+
 	for prefix, oldestTaken := range behind {
 		s := Stats{Prefix: prefix, Counts: queue.Counts(tally.Groups[string(prefix)])}
 		s.readTimes(read, oldestTaken, now)
+		s.Health, _ = qs.diagnose(&symptoms{prefix: prefix, read: read, now: now, paused: !s.PausedSince.IsZero(), waitingSince: s.WaitingSince})
 		stats = append(stats, s)
 	}
 	for prefix, counts := range tally.Groups {
@@ -74,7 +88,7 @@ func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue
 func (s *Stats) readTimes(read queue.Reader, oldestTaken string, now time.Time) {
 	p, counts := s.Prefix, s.Counts
 	if counts == (queue.Counts{}) {
-		counts = queue.Counts{queue.StateWaiting: 1, queue.StateDelayed: 1, queue.StateTaken: 1}
+		counts = unknownCounts
 	}
 	s.WaitingSince, _ = p.WaitingSince(read, counts, now)
 	if pause := lookUp(read, p.PauseKey()); pause.Key != "" && pause.Lease == 0 {
@@ -108,24 +122,30 @@ func lookUp(read queue.Reader, key string) queue.Entry {
 
 // Depth describes the messages of a queue.
 type Depth struct {
+	Counted      bool // otherwise the shard does not count the queue's messages
 	Counts       queue.Counts
+	Revision     uint64    // up to which the counts include all writes
 	WaitingSince time.Time // see queue.Prefix.WaitingSince
 	Paused       bool
+	Health
 }
 
-// Depth returns the depth in the replica's latest state. ok is false if the shard does not count the queue's messages. It reads only
-// the states that have an available message, because a scan would step over every key that was deleted since the last checkpoint.
-func (q *Queue) Depth(ctx context.Context) (d Depth, ok bool, err error) {
+// Depth returns the depth in the replica's latest state. If the queue is counted, it reads only the states that have an available
+// message, because a scan would step over every key that was deleted since the last checkpoint.
+func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
+	// In this order: a bulk operation up to the revision must not reach a message that the counts lack.
 	st := q.queues.replica.Store()
-	counts, ok := st.TallyOf(string(q.prefix))
-	if !ok {
-		return d, false, nil
-	}
-	d.Counts = queue.Counts(counts)
+	d.Revision = st.Revision()
+	counts, counted := st.TallyOf(string(q.prefix))
 
-	available, firstDelayed, err := q.availableStates(ctx, d.Counts)
-	if err != nil {
-		return d, false, err
+	available, firstDelayed := unknownCounts, ""
+	if counted {
+		d.Counted = true
+		d.Counts = queue.Counts(counts)
+		available, firstDelayed, err = q.availableStates(ctx, d.Counts)
+		if err != nil {
+			return d, err
+		}
 	}
 	latest := readerAt(ctx, st, st.Revision())
 	delayedFrom, _ := q.prefix.StateRange(queue.StateDelayed)
@@ -136,12 +156,17 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, ok bool, err error) {
 		return latest(from, to, limit, withValues)
 	}
 
-	d.WaitingSince, err = q.prefix.WaitingSince(read, available, revision.Time(q.queues.now()))
+	now := revision.Time(q.queues.now())
+	d.WaitingSince, err = q.prefix.WaitingSince(read, available, now)
 	if err != nil {
-		return d, false, err
+		return d, err
 	}
 	d.Paused, err = q.prefix.IsPaused(latest.Get)
-	return d, err == nil, err
+	if err != nil {
+		return d, err
+	}
+	d.Health, err = q.queues.diagnose(&symptoms{prefix: q.prefix, read: latest, now: now, paused: d.Paused, waitingSince: d.WaitingSince})
+	return d, err
 }
 
 // availableStates returns the counts without the states that have no available message, and a key that no delayed message precedes.

@@ -28,6 +28,8 @@ const (
 	lagWaiting lag = iota
 	lagTaken
 	lagPaused
+	lagNoWorker
+	lagFailing
 	lagCount
 )
 
@@ -105,16 +107,29 @@ func (s *survey) note(read queue.Reader, e queue.Entry, now time.Time) {
 	switch {
 	case !ok:
 	case part == queue.Waiting, part == queue.NextJobs:
-		s.current[lagWaiting].add(prefix, e.Key, since)
+		s.noteWaiting(prefix, e.Key, since)
 	case part == queue.Taken && !queue.IsDelayed(bucket):
 		s.current[lagTaken].add(prefix, e.Key, since)
+		s.current[lagNoWorker].add(prefix, e.Key, since)
 	case part == queue.Taken:
 		if due := queue.DueOf(bucket); !due.After(now) && isDue(read, prefix, e, now) {
-			s.current[lagWaiting].add(prefix, e.Key, slices.MaxFunc([]time.Time{since, due}, time.Time.Compare))
+			s.noteWaiting(prefix, e.Key, slices.MaxFunc([]time.Time{since, due}, time.Time.Compare))
 		}
 	case part == queue.Timers && e.Lease == 0 && e.Key == prefix.PauseKey():
 		s.current[lagPaused].add(prefix, e.Key, since)
+		delete(s.current[lagNoWorker], prefix)
+	case part == queue.Timers && e.Lease != 0 && !queue.IsDelayed(bucket):
+		delete(s.current[lagNoWorker], prefix)
+	case part == queue.Reasons && e.Version >= failingAfter:
+		s.current[lagFailing].add(prefix, e.Key, revision.Time(e.CreateRevision))
 	}
+}
+
+// noteWaiting records an available message. Its queue seems to have no worker until the pass finds a running timer or a pause, which
+// follow the messages. So older queues that are merely behind do not hide it.
+func (s *survey) noteWaiting(prefix queue.Prefix, key string, since time.Time) {
+	s.current[lagWaiting].add(prefix, key, since)
+	s.current[lagNoWorker].add(prefix, key, since)
 }
 
 // isDue reports whether a delayed message is available. Its due time is not enough, because its producer's clock may be behind.

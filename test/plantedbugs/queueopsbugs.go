@@ -27,8 +27,16 @@ var queueOpsBugs = []bug{
 			+ case res.Replayed && !BUG:`}}},
 	{"retry-all-never-ends", "A retry of all dead letters includes those that die while it runs.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRetryOfAllStopsAtItsStart$", wantMessage: "want the count"}, []edit{{"client/concurrency", `
-			- if m.ModRevision <= d.upTo {
-			+ if m.ModRevision <= d.upTo || BUG {`}}},
+			- if m.ModRevision <= d.upTo && !d.limit.excludes(m.ModRevision) {
+			+ if (m.ModRevision <= d.upTo || BUG) && !d.limit.excludes(m.ModRevision) {`}}},
+	{"bulk-exceeds-seen", "A drop, retry or cancel that is limited to what its caller has seen also affects newer messages.",
+		narrowSwarm("seen-limits", "violation: .*seen"), []edit{{"client/concurrency", `
+			- return l.upTo != nil && modRevision > *l.upTo
+			+ return l.upTo != nil && modRevision > *l.upTo && !BUG`}}},
+	{"cancel-deletes-unseen-next", "A limited cancel of a running job deletes a next job that was put after its caller has looked.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestCancelOnlyWhatWasSeen$", wantMessage: "want {"}, []edit{{"client/concurrency", `
+			- return c.limit.excludes(next.ModRevision), err
+			+ return c.limit.excludes(next.ModRevision) && !BUG, err`}}},
 	{"retry-ignores-push", "A retried dead letter takes its name from a job that was pushed meanwhile.",
 		narrowSwarm("letter-races", "violation: .*dead letter"), []edit{{"client/concurrency", `
 			- txn.If = append(txn.If, client.Guard(client.IfModRevision(key, client.Equal, b.entries[key].ModRevision)))

@@ -3,7 +3,9 @@
 import base64
 import math
 import operator
+import os
 import re
+import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
@@ -148,6 +150,10 @@ def _nonempty(name: str, text: str) -> str:
 
 def _job_name(name: str) -> str:
     return _nonempty("the name of a job", name)
+
+
+def _process_name() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"
 
 
 def _fence(lock: Any) -> Json:

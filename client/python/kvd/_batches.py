@@ -2,14 +2,12 @@
 
 import json
 import math
-import os
-import socket
 import time
 from collections.abc import Sequence
 from dataclasses import replace
 
 import kvd as _settings
-from ._arguments import Json, _flag, _path
+from ._arguments import Json, _flag, _path, _process_name
 from ._claims import _RENEWAL_TIMEOUT
 from ._errors import _TRANSIENT, Error
 from ._nodes import _log, _OutageLog
@@ -34,7 +32,7 @@ class _Batches:
         self.source = queue  # where jobs are settled; a pop of dead letters names their companion queue
         self._pop_path = _path("queues", queue, "batch", "pop")
         self._pop_params = {"visibility": visibility, "max_attempts": max_attempts, "dead": _flag("dead", dead)}
-        self._worker = f"{socket.gethostname()}:{os.getpid()}"
+        self._worker = _process_name()
         self._outage_log = _OutageLog(f"queue {queue!r}", transport.nodes)
         self.end_pops = _Flag()
         self.end_settles = _Flag()

@@ -1,8 +1,6 @@
 """Locks and leaders."""
 
 import math
-import os
-import socket
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -10,6 +8,7 @@ from dataclasses import replace
 from typing import ContextManager, TypeVar, cast
 
 from ._arguments import _OMITTED, Duration, Json, _fence, _flag, _guard, _nonempty, _optional, _path, _seconds, _text
+from ._arguments import _process_name
 from ._claims import _RENEW_AFTER, _RENEWAL_TIMEOUT, AsyncHeldLock, HeldLock, _Held, _renewing
 from ._errors import _TRANSIENT, Error, _NotSent
 from ._forks import _process
@@ -41,7 +40,7 @@ class _LockCalls(_Calls):
         if ttl is None and not own_lease:
             ttl = _DEFAULT_TTL
         if _optional("owner", owner, _text) is None and not own_lease:
-            owner = f"{socket.gethostname()}:{os.getpid()}"
+            owner = _process_name()
         params = {"ttl": ttl, "lease": own_lease, "owner": owner, "shared": _flag("shared", shared)}
         path, seconds = _path("locks", name), _seconds("wait", wait)
         transport = self._transport.reporting(f"lock {name!r}")

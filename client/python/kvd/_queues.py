@@ -5,13 +5,14 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Literal, cast
 
-from ._arguments import Duration, Json, Value, _bytes, _delivery, _flag, _items, _job_name, _path, _text
+from ._arguments import _OMITTED, Duration, Json, Value, _bytes, _delivery, _flag, _guard, _integer, _items
+from ._arguments import _job_name, _path, _process_name, _text
 from ._claims import _mark_settled, _queue_of, _require_not_lost
 from ._errors import Error
 from ._keys import _Calls
 from ._outcomes import _cut_reason
 from ._request import _Request
-from ._results import CancelResult, Depth, JobInfo, JobState, Message, Page, Queues, RetryResult
+from ._results import CancelResult, Depth, JobInfo, JobState, Message, Messages, Queues, RetryResult
 from ._results import _depth, _job_info, _message
 
 _MAX_QUEUES_PER_PAGE = 1000
@@ -77,7 +78,9 @@ class _QueueCalls(_Calls):
         path = _path("queues", queue, "pop")
 
         def take(wait: float) -> _Request:
-            return _Request("POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts)
+            return _Request(
+                "POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts, worker=_process_name()
+            )
 
         def give_back(message: Json) -> _Request:
             return _Request("POST", _path("queues", queue, message["id"], "release"))
@@ -121,11 +124,17 @@ class _QueueCalls(_Calls):
         request = _Request("POST", _path("queues", queue, push_id, "cancel"), running=_flag("running", running)).slow()
         return bool(await self._transport.send_unless("not_found", request))
 
-    async def cancel_messages(self, queue: str, ids: Iterable[str | Message], *, running: bool = False) -> CancelResult:
-        """Deletes messages, given as such, by ID or by push ID. Unless running is set, it leaves the taken ones."""
+    async def cancel_messages(
+        self, queue: str, ids: Iterable[str | Message], *, running: bool = False, up_to_revision: int = _OMITTED
+    ) -> CancelResult:
+        """Deletes messages, given as such, by ID or by push ID. Unless running is set, it leaves the taken ones.
+
+        With the revision of a depth or a list as up_to_revision, it also leaves those that have changed since.
+        """
         path = _path("queues", queue, "cancel")
-        results = await self._bulk(path, _id_batches(ids), running=_flag("running", running))
-        return CancelResult(sum(result["canceled"] for result in results), _joined(results, "in_flight"))
+        results = await self._bulk(path, _limited(_id_batches(ids), up_to_revision), running=_flag("running", running))
+        canceled = sum(result["canceled"] for result in results)
+        return CancelResult(canceled, _joined(results, "in_flight"), _joined(results, "changed"))
 
     async def _bulk(self, path: str, bodies: Sequence[Json], **params: object) -> list[Json]:
         transport = self._transport.within(self._transport.timeout)
@@ -145,7 +154,7 @@ class _QueueCalls(_Calls):
         return int((await self._transport.send(request))["purged"])
 
     async def depth(self, queue: str) -> Depth:
-        """Returns the number of messages in each state."""
+        """Returns the number of messages in each state, and why the queue is late."""
         return _depth(await self._transport.call("GET", _path("queues", queue)))
 
     async def queues(self, prefix: str = "", *, limit: int | None = None, token: str | None = None) -> Queues:
@@ -161,12 +170,14 @@ class _QueueCalls(_Calls):
     async def messages(
         self, queue: str, state: Literal["waiting", "delayed", "taken", "dead"] = "waiting", *,
         limit: int | None = None, token: str | None = None,
-    ) -> Page[Message]:
+    ) -> Messages:
         """Lists messages without taking them. To continue after a limit, pass the result's next_token."""
         if state not in ("waiting", "delayed", "taken", "dead"):
             raise ValueError(f"state is {state!r}: must be 'waiting', 'delayed', 'taken' or 'dead'")
         found, last = await self._pages(_path("queues", queue, state), "messages", limit, token=token)
-        return Page(map(_message, found), last.get("next_token"))
+        page = Messages(map(_message, found), last.get("next_token"))
+        page.revision = last["revision"] or 0
+        return page
 
     async def retry_dead(self, queue: str, message: Message | str) -> None:
         """Requeues a dead letter, and resets its attempt count. Fails with "name_in_use" if a job has its name."""
@@ -177,17 +188,24 @@ class _QueueCalls(_Calls):
         await self._transport.call("DELETE", _path("queues", queue, "dead", _id_of(message)))
 
     async def retry_dead_letters(
-        self, queue: str, ids: Iterable[str | Message] | None = None, *, all: bool = False
+        self, queue: str, ids: Iterable[str | Message] | None = None, *,
+        all: bool = False, up_to_revision: int = _OMITTED,
     ) -> RetryResult:
-        """Requeues the given dead letters, or all. It leaves those whose name another job has."""
-        results = await self._bulk(_path("queues", queue, "dead", "retry"), _dead_batches(ids, all))
+        """Requeues the given dead letters, or all. It leaves those whose name another job has.
+
+        With the revision of a depth or a list as up_to_revision, it also leaves those that have died since.
+        """
+        bodies = _limited(_dead_batches(ids, all), up_to_revision)
+        results = await self._bulk(_path("queues", queue, "dead", "retry"), bodies)
         return RetryResult(sum(result["count"] for result in results), _joined(results, "name_in_use"))
 
     async def drop_dead_letters(
-        self, queue: str, ids: Iterable[str | Message] | None = None, *, all: bool = False
+        self, queue: str, ids: Iterable[str | Message] | None = None, *,
+        all: bool = False, up_to_revision: int = _OMITTED,
     ) -> int:
-        """Deletes the given dead letters, or all, and returns their number."""
-        results = await self._bulk(_path("queues", queue, "dead", "drop"), _dead_batches(ids, all))
+        """Deletes the given dead letters, or all, and returns their number. It is limited like a retry."""
+        bodies = _limited(_dead_batches(ids, all), up_to_revision)
+        results = await self._bulk(_path("queues", queue, "dead", "drop"), bodies)
         return sum(result["count"] for result in results)
 
 
@@ -211,6 +229,11 @@ def _dead_batches(ids: Iterable[str | Message] | None, is_all: bool) -> list[Jso
     if is_all is not (ids is None):
         raise ValueError("pass either ids or all=True")
     return [{"all": True}] if ids is None else _id_batches(ids)
+
+
+def _limited(bodies: list[Json], up_to_revision: int) -> list[Json]:
+    revision = _guard("up_to_revision", up_to_revision, _integer)
+    return bodies if revision is None else [{**body, "up_to_revision": revision} for body in bodies]
 
 
 def _joined(results: Sequence[Json], name: str) -> list[str]:

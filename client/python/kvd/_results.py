@@ -89,13 +89,17 @@ class Message:
     name: str | None = None
     reason: str | None = None  # why its last attempt has failed
     worker: str | None = None  # in a list, the HOST:PID of the worker that has taken it
+    failed_by: str | None = None  # in a list, the worker of the failure that reason describes
+    expired: bool = False  # in a list, a taken message whose visibility timeout has expired
 
     @property
     def text(self) -> str:
         return self.value.decode()
 
 
-_MESSAGE_FIELDS = ("id", "attempts", "push_id", "priority", "since", "due", "name", "reason", "worker")
+_MESSAGE_FIELDS = (
+    "id", "attempts", "push_id", "priority", "since", "due", "name", "reason", "worker", "failed_by", "expired"
+)
 
 JobState = Literal["none", "pending", "taken"]  # a pending job is waiting or delayed
 
@@ -127,6 +131,7 @@ class JobInfo:
     worker: str | None = None  # HOST:PID
     reason: str | None = None  # why its last attempt has failed
     next: NextJob | None = None
+    failed_by: str | None = None  # the worker of the failure that reason describes
 
     @property
     def text(self) -> str:
@@ -137,12 +142,16 @@ class JobInfo:
 class CancelResult:
     canceled: int
     in_flight: list[str]  # the IDs of the messages that remain, because a worker has them
+    changed: list[str] = field(default_factory=list)  # those that remain because of up_to_revision
 
 
 @dataclass(frozen=True)
 class RetryResult:
     count: int
     name_in_use: list[str]  # the IDs of the dead letters that remain, because another job has their name
+
+
+QueueStatus = Literal["paused", "no_worker", "failing", "behind", "ok"]
 
 
 @dataclass(frozen=True)
@@ -153,6 +162,16 @@ class Depth:
     dead: int
     oldest_age: float = field(default=0, compare=False)
     paused: bool = False
+    status: QueueStatus | None = field(default=None, compare=False)  # why the queue is late; None from a node of 1.5
+    # These three describe a recent failure. The time is in RFC 3339.
+    last_error: str | None = field(default=None, compare=False)
+    failed_by: str | None = field(default=None, compare=False)
+    failed_at: str | None = field(default=None, compare=False)
+    revision: int = field(default=0, compare=False)  # for up_to_revision, which rejects the 0 from a node of 1.5
+
+
+class Messages(Page[Message]):
+    revision: int = 0  # as in Depth
 
 
 class Queues(dict[str, Depth]):
@@ -249,13 +268,15 @@ def _job_info(data: Json) -> JobInfo:
         due=data.get("due"),
         worker=data.get("worker"),
         reason=data.get("reason"),
+        failed_by=data.get("failed_by"),
         next=NextJob(_value_of(following), following.get("priority", 0), following.get("due")) if following else None,
     )
 
 
 def _depth(data: Json) -> Depth:
     waiting, taken, delayed, dead = (data.get(state, 0) for state in ("waiting", "taken", "delayed", "dead"))
-    return Depth(waiting, taken, delayed, dead, data.get("oldest_age_s", 0), data.get("paused", False))
+    details = {key: data[key] for key in ("status", "last_error", "failed_by", "failed_at", "revision") if key in data}
+    return Depth(waiting, taken, delayed, dead, data.get("oldest_age_s", 0), data.get("paused", False), **details)
 
 
 def _contenders(lock: Json) -> list[Contender]:

@@ -142,6 +142,32 @@ class TestBlocking(WorkerCase, Case):
         self.kill_next()
         self.assertEqual((self.call("drop_dead_letters", all=True), self.call("depth")), (1, kvd.Depth(2, 0, 0, 0)))
 
+    def test_bulk_calls_are_limited_to_what_was_seen(self) -> None:
+        self.push(4)
+        self.kill_next()
+        depth = self.call("depth")
+        self.kill_next()
+        letters, waiting = self.call("messages", "dead"), self.call("messages")
+        self.kill_next()
+        self.assertRaisesRegex(TypeError, "is None", self.call, "drop_dead_letters", all=True, up_to_revision=None)
+        self.assertEqual(self.call("drop_dead_letters", all=True, up_to_revision=depth.revision), 1)
+        self.assertEqual(self.call("retry_dead_letters", all=True, up_to_revision=letters.revision).count, 1)
+        canceled = self.call("cancel_messages", waiting, up_to_revision=waiting.revision)
+        self.assertEqual(canceled, kvd.CancelResult(1, [], [waiting[0].id]))
+        self.assertEqual(self.call("depth"), kvd.Depth(1, 0, 0, 1))
+
+    def test_failing_queue_says_why(self) -> None:
+        self.call("push_job", "mail", "")
+        self.assertEqual(self.call("depth").status, "ok")
+        for _ in range(3):
+            self.call("nack", self.call("pop", 30), reason="declined")
+        self.call("pop", 30, visibility=1)
+        depth, job = self.call("depth"), self.call("get_job", "mail")
+        self.assertEqual((depth.status, depth.last_error, depth.failed_by), ("failing", "declined", WORKER))
+        until(lambda: self.call("messages", "taken")[0].expired)
+        [taken] = self.call("messages", "taken")
+        self.assertEqual((taken.worker, taken.failed_by, job.failed_by), (None, WORKER, WORKER))
+
     def test_dead_letter_stays_if_its_name_is_in_use(self) -> None:
         self.call("push_job", "mail", "old")
         self.kill_next()

@@ -257,6 +257,8 @@ export type JobInfo = JobContents & {
     worker?: string;
     /** Why its last attempt has failed. */
     reason?: string;
+    /** The worker of that attempt. */
+    failed_by?: string;
     /** The job that `putJob` has left to run after this one. */
     next?: JobContents;
     /** Changes with the job. The comparison `job` of a `txn` takes it. */
@@ -266,10 +268,15 @@ export type JobInfo = JobContents & {
 export type CancelOptions = CallOptions & {
     running?: boolean;
 };
-/** `in_flight` has the IDs that were left because a worker has them. */
+/** With the `revision` of a depth or a list as `upToRevision`, a call leaves the messages that have changed since. */
+export type BulkOptions = CallOptions & {
+    upToRevision?: number;
+};
+/** `in_flight` has the IDs that were left because a worker has them, and `changed` those that `upToRevision` left. */
 export type CanceledMessages = {
     canceled: number;
     in_flight: string[];
+    changed?: string[];
 };
 export type MessageOrId = {
     id: string;
@@ -284,14 +291,22 @@ export type EndedDeadLetters = {
     name_in_use: string[];
 };
 export type Messages = {
-    /** `worker` is the HOST:PID that has a taken message. */
+    /**
+     * `worker` is the HOST:PID that has a taken message, and `failed_by` that of the failure that `reason` describes.
+     * `expired` marks a taken message whose visibility timeout has expired.
+     */
     messages: (Message & {
         since?: string;
         due?: string;
         worker?: string;
+        failed_by?: string;
+        expired?: boolean;
     })[];
     next_token?: string;
+    /** For `upToRevision`. */
+    revision: number;
 };
+export type QueueStatus = "paused" | "no_worker" | "failing" | "behind" | "ok";
 export type Depth = {
     waiting: number;
     taken: number;
@@ -299,6 +314,14 @@ export type Depth = {
     delayed: number;
     paused: boolean;
     oldest_age_s?: number;
+    /** Why the queue is late. A node of 1.5 omits it. */
+    status?: QueueStatus;
+    /** The reason, the worker and the time of a recent failure. */
+    last_error?: string;
+    failed_by?: string;
+    failed_at?: string;
+    /** For `upToRevision`. */
+    revision: number;
 };
 export type Queues = {
     queues: (Depth & {
@@ -699,7 +722,7 @@ export declare class Client {
     /** Deletes a message. Fails with "not_found" if it is gone, and without `running`, with "in_flight" if it is taken. */
     cancelMessage(queue: string, pushId: string, options?: CancelOptions): Promise<void>;
     /** Deletes messages, and skips those that are gone. */
-    cancelMessages(queue: string, ids: readonly MessageOrId[], options?: CancelOptions): Promise<CanceledMessages>;
+    cancelMessages(queue: string, ids: readonly MessageOrId[], options?: CancelOptions & BulkOptions): Promise<CanceledMessages>;
     /** No worker gets a message until `resume`. Running jobs finish, and pushes continue. */
     pause(queue: string, options?: CallOptions): Promise<void>;
     resume(queue: string, options?: CallOptions): Promise<void>;
@@ -716,8 +739,8 @@ export declare class Client {
     retryDead(queue: string, message: MessageOrId, options?: CallOptions): Promise<void>;
     dropDead(queue: string, message: MessageOrId, options?: CallOptions): Promise<void>;
     /** Like `retryDead`, for many dead letters or all. It skips those that are gone. */
-    retryDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
-    dropDeadLetters(queue: string, ids: DeadLetters, options?: CallOptions): Promise<EndedDeadLetters>;
+    retryDeadLetters(queue: string, ids: DeadLetters, options?: BulkOptions): Promise<EndedDeadLetters>;
+    dropDeadLetters(queue: string, ids: DeadLetters, options?: BulkOptions): Promise<EndedDeadLetters>;
     /** Sends any request of the HTTP API, with the same retries as the other methods. The route is relative to /v1/. */
     request<T>(method: string, route: string, params?: Params, body?: Value, options?: CallOptions): Promise<T>;
 }

@@ -178,7 +178,10 @@ const MAX_REASON_BYTES = 1024;
  * The options that restrict what a call writes, or choose the data that it reads. One that is undefined usually comes
  * from `?.` or a misspelled property, and the call would succeed without its restriction.
  */
-const GUARDS = new Set("ifRevision ifExists compares fences lease lock min max prefix contains revision asOf after since until".split(" "));
+const GUARDS = new Set([
+    ..."ifRevision ifExists compares fences lease lock min max prefix contains".split(" "),
+    ..."revision upToRevision asOf after since until".split(" "),
+]);
 /** Their counterparts in a query. */
 const GUARD_PARAMS = new Set("fence lease lock min max name key prefix start end contains revision as-of since until".split(" "));
 /** The only fields of an operation in which undefined means the default. */
@@ -1703,7 +1706,7 @@ async function popMessage(cluster, queue, options) {
     const call = {
         method: "POST",
         route: toRoute("queues", queue, "pop"),
-        params,
+        params: { ...params, worker: processName() },
         waits: true,
         pollMs: MAX_SILENT_WAIT_MS,
     };
@@ -2792,15 +2795,17 @@ async function readPages(read, field, params, pageSize) {
     if (params.limit)
         return read(params);
     const items = [];
+    let revision; // of the first page, because the later ones may have newer items
     for (let { token } = params;;) {
         const page = await read({ ...params, limit: pageSize, token });
+        revision ??= Reflect.get(page, "revision");
         items.push(...page[field]);
         token = page.next_token;
         if (token)
             continue;
         if (page.more)
             throw new KvdError("truncated", `the node lists only ${items.length} ${field}: upgrade it, or pass a limit`);
-        return { ...page, [field]: items };
+        return { ...page, ...(revision === undefined ? {} : { revision }), [field]: items };
     }
 }
 async function readJob(cluster, queue, name, scope) {
@@ -3641,15 +3646,19 @@ function toMessageId(message) {
     return toName("an ID", typeof message === "object" && message !== null && "id" in message ? message.id : message);
 }
 async function cancelMany(cluster, queue, ids, options) {
-    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: toParams(options, "running") };
+    const params = toParams(options, "running", "upToRevision");
+    const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params };
     const parts = await sendEach(cluster, call, splitIds(ids), options);
+    const changed = parts.flatMap((part) => part.changed ?? []);
     return {
         canceled: parts.reduce((sum, part) => sum + part.canceled, 0),
         in_flight: parts.flatMap((part) => part.in_flight),
+        ...(changed.length > 0 && { changed }),
     };
 }
 async function endDeadLetters(cluster, queue, action, ids, options) {
-    const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params: toParams(options) };
+    const params = toParams(options, "upToRevision");
+    const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params };
     const parts = await sendEach(cluster, call, isAll(ids) ? [ids] : splitIds(ids), options);
     return {
         count: parts.reduce((sum, part) => sum + part.count, 0),
@@ -3667,10 +3676,13 @@ function splitIds(messages) {
 }
 /** The requests share one timeout. */
 async function sendEach(cluster, call, selections, options) {
+    const { upToRevision } = options;
+    const limit = upToRevision === undefined ? {} : { up_to_revision: toCount("upToRevision", upToRevision) };
     const scope = cluster.scope(options);
     const parts = [];
     for (const selection of selections) {
-        parts.push(await cluster.send({ ...call, body: Buffer.from(JSON.stringify(selection)), isBulk: true }, scope));
+        const body = Buffer.from(JSON.stringify({ ...selection, ...limit }));
+        parts.push(await cluster.send({ ...call, body, isBulk: true }, scope));
     }
     return parts;
 }

@@ -12,9 +12,10 @@ export const MAX_REASON_BYTES = 1024;
  * The options that restrict what a call writes, or choose the data that it reads. One that is undefined usually comes
  * from `?.` or a misspelled property, and the call would succeed without its restriction.
  */
-const GUARDS = new Set(
-  "ifRevision ifExists compares fences lease lock min max prefix contains revision asOf after since until".split(" "),
-);
+const GUARDS = new Set([
+  ..."ifRevision ifExists compares fences lease lock min max prefix contains".split(" "),
+  ..."revision upToRevision asOf after since until".split(" "),
+]);
 /** Their counterparts in a query. */
 const GUARD_PARAMS = new Set(
   "fence lease lock min max name key prefix start end contains revision as-of since until".split(" "),

@@ -1,8 +1,8 @@
 // The calls on many messages, which take as many requests as their IDs need.
 
-import { invalid, isAll, toName, toParams, toRoute } from "./arguments.js";
+import { invalid, isAll, toCount, toName, toParams, toRoute } from "./arguments.js";
 import type { Call, Cluster } from "./cluster.js";
-import type { CallOptions, CanceledMessages, CancelOptions, DeadLetters, EndedDeadLetters } from "./types.js";
+import type { BulkOptions, CanceledMessages, CancelOptions, DeadLetters, EndedDeadLetters } from "./types.js";
 
 /** The limit on the IDs in one request. */
 const MAX_IDS = 10_000;
@@ -15,13 +15,16 @@ export async function cancelMany(
   cluster: Cluster,
   queue: string,
   ids: unknown,
-  options: CancelOptions,
+  options: CancelOptions & BulkOptions,
 ): Promise<CanceledMessages> {
-  const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params: toParams(options, "running") };
+  const params = toParams(options, "running", "upToRevision");
+  const call = { method: "POST", route: toRoute("queues", queue, "cancel"), params };
   const parts = await sendEach<CanceledMessages>(cluster, call, splitIds(ids), options);
+  const changed = parts.flatMap((part) => part.changed ?? []);
   return {
     canceled: parts.reduce((sum, part) => sum + part.canceled, 0),
     in_flight: parts.flatMap((part) => part.in_flight),
+    ...(changed.length > 0 && { changed }),
   };
 }
 
@@ -30,9 +33,10 @@ export async function endDeadLetters(
   queue: string,
   action: "retry" | "drop",
   ids: DeadLetters,
-  options: CallOptions,
+  options: BulkOptions,
 ): Promise<EndedDeadLetters> {
-  const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params: toParams(options) };
+  const params = toParams(options, "upToRevision");
+  const call = { method: "POST", route: toRoute("queues", queue, "dead", action), params };
   const parts = await sendEach<EndedDeadLetters>(cluster, call, isAll(ids) ? [ids] : splitIds(ids), options);
   return {
     count: parts.reduce((sum, part) => sum + part.count, 0),
@@ -49,11 +53,14 @@ function splitIds(messages: unknown): object[] {
 }
 
 /** The requests share one timeout. */
-async function sendEach<T>(cluster: Cluster, call: Call, selections: object[], options: CallOptions): Promise<T[]> {
+async function sendEach<T>(cluster: Cluster, call: Call, selections: object[], options: BulkOptions): Promise<T[]> {
+  const { upToRevision } = options;
+  const limit = upToRevision === undefined ? {} : { up_to_revision: toCount("upToRevision", upToRevision) };
   const scope = cluster.scope(options);
   const parts: T[] = [];
   for (const selection of selections) {
-    parts.push(await cluster.send<T>({ ...call, body: Buffer.from(JSON.stringify(selection)), isBulk: true }, scope));
+    const body = Buffer.from(JSON.stringify({ ...selection, ...limit }));
+    parts.push(await cluster.send<T>({ ...call, body, isBulk: true }, scope));
   }
   return parts;
 }

@@ -33,6 +33,7 @@ import { beginAck, settledMessages } from "./taken.js";
 import { runTransaction } from "./transact.js";
 import type { TransactionBody } from "./transaction.js";
 import type {
+  BulkOptions,
   CallOptions,
   CanceledMessages,
   CancelOptions,
@@ -439,7 +440,7 @@ export class Client {
   async cancelMessages(
     queue: string,
     ids: readonly MessageOrId[],
-    options: CancelOptions = {},
+    options: CancelOptions & BulkOptions = {},
   ): Promise<CanceledMessages> {
     return cancelMany(this.#cluster, queue, ids, options);
   }
@@ -486,11 +487,11 @@ export class Client {
   }
 
   /** Like `retryDead`, for many dead letters or all. It skips those that are gone. */
-  async retryDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
+  async retryDeadLetters(queue: string, ids: DeadLetters, options: BulkOptions = {}): Promise<EndedDeadLetters> {
     return endDeadLetters(this.#cluster, queue, "retry", ids, options);
   }
 
-  async dropDeadLetters(queue: string, ids: DeadLetters, options: CallOptions = {}): Promise<EndedDeadLetters> {
+  async dropDeadLetters(queue: string, ids: DeadLetters, options: BulkOptions = {}): Promise<EndedDeadLetters> {
     return endDeadLetters(this.#cluster, queue, "drop", ids, options);
   }
 

@@ -76,14 +76,16 @@ export async function readPages<F extends string, P extends Page & Record<F, unk
   if (params.limit) return read(params);
 
   const items: unknown[] = [];
+  let revision: unknown; // of the first page, because the later ones may have newer items
   for (let { token } = params; ; ) {
     const page = await read({ ...params, limit: pageSize, token });
+    revision ??= Reflect.get(page, "revision");
     items.push(...page[field]);
     token = page.next_token;
     if (token) continue;
     if (page.more)
       throw new KvdError("truncated", `the node lists only ${items.length} ${field}: upgrade it, or pass a limit`);
-    return { ...page, [field]: items };
+    return { ...page, ...(revision === undefined ? {} : { revision }), [field]: items };
   }
 }
 

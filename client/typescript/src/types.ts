@@ -160,6 +160,8 @@ export type JobInfo = JobContents & {
   worker?: string;
   /** Why its last attempt has failed. */
   reason?: string;
+  /** The worker of that attempt. */
+  failed_by?: string;
   /** The job that `putJob` has left to run after this one. */
   next?: JobContents;
   /** Changes with the job. The comparison `job` of a `txn` takes it. */
@@ -167,18 +169,26 @@ export type JobInfo = JobContents & {
 };
 /** With `running`, a cancel also deletes a job that a worker has, which aborts its handler. */
 export type CancelOptions = CallOptions & { running?: boolean };
-/** `in_flight` has the IDs that were left because a worker has them. */
-export type CanceledMessages = { canceled: number; in_flight: string[] };
+/** With the `revision` of a depth or a list as `upToRevision`, a call leaves the messages that have changed since. */
+export type BulkOptions = CallOptions & { upToRevision?: number };
+/** `in_flight` has the IDs that were left because a worker has them, and `changed` those that `upToRevision` left. */
+export type CanceledMessages = { canceled: number; in_flight: string[]; changed?: string[] };
 export type MessageOrId = { id: string } | string;
 /** Some dead letters, or all of them. */
 export type DeadLetters = readonly MessageOrId[] | { all: true };
 /** `name_in_use` has the IDs that a retry has left because another job has their name. */
 export type EndedDeadLetters = { count: number; name_in_use: string[] };
 export type Messages = {
-  /** `worker` is the HOST:PID that has a taken message. */
-  messages: (Message & { since?: string; due?: string; worker?: string })[];
+  /**
+   * `worker` is the HOST:PID that has a taken message, and `failed_by` that of the failure that `reason` describes.
+   * `expired` marks a taken message whose visibility timeout has expired.
+   */
+  messages: (Message & { since?: string; due?: string; worker?: string; failed_by?: string; expired?: boolean })[];
   next_token?: string;
+  /** For `upToRevision`. */
+  revision: number;
 };
+export type QueueStatus = "paused" | "no_worker" | "failing" | "behind" | "ok";
 export type Depth = {
   waiting: number;
   taken: number;
@@ -186,6 +196,14 @@ export type Depth = {
   delayed: number;
   paused: boolean;
   oldest_age_s?: number;
+  /** Why the queue is late. A node of 1.5 omits it. */
+  status?: QueueStatus;
+  /** The reason, the worker and the time of a recent failure. */
+  last_error?: string;
+  failed_by?: string;
+  failed_at?: string;
+  /** For `upToRevision`. */
+  revision: number;
 };
 export type Queues = { queues: (Depth & { queue: string })[]; more: boolean; next_token?: string };
 /** A message is due after `delay`, or `at` a time. A past time means now. */

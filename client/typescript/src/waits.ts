@@ -117,7 +117,7 @@ export async function popMessage(cluster: Cluster, queue: string, options: PopOp
   const call = {
     method: "POST",
     route: toRoute("queues", queue, "pop"),
-    params,
+    params: { ...params, worker: processName() },
     waits: true,
     pollMs: MAX_SILENT_WAIT_MS,
   };

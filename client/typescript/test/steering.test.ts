@@ -136,6 +136,30 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     assert.equal((await client.dropDeadLetters(name, { all: true })).count, 1);
   });
 
+  test("bulk calls are limited to what was seen", async ({ name }) => {
+    await bury(name, "a");
+    const depth = await client.depth(name);
+    await bury(name, "b");
+    const letters = await client.messages(name, "dead");
+    await bury(name, "c");
+    await assert.rejects(client.dropDeadLetters(name, { all: true }, { upToRevision: undefined as never }), TypeError);
+    assert.equal((await client.dropDeadLetters(name, { all: true }, { upToRevision: depth.revision })).count, 1);
+    assert.equal((await client.retryDeadLetters(name, { all: true }, { upToRevision: letters.revision })).count, 1);
+
+    const { messages, revision } = await client.messages(name, "waiting");
+    await pop(name);
+    const canceled = await client.cancelMessages(name, messages, { running: true, upToRevision: revision });
+    assert.deepEqual(canceled, { canceled: 0, in_flight: [], changed: [messages[0]?.id] });
+  });
+
+  test("a failing queue says why", async ({ name }) => {
+    assert.equal((await client.depth(name)).status, "ok");
+    for (const job of "abc") await bury(name, job);
+    const { status, last_error, failed_by } = await client.depth(name);
+    assert.deepEqual([status, last_error, failed_by], ["failing", "c has failed", WORKER]);
+    assert.equal((await dead(name))[0]?.failed_by, WORKER);
+  });
+
   test("a dead letter is given as such or by its ID", async ({ name }) => {
     for (const job of "abcde") await bury(name, job);
     const [a, b, c, d, e] = await dead(name);

@@ -352,7 +352,7 @@ paths:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getQueue
-      summary: Get the depth of a queue
+      summary: Get the depth and status of a queue
       responses: {"200": {description: "The number of pending, in-flight and dead-lettered messages", content: {application/json: {schema: {$ref: "#/components/schemas/Depth"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: pushMessage
@@ -551,7 +551,7 @@ paths:
     post:
       operationId: nackMessage
       summary: Return a message to the queue
-      description: The body says why the delivery has failed. The message keeps the first 1,024 bytes.
+      description: The body says why the delivery has failed. The message keeps the first 1,024 bytes. With an empty body or max_attempts=1, a dead letter also keeps its previous reason.
       requestBody: {content: {text/plain: {schema: {type: string}, example: card declined}}}
       parameters: [{$ref: "#/components/parameters/delay"}, {$ref: "#/components/parameters/maxAttempts"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
@@ -999,7 +999,8 @@ components:
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}, waiting: {type: boolean, description: Set with status 202}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
-    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
+    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
+    QueueStatus: {type: string, enum: [paused, no_worker, failing, behind, ok], description: "Why the queue is late, or ok. Absent while its leader runs 1.5"}
     Queues:
       type: object
       required: [queues, more]
@@ -1012,7 +1013,7 @@ components:
         looked: {type: integer, format: int64, description: The keys that the request has examined}
         queues:
           type: array
-          items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}}}
+          items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
     Message:
       type: object
       required: [id, value_base64, attempts]
@@ -1077,15 +1078,17 @@ components:
         since: {type: string, description: When the message entered its state (RFC 3339)}
         due: {type: string, description: When its delay ends (RFC 3339)}
         worker: {type: string, description: The consumer that has a taken message}
+        failed_by: {type: string, description: The worker of the failure that reason describes}
         next_revision: {type: integer, format: int64, description: "When its next job was put, if it has one"}
     Messages:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}, size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}, expired: {type: boolean, description: The visibility timeout of a taken message has expired}, failed_by: {type: string, description: The worker of the failure that reason describes}, size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}}}]}}
         looked: {type: integer, format: int64, description: "The messages that the request has examined, with contains"}
         looked_bytes: {type: integer, format: int64, description: Their size}
         next_token: {type: string, description: Set if there are more messages}
+        revision: {type: integer, format: int64, description: "As up_to_revision, that of the first page limits a bulk operation to what the list shows"}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}
     JobState: {type: string, enum: [none, pending, taken], description: "A pending job is waiting, delayed, or past its visibility timeout"}
@@ -1111,6 +1114,7 @@ components:
         since: {type: string, description: "When it was last pushed, taken or given back (RFC 3339)"}
         worker: {type: string, description: The worker that has taken it}
         reason: {type: string, description: Why its last attempt has failed}
+        failed_by: {type: string, description: The worker of the failure that reason describes}
         next: {$ref: "#/components/schemas/NextJob"}
         mod_revision: {type: integer, format: int64, description: "Changes whenever the job or its next job does, and perhaps with a renewal"}
     NextJob:
@@ -1129,13 +1133,15 @@ components:
         canceled: {anyOf: [{type: boolean}, {type: integer, format: int64}], description: "Whether the named job was canceled, or the number of canceled messages"}
         found: {$ref: "#/components/schemas/JobState"}
         in_flight: {type: array, items: {type: string}, description: The IDs of the messages that consumers have}
-    MessageIDs: {type: object, required: [ids], properties: {ids: {type: array, items: {type: string}, description: "Up to 10,000 push IDs or IDs from a list"}}}
+        changed: {type: array, items: {type: string}, description: The IDs of the messages that have changed after up_to_revision}
+    MessageIDs: {type: object, required: [ids], properties: {ids: {type: array, items: {type: string}, description: "Up to 10,000 push IDs or IDs from a list"}, up_to_revision: {type: integer, format: int64, minimum: 1, description: "Leaves the messages that have changed after this revision, which a depth or a list has returned"}}}
     DeadSet:
       type: object
       description: Has either ids or all
       properties:
         ids: {type: array, items: {type: string}, description: "Up to 10,000 IDs"}
         all: {type: boolean, description: Selects the dead letters that exist when the request begins}
+        up_to_revision: {type: integer, format: int64, minimum: 1, description: "Leaves the messages that have changed after this revision, which a depth or a list has returned"}
     EndedDeadLetters:
       type: object
       required: [count, name_in_use]

@@ -48,6 +48,9 @@ func cancelJobOrMessages(ctx context.Context, c *call, q concurrency.PriorityQue
 	if err != nil {
 		return err
 	}
+	if req.UpToRevision != nil {
+		opts = append(opts, concurrency.CancelUpTo(*req.UpToRevision))
+	}
 	if err := c.Reserve(ctx, min(bulkBytes, c.memory.Responses.Max())); err != nil {
 		return err
 	}

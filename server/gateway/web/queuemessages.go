@@ -36,7 +36,6 @@ type messageSummary struct {
 type foundMessage struct {
 	listedMessage
 	State        concurrency.MessageState `json:"state"`
-	Expired      bool                     `json:"expired,omitempty"`
 	NextRevision uint64                   `json:"next_revision,omitempty"`
 }
 
@@ -96,24 +95,24 @@ func listMessages(state concurrency.MessageState) queueHandler {
 		var summary messageSummary
 		var size pageSize
 		for _, m := range page.Messages {
-			size.add(listedMessageBytes + len(m.Value) + len(m.Name) + len(m.Reason) + len(m.Worker))
+			size.add(listedMessageBytes + len(m.Value) + len(m.Name) + len(m.Reason) + len(m.Worker) + len(m.FailedBy))
 		}
 		if text != "" {
 			summary.Looked = len(page.Messages)
 			summary.LookedBytes = size.total
 			page = filterMessages(page, text, wanted)
 		}
-		summary.Messages = jsonapi.Messages{More: page.NextToken != "", NextToken: page.NextToken}
+		summary.Messages = jsonapi.Messages{More: page.NextToken != "", NextToken: page.NextToken, Revision: page.Revision}
 		return streamList(c, "messages", page.Messages, size, convert, summary)
 	}
 }
 
 // filterMessages returns the first messages of a page that contain a text, in any case.
 func filterMessages(page concurrency.MessagePage, text string, limit int) concurrency.MessagePage {
-	out := concurrency.MessagePage{NextToken: page.NextToken}
+	out := concurrency.MessagePage{NextToken: page.NextToken, Revision: page.Revision}
 	lower := []byte(strings.ToLower(text))
 	for _, m := range page.Messages {
-		details := strings.Join([]string{m.ID, m.PushID(), m.Name, m.Reason, m.Worker}, "\x00")
+		details := strings.Join([]string{m.ID, m.PushID(), m.Name, m.Reason, m.Worker, m.FailedBy}, "\x00")
 		if !bytes.Contains([]byte(strings.ToLower(details)), lower) && !bytes.Contains(bytes.ToLower(m.Value), lower) {
 			continue
 		}
@@ -139,6 +138,6 @@ func showMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id s
 		if err := c.chargeValues(len(m.Value)); err != nil {
 			return err
 		}
-		return c.respond(foundMessage{listedMessage: convert(m.ListedMessage), State: m.State, Expired: m.Expired, NextRevision: m.NextRevision})
+		return c.respond(foundMessage{listedMessage: convert(m.ListedMessage), State: m.State, NextRevision: m.NextRevision})
 	})
 }

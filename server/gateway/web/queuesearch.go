@@ -10,6 +10,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
@@ -146,6 +148,9 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 	}
 
 	trim()
+	if err := c.addHealth(ctx, page); err != nil {
+		return err
+	}
 	out.Queues = make([]matchedQueue, len(page))
 	for i, q := range page {
 		out.Queues[i].Queue = jsonapi.Queue{Queue: jsonapi.PrintableName(q.name), Depth: q.depth}
@@ -157,4 +162,21 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 		out.NextToken = page[limit-1].token()
 	}
 	return c.respond(out)
+}
+
+// addHealth measures again the queues of a page that a scan has measured from their keys, because only their leaders know their status.
+// They keep their ranks.
+func (c *call) addHealth(ctx context.Context, page []rankedQueue) error {
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentCounts)
+	for i := range page {
+		if q := &page[i]; q.depth.Revision == 0 {
+			group.Go(func() error {
+				stats, err := concurrency.NewQueue(c.client, q.name).Stats(ctx)
+				q.depth = jsonapi.NewDepth(stats)
+				return err
+			})
+		}
+	}
+	return group.Wait()
 }

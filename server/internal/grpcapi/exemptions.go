@@ -44,7 +44,8 @@ func isCleanupRecord(put *logpb.Put) bool {
 	kind := keykind.Of(put.Key, put.Lease)
 	switch {
 	case kind == keykind.DeadLetterReason:
-		return len(put.Value) <= maxSmallValueBytes
+		failure := queue.DecodeFailure(put.Value)
+		return len(failure.Reason) <= maxSmallValueBytes && len(failure.Worker) <= limits.MaxWorkerBytes
 	case kind == keykind.QueueTimer:
 		return controlsDelivery(put)
 	case len(put.Value) > maxRecordValueBytes:

@@ -43,21 +43,28 @@ func (s *queueService) depth(ctx context.Context, r *shard.Replica, prefix queue
 
 	q := r.Queues().Open(prefix)
 	defer q.Close()
-	d, counted, err := q.Depth(ctx)
+	d, err := q.Depth(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	resp := &kvdpb.QueueDepthResponse{
-		Counted: counted,
-		Waiting: uint64(d.Counts[queue.StateWaiting]),
-		Delayed: uint64(d.Counts[queue.StateDelayed]),
-		Taken:   uint64(d.Counts[queue.StateTaken]),
-		Dead:    uint64(d.Counts[queue.StateDead]),
-		Paused:  d.Paused,
+		Counted:   d.Counted,
+		Waiting:   uint64(d.Counts[queue.StateWaiting]),
+		Delayed:   uint64(d.Counts[queue.StateDelayed]),
+		Taken:     uint64(d.Counts[queue.StateTaken]),
+		Dead:      uint64(d.Counts[queue.StateDead]),
+		Paused:    d.Paused,
+		Revision:  d.Revision,
+		Status:    string(d.Status),
+		LastError: []byte(d.LastError.Reason),
+		FailedBy:  []byte(d.LastError.Worker),
 	}
 	if !d.WaitingSince.IsZero() {
 		resp.WaitingSinceMs = d.WaitingSince.UnixMilli()
+	}
+	if !d.FailedAt.IsZero() {
+		resp.FailedAtMs = d.FailedAt.UnixMilli()
 	}
 	return resp, s.checkSlotOwner(r, slotID, layout)
 }

@@ -70,6 +70,10 @@ func (c *shopChecker) liveJobs() map[string]nameVersion {
 		if !inQueue || part == queue.Timers {
 			continue
 		}
+		if part == queue.Reasons {
+			records[key] = queue.DecodeFailure(kv.Value).Reason
+			continue
+		}
 		if queue.IsRecord(part) {
 			records[key] = string(kv.Value)
 			continue

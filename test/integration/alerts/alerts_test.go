@@ -85,9 +85,21 @@ var scenarios = []scenario{
 		{reportBackup, time.Minute, nil},
 	}},
 	{name: "a queue has no worker", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
-		{withJobs(pushDelayedJob), 14 * time.Minute, nil},
-		{noChange, 5 * time.Minute, []string{"KvdQueueNotServed"}},
-		{withJobs(takeJob), time.Minute, nil},
+		{withJobs(pushDelayedJob), 6 * time.Minute, nil},
+		{noChange, 8 * time.Minute, []string{"KvdQueueNoWorker"}},
+		{noChange, 5 * time.Minute, []string{"KvdQueueNoWorker", "KvdQueueNotServed"}},
+		{withJobs(takeJob), 2 * time.Minute, nil},
+	}},
+	{name: "every job fails, and then their worker stops", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+		{workFor(20*time.Minute, 6, failAlways), 5 * time.Minute, nil},
+		{noChange, 15 * time.Minute, []string{"KvdQueueFailing"}},
+		{noChange, 14 * time.Minute, []string{"KvdQueueNoWorker"}},
+	}},
+	{name: "one job fails among good ones", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+		{workFor(14*time.Minute, 20, failFirst), 14 * time.Minute, nil},
+	}},
+	{name: "a worker is busy with one job", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+		{workFor(14*time.Minute, 2, runUntilStopped), 14 * time.Minute, nil},
 	}},
 	{name: "a job hangs, and a pause is forgotten", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
 		{withJobs(pushDelayedJob), time.Minute, nil},
@@ -125,20 +137,47 @@ func reportBackup(c *sim.Cluster) {
 }
 
 // withJobs returns a change that uses a queue.
-func withJobs(use func(*concurrency.Queue) error) func(*sim.Cluster) {
+func withJobs(use func(*concurrency.Queue) error, opts ...concurrency.QueueOption) func(*sim.Cluster) {
+	opts = append([]concurrency.QueueOption{concurrency.Visibility(time.Hour), concurrency.MaxAttempts(1)}, opts...)
 	return func(c *sim.Cluster) {
 		c.WaitReady(time.Minute, c.Names()...)
 		cl := c.Connect("worker", client.Config{})
 		defer cl.Close()
-		session, err := concurrency.NewSession(cl)
-		if err != nil {
-			panic(err)
-		}
-		defer session.Close(context.Background())
-		if err := use(session.Queue("jobs", concurrency.Visibility(time.Hour), concurrency.MaxAttempts(1))); err != nil {
+		if err := use(concurrency.NewQueue(cl, "jobs", opts...)); err != nil {
 			panic(err)
 		}
 	}
+}
+
+// workFor returns a change that pushes a job every 30 s, and runs a worker with default options in the background.
+func workFor(d time.Duration, jobs int, handle func(context.Context, concurrency.Message) error) func(*sim.Cluster) {
+	return func(c *sim.Cluster) {
+		c.WaitReady(time.Minute, c.Names()...)
+		go withJobs(func(q *concurrency.Queue) error {
+			ctx, cancel := context.WithTimeout(context.Background(), d-time.Second)
+			defer cancel()
+			for i := range jobs {
+				if err := q.PushWith(ctx, fmt.Append(nil, i), concurrency.PushDelay(time.Duration(i)*30*time.Second)); err != nil {
+					return err
+				}
+			}
+			return q.Work(ctx, handle, concurrency.Grace(0), concurrency.OnError(func(concurrency.Message, error) {}))
+		}, concurrency.MaxAttempts(0), concurrency.Visibility(concurrency.DefaultVisibility))(c)
+	}
+}
+
+func failAlways(context.Context, concurrency.Message) error { return errors.New("card declined") }
+
+func failFirst(ctx context.Context, m concurrency.Message) error {
+	if string(m.Value) == "0" {
+		return failAlways(ctx, m)
+	}
+	return nil
+}
+
+func runUntilStopped(ctx context.Context, _ concurrency.Message) error {
+	<-ctx.Done()
+	return ctx.Err()
 }
 
 func pushDelayedJob(q *concurrency.Queue) error {

@@ -65,7 +65,10 @@ func cancelCall(cancel func(s *optionScene, q *concurrency.Queue, pushID string,
 		q := s.session.Queue(s.dir)
 		must(q.PushJob(s.ctx, "job", nil))
 		err := cancel(s, q, must(q.TryPop(s.ctx)).PushID(), opts)
-		s.note(err == nil, must(q.JobState(s.ctx, "job")))
+		s.note(err == nil, errors.Is(err, concurrency.ErrInFlight), must(q.JobState(s.ctx, "job")))
+		if errors.Is(err, client.ErrInvalid) {
+			s.note(err)
+		}
 	})
 }
 
@@ -244,7 +247,9 @@ var optionCalls = map[string]optionCall{
 		return q.Cancel(s.ctx, pushID, opts...)
 	}),
 	"Queue.CancelMany": cancelCall(func(s *optionScene, q *concurrency.Queue, pushID string, opts []concurrency.CancelOption) error {
-		return errorOf(q.CancelMany(s.ctx, []string{pushID}, opts...))
+		res, err := q.CancelMany(s.ctx, []string{pushID}, opts...)
+		s.note(len(res.Changed))
+		return err
 	}),
 	"Queue.CancelJob": cancelCall(func(s *optionScene, q *concurrency.Queue, _ string, opts []concurrency.CancelOption) error {
 		return errorOf(q.CancelJob(s.ctx, "job", opts...))

@@ -106,6 +106,7 @@ var options = map[string]option{
 	"WallClock":   fixed(concurrency.WallClock(func() time.Time { return time.Now().AddDate(50, 0, 0) })),
 
 	"CancelRunning": fixed(concurrency.CancelRunning()),
+	"CancelUpTo":    fixed(concurrency.CancelUpTo(1)),
 	"NamePrefix":    fixed(concurrency.NamePrefix("other")),
 
 	"Concurrency": fixed(concurrency.Concurrency(2)),

@@ -66,6 +66,7 @@ var optionConstructors = map[string]struct {
 	"Worker":      {make: concurrency.Worker, zero: ordinary},
 	"MaxAttempts": {make: concurrency.MaxAttempts, zero: asDefault},
 	"Backoff":     {make: concurrency.Backoff, zero: ordinary},
+	"CancelUpTo":  {make: concurrency.CancelUpTo},
 	"NamePrefix":  {make: concurrency.NamePrefix, zero: ordinary},
 	"Concurrency": {make: concurrency.Concurrency},
 	"Timeout":     {make: concurrency.Timeout, zero: asDefault},

@@ -295,13 +295,14 @@ func TestGetJob(t *testing.T) {
 		ctx := l.t.Context()
 		failTwice := func(name string) {
 			l.take(name, 5 /* maxAttempts */)
+			failedBy := l.getJob().Worker
 			noError(l.t, l.queue.Fail(ctx, l.taken.ID, 0, "first"))
 			m, err := l.session.Queue(name, concurrency.Worker("host:1")).TryPop(ctx)
 			noError(l.t, err)
 			got := l.getJob()
 			want := concurrency.JobInfo{
 				State: concurrency.JobTaken, PushID: m.PushID(), Value: []byte("old"), Attempts: 2, Since: got.Since, Worker: "host:1", Reason: "first",
-				ModRevision: got.ModRevision,
+				FailedBy: failedBy, ModRevision: got.ModRevision,
 			}
 			if !reflect.DeepEqual(got, want) || time.Now().Add(bubbleClockOffset).Sub(got.Since).Abs() > 2*time.Second {
 				l.t.Errorf("got %+v, want %+v since now", got, want)

@@ -19,7 +19,8 @@ func scrapeQueues(t *testing.T, c *Cluster, token string) map[string]float64 {
 	series := make(map[string]float64)
 	for line := range strings.Lines(scrapeMetrics(t, c, token)) {
 		if line, ok := strings.CutPrefix(strings.TrimSpace(line), "kvd_queue_"); ok {
-			name, text, _ := strings.Cut(line, " ")
+			end := strings.LastIndexByte(line, ' ') // a label can have spaces
+			name, text := line[:end], line[end+1:]
 			value, err := strconv.ParseFloat(text, 64)
 			noError(t, err)
 			series[name] += value
@@ -96,7 +97,7 @@ func TestQueueMetricsLabels(t *testing.T) {
 		for label, want := range map[string]float64{"oldest": 1, `"\xff\x1b"`: 1, `"(others)"`: 1, "(others)": 910} {
 			wantMessageSeries(t, series, label, "waiting", want)
 		}
-		if got, want := len(series), 101*7+2; got != want {
+		if got, want := len(series), 101*9+7; got != want {
 			t.Errorf("got %d series, want %d", got, want)
 		}
 		if got := series["untracked_messages"]; got != 10 {

@@ -56,7 +56,7 @@ func TestStuckQueuesAmongMany(t *testing.T) {
 			wantAgeSeries(t, series, "oldest_taken", "hung", time.Since(began))
 			wantAgeSeries(t, series, "oldest_age", "hung", 0)
 			wantAgeSeries(t, series, "paused", "paused", time.Since(began))
-			if limit := len(c.Names()) * 101 * 7; len(series) > limit || series["untracked_messages"] == 0 {
+			if limit := len(c.Names()) * 101 * 10; len(series) > limit || series["untracked_messages"] == 0 {
 				t.Errorf("got %d series and %v untracked messages, want at most %d and some", len(series), series["untracked_messages"], limit)
 			}
 			wantQueueDepth(t, unserved, concurrency.Depth{Waiting: 1})

@@ -53,6 +53,7 @@ type letterRace struct {
 	rng     *rand.Rand
 	queue   *concurrency.Queue
 	letter  concurrency.ListedMessage
+	seenAt  uint64
 
 	retried, dropped concurrency.DeadResult
 	consumed, pushed bool
@@ -80,12 +81,15 @@ func (r *letterRace) kill(ctx context.Context) error {
 		return err
 	}
 	r.letter = page.Messages[0]
+	r.seenAt = page.Revision
 	return nil
 }
 
 func (r *letterRace) race(ctx context.Context) error {
 	selected := func() concurrency.DeadSet {
-		return oneOf(r.rng, concurrency.DeadSet{All: true}, concurrency.DeadSet{IDs: []string{r.letter.ID}})
+		set := oneOf(r.rng, concurrency.DeadSet{All: true}, concurrency.DeadSet{IDs: []string{r.letter.ID}})
+		set.UpToRevision = oneOf(r.rng, nil, &r.seenAt)
+		return set
 	}
 	toRetry, toDrop := selected(), selected()
 	racers := []func() error{

@@ -180,6 +180,8 @@ func checkJobRecords(ctx context.Context, cl *client.Client) error {
 		}
 		prefix, part, _, _ := queue.Split(kv.Key)
 		switch m, _ := prefix.Parse(queue.Entry{Key: kv.Key, Value: kv.Value}); {
+		case part == queue.Reasons:
+			got = append(got, kv.Key+"="+queue.DecodeFailure(kv.Value).Reason)
 		case queue.IsRecord(part):
 			got = append(got, kv.Key+"="+string(kv.Value))
 		case part == queue.Dead:

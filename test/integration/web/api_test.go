@@ -193,7 +193,7 @@ func TestQueues(t *testing.T) {
 	call(t, http.MethodDelete, addr, "/v1/queues/jobs%2Fresize/"+url.PathEscape(m.ID), "").wantStatus(t, http.StatusOK)
 	var depth jsonapi.Depth
 	call(t, http.MethodGet, addr, "/v1/queues/jobs%2Fresize", "").wantStatus(t, http.StatusOK).decodeInto(t, &depth)
-	if depth != (jsonapi.Depth{}) {
+	if depth != (jsonapi.Depth{QueueHealth: jsonapi.QueueHealth{Status: "ok"}, Revision: depth.Revision}) {
 		t.Errorf("the queue has %+v", depth)
 	}
 }

@@ -199,7 +199,7 @@ func (f *fixture) expand(text string) string {
 }
 
 // varying matches the parts of a response that differ between two runs.
-var varying = regexp.MustCompile(`"(left_ms|left_s|staleness_ms)":[\d.]+|"(id|push_id|next_token|latch|since|due|time|lease|revoked)":"[^"]+"` +
+var varying = regexp.MustCompile(`"(left_ms|left_s|staleness_ms)":[\d.]+|"(id|push_id|next_token|latch|since|due|failed_at|time|lease|revoked)":"[^"]+"` +
 	`|kvd-issued-[^"]+|\d{11,}`)
 
 // normalize removes what varying matches, and ages, which are omitted during their first second.

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// queuePages returns the queues on all pages of a list, without their ages.
+// queuePages returns the queues on all pages of a list, without their ages and revisions.
 func queuePages(t *testing.T, addr, query string) (all []jsonapi.Queue) {
 	t.Helper()
 	for token := ""; ; {
@@ -21,6 +21,7 @@ func queuePages(t *testing.T, addr, query string) (all []jsonapi.Queue) {
 		call(t, http.MethodGet, addr, "/v1/queues?"+query+"&token="+token, "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 		for _, q := range page.Queues {
 			q.OldestAge = 0
+			q.Revision = 0
 			all = append(all, q)
 		}
 		token = page.NextToken
@@ -67,6 +68,7 @@ func TestQueueSearch(t *testing.T) {
 		q := jsonapi.Queue{Queue: name}
 		call(t, http.MethodGet, f.addr, "/v1/queues/"+url.PathEscape(name), "").decodeInto(t, &q.Depth)
 		q.OldestAge = 0
+		q.Revision = 0
 		want = append(want, q)
 	}
 
@@ -99,7 +101,6 @@ type shownMessage struct {
 	jsonapi.ListedMessage
 	Size         int
 	State        string
-	Expired      bool
 	NextRevision uint64 `json:"next_revision"`
 }
 

@@ -48,6 +48,11 @@ var outcomes = []cli.Outcome{
 		Advice:  "cancel a running job with 'kvctl queue cancel --running', or let it run again with 'kvctl queue put'",
 	},
 	{
+		Matches: cli.MatchesAny(concurrency.ErrChanged),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "list the messages again, and pass the new revision",
+	},
+	{
 		Matches: cli.MatchesAny(concurrency.ErrNameInUse),
 		Status:  cli.ExitConditionFailed,
 		Advice:  "drop the dead letter, or retry it once that job has ended",

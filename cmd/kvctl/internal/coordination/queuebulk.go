@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/textfile"
@@ -41,6 +43,19 @@ func readIDs(a *cli.App, args []string) ([]string, error) {
 		return nil, errNoIDs
 	}
 	return ids, nil
+}
+
+const upToFlag = "up-to-revision"
+
+// addUpToFlag adds the flag that limits a command to what its user has seen. The function returns nil unless the flag is set.
+func addUpToFlag(cmd *cobra.Command) (upTo func() *uint64) {
+	revision := cmd.Flags().Uint64(upToFlag, 0, "leave the messages that have changed after revision `R`, which 'depth' and 'list' print with -o json")
+	return func() *uint64 {
+		if !cmd.Flags().Changed(upToFlag) {
+			return nil
+		}
+		return revision
+	}
 }
 
 // bulkResult is the result of an operation on many messages.

@@ -45,6 +45,7 @@ type deadLetterAction func(concurrency.PriorityQueue, context.Context, concurren
 // newDeadLetterCommand returns a command that applies action to dead letters.
 func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadLetterAction) *cobra.Command {
 	var letters concurrency.DeadSet
+	var upTo func() *uint64
 	cmd := &cobra.Command{
 		Use:   name + " NAME ID...",
 		Short: short,
@@ -56,6 +57,7 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 			if hasIDs := len(args) > 1; letters.All == hasIDs {
 				return cli.Usagef("specify either dead letter IDs or --all")
 			}
+			letters.UpToRevision = upTo()
 			letters.IDs, err = readIDs(a, args[1:])
 			if err != nil {
 				return err
@@ -80,5 +82,6 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 		cmd.Long += " A named job gets its name back. If another job has that name, the letter\nstays, and the status is 3."
 	}
 	cmd.Flags().BoolVar(&letters.All, "all", false, "select all dead letters that exist when the command begins")
+	upTo = addUpToFlag(cmd)
 	return cmd
 }

@@ -1,6 +1,7 @@
 package coordination
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,15 +14,21 @@ import (
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
+const statusHelp = "The status of a queue is ok, or says why it is late:\n\n" +
+	"  paused     it delivers nothing until 'kvctl queue resume'\n" +
+	"  no_worker  a message has been available for a minute, during which none was in flight\n" +
+	"  failing    its last three attempts have failed\n" +
+	"  behind     a message has been available for a minute, although its workers are running"
+
 func newQueueDepth(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "depth NAME",
-		Short: "Count the messages in a queue",
+		Short: "Count the messages in a queue, and say why it is late",
 		Long: "Count the messages in a queue by state:\n\n" +
 			"  waiting  ready for delivery\n" +
 			"  taken    delivered but not acknowledged; the visibility timeout may already have expired\n" +
 			"  delayed  hidden by --delay or --backoff, or due but not yet seen by a consumer (omitted if 0)\n" +
-			"  dead     dead-lettered after --max-attempts deliveries\n\nThe output also says if the queue is paused.",
+			"  dead     dead-lettered after --max-attempts deliveries\n\n" + statusHelp,
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
@@ -38,15 +45,28 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 					cells = append(cells, depth.Delayed)
 					text += fmt.Sprintf(", %d delayed", depth.Delayed)
 				}
-				if depth.Paused {
-					headers = append(headers, "PAUSED")
-					cells = append(cells, true)
-					text += " (paused)"
+				headers = append(headers, "STATUS")
+				cells = append(cells, string(depth.Status))
+				if depth.LastError != "" {
+					headers = append(headers, "LAST ERROR")
+					cells = append(cells, cli.FormatCell(depth.LastError))
 				}
+				text += lateText(&depth.QueueHealth)
 				return a.PrintRow(jsonapi.NewDepth(depth), headers, cells, text)
 			})
 		},
 	}
+}
+
+// lateText returns what the plain output adds to the counts of a queue that is late.
+func lateText(h *concurrency.QueueHealth) string {
+	switch {
+	case h.Status == "" || h.Status == concurrency.QueueOK:
+		return ""
+	case h.Status == concurrency.QueueFailing && h.LastError != "":
+		return fmt.Sprintf(" (%s: %s)", h.Status, cli.FormatCell(h.LastError))
+	}
+	return fmt.Sprintf(" (%s)", h.Status)
 }
 
 // defaultMessages is the default --limit of the list commands.
@@ -71,8 +91,9 @@ func newQueueList(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [NAME]",
 		Short: "List queues, or a queue's messages without consuming them",
-		Long: "List the non-empty queues, and how long the oldest available message of each has waited. With NAME, list the\n" +
-			"queue's messages in one state without consuming them, with their names, workers and last errors if they have any.",
+		Long: "List the non-empty queues, with the age of the oldest available message, the status (see 'kvctl queue depth') and the\n" +
+			"last error. With NAME, list the queue's messages in one state without consuming them, with their names, workers and\n" +
+			"last errors if they have any. A taken message whose visibility timeout has expired is marked as timed out.",
 		Example: "  kvctl queue list\n  kvctl queue list jobs --state delayed",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -119,6 +140,7 @@ func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error 
 			}
 			all.Messages = append(all.Messages, page.Messages...)
 			all.NextToken = page.NextToken
+			all.Revision = cmp.Or(all.Revision, page.Revision)
 			if all.NextToken == "" || len(all.Messages) == l.limit {
 				return l.print(a, all)
 			}
@@ -175,5 +197,12 @@ type optionalColumn struct {
 var optionalColumns = []optionalColumn{
 	{"NAME", func(m *jsonapi.ListedMessage) string { return m.Name }},
 	{"WORKER", func(m *jsonapi.ListedMessage) string { return m.Worker }},
+	{"DELIVERY", func(m *jsonapi.ListedMessage) string {
+		if m.Expired {
+			return "timed out"
+		}
+		return ""
+	}},
+	{"FAILED BY", func(m *jsonapi.ListedMessage) string { return m.FailedBy }},
 	{"REASON", func(m *jsonapi.ListedMessage) string { return m.Reason }},
 }

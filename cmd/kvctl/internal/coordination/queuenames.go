@@ -48,9 +48,10 @@ func printQueues(a *cli.App, list jsonapi.Queues) error {
 		return a.PrintJSON(list)
 	}
 
-	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST", "PAUSED")
+	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST", "STATUS", "LAST ERROR")
 	for _, q := range list.Queues {
-		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, (time.Duration(q.OldestAge) * time.Second).String(), q.Paused)
+		age := time.Duration(q.OldestAge) * time.Second
+		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, age.String(), string(q.Status), cli.FormatCell(q.LastError))
 	}
 	err := errors.Join(t.Flush(), a.Stdout.Flush())
 	if list.More {

@@ -15,13 +15,15 @@ import (
 func newQueueCancel(a *cli.App) *cobra.Command {
 	var job string
 	var running bool
+	var upTo func() *uint64
 	cmd := &cobra.Command{
 		Use:   "cancel NAME [ID...]",
 		Short: "Delete messages, so that they are not delivered",
 		Long: "Delete messages, so that they are not delivered. An ID comes from a push, or from 'kvctl queue list NAME'. The IDs from\n" +
 			"pushes share one scan of the queue. For a named job, use --name instead.\n" + readIDsHelp + "\n\n" +
 			"A message that a consumer has stays, and the status is then 3. With --running, it is deleted too, and its worker aborts\n" +
-			"the handler at the next renewal. Exits with status 4 if none of the messages is in the queue.",
+			"the handler at the next renewal. The status is also 3 if --up-to-revision leaves a message, and 4 if none of the\n" +
+			"messages is in the queue.",
 		Example: "  kvctl queue cancel jobs ID\n  kvctl queue cancel jobs - <ids.txt\n  kvctl queue cancel exports --name report/17 --running",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -36,6 +38,12 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 			var opts []concurrency.CancelOption
 			if running {
 				opts = append(opts, concurrency.CancelRunning())
+			}
+			if revision := upTo(); revision != nil {
+				if !hasIDs {
+					return cli.Usagef("--%s is only for message IDs, not for --name", upToFlag)
+				}
+				opts = append(opts, concurrency.CancelUpTo(*revision))
 			}
 
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
@@ -58,12 +66,17 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 					errLeft:  concurrency.ErrInFlight,
 					errNone:  concurrency.ErrNoMessage,
 				}
+				if len(res.Changed) > 0 {
+					out.left = res.Changed
+					out.errLeft = concurrency.ErrChanged
+				}
 				return out.report(a, err)
 			})
 		},
 	}
 	cmd.Flags().StringVar(&job, "name", "", "cancel the `job` with this name")
 	cmd.Flags().BoolVar(&running, "running", false, "also cancel messages that consumers have")
+	upTo = addUpToFlag(cmd)
 	return cmd
 }
 

@@ -62,6 +62,7 @@ func printJob(a *cli.App, info *concurrency.JobInfo) error {
 	addIfSet("due", job.Due)
 	addIfSet("worker", job.Worker)
 	addIfSet("reason", job.Reason)
+	addIfSet("failed by", job.FailedBy)
 	if info.Next != nil {
 		t.AddRow("next value", cli.FormatCell(string(info.Next.Value)))
 		t.AddRow("next priority", info.Next.Priority)

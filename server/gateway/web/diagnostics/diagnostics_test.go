@@ -215,6 +215,8 @@ func TestFindings(t *testing.T) {
 		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: a transaction was applied only in part"},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: a transaction has been in doubt for 11 seconds"},
 		"KvdQueueNotServed":     {withObject(waitingMetric, "mail", 1200), "queue mail: a message has waited for 20 minutes"},
+		"KvdQueueNoWorker":      {withObject(noWorkerMetric, "mail", 1200), "queue mail: has had no worker for 20 minutes"},
+		"KvdQueueFailing":       {withObject(failingMetric, "mail", 1200), "queue mail: every attempt has failed for 20 minutes"},
 		"KvdJobHung":            {withObject(runningMetric, "mail", 3*3600), "queue mail: a job has been running for 3 hours"},
 		"KvdQueuePaused":        {withObject(pausedMetric, "mail", 3*3600), "queue mail: paused for 3 hours"},
 		"KvdDeadLetters":        {withObject(deadLettersMetric, "mail", 3), "queue mail: 3 dead letters"},

@@ -179,6 +179,8 @@ var alertRules = map[string]func(c *Cluster) []line{
 		return findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
 	"KvdQueueNotServed":     queueAgeRule(waitingMetric, 15*time.Minute, "a message has waited for %s"),
+	"KvdQueueNoWorker":      queueAgeRule(noWorkerMetric, 5*time.Minute, "has had no worker for %s"),
+	"KvdQueueFailing":       queueAgeRule(failingMetric, 10*time.Minute, "every attempt has failed for %s"),
 	"KvdJobHung":            queueAgeRule(runningMetric, time.Hour, "a job has been running for %s"),
 	"KvdQueuePaused":        queueAgeRule(pausedMetric, time.Hour, "paused for %s"),
 	"KvdDeadLetters":        deadLetters,

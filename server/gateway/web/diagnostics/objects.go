@@ -84,7 +84,7 @@ func forWorstShard(metric string, find func(n *nodeSamples) string) func(*Cluste
 // HideQueueNames removes the names of queues, for a port that serves no keys. Findings then count those queues among the unnamed ones.
 func (c *Cluster) HideQueueNames() {
 	for i := range c.Nodes {
-		for _, metric := range []string{deadLettersMetric, waitingMetric, runningMetric, pausedMetric} {
+		for _, metric := range []string{deadLettersMetric, waitingMetric, runningMetric, pausedMetric, noWorkerMetric, failingMetric} {
 			delete(c.Nodes[i].ByObject, metric)
 		}
 	}
@@ -95,6 +95,8 @@ const (
 	waitingMetric     = "kvd_queue_oldest_age_seconds"
 	runningMetric     = "kvd_queue_oldest_taken_seconds"
 	pausedMetric      = "kvd_queue_paused_seconds"
+	noWorkerMetric    = "kvd_queue_no_worker_seconds"
+	failingMetric     = "kvd_queue_failing_seconds"
 )
 
 // queueLines returns a line for each queue, highest value first. describe returns the problem of a value.
