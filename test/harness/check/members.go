@@ -32,6 +32,10 @@ func Placement(ctx context.Context, cl *client.Client, dead ...string) error {
 	if err != nil {
 		return err
 	}
+	return checkPlacement(m, dead)
+}
+
+func checkPlacement(m client.Members, dead []string) error {
 	if open := PendingMoves(m); len(open) > 0 {
 		return fmt.Errorf("%w: %+v", errReplicasMisplaced, open)
 	}
@@ -62,12 +66,13 @@ func AwaitMembers(ctx context.Context, cl *client.Client, nodes []string) error 
 	}
 }
 
+// checkMembers takes one snapshot. With two, nodes could join after the first had shown no pending moves.
 func checkMembers(ctx context.Context, cl *client.Client, nodes []string) error {
-	if err := Placement(ctx, cl); err != nil {
-		return err
-	}
 	m, err := cl.Admin().Members(ctx)
 	if err != nil {
+		return err
+	}
+	if err := checkPlacement(m, nil /* dead */); err != nil {
 		return err
 	}
 	var in []string
