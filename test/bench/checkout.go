@@ -93,14 +93,19 @@ func runCheckout(ctx context.Context, o options) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, pg.close()) }()
-	k, err := startShopCluster(ctx, o)
+	whole, err := startShopCluster(ctx, o, 0 /* shards */)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, k.close()) }()
+	defer func() { err = errors.Join(err, whole.close()) }()
+	sharded, err := startShopCluster(ctx, o, o.shards)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, sharded.close()) }()
 
-	tagged, untagged := kvdShop{k, "{shop}/"}, kvdShop{k, ""}
-	for _, s := range []shop{pg, tagged, untagged} {
+	byDefault, tagged, untagged := kvdShop{whole, ""}, kvdShop{sharded, "{shop}/"}, kvdShop{sharded, ""}
+	for _, s := range []shop{pg, byDefault, tagged, untagged} {
 		if err := s.stock(ctx, checkoutProducts); err != nil {
 			return err
 		}
@@ -108,19 +113,25 @@ func runCheckout(ctx context.Context, o options) (err error) {
 			return err
 		}
 	}
-	processes := slices.Concat(pg.processes, k.processes)
+	processes := slices.Concat(pg.processes, whole.processes, sharded.processes)
 	zonesProfile.apply(o.distance, processes)
 
 	r := &checkoutRun{options: o, confirmed: make(map[shop]shopTotals), systems: []checkoutSystem{
 		{"PostgreSQL", pg, nil, pg.connectBuyer},
 		{"PostgreSQL, early unlock", pg, nil, pg.connectEarlyUnlocker},
-		{"kvd, one tag, Go", tagged, k.processes, tagged.connectBuyer},
-		{"kvd, one tag, HTTP", tagged, k.processes, tagged.connectHTTPBuyer},
-		{"kvd, no tag, Go", untagged, k.processes, untagged.connectBuyer},
-		{"kvd, no tag, HTTP", untagged, k.processes, untagged.connectHTTPBuyer},
+		{"kvd, default layout, Go", byDefault, whole.processes, byDefault.connectBuyer},
+		{"kvd, default layout, HTTP", byDefault, whole.processes, byDefault.connectHTTPBuyer},
+		{"kvd, sharded, one tag, Go", tagged, sharded.processes, tagged.connectBuyer},
+		{"kvd, sharded, HTTP", untagged, sharded.processes, untagged.connectHTTPBuyer},
+		{"kvd, sharded, Go", untagged, sharded.processes, untagged.connectBuyer},
 	}}
-	table := markdownTable{{"products", "system", "orders/s", "ratio (range)", "p50", "p99", "server CPU µs/order"}}
+	table := markdownTable{{"products", "system", "orders/s", "ratio (range)", "p50", "p99", "server CPU µs/order", "busiest node"}}
 	for _, load := range loads {
+		if len(load.cart()) > 1 { // kvd gathers the hot products
+			if _, err := r.measure(ctx, r.systems[len(r.systems)-1], load, gatherTime); err != nil {
+				return err
+			}
+		}
 		lines, err := r.compare(ctx, load)
 		if err != nil {
 			return err
@@ -140,7 +151,7 @@ func (r *checkoutRun) compare(ctx context.Context, load checkoutLoad) (lines [][
 	samples := make([][]sample, len(r.systems))
 	for range r.rounds {
 		for i, sys := range r.systems {
-			s, err := r.measure(ctx, sys, load)
+			s, err := r.measure(ctx, sys, load, checkoutWarmUp)
 			if err != nil {
 				return nil, fmt.Errorf("%s with %s products: %w", sys.name, load.products, err)
 			}
@@ -151,9 +162,10 @@ func (r *checkoutRun) compare(ctx context.Context, load checkoutLoad) (lines [][
 
 	for i, sys := range r.systems {
 		ratio := ratioOf(samples[i], samples[0], throughput)
-		cpu := "–"
+		cpu, busiest := "–", "–"
 		if sys.servers != nil {
 			cpu = formatNumber(medianBy(samples[i], serverCPU))
+			busiest = formatNumber(medianBy(samples[i], busiestCPU))
 		}
 		lines = append(lines, []string{
 			load.products,
@@ -163,13 +175,14 @@ func (r *checkoutRun) compare(ctx context.Context, load checkoutLoad) (lines [][
 			formatLatency(medianBy(samples[i], latencyP50)),
 			formatLatency(medianBy(samples[i], latencyP99)),
 			cpu,
+			busiest,
 		})
 	}
 	return lines, nil
 }
 
 // measure runs one round, and leaves the shop idle.
-func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load checkoutLoad) (s sample, err error) {
+func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load checkoutLoad, warmUp time.Duration) (s sample, err error) {
 	var buyers []buyer
 	defer func() {
 		for _, b := range buyers {
@@ -184,7 +197,7 @@ func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load chec
 		buyers = append(buyers, b)
 	}
 
-	if _, err := r.sell(ctx, sys.shop, buyers, load, checkoutWarmUp); err != nil {
+	if _, err := r.sell(ctx, sys.shop, buyers, load, warmUp); err != nil {
 		return s, err
 	}
 	var latencies []time.Duration
@@ -197,6 +210,7 @@ func (r *checkoutRun) measure(ctx context.Context, sys checkoutSystem, load chec
 	}
 	s.OpsPerSecond = float64(len(latencies)) / window.elapsed.Seconds()
 	s.ServerCPU = float64(window.used.Microseconds()) / float64(len(latencies))
+	s.BusiestCPU = float64(window.busiest.Microseconds()) / float64(len(latencies))
 
 	slices.Sort(latencies)
 	s.Latency.P50 = float64(latencies[len(latencies)/2].Microseconds())

@@ -13,15 +13,17 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
 )
 
-// shopCluster is the cluster that all kvdShops share.
+// shopCluster is a cluster that kvdShops share.
 type shopCluster struct {
 	*kvd
 	admin       goQueue
 	distantHTTP []string // the HTTP ports, behind the delay
 }
 
-func startShopCluster(ctx context.Context, o options) (_ *shopCluster, err error) {
-	sys, err := launchSlowable(ctx, o, kvdName, filepath.Join(o.dir, kvdName))
+// startShopCluster starts a cluster, with the default layout if shards is 0.
+func startShopCluster(ctx context.Context, o options, shards int) (_ *shopCluster, err error) {
+	o.shards = shards
+	sys, err := launchSlowable(ctx, o, kvdName, filepath.Join(o.dir, fmt.Sprint(kvdName, "-", shards)))
 	defer func() {
 		if err != nil && sys != nil {
 			err = errors.Join(err, sys.nodes().kill())

@@ -51,7 +51,7 @@ func TestStatistics(t *testing.T) {
 // TestCPUAboveIdle: heartbeats do not count as deferred work, however long the wait for a checkpoint is.
 func TestCPUAboveIdle(t *testing.T) {
 	const idle = time.Second / 8
-	windows := []cpuWindow{{2 * time.Second, 2 * idle}, {time.Second, idle + time.Second}, {time.Second, idle}}
+	windows := []cpuWindow{{elapsed: 2 * time.Second, used: 2 * idle}, {elapsed: time.Second, used: idle + time.Second}, {elapsed: time.Second, used: idle}}
 	if got := cpuAboveIdle(windows); got != time.Second {
 		t.Errorf("got %v, want 1s", got)
 	}

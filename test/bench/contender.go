@@ -12,6 +12,7 @@ import (
 // Names of contenders, in addition to etcdName and kvdName.
 const (
 	baselineName  = "baseline"  // the binary of --baseline
+	defaultName   = "default"   // kvd without --shards
 	reshardedName = "resharded" // kvd with the number of shards of a row
 )
 
@@ -32,6 +33,9 @@ type contender struct {
 
 func (o options) contenderNames() []string {
 	names := slices.Clone(o.systemsOrDefault(etcdName, kvdName))
+	if i := slices.Index(names, kvdName); i >= 0 && o.withDefaultLayout {
+		names = slices.Insert(names, i, defaultName)
+	}
 	if o.baselineBinary != "" {
 		names = append(names, baselineName)
 	}
@@ -40,8 +44,11 @@ func (o options) contenderNames() []string {
 
 // startContender starts a cluster and waits until it is ready. With etcdAPI, it is ready for etcd's benchmark tool.
 func startContender(ctx context.Context, o options, name string, shards int, etcdAPI bool) (*contender, error) {
-	if name == baselineName {
+	switch name {
+	case baselineName:
 		o.kvdBinary = o.baselineBinary
+	case defaultName:
+		shards = 0
 	}
 
 	// etcd keeps the history of all rows and rounds, which can exceed its default quota.
@@ -96,7 +103,7 @@ func (c *contender) prepare(ctx context.Context, o options, r row) (err error) {
 	case r.tool != nil:
 		err = r.tool.preload(ctx, c.sys)
 	case r.fleet != nil:
-		c.workload, err = r.fleet.preload(ctx, c.sys)
+		c.workload, err = r.fleet.preload(ctx, o, c.sys)
 	default:
 		err = preload(ctx, o, c.sys, r.preload, c.loaded)
 	}

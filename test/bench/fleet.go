@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
 )
 
@@ -21,6 +22,8 @@ const (
 	fleetTimeout = time.Minute
 	// fleetLoaders is the number of concurrent puts that load the keys of a row.
 	fleetLoaders = 200
+	// gatherTime is how long a load on hot keys runs before it is measured, so that kvd can gather their slots.
+	gatherTime = 15 * time.Second
 )
 
 // fleetLoad is a load from separate clients. Each has its own connections and at most one request in flight.
@@ -33,6 +36,8 @@ type fleetLoad struct {
 	// watchPrefix makes the clients watch instead, while a writer puts at the given rate. An operation is then one event at
 	// one client.
 	watchPrefix string
+	// gathers is set for hot keys. In all other rows kvd's plan is paused, so that keys on different shards stay there.
+	gathers bool
 }
 
 // fleetWorkload returns the function with which a client executes one operation.
@@ -53,7 +58,7 @@ func (o options) fleetDurations() (warmUp, measure time.Duration) {
 	return measure / 10, measure
 }
 
-func (l *fleetLoad) preload(ctx context.Context, sys system) (fleetWorkload, error) {
+func (l *fleetLoad) preload(ctx context.Context, o options, sys system) (workload fleetWorkload, err error) {
 	if l.prepare == nil {
 		return nil, nil
 	}
@@ -62,8 +67,21 @@ func (l *fleetLoad) preload(ctx context.Context, sys system) (fleetWorkload, err
 	if err != nil {
 		return nil, err
 	}
-	workload, err := l.prepare(ctx, c)
-	return workload, errors.Join(err, c.Close())
+	defer func() { err = errors.Join(err, c.Close()) }()
+	workload, err = l.prepare(ctx, c)
+	k, isKvd := c.(kvdFleetClient)
+	if err != nil || !isKvd {
+		return workload, err
+	}
+
+	if _, _, err := k.Admin().SetPolicy(ctx, client.PolicyChange{Paused: new(!l.gathers)}, false /* dryRun */); err != nil {
+		return nil, err
+	}
+	if l.gathers {
+		o.duration = gatherTime
+		_, err = l.measure(ctx, o, sys, workload)
+	}
+	return workload, err
 }
 
 // measure connects the clients, warms up, and measures one round.
@@ -109,6 +127,7 @@ func (l *fleetLoad) measure(ctx context.Context, o options, sys system, workload
 	if s.Ops == 0 {
 		return s, fmt.Errorf("no operation succeeded: %v", s.ErrorSamples)
 	}
+	s.BusiestCPU = float64(window.busiest.Microseconds()) / float64(s.Ops)
 	return s, sys.nodes().checkRunning()
 }
 

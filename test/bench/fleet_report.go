@@ -16,12 +16,14 @@ type fleetResult struct {
 	Clients int    `json:"clients"`
 	// CPURatio is etcd's server CPU time per operation divided by kvd's, including deferred work.
 	CPURatio summary `json:"cpu_ratio"`
-	Aim      float64 `json:"aim,omitempty"`
-	Rounds   samples `json:"rounds"`
+	// DefaultCPURatio is the same for kvd's default layout.
+	DefaultCPURatio summary `json:"default_cpu_ratio"`
+	Aim             float64 `json:"aim,omitempty"`
+	Rounds          samples `json:"rounds"`
 }
 
 func (r fleetResult) missesAim() bool {
-	failed := slices.ContainsFunc(r.Rounds[kvdName], func(s sample) bool { return s.Errors > 0 })
+	failed := slices.ContainsFunc(slices.Concat(r.Rounds[kvdName], r.Rounds[defaultName]), func(s sample) bool { return s.Errors > 0 })
 	return failed || r.CPURatio.Median < r.Aim
 }
 
@@ -32,6 +34,7 @@ func runFleet(ctx context.Context, o options) error {
 		return err
 	}
 
+	o.withDefaultLayout = true
 	// Report the complete rows even if another one fails.
 	measured, err := compare(ctx, o, rows)
 	var results []fleetResult
@@ -47,19 +50,21 @@ func runFleet(ctx context.Context, o options) error {
 
 func newFleetResult(r row, rounds samples) fleetResult {
 	return fleetResult{
-		Row:      r.name,
-		Label:    r.label,
-		Clients:  r.fleet.clients,
-		CPURatio: ratioOf(rounds[etcdName], rounds[kvdName], totalServerCPU),
-		Aim:      r.wantedRatio,
-		Rounds:   rounds,
+		Row:             r.name,
+		Label:           r.label,
+		Clients:         r.fleet.clients,
+		CPURatio:        ratioOf(rounds[etcdName], rounds[kvdName], totalServerCPU),
+		DefaultCPURatio: ratioOf(rounds[etcdName], rounds[defaultName], totalServerCPU),
+		Aim:             r.wantedRatio,
+		Rounds:          rounds,
 	}
 }
 
 func (o options) printFleet(w io.Writer, results []fleetResult) error {
 	names := o.contenderNames()
 	table := markdownTable{{
-		strings.Join(names, ", "), "clients", "ops/s", "server CPU µs/op", "CPU ratio (range)", "p50 ms", "p99 ms", "checkpoints", "errors",
+		strings.Join(names, ", "), "clients", "ops/s", "server CPU µs/op", "CPU ratio (range)", "busiest node µs/op",
+		"p50 ms", "p99 ms", "checkpoints", "errors",
 	}}
 	milliseconds := func(us float64) string { return fmt.Sprintf("%.1f", us/1000) }
 
@@ -72,9 +77,11 @@ func (o options) printFleet(w io.Writer, results []fleetResult) error {
 			return strings.Join(values, ", ")
 		}
 
-		ratio := ""
-		if r.CPURatio != (summary{}) {
-			ratio = fmt.Sprintf("%.2f (%.2f–%.2f)", r.CPURatio.Median, r.CPURatio.Min, r.CPURatio.Max)
+		var ratios []string
+		for _, ratio := range []summary{r.DefaultCPURatio, r.CPURatio} {
+			if ratio != (summary{}) {
+				ratios = append(ratios, fmt.Sprintf("%.2f (%.2f–%.2f)", ratio.Median, ratio.Min, ratio.Max))
+			}
 		}
 		during := sumBy(r.Rounds[kvdName], func(s sample) float64 { return s.Checkpoints })
 		after := sumBy(r.Rounds[kvdName], func(s sample) float64 { return s.DeferredCheckpoints })
@@ -84,7 +91,8 @@ func (o options) printFleet(w io.Writer, results []fleetResult) error {
 			fmt.Sprint(r.Clients),
 			cell(medianBy, throughput, formatNumber),
 			cell(medianBy, totalServerCPU, formatNumber),
-			ratio,
+			strings.Join(ratios, ", "),
+			cell(medianBy, busiestCPU, formatNumber),
 			cell(medianBy, latencyP50, milliseconds),
 			cell(medianBy, latencyP99, milliseconds),
 			fmt.Sprintf("%.0f + %.0f", during, after),

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvd-io/kvd/cmd/kvctl/bench"
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Sizes of the fleet rows.
@@ -77,17 +77,17 @@ func fleetRows() []row {
 		newRow("list-tag", "list 10 keys, tag", 0, closed(64, prepareList("{svc%d}/"))),
 		newRow("watch", "watch event, no tag, 20 puts/s", 0.8, fleetLoad{clients: 128, rate: 20, watchPrefix: "config/"}),
 		newRow("increment", "increment one key", 40, closed(32, increment)),
-		newRow("txn", "2-shard txn", 1.4, closed(64, putBoth)),
-		newRow("txn-if", "conditional 2-shard txn", 1.3, closed(64, withKeysApart(2, randomFleetKey, replaceAll))),
-		newRow("txn-if-3", "conditional 3-shard txn", 0, closed(64, withKeysApart(3, randomFleetKey, replaceAll))),
-		newRow("txn-if-skewed", "conditional 2-shard txn, skewed keys", 0, closed(64, withKeysApart(2, skewedFleetKey, replaceAll))),
+		newRow("txn", "two puts", 1.4, closed(64, putBoth)),
+		newRow("txn-if", "two conditional puts", 1.3, closed(64, withKeysApart(2, randomFleetKey, replaceAll))),
+		newRow("txn-if-3", "three conditional puts", 0, closed(64, withKeysApart(3, randomFleetKey, replaceAll))),
+		newRow("txn-if-skewed", "two conditional puts, skewed keys", 0, closed(64, withKeysApart(2, skewedFleetKey, replaceAll))),
 		newRow("transact-read", "`Transact` that reads 2 keys", 2.1, closed(64, readBoth)),
 		newRow("transact-update", "`Transact` that updates 2 keys", 1.6, closed(64, updateBoth)),
-		newRow("txn-hot", "put 2 of 8 hot keys", 1.25, closed(32, hotPuts)),
-		newRow("transfer", "transfer between 2 of 8 hot keys", 0, closed(32, transfer)),
+		newRow("txn-hot", "put 2 of 8 hot keys", 2.5, fleetLoad{clients: 32, prepare: hotPuts, gathers: true}),
+		newRow("transfer", "transfer between 2 of 8 hot keys", 0, fleetLoad{clients: 32, prepare: transfer, gathers: true}),
 		newRow("get-rate", "1,000 gets/s", 0, paced(1000, get)),
 		newRow("put-rate", "1,000 puts/s", 0, paced(1000, put)),
-		newRow("txn-rate", "60 2-shard txns/s", 0.85, paced(60, putBoth)),
+		newRow("txn-rate", "two puts, 60 times per second", 0.85, paced(60, putBoth)),
 	}
 }
 
@@ -136,16 +136,21 @@ func prepareList(directoryFormat string) prepareFunc {
 	})
 }
 
-// withKeysApart returns a workload that repeats an operation on count keys from draw, which in kvd are on different shards.
+// withKeysApart returns a workload that repeats an operation on count keys from draw, which are on different shards if there
+// are several.
 func withKeysApart(count int, draw func() string, operation func(ctx context.Context, c fleetClient, keys []string) error) prepareFunc {
 	return func(ctx context.Context, c fleetClient) (fleetWorkload, error) {
 		apart := func(first, second string) bool { return first != second }
 		if k, ok := c.(kvdFleetClient); ok {
-			shardOf, err := kvdTarget{bench.Client{KV: k.Client}}.shardOf(ctx)
+			m, err := k.Admin().ClusterMap(ctx)
 			if err != nil {
 				return nil, err
 			}
-			apart = func(first, second string) bool { return shardOf(first) != shardOf(second) }
+			if len(m.Shards) > 1 {
+				apart = func(first, second string) bool {
+					return m.Owners[slot.Of([]byte(first))] != m.Owners[slot.Of([]byte(second))]
+				}
+			}
 		}
 
 		return withKeys(fleetKeys, fleetKey, func(ctx context.Context, c fleetClient) error {

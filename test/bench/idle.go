@@ -53,7 +53,10 @@ func waitQuiet(ctx context.Context, sys system, quietTime time.Duration) (time.D
 }
 
 // cpuWindow is the CPU time that some nodes used in a period.
-type cpuWindow struct{ elapsed, used time.Duration }
+type cpuWindow struct {
+	elapsed, used time.Duration
+	busiest       time.Duration // the largest share of one node
+}
 
 func (w cpuWindow) cores() float64 { return w.used.Seconds() / w.elapsed.Seconds() }
 
@@ -72,7 +75,9 @@ func (ns nodes) observeCPU(f func() error) (cpuWindow, error) {
 	}
 	w := cpuWindow{elapsed: after.takenAt.Sub(before.takenAt)}
 	for i := range ns {
-		w.used += after.nodes[i] - before.nodes[i]
+		used := after.nodes[i] - before.nodes[i]
+		w.used += used
+		w.busiest = max(w.busiest, used)
 	}
 	return w, nil
 }

@@ -67,6 +67,8 @@ type sample struct {
 	bench.Result
 	// CPU time per operation, in microseconds, of the three servers together and of the load generator.
 	ServerCPU, ClientCPU float64
+	// BusiestCPU is the share of ServerCPU that the busiest node used. It limits a cluster whose nodes have their own hosts.
+	BusiestCPU float64
 	// DeferredCPU is the CPU time per operation, in microseconds, that the servers used after the load had ended.
 	DeferredCPU float64
 	// The number of checkpoints that kvd's replicas finished during the load, including its warm-up, and after it.

@@ -18,6 +18,7 @@ func latencyP99(s sample) float64     { return s.Latency.P99 }
 func serverCPU(s sample) float64      { return s.ServerCPU }
 func deferredCPU(s sample) float64    { return s.DeferredCPU }
 func totalServerCPU(s sample) float64 { return s.ServerCPU + s.DeferredCPU }
+func busiestCPU(s sample) float64     { return s.BusiestCPU }
 func clientCPU(s sample) float64      { return s.ClientCPU }
 
 func summarizeRounds(rounds []sample, m metric) summary {
