@@ -26,6 +26,7 @@ func Config(t testing.TB) server.Config {
 	t.Helper()
 	return server.Config{
 		DataDir:      t.TempDir(),
+		Shards:       server.DefaultShards,
 		ListenClient: AnyPort,
 		ListenPeer:   AnyPort,
 		ListenHTTP:   AnyPort,
