@@ -421,7 +421,7 @@ func TestRejectedStarts(t *testing.T) {
 		{"foreign directory", func(c *server.Config) { c.DataDir = foreign }, shard.ErrForeignDir, []string{"thesis.txt"}},
 		{"corrupt directory", func(c *server.Config) { c.DataDir = corrupt }, shard.ErrCorruptDir, []string{"node.json"}},
 		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = initialized, "n9" }, shard.ErrForeignDir, []string{"n9"}},
-		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "4"}},
+		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "created with 1"}},
 		{"directory is a file", func(c *server.Config) { c.DataDir = filepath.Join(foreign, "thesis.txt") }, nil, []string{"thesis.txt"}},
 	} {
 		cfg := singleNodeConfig(filepath.Join(dir, "fresh"))

@@ -43,6 +43,25 @@ func TestDevRejectsFlags(t *testing.T) {
 	}
 }
 
+// TestDevShards: a new cluster has several shards, unlike that of "kvd start", and an existing one keeps its own.
+func TestDevShards(t *testing.T) {
+	logs := newLogWriter(io.Discard)
+	defer logs.Close()
+	d := &devFlags{dataDir: t.TempDir(), nodes: 1, port: 7400, output: outputText, logLevel: "error", logFormat: logFormatText}
+	for _, want := range []int{server.DefaultShards, 0} {
+		configs, err := d.newConfigs(logs)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := configs[0].Shards; got != want {
+			t.Errorf("got %d shards, want %d", got, want)
+		}
+		if err := os.MkdirAll(configs[0].DataDir, 0o700); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
 // TestDevEphemeral: with --ephemeral, the data is in a temporary directory, which is deleted when the cluster stops.
 func TestDevEphemeral(t *testing.T) {
 	dir := t.TempDir()

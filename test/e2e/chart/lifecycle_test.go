@@ -14,9 +14,9 @@ import (
 var chartUsers = []string{"admin", "operator", "backup", "metrics"}
 
 // testScale: changing replicas is enough, with or without retained volumes and by rollback, and restarts no other pod.
-// With default values, the chart generates the credentials, and the cluster is never open.
+// By default, the chart generates the credentials, and the cluster is never open.
 func testScale(n *namespace) {
-	n.readSecret(n.deploy())
+	n.readSecret(n.deploy("--set=extraArgs={--shards=4}")) // with one shard, new nodes would get no data
 	defer n.watchAnonymousAccess()()
 	n.awaitNodes(3)
 	original := n.runningNodes()
