@@ -53,19 +53,51 @@ func (p *leafPrefetcher) isBranch(id uint64) bool {
 	return boltPageFlags(p.data[id*p.pageSize:]) == boltBranch
 }
 
-// child returns the child of a branch page that covers key. See pages.go for the layout.
+// child returns the child of a branch page that covers key.
 func (p *leafPrefetcher) child(id uint64, key []byte) uint64 {
-	page := p.data[id*p.pageSize:]
-	count := boltElementCount(page)
-	elements := page[boltHeaderSize:]
-	above := sort.Search(count, func(i int) bool {
-		element := elements[i*boltElementSize:]
-		offset := binary.NativeEndian.Uint32(element)
-		length := binary.NativeEndian.Uint32(element[4:])
-		return bytes.Compare(element[offset:][:length], key) > 0
-	})
-	element := elements[max(above-1, 0)*boltElementSize:]
-	return binary.NativeEndian.Uint64(element[8:])
+	page := branchPage(p.data[id*p.pageSize:])
+	return page.child(page.search(key))
+}
+
+// branchPage is the memory map from the start of a branch page on. See pages.go for the layout.
+type branchPage []byte
+
+func (b branchPage) key(i int) []byte {
+	element := b[boltHeaderSize+i*boltElementSize:]
+	offset := binary.NativeEndian.Uint32(element)
+	length := binary.NativeEndian.Uint32(element[4:])
+	return element[offset:][:length]
+}
+
+func (b branchPage) child(i int) uint64 {
+	return binary.NativeEndian.Uint64(b[boltHeaderSize+i*boltElementSize+8:])
+}
+
+// search returns the index of the child that covers key.
+func (b branchPage) search(key []byte) int {
+	above := sort.Search(boltElementCount(b), func(i int) bool { return bytes.Compare(b.key(i), key) > 0 })
+	return max(above-1, 0)
+}
+
+// addSiblings queues the leaf page of key, and the later ones with the same parent. It returns the first key beyond them, or nil
+// if they are the last.
+func (p *leafPrefetcher) addSiblings(key []byte) (end []byte) {
+	if p.branchLevels == 0 {
+		return nil
+	}
+	page := branchPage(p.data[p.root*p.pageSize:])
+	for range p.branchLevels - 1 {
+		i := page.search(key)
+		if i+1 < boltElementCount(page) {
+			end = page.key(i + 1)
+		}
+		page = p.data[page.child(i)*p.pageSize:]
+	}
+
+	for i := page.search(key); i < boltElementCount(page); i++ {
+		p.pages = append(p.pages, page.child(i))
+	}
+	return end
 }
 
 // add queues the leaf page that holds key, or would hold it.

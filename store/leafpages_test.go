@@ -78,3 +78,36 @@ func TestLeafPrefetcherOnCorruptPage(t *testing.T) {
 		t.Errorf("got %v, want ErrCorrupt", err)
 	}
 }
+
+// TestSiblingLeaves: a scan that prefetches again at each returned key requests every leaf page once, in few steps.
+func TestSiblingLeaves(t *testing.T) {
+	const keys = 6000
+	s := mustOpen(t, testConfig(t.TempDir()))
+	defer s.Close()
+	writeNumberedKeys(t, s, 0, keys, 500, func() {})
+	mustCheckpoint(t, s)
+
+	f := s.view.Load().file
+	r, err := s.acquireReader(t.Context(), f)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.releaseReader(f, r)
+
+	byKey := newLeafPrefetcher(f, r.curCursor.Bucket())
+	for key, _ := r.curCursor.First(); key != nil; key, _ = r.curCursor.Next() {
+		byKey.add(key)
+	}
+
+	bySiblings := newLeafPrefetcher(f, r.curCursor.Bucket())
+	steps := 1
+	for end := bySiblings.addSiblings(nil); end != nil; end = bySiblings.addSiblings(end) {
+		steps++
+	}
+	if !slices.Equal(bySiblings.pages, byKey.pages) {
+		t.Errorf("got pages %v, want %v", bySiblings.pages, byKey.pages)
+	}
+	if steps > len(byKey.pages)/20 {
+		t.Errorf("got %d steps for %d pages, want at least 20 pages each", steps, len(byKey.pages))
+	}
+}

@@ -76,6 +76,9 @@ type mergeIterator struct {
 	filter slotFilter // keys in other slots are not live
 	runs   *runFinder // nil unless the scan jumps over runs of such keys
 
+	maxSkipped  int // foreign keys in a row that a layer passes without the merge; see scanSlots
+	skippedKeys int // how many the layers have passed since the caller last reset it
+
 	// With stopsAtReserved, the iteration ends before the first reserved key. rest is then the span after that key's reserved
 	// prefix, if there is any, for a new iterator.
 	stopsAtReserved bool
@@ -126,6 +129,16 @@ func (s *Store) scanOwned(m *mergeIterator, owned slotFilter) {
 	if owned.slots != nil {
 		m.runs = s.newRunFinder(m.file, owned.slots, m.span.reverse)
 	}
+}
+
+// maxSkippedKeys bounds the work between two keys of the merge, at which a page can end.
+const maxSkippedKeys = 64
+
+// scanSlots restricts m to the slots that a reader has requested. They may be few, as in a slot move, so each layer drops most
+// other keys by itself. In the merge, each of them would cost a comparison per segment of the history.
+func (m *mergeIterator) scanSlots(requested slotFilter) {
+	m.filter = requested
+	m.maxSkipped = maxSkippedKeys
 }
 
 // endScan makes later scans cheaper. Call it before the reader of m is released.
@@ -218,16 +231,30 @@ func (m *mergeIterator) copyRecord() (record, error) {
 
 // advanceLayer moves one layer to its next key. It returns false if it has set m.err.
 func (m *mergeIterator) advanceLayer(l *layerCursor) bool {
-	ok, err := l.next()
-	if err != nil {
-		m.err = err
-		return false
-	}
-	l.currentKey = nil
-	if ok && !m.span.endsBefore(l.key()) {
+	for skipped := 0; ; skipped++ {
+		ok, err := l.next()
+		if err != nil {
+			m.err = err
+			return false
+		}
+		if !ok || m.span.endsBefore(l.key()) {
+			l.currentKey = nil
+			return true
+		}
+
 		l.currentKey = l.key()
+		if skipped == m.maxSkipped || m.filter.has(l.currentKey) {
+			return true
+		}
+		m.skippedKeys++
+
+		// The wanted keys are far apart, so the scan will pass many pages.
+		if skipped == m.maxSkipped-1 {
+			if inFile, ok := l.layer.(interface{ prefetch(*file) }); ok {
+				inFile.prefetch(m.file.file)
+			}
+		}
 	}
-	return true
 }
 
 func (m *mergeIterator) comesBefore(a, b []byte) bool {

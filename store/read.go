@@ -284,7 +284,7 @@ func (s *Store) fillFrom(ctx context.Context, pager *rangePager, m *mergeIterato
 	if pager.options.Slots == nil {
 		s.scanOwned(m, pager.filter)
 	} else {
-		m.filter = pager.filter
+		m.scanSlots(pager.filter)
 	}
 	defer s.endScan(m)
 	return pager.fill(ctx, m)
@@ -314,8 +314,8 @@ func (s *Store) newRangePager(o RangeOptions, state *appliedState, rev uint64) r
 
 func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 	limit, maxBytes := p.limits()
-	for ; merged.next(); p.steps++ {
-		if p.steps%ctxCheckInterval == 0 && ctx.Err() != nil {
+	for n := 0; merged.next(); n++ {
+		if n%ctxCheckInterval == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
 
@@ -335,6 +335,10 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 			}
 		}
 		p.lastKey = append(p.lastKey[:0], merged.key...)
+
+		// Skipped keys count only now, so that each page passes at least one key.
+		p.steps += 1 + merged.skippedKeys
+		merged.skippedKeys = 0
 	}
 	return merged.err
 }

@@ -16,6 +16,24 @@ type bucketIterator struct {
 	begun        bool
 	currentKey   []byte // nil at the end
 	currentValue []byte
+
+	leaves        *leafPrefetcher // nil before the first call of prefetch
+	prefetchedEnd []byte          // first key whose page is not prefetched, or nil if there is none
+}
+
+// prefetch starts reading the pages after the current key, unless it already has. A long scan of a file that is not in the page
+// cache would otherwise wait for the disk once per page.
+func (it *bucketIterator) prefetch(f *file) {
+	switch {
+	case it.span.reverse || it.currentKey == nil:
+		return
+	case it.leaves == nil:
+		it.leaves = newLeafPrefetcher(f, it.cursor.Bucket())
+	case it.prefetchedEnd == nil || bytes.Compare(it.currentKey, it.prefetchedEnd) < 0:
+		return
+	}
+	it.prefetchedEnd = it.leaves.addSiblings(it.currentKey)
+	it.leaves.flush()
 }
 
 // next moves to the next key. It returns ErrCorrupt if the keys are not in order.

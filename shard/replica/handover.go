@@ -68,9 +68,11 @@ var errSlotTooSlow = fmt.Errorf("it has too many leases and locks to copy within
 var errSlowLog = fmt.Errorf("waiting for the shard's commit latency to drop below %v, because slots are unavailable during a transfer",
 	handOverMaxEntryTime)
 
-// timeUntilHandOver returns how much of the pause before the next hand-over remains.
+// timeUntilHandOver returns how much of the pause before the next hand-over remains. It goes by the faster of the last two
+// entries, because a single one that has waited 100 ms for a CPU would delay the move by seconds.
 func (v *mover) timeUntilHandOver() time.Duration {
-	pause := min(entriesPerHandOverPause*v.lastEntryTime, maxHandOverPause)
+	entryTime := min(v.lastEntryTime, cmp.Or(v.prevEntryTime, v.lastEntryTime))
+	pause := min(entriesPerHandOverPause*entryTime, maxHandOverPause)
 	return pause - time.Since(v.pausedSince)
 }
 
