@@ -13,6 +13,7 @@ import (
 // disk, so that most of it is left for data.
 type diskLimits struct {
 	retention             Retention
+	allSlotsLogBytes      int64 // see consensus.LogRetention
 	memtableBytes         int64
 	uncheckpointedBytes   int64
 	memoryBytes           int64 // uncheckpointedBytes before scaling
@@ -27,6 +28,9 @@ const (
 	// more up to minLogBytes.
 	minLogBytes   = 4 << 20
 	minLogEntries = 8
+	// defaultAllSlotsLogBytes is what four shards retain by default. Fewer shards retain as much together, or a follower would need
+	// a snapshot after a shorter outage, and a larger one.
+	defaultAllSlotsLogBytes = 256 << 20
 )
 
 // diskLimitsFor computes the limits for a configuration and shard count from the size of the disk. If the log has a smaller disk of its own,
@@ -39,6 +43,10 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 		uncheckpointedBytes: memoryBytes,
 		memoryBytes:         memoryBytes,
 	}
+	if cfg.Retention.LogBytes == DefaultRetention.LogBytes {
+		limits.allSlotsLogBytes = defaultAllSlotsLogBytes
+	}
+
 	_, total, known := vfs.Space(cfg.FS, cfg.Dir)
 	if !known {
 		return limits
@@ -53,6 +61,7 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 		limits.retention.LogMinEntries = min(limits.retention.LogMinEntries, minLogEntries)
 		limits.minFileBytesToRewrite = logBytes
 	}
+	limits.allSlotsLogBytes = min(limits.allSlotsLogBytes, share)
 	limits.retention.CatchUpBytes = min(limits.retention.CatchUpBytes, share)
 
 	if cfg.UncheckpointedBytes == 0 {

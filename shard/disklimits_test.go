@@ -33,3 +33,19 @@ func TestUncheckpointedFollowsTheDisk(t *testing.T) {
 		}
 	}
 }
+
+// TestAllSlotsLogFollowsTheDisk: a single shard retains the log of four, within an eighth of the disk. A retention that the user
+// has set is not changed.
+func TestAllSlotsLogFollowsTheDisk(t *testing.T) {
+	const mib = 1 << 20
+	for _, c := range []struct{ logBytes, disk, want int64 }{
+		{DefaultRetention.LogBytes, 1 << 40, 4 * DefaultRetention.LogBytes},
+		{DefaultRetention.LogBytes, 800 * mib, 100 * mib},
+		{mib, 1 << 40, 0},
+	} {
+		cfg := Config{FS: diskOf{vfs.OS, c.disk}, Retention: Retention{LogBytes: c.logBytes}}
+		if got := diskLimitsFor(cfg, 1).allSlotsLogBytes; got != c.want {
+			t.Errorf("%+v: got %d MiB", c, got/mib)
+		}
+	}
+}

@@ -132,18 +132,24 @@ const requiredSpacePerByte = 2 * maxWritesPerByte
 // pressureThreshold returns the memory use above which the store with the most to write must write a checkpoint.
 func (b *MemoryBudget) pressureThreshold() int64 { return b.limit.Load() / 4 * 3 }
 
-// minMemtableShares limits a memtable to a sixth of the budget. The four shards of a default cluster then stay below
-// pressureThreshold even if they fill up together. Larger memtables gain little, and take longer to replay after a crash.
-const minMemtableShares = 6
+// staggeredStores is the number of stores from which their checkpoints are staggered enough to divide the whole budget among
+// them: on average, a memtable is then half full.
+const staggeredStores = 6
 
-// memtableLimit returns the size at which a memtable is full, given the size of the pages that it dirties. The stores can
-// divide the whole budget among them, because their checkpoints are staggered: on average, a memtable is half full.
+// memtableLimit returns the size at which a memtable is full, given the size of the pages that it dirties.
+//
+// With fewer than staggeredStores, one share stays free for the writes that arrive during a checkpoint. The meta shard uses
+// little of its share, so four data shards fill at most two thirds of the budget together. So does a single one, whose frozen and
+// active memtables get a third each.
 func (b *MemoryBudget) memtableLimit(dirtyPageBytes int64) int64 {
 	if b.config.MemtableBytes > 0 {
 		return b.config.MemtableBytes
 	}
-	share := b.limit.Load() / max(b.storeCount.Load(), minMemtableShares)
-	return max(min(dirtyPageBytes, share), DefaultMemtableBytes)
+	shares := max(b.storeCount.Load(), 2)
+	if shares < staggeredStores {
+		shares++
+	}
+	return max(min(dirtyPageBytes, b.limit.Load()/shares), DefaultMemtableBytes)
 }
 
 // UsedBytes returns the memory for writes that are applied but not checkpointed.

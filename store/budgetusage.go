@@ -41,6 +41,13 @@ func (u *budgetUsage) setCharge(b *MemoryBudget, m *memtable, size int64, releas
 	}
 }
 
+// chargedBytes returns the store's part of MemoryBudget.UsedBytes.
+func (s *Store) chargedBytes() int64 {
+	s.budgetUsage.mu.Lock()
+	defer s.budgetUsage.mu.Unlock()
+	return s.budgetUsage.chargedBytes
+}
+
 // leaveBudget permanently releases everything that the store has charged to the budget.
 func (s *Store) leaveBudget() {
 	u := &s.budgetUsage

@@ -36,7 +36,7 @@ const (
 // commit. The freeze happens between two batches, so the file never holds part of an entry.
 //
 // A "token" is a lock made of a channel, so that waiting for it ends when the store is closed. A checkpoint takes the store's
-// fileToken first, and then the node's checkpointToken.
+// fileToken first, and then the node's checkpointToken, unless Config.SkipsCheckpointQueue is set.
 type checkpointer struct {
 	wake      chan struct{} // wakes the goroutine; see notify.Wake
 	requested atomic.Bool
@@ -89,8 +89,8 @@ func (s *Store) countSkippedTombstones(m *mergeIterator) {
 	}
 }
 
-// Checkpoint waits until everything that was applied before the call is durable in the data file. Meanwhile, background
-// work on the node runs without its usual pauses. The error is ErrNoSpace while the disk has too little free space.
+// Checkpoint waits until everything that was applied before the call is durable in the data file. Meanwhile, the work
+// that it waits for runs without its usual pauses. The error is ErrNoSpace while the disk has too little free space.
 func (s *Store) Checkpoint(ctx context.Context) error {
 	endExpedite := s.expediteBackgroundWork()
 	defer endExpedite()
@@ -146,10 +146,14 @@ func (s *Store) UpgradeFormat(ctx context.Context, format uint32) error {
 	return s.awaitCheckpoint(ctx, func() bool { return s.view.Load().file.format.Load() >= format })
 }
 
-// expediteBackgroundWork makes the background work of the node run without pauses, and stops a rewrite of this store,
+// expediteBackgroundWork makes the work ahead of this store's checkpoint run without pauses, and stops a rewrite of this store,
 // until the caller calls end. It is for callers that wait for a checkpoint.
 func (s *Store) expediteBackgroundWork() (end func()) {
 	s.urgentCallers.Add(1)
+	if s.config.SkipsCheckpointQueue {
+		return func() { s.urgentCallers.Add(-1) }
+	}
+
 	s.config.Budget.urgentCallers.Add(1)
 	return func() {
 		s.config.Budget.urgentCallers.Add(-1)
@@ -269,11 +273,13 @@ func (s *Store) takeCheckpoint(dropOnly bool) (workTime time.Duration, ok bool) 
 		return 0, false
 	}
 	defer func() { s.checkpoint.fileToken <- struct{}{} }()
-	nodeToken := s.config.Budget.checkpointToken
-	if !s.acquireToken(nodeToken) {
-		return 0, false
+	if !s.config.SkipsCheckpointQueue {
+		nodeToken := s.config.Budget.checkpointToken
+		if !s.acquireToken(nodeToken) {
+			return 0, false
+		}
+		defer func() { nodeToken <- struct{}{} }()
 	}
-	defer func() { nodeToken <- struct{}{} }()
 
 	// Check the space after taking the token, so that no other checkpoint can use up the space.
 	space, fits := s.checkSpace()
@@ -286,7 +292,7 @@ func (s *Store) takeCheckpoint(dropOnly bool) (workTime time.Duration, ok bool) 
 	}
 
 	timer := startStopwatch()
-	pacer := s.checkpointPacer()
+	pacer := s.checkpointPacer(frozen.work)
 	before := frozen.file.pageUse()
 	meta, err := s.writeCheckpoint(frozen, pacer)
 	if err != nil {
@@ -351,6 +357,7 @@ type frozenState struct {
 	dedupeBlobs   []dedupe.Blob
 	recordChanges [recordKindCount][]recordChange
 	file          *file
+	work          int64  // see estimateWork
 	format        uint32 // new format of the file, or 0 if unchanged
 }
 
@@ -401,6 +408,7 @@ func (s *Store) freezeIfFits(space int64) *frozenState {
 // checkpoint runs.
 func (s *Store) freeze() *frozenState {
 	v := s.view.Load()
+	work := s.estimateWork(v)
 	active := newMemtable(s.seed, s.publishedState.Load().State)
 	s.view.Store(&view{active: active, frozen: v.active, file: v.file})
 	s.resetDirtyPageBytes()
@@ -415,6 +423,7 @@ func (s *Store) freeze() *frozenState {
 		state:       state,
 		dedupeBlobs: s.dedupe.TakeChangedBlobs(),
 		file:        v.file,
+		work:        work,
 	}
 	for kind := range s.records {
 		f.recordChanges[kind] = s.records[kind].takeChanges()
@@ -470,18 +479,6 @@ func (s *Store) writeCheckpoint(frozen *frozenState, pacer *pacer) (meta Snapsho
 	})
 	s.config.onStep("checkpoint:committed")
 	return meta, err
-}
-
-// checkpointPacer returns a pacer whose pauses end when memory becomes scarce, another checkpoint is requested, or a
-// caller on this node waits for one.
-func (s *Store) checkpointPacer() *pacer {
-	b := s.config.Budget
-	return s.newPacer(func() bool {
-		if s.checkpoint.requested.Load() || b.urgentCallers.Load() > 0 {
-			return true
-		}
-		return b.usedBytes.Load() > b.pressureThreshold()/2 || b.underPressure()
-	})
 }
 
 // publishCheckpoint switches readers to the new content of the file, and drops the memtable of f. The checkpoint is only

@@ -138,6 +138,7 @@ func (w *checkpointWriter) writeKeys() error {
 			if err := w.writeKey(e); err != nil {
 				return err
 			}
+			w.pacer.workDone += workPerKey
 			w.pacer.maybePause()
 		}
 

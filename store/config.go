@@ -63,6 +63,9 @@ type Config struct {
 	// FreeSpace returns how many more bytes of the disk the store may use. known is false if that cannot be determined. A
 	// checkpoint waits while it needs more than that. If FreeSpace is nil, no checkpoint waits.
 	FreeSpace func() (bytes int64, known bool)
+	// SkipsCheckpointQueue lets the store write its checkpoints alongside those of the node's other stores, which can take many
+	// seconds each. It is for a store that stays small, and whose checkpoints are waited for.
+	SkipsCheckpointQueue bool
 	// RewriteMinBytes is the size below which a file is not rewritten. The default is 64 MiB.
 	RewriteMinBytes int64
 	// RewriteFreePercent is the percentage of free pages at which the file is rewritten. The default is 50.

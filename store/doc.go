@@ -21,7 +21,7 @@
 //  2. Store.freeze makes the memtable immutable, between two batches, and starts a new one.
 //  3. checkpointWriter.write writes the frozen memtable in one transaction: the newest versions to `cur`, replaced ones to
 //     `hist`, the order of changes to `chg`, and the applied index to `meta`. It also drops history that can no longer be
-//     read. A pacer pauses the work so that requests are not delayed.
+//     read. A pacer pauses the work so that requests are not delayed, but keeps it ahead of the new writes (checkpointpace.go).
 //  4. publishCheckpoint switches readers to the new content of the file, and releases the memtable. [Config].OnCheckpoint
 //     then reports that the log may be truncated.
 //
@@ -66,7 +66,7 @@
 // file to rebuild it. Nodes with 1 GiB or more of data files always persist it, because the scan would take too long.
 //
 // bbolt would wait for all readers before remapping a growing file. The store adds a larger mapping instead, and keeps
-// the old one until the file is closed. Batches and checkpoints prefetch the pages of their keys (leafpages.go).
+// the old one until the file is closed. Batches, checkpoints and scans of a few slots prefetch their pages (leafpages.go).
 //
 // # Corruption
 //

@@ -27,6 +27,7 @@ type pacer struct {
 	urgent     func() bool // reports whether the work must go on without pauses
 	workTimer  stopwatch
 	totalPause time.Duration // total length of all pauses
+	workDone   int64         // progress of a checkpoint; see estimateWork
 }
 
 func (s *Store) newPacer(urgent func() bool) *pacer {

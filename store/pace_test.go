@@ -71,11 +71,17 @@ func (w *slowStep) onStep(step string) {
 	time.Sleep(workTime)
 }
 
-// TestCheckpointsPause: a checkpoint pauses, unless a caller waits for it or for another checkpoint on the node, or
-// memory becomes scarce. If it is requested again before it begins, it still pauses, and no second checkpoint follows.
-// Its pauses do not count as work.
+// TestCheckpointsPause: a checkpoint pauses, unless a caller waits for it or for another checkpoint on the node, memory
+// becomes scarce, or it falls behind the next memtable. If it is requested again before it begins, it still pauses, and no
+// second checkpoint follows. Its pauses do not count as work.
 func TestCheckpointsPause(t *testing.T) {
 	other := func(b *MemoryBudget) { b.urgentCallers.Add(1) }
+	// The slow step follows the keys, and precedes their few pages. About 85% of the work is done, which is on schedule at 76%.
+	dirtyPages := func(percent int64) func(*Store) {
+		return func(s *Store) {
+			s.budgetUsage.dirtyPageBytes.Store(s.config.Budget.pressureThreshold() * percent / 100)
+		}
+	}
 	for name, c := range map[string]struct {
 		ask, meanwhile func(s *Store)
 		want           time.Duration
@@ -91,6 +97,8 @@ func TestCheckpointsPause(t *testing.T) {
 		"memory runs short": {ask: (*Store).requestCheckpoint, meanwhile: func(s *Store) {
 			s.config.Budget.usedBytes.Store(s.config.Budget.pressureThreshold())
 		}, want: workTime},
+		"ahead of the next memtable": {ask: (*Store).requestCheckpoint, meanwhile: dirtyPages(65), want: workTime * (1 + pauseFactor)},
+		"behind the next memtable":   {ask: (*Store).requestCheckpoint, meanwhile: dirtyPages(85), want: workTime},
 		"it is requested again before": {ask: func(s *Store) {
 			<-s.config.Budget.checkpointToken
 			s.requestCheckpoint()
@@ -139,6 +147,71 @@ func TestCheckpointsPause(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestCheckpointWorkEstimate: the work of a checkpoint of scattered writes is close to its estimate. Otherwise it would end long
+// before its schedule, or have much left when the next memtable is full.
+func TestCheckpointWorkEstimate(t *testing.T) {
+	const keys, valueBytes, stride = 20_000, 256, 20
+	dir := t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		var s *Store
+		var done int64
+		cfg := testConfig(dir)
+		cfg.Budget = NewMemoryBudget(BudgetConfig{})
+		cfg.onStep = func(step string) {
+			if step == "checkpoint:committed" {
+				done = s.view.Load().file.writer.pacer.workDone
+			}
+		}
+		s = mustOpen(t, cfg)
+		defer s.Close()
+		writeNumberedKeys(t, s, 0, keys, valueBytes, func() {})
+		mustCheckpoint(t, s)
+		synctest.Wait()
+
+		b, rev := s.Begin(s.AppliedIndex()+1, 1), s.Revision()+1
+		for n := 0; n < keys; n += stride {
+			if _, _, err := b.Put(rev, numberedKey(n), numberedValue(n, valueBytes), 0); err != nil {
+				t.Fatal(err)
+			}
+		}
+		b.Commit(rev)
+		want := s.estimateWork(s.view.Load())
+		mustCheckpoint(t, s)
+		synctest.Wait()
+
+		if done < want*3/4 || done > want*5/4 {
+			t.Errorf("the checkpoint has done %d units of work, want about %d", done, want)
+		}
+	})
+}
+
+// TestSkipCheckpointQueue: such a store neither waits for the checkpoint of another store, nor ends its pauses.
+func TestSkipCheckpointQueue(t *testing.T) {
+	dir := t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(dir)
+		cfg.Budget, cfg.SkipsCheckpointQueue = NewMemoryBudget(BudgetConfig{}), true
+		cfg.onStep = func(step string) {
+			if n := cfg.Budget.urgentCallers.Load(); n != 0 {
+				t.Errorf("at %s, the other stores see %d urgent callers, want none", step, n)
+			}
+			if step == "checkpoint:written" {
+				time.Sleep(workTime)
+			}
+		}
+		s := mustOpen(t, cfg)
+		defer s.Close()
+		writeNumberedKeys(t, s, 0, 10*keysPerEntry, 1<<10, func() {})
+
+		<-cfg.Budget.checkpointToken
+		ctx, cancel := context.WithTimeout(t.Context(), 2*workTime)
+		defer cancel()
+		if err := s.Checkpoint(ctx); err != nil {
+			t.Errorf("got %v while another store writes a checkpoint, want no wait and no pause", err)
+		}
+	})
 }
 
 // TestRewritesPause: a rewrite pauses, even while entries are written, until a checkpoint is requested.

@@ -93,6 +93,7 @@ func (w *pageWriter) shareBuffers(pool *sync.Pool, size int) {
 	allocate := pool.New
 	pool.New = func() any {
 		if w.pacer != nil {
+			w.pacer.workDone += workPerBuffer
 			w.pacer.maybePause()
 		}
 		if b, ok := pageBuffers.Get().([]byte); ok && len(b) == size {
@@ -226,8 +227,11 @@ func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 	if err != nil {
 		return n, err
 	}
-	if waited && w.pacer != nil {
-		w.pacer.maybePause()
+	if w.pacer != nil {
+		w.pacer.workDone += int64(n) / w.pageSize * workPerPage
+		if waited {
+			w.pacer.maybePause()
+		}
 	}
 	return n, nil
 }

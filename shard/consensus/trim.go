@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/member"
 )
 
@@ -86,11 +87,21 @@ func (g *Group) trimOnce() error {
 	return g.cfg.Log.DeleteRange(first, upTo)
 }
 
+// retainedBytes returns how much log the shard retains with the slots that it owns now.
+func (g *Group) retainedBytes() int64 {
+	keep := g.cfg.Retention
+	owned := g.cfg.Store.State().Slots
+	if owned == nil {
+		return keep.Bytes
+	}
+	return max(keep.Bytes, keep.AllSlotsBytes*int64(owned.Len())/slot.Count)
+}
+
 // updateRetention refreshes g.diskFull. It returns how many trailing entries to retain, and how many more the log must have
 // for trimming to be worthwhile.
 func (g *Group) updateRetention() (trailing, minExcess uint64) {
 	keep := g.cfg.Retention
-	trailing = min(g.cfg.Log.EntriesWithinBytes(keep.Bytes), keep.Entries)
+	trailing = min(g.cfg.Log.EntriesWithinBytes(g.retainedBytes()), keep.Entries)
 	trailing = max(trailing, keep.MinEntries)
 
 	alone := len(g.Configuration().Members) == 1

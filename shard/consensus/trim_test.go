@@ -2,9 +2,13 @@ package consensus
 
 import (
 	"context"
+	"path/filepath"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/store"
 )
 
 // runGroup runs a group of one node until the test ends, and waits for its election.
@@ -81,4 +85,33 @@ func TestTrimAfterRaftRestart(t *testing.T) {
 			t.Errorf("the log begins at %d, want %d", first, checkpoint)
 		}
 	})
+}
+
+// TestRetainedBytes: few shards retain as much log together as many, and a shard retains less again once it is split.
+func TestRetainedBytes(t *testing.T) {
+	st, err := store.Open(store.Config{Path: filepath.Join(t.TempDir(), "data.db")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	g := &Group{cfg: Config{Store: st, Retention: LogRetention{Bytes: 64, AllSlotsBytes: 256}}}
+	if got := g.retainedBytes(); got != 64 {
+		t.Errorf("without slots: got %d bytes, want 64", got)
+	}
+
+	for _, c := range []struct {
+		shards uint16
+		want   int64
+	}{{1, 256}, {2, 128}, {4, 64}, {16, 64}} {
+		var owned slot.Set
+		for s := range slot.Count / c.shards {
+			owned.Add(s)
+		}
+		b := st.Begin(st.AppliedIndex()+1, 1)
+		b.SetSlots(owned, 0 /* layout */)
+		b.Commit(0)
+		if got := g.retainedBytes(); got != c.want {
+			t.Errorf("one of %d shards: got %d bytes, want %d", c.shards, got, c.want)
+		}
+	}
 }

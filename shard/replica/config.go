@@ -29,6 +29,7 @@ type Config struct {
 	Logs                  *raftlog.Factory
 	Budget                *store.MemoryBudget
 	Retention             Retention
+	AllSlotsLogBytes      int64          // see consensus.LogRetention
 	MinFileBytesToRewrite int64          // see store.Config; 0 selects the store's default
 	ShrinkLimits          shrink.Divisor // for tests
 	FixedSlots            bool           // for tests: report no contention
