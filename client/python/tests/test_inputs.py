@@ -29,7 +29,7 @@ REQUIRED: dict[str, Any] = {
 # By name, a value of each option that differs from its default.
 OPTIONS: dict[str, Any] = {
     "prefix": "p", "start": "s", "end": "t", "key": "k", "limit": 7, "token": "t", "revision": 7, "as_of": 7,
-    "since": 7, "until": 7,
+    "since": 7, "until": 7, "up_to_revision": 7,
     "after": 7, "ttl": 70, "ensure_ttl": 70, "lease": "7", "lock": "l", "fences": [LOCK], "delta": 7, "min": 0,
     "max": 0, "compares": [{"key": "k", "version": 0}], "otherwise": [{"get": {"key": "k"}}], "body": "b",
     "wait": 100, "owner": "o", "priority": 7, "delay": 70, "at": datetime(2100, 1, 1, tzinfo=timezone.utc),

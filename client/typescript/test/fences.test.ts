@@ -257,7 +257,8 @@ describe("scopes", { concurrency: 4, timeout: 240_000 }, () => {
     assert.deepEqual(Object.keys(writes).sort(), [...WRITING].sort());
 
     const state = async () => {
-      const { oldest_age_s: _, ...depth } = await client.depth(name);
+      const { waiting, taken, delayed, dead, paused } = await client.depth(name);
+      const depth = [waiting, taken, delayed, dead, paused];
       const keys = (await client.list(key)).kvs.map(({ key, mod_revision, ttl_ms }) => [key, mod_revision, ttl_ms]);
       return [depth, keys, (await client.getJob(name, "job"))?.text];
     };

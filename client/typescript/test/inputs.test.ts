@@ -22,13 +22,15 @@ const OPTIONS: Record<string, unknown> = {
   compares: [{ key: "k", version: 0 }],
   otherwise: [{ get: { key: "k" } }],
   signal: AbortSignal.abort(),
+  upToRevision: 7,
   onError: (error: unknown) => {
     throw error;
   },
 };
 
 /** For the other options, undefined is the default. */
-const GUARDS = "ifRevision ifExists compares fences lease lock min max prefix contains revision asOf after since until";
+const GUARDS =
+  "ifRevision ifExists compares fences lease lock min max prefix contains revision upToRevision asOf after since until";
 /** For the other options, an empty string is rejected. */
 const MAY_BE_EMPTY = "token contains owner reason prefix";
 /** These fit no argument and no option. */
