@@ -90,7 +90,7 @@ var scenarios = []scenario{
 		{noChange, 5 * time.Minute, []string{"KvdQueueNoWorker", "KvdQueueNotServed"}},
 		{withJobs(takeJob), 2 * time.Minute, nil},
 	}},
-	{name: "every job fails, and then their worker stops", cfg: sim.Config{Nodes: 1, Shards: 1}, events: []event{
+	{name: "every job fails, and then their worker stops", cfg: sim.Config{Nodes: 1, Shards: 1, SameDate: true}, events: []event{
 		{workFor(20*time.Minute, 6, failAlways), 5 * time.Minute, nil},
 		{noChange, 15 * time.Minute, []string{"KvdQueueFailing"}},
 		{noChange, 14 * time.Minute, []string{"KvdQueueNoWorker"}},
