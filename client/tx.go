@@ -64,6 +64,7 @@ type Tx struct {
 	fences      []Fence
 	assumptions []Compare   // see AssumeMissing and Guess
 	rejection   error       // see Reject
+	onCommit    []func()    // see Internal.OnCommit
 	snapshot    *txSnapshot // covers reads that need no validation; may be nil
 	currentSlot *uint16     // slot of the first read, if reads in it need no validation
 	marks       txMarks     // from before the first read; empty if that read proves nothing
@@ -105,9 +106,14 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 		return 0, &Error{Op: "transact", Err: err}
 	}
 
-	wrote := len(tx.writes) > 0
-	if !tx.hasConflict && wrote != c.lastTxnWrote.Load() {
+	if tx.hasConflict {
+		return revision, nil
+	}
+	if wrote := len(tx.writes) > 0; wrote != c.lastTxnWrote.Load() {
 		c.lastTxnWrote.Store(wrote)
+	}
+	for _, notify := range tx.onCommit {
+		notify()
 	}
 	return revision, nil
 }

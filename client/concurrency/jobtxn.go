@@ -178,6 +178,12 @@ func (t JobTxn) attempt(reads jobReads) (res JobTxnResult, err error) {
 		}
 	}
 
+	for _, op := range t.ThenJobs {
+		if op.action == ackJob && res.Succeeded {
+			confirmGone(reads.ctx, op.id)
+		}
+	}
+
 	ops := t.Then
 	res.Jobs = plan.thenResults
 	if !res.Succeeded {

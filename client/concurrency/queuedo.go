@@ -33,9 +33,9 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	defer endFunction()
 
 	// Once fn has tried to settle the message, its absence is expected.
-	var mayBeGone atomic.Bool
-	isFailure := func(err error) bool { return !mayBeGone.Load() || !errors.Is(err, ErrNotTaken) }
-	fnCtx, cancelFn := context.WithCancelCause(context.WithValue(fnCtx, mayBeGoneKey{m.ID}, &mayBeGone))
+	var own presence
+	isFailure := func(err error) bool { return !own.mayBeGone.Load() || !errors.Is(err, ErrNotTaken) }
+	fnCtx, cancelFn := context.WithCancelCause(context.WithValue(fnCtx, presenceKey{m.ID}, &own))
 	defer cancelFn(nil)
 
 	// In a cluster that has replaced this one, the ID can belong to another delivery.
@@ -62,6 +62,9 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 		renewing.Wait()
 		if isReplaced.Load() {
 			err = errors.Join(err, fmt.Errorf("queue %q: %w", q.name, client.ErrClusterReplaced))
+			return
+		}
+		if own.isSettled.Load() {
 			return
 		}
 		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)

@@ -39,13 +39,28 @@ type giveUpError struct{ cause error }
 func (e giveUpError) Error() string { return fmt.Sprint(e.cause) }
 func (e giveUpError) Unwrap() error { return e.cause }
 
-// mayBeGoneKey is the key, in the context of a handler, of an *atomic.Bool that is set once the handler tries to settle its delivery.
-type mayBeGoneKey struct{ id string }
+// presence is what Work or Do knows about a delivery that its handler may settle itself.
+type presence struct {
+	// mayBeGone is set if its absence is no news, for example because its handler has tried to settle it.
+	mayBeGone atomic.Bool
+	// isSettled is set once the handler has succeeded in that. Another outcome would cost two transactions and a read.
+	isSettled atomic.Bool
+}
+
+// presenceKey is the key of a *presence in the context of a handler.
+type presenceKey struct{ id string }
 
 // expectGone tells Work or Do whether a handler is about to settle its own delivery, which is then not lost if it is missing.
 func expectGone(ctx context.Context, id string, expected bool) {
-	if mayBeGone, ok := ctx.Value(mayBeGoneKey{id}).(*atomic.Bool); ok {
-		mayBeGone.Store(expected)
+	if p, ok := ctx.Value(presenceKey{id}).(*presence); ok {
+		p.mayBeGone.Store(expected)
+	}
+}
+
+// confirmGone tells Work or Do that a handler has ended its own delivery.
+func confirmGone(ctx context.Context, id string) {
+	if p, ok := ctx.Value(presenceKey{id}).(*presence); ok {
+		p.isSettled.Store(true)
 	}
 }
 
@@ -53,7 +68,7 @@ func expectGone(ctx context.Context, id string, expected bool) {
 // it becomes a release.
 func (q *Queue) outcomeOf(m Message, err error, stopping bool) Outcome {
 	if err == nil {
-		return Outcome{ID: m.ID, Action: ActionAck}
+		return Outcome{ID: m.ID, Action: ActionAck, deliveredName: m.Name}
 	}
 
 	maxAttempts := 0                 // that of the queue

@@ -7,7 +7,6 @@ import (
 	"runtime/debug"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -36,9 +35,7 @@ type heldJob struct {
 	renewedAt time.Time               // when its visibility timeout began at the earliest, by hostClock
 	gone      bool                    // a renewal has found it missing, so it needs no further request
 	outcome   Outcome                 // set once it is decided
-
-	// mayBeGone is set if its absence is no news, for example because its handler has tried to settle it.
-	mayBeGone atomic.Bool
+	presence
 }
 
 type worker struct {
@@ -302,7 +299,7 @@ func (w *worker) isIdle() bool { return len(w.held) == 0 && len(w.decided) == 0 
 
 // start runs the handler of a job in a new goroutine, which calls begun first.
 func (w *worker) start(values context.Context, job *heldJob, begun func()) {
-	ctx, cancel := context.WithCancelCause(context.WithValue(values, mayBeGoneKey{job.ID}, &job.mayBeGone))
+	ctx, cancel := context.WithCancelCause(context.WithValue(values, presenceKey{job.ID}, &job.presence))
 	job.cancel = cancel
 
 	go func() {
@@ -351,7 +348,7 @@ func (w *worker) decide(job *heldJob, err error) {
 	if job.outcome.Action == ActionFail {
 		w.report(job.Message, err)
 	}
-	if !job.gone {
+	if !job.gone && !job.isSettled.Load() {
 		w.decided = append(w.decided, job)
 	}
 }

@@ -34,6 +34,10 @@ var jobBugs = append([]bug{
 		namedJobsSwarm, []edit{{"client/concurrency", `
 			- changesKey := d.Action == ActionAck || d.isRead
 			+ changesKey := d.Action == ActionAck && !BUG || d.isRead`}}},
+	{"ack-trusts-delivered-name", "The ack of a worker frees a name that belongs to another job.",
+		jobTest("TestAckSparesNameOfAnotherJob", "has lost its name"), []edit{{"client/concurrency", `
+			- p.guard(client.IfValue(q.prefix.LocationKey(name), client.Equal, q.prefix.Location(d.key)))
+			+ if !BUG { p.guard(client.IfValue(q.prefix.LocationKey(name), client.Equal, q.prefix.Location(d.key))) }`}}},
 	{"retried-job-reports-present", "The retry of a cancel that has won reports that there is no job.",
 		jobTest("TestNamedJobsOverHTTP", "the retry got"), []edit{{"client/concurrency", `
 			- if res.Replayed && client.IsIdempotent(reads.ctx) {
