@@ -14,6 +14,14 @@ var issuedKeyBugs = []bug{
 		issuedKeyTest("TestFaultyUseOfIssuedKeys"), []edit{{"client", `
 			  key := run.Key
 			+ if BUG { run.Fingerprint = 0 }`}}},
+	{"batch-drops-idempotency-key", "The retry of a transaction in a batch is applied again.",
+		issuedKeyTest("TestBatchedTxnIsRetriedAlone"), []edit{{"server/gateway/web", `
+			- if txn.IdempotencyKey != nil {
+			+ if txn.IdempotencyKey != nil && !BUG {`}}},
+	{"batch-drops-fences", "A transaction in a batch commits without its lock.",
+		issuedKeyTest("TestBatchedTxnsAreIndependent"), []edit{{"server/gateway/web", `
+			  func (c *call) newTxnRequest(txn batchedTxn) *http.Request {
+			+ if BUG { txn.Fence = nil }`}}},
 	{"key-works-in-successor", "A retry is applied again in a restored cluster.",
 		issuedKeyTest("TestIssuedKeyInSuccessor"), []edit{{"internal/issuedkey", `
 			  func keyChecksum(fields []byte, clusterID string) []byte {

@@ -175,6 +175,15 @@ class _AsyncRuntime:
         finally:
             await _end_task(running)
 
+    def spawn(self, task: Coroutine[Any, Any, None]) -> None:
+        self._start(task)
+
+    def _start(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Task[_T]":
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
     def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
         try:
             loop = asyncio.get_running_loop()
@@ -184,9 +193,7 @@ class _AsyncRuntime:
         async def run() -> None:
             await work()
 
-        task = loop.create_task(run())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._start(run())
 
         async def finish() -> None:
             if asyncio.get_running_loop() is loop and not task.done():
@@ -198,9 +205,7 @@ class _AsyncRuntime:
         return finish
 
     async def shielded(self, cleanup: Coroutine[Any, Any, _T]) -> _T:
-        task = asyncio.ensure_future(cleanup)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task = self._start(cleanup)
 
         # A cancel scope of anyio cancels every await. Returning at once would let the caller close the client or loop.
         cancellation: asyncio.CancelledError | None = None

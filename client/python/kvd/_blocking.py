@@ -108,8 +108,11 @@ class _BlockingRuntime:
     @asynccontextmanager
     async def background(self, task: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         # The thread is not joined, because it may be connecting to a hung node.
-        threading.Thread(target=_run, args=(task,), daemon=True).start()
+        self.spawn(task)
         yield
+
+    def spawn(self, task: Coroutine[Any, Any, None]) -> None:
+        threading.Thread(target=_run, args=(task,), daemon=True).start()
 
     def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
         _run(work())

@@ -71,6 +71,9 @@ class _Runtime(Protocol):
     def background(self, task: Coroutine[Any, Any, None]) -> AsyncContextManager[None]:
         """Runs a task during a with block. The block must tell the task to return, since a thread cannot be killed."""
 
+    def spawn(self, task: Coroutine[Any, Any, None]) -> None:
+        """Runs a task that may outlast its caller. It must end by itself, and raise nothing."""
+
     def begin(self, work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
         """Starts work from a function that is no coroutine. The result finishes it, possibly by calling it again."""
 

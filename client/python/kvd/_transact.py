@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from ._arguments import Json, _fences, _path
 from ._batches import _MAX_BATCH
+from ._commits import _CommitTransport
 from ._errors import Error, _Dismissed, _Fenced, _NotSent
 from ._keys import _txn_body
 from ._request import _Request
@@ -87,8 +88,9 @@ async def _commit(
     """Returns the results of the operations, or None if a comparison has failed. It releases the latch."""
     if ops or fences or len(compares) > 1:
         request = _Request("POST", "txn", _txn_body(ops, compares, fences), latch=latch)
+        sender = transport if latch else _CommitTransport(**vars(transport))
         try:
-            response = await transport.send(request if ops else request.repeatable())
+            response = await sender.send(request if ops else request.repeatable())
         except _Fenced:
             await _release_latch(transport, latch)
             raise

@@ -25,6 +25,7 @@ class _Wakeups:
         self.foreign_events: dict[int, _Event] = {}  # those of the application that have listeners, by id
         self.is_checking = False
         self.probers: dict[object, Any] = {}
+        self.commits: dict[object, list[Any]] = {}  # those that are about to share a request
 
     def notify(self, event: _Event) -> None:
         with self.lock:

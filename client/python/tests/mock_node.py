@@ -5,7 +5,7 @@ import inspect
 import json
 import threading
 import unittest
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -33,6 +33,7 @@ class Response:
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     is_truncated: bool = False
+    parts: Iterable[bytes] | None = None  # replace the body, and are sent as they are produced
 
 
 def failure(status: int, reason: str, **fields: object) -> Response:
@@ -76,15 +77,17 @@ class MockNode:
                 body = b"" if response.status == 204 else body
                 with suppress(OSError):
                     self.send_response_only(response.status)
-                    for name, value in (response.headers | {"Content-Length": str(len(body))}).items():
+                    length = {} if response.parts else {"Content-Length": str(len(body))}
+                    for name, value in (response.headers | length).items():
                         self.send_header(name, value)
                     self.end_headers()
-                    self.wfile.write(body[:-1] if response.is_truncated else body)
+                    for part in response.parts or [body[:-1] if response.is_truncated else body]:
+                        self.wfile.write(part)
 
             do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = respond
 
         class Server(ThreadingHTTPServer):
-            request_queue_size = 64
+            request_queue_size = 256
 
         server = Server(("127.0.0.1", 0), Handler)
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()

@@ -1019,6 +1019,104 @@ class SharedProbe {
         }
     }
 }
+// Lets concurrent transactions share the request for their commits. A batch carries only the first attempt of a commit.
+// Each has its own idempotency key and fences, gets its response without waiting for the others, and is retried alone.
+/** kvd's limit for a batch. */
+const MAX_COMMITS = 128;
+/** Of all entries. A larger request would count as an upload. */
+const MAX_COMMIT_BYTES = 64 << 10;
+/** The commits that begin in one turn of the event loop share a request to a node. */
+class SharedCommits {
+    #host;
+    #request;
+    #unsent = new Set();
+    /** request returns the parts of a response. */
+    constructor(host, request) {
+        this.#host = host;
+        this.#request = request;
+    }
+    /** Returns undefined if the attempt has to be sent alone. */
+    async send({ body, headers, params }, scope) {
+        const key = headers?.["Idempotency-Key"];
+        const entry = JSON.stringify({ body: String(body), idempotency_key: key, fence: params?.fence });
+        let commit;
+        const response = new Promise((resolve, reject) => {
+            commit = { entry, resolve, reject };
+        });
+        if (this.#unsent.add(commit).size === 1)
+            setImmediate(() => this.#dispatch());
+        const giveUp = (why) => {
+            const cause = `${this.#host}: ${why}`;
+            commit.reject(this.#unsent.delete(commit) ? new NotSentError("unavailable", cause, true) : new AbandonedError(cause));
+            commit.leave?.();
+        };
+        const cancelDeadline = atTime(scope.deadline, () => giveUp("timed out"));
+        const ignoreSignal = onAbort(scope.signal, () => giveUp("canceled"));
+        try {
+            return await response;
+        }
+        finally {
+            cancelDeadline();
+            ignoreSignal();
+        }
+    }
+    #dispatch() {
+        const batches = [];
+        let bytes = Infinity;
+        for (const commit of this.#unsent) {
+            const size = Buffer.byteLength(commit.entry) + 1;
+            bytes += size;
+            if (bytes > MAX_COMMIT_BYTES || batches.at(-1)?.length === MAX_COMMITS) {
+                batches.push([]);
+                bytes = size;
+            }
+            batches.at(-1)?.push(commit);
+        }
+        this.#unsent.clear();
+        for (const batch of batches) {
+            if (batch.length === 1)
+                batch[0]?.resolve();
+            else
+                void this.#sendBatch(batch);
+        }
+    }
+    async #sendBatch(batch) {
+        const awaited = new Set(batch);
+        const abandoned = new AbortController();
+        for (const commit of batch) {
+            commit.leave = () => awaited.delete(commit) && awaited.size === 0 && abandoned.abort();
+        }
+        let status = 0;
+        const body = Buffer.from(`{"txns":[${batch.map(({ entry }) => entry).join(",")}]}`);
+        const attempt = { method: "POST", route: "/v1/txn-batch", body, onResponse: (code) => (status = code) };
+        let failure;
+        try {
+            let rest = "";
+            for await (const part of await this.#request(attempt, new Scope(Infinity, abandoned.signal))) {
+                const lines = (rest + part).split("\n");
+                rest = lines.pop();
+                for (const line of lines) {
+                    const response = JSON.parse(line);
+                    const commit = batch[response.index];
+                    awaited.delete(commit);
+                    commit.resolve(response);
+                }
+            }
+        }
+        catch (error) {
+            if (error instanceof KvdError)
+                failure = error;
+        }
+        // The nodes of 1.5 lack the route, and a proxy may deny it.
+        const isRejected = status >= 400 && status < 500 && !failure?.retryable;
+        for (const commit of awaited) {
+            if (isRejected)
+                commit.resolve();
+            else
+                commit.reject(failure ?? new NetworkError(`${this.#host}: the response is incomplete or not JSON`));
+        }
+    }
+}
 const ATTEMPT_TIMEOUT_MS = 5_000;
 const IDLE_CONNECTION_MS = 5_000; // as in Node's global agents
 /** For the status of a cluster, which an unreachable node delays. */
@@ -1038,6 +1136,7 @@ class Endpoint {
     /** It has a token, and no TLS. */
     #requiresLoopback;
     #membership;
+    #commits;
     #probes = new SharedProbe((timeoutMs, signal) => this.#readiness(timeoutMs, signal));
     constructor(url, peers, settings) {
         this.#peers = peers;
@@ -1049,6 +1148,7 @@ class Endpoint {
         }
         this.#headers = settings.headers;
         this.#membership = settings.membership;
+        this.#commits = new SharedCommits(this.host, async (attempt, scope) => chunks(await this.open(attempt, scope)));
         const hasToken = Boolean(settings.headers.Authorization || this.#url.password);
         this.#requiresLoopback = hasToken && this.#url.protocol === "http:" && !settings.allowTokenInClear;
         // The global agent may lead to a proxy on this host, which would pass the token on.
@@ -1084,6 +1184,13 @@ class Endpoint {
     }
     /** Returns the JSON response, or undefined for status 204. */
     async send(attempt, scope) {
+        const shared = attempt.mayShare && !attempt.isUpload && (await this.#commits.send(attempt, scope));
+        if (shared) {
+            attempt.onResponse?.(shared.status, shared.next_idempotency_key);
+            if (shared.status >= 300)
+                throw responseError(shared.status, shared.body);
+            return parseResponse(shared.body);
+        }
         const response = await this.open(attempt, scope);
         const text = await readText(response);
         let result;
@@ -1355,7 +1462,7 @@ class KeyedWrite {
         };
         this.#wasSent = true;
         try {
-            return await node.send({ ...attempt, headers, onResponse }, scope);
+            return await node.send({ ...attempt, headers, onResponse, mayShare: attempt.mayShare && !isResend }, scope);
         }
         catch (error) {
             const isKeyInvalid = hasReason(error, "idempotency_key_invalid");
@@ -3576,7 +3683,9 @@ async function runTransaction(cluster, fn, options) {
             return result;
         }
         const body = encodeTxn(ops, { compares: tx.compares, fences });
-        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
+        const isRepeatable = ops.length === 0;
+        const mayShare = !isRepeatable && !latch;
+        const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable, mayShare };
         const response = withFences([...tx.fences], () => cluster.send(commit, scope));
         const { succeeded, results } = await response.catch((error) => {
             if (hasReason(error, "conflict"))

@@ -1,5 +1,6 @@
 import * as http from "node:http";
 import * as https from "node:https";
+import { SharedCommits } from "./commits.js";
 import {
   AbandonedError,
   HangUpError,
@@ -37,6 +38,8 @@ export type Attempt = {
   hangUpMs?: number;
   /** The patience begins only once the node starts to read the body, which proves that the connection works. */
   isUpload?: boolean;
+  /** It is the first attempt of a commit without a latch, which may share a request with others. */
+  mayShare?: boolean;
   /** Is called after each probe that finds the node ready. */
   onReady?: () => void;
   /** Is called after each probe that finds no node ready. If it throws, the attempt fails with that exception. */
@@ -67,6 +70,7 @@ export class Endpoint {
   /** It has a token, and no TLS. */
   readonly #requiresLoopback: boolean;
   readonly #membership: Membership;
+  readonly #commits: SharedCommits;
   readonly #probes = new SharedProbe((timeoutMs, signal) => this.#readiness(timeoutMs, signal));
 
   constructor(url: string, peers: () => Endpoint[], settings: EndpointSettings) {
@@ -81,6 +85,7 @@ export class Endpoint {
     }
     this.#headers = settings.headers;
     this.#membership = settings.membership;
+    this.#commits = new SharedCommits(this.host, async (attempt, scope) => chunks(await this.open(attempt, scope)));
 
     const hasToken = Boolean(settings.headers.Authorization || this.#url.password);
     this.#requiresLoopback = hasToken && this.#url.protocol === "http:" && !settings.allowTokenInClear;
@@ -117,6 +122,13 @@ export class Endpoint {
 
   /** Returns the JSON response, or undefined for status 204. */
   async send<T>(attempt: Attempt, scope: Scope): Promise<T> {
+    const shared = attempt.mayShare && !attempt.isUpload && (await this.#commits.send(attempt, scope));
+    if (shared) {
+      attempt.onResponse?.(shared.status, shared.next_idempotency_key);
+      if (shared.status >= 300) throw responseError(shared.status, shared.body);
+      return parseResponse<T>(shared.body);
+    }
+
     const response = await this.open(attempt, scope);
     const text = await readText(response);
     let result: T;

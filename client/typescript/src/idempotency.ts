@@ -102,7 +102,7 @@ export class KeyedWrite {
 
     this.#wasSent = true;
     try {
-      return await node.send<T>({ ...attempt, headers, onResponse }, scope);
+      return await node.send<T>({ ...attempt, headers, onResponse, mayShare: attempt.mayShare && !isResend }, scope);
     } catch (error) {
       const isKeyInvalid = hasReason(error, "idempotency_key_invalid");
       if (isKeyInvalid || hasReason(error, "request_expired")) this.#keys.clear();

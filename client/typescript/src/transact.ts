@@ -38,7 +38,9 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     }
 
     const body = encodeTxn(ops, { compares: tx.compares, fences });
-    const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable: ops.length === 0 };
+    const isRepeatable = ops.length === 0;
+    const mayShare = !isRepeatable && !latch;
+    const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable, mayShare };
     const response = withFences([...tx.fences], () => cluster.send<TxnResult>(commit, scope));
     const { succeeded, results } = await response.catch((error) => {
       if (hasReason(error, "conflict")) return { succeeded: false, results: [] };

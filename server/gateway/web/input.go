@@ -29,9 +29,12 @@ var (
 )
 
 func (r *route) hasHeader(name string) bool {
-	common := writeHeaders
-	if r.method == http.MethodGet {
+	var common []string
+	switch {
+	case r.method == http.MethodGet:
 		common = readHeaders
+	case r.path != txnBatchPath: // each of its transactions has its own idempotency key
+		common = writeHeaders
 	}
 	return slices.Contains(common, name) || slices.Contains(r.headers, name)
 }

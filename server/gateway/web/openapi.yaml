@@ -211,6 +211,23 @@ paths:
       responses:
         "200": {description: "Which branch was executed, and the result of each operation", content: {application/json: {schema: {$ref: "#/components/schemas/TxnResult"}}}}
         default: {$ref: "#/components/responses/error"}
+  /txn-batch:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: executeTxnBatch
+      summary: Execute independent transactions
+      description: |
+        Carries up to 128 requests for POST /txn, in at most 256 KiB. They run concurrently, and each succeeds or fails by itself.
+        They cannot have get, range or prev. To retry one, send its body to POST /txn with the same key and fences.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/TxnBatch"}
+            example: {txns: [{body: '{"then": [{"put": {"key": "a", "value": "1"}}]}'}]}
+      responses:
+        "200": {description: "A line for each transaction, as soon as it has finished", content: {application/x-ndjson: {schema: {$ref: "#/components/schemas/BatchedResponse"}}}}
+        default: {$ref: "#/components/responses/error"}
   /idempotency-keys:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     post:
@@ -946,6 +963,27 @@ components:
               delete: {type: object, properties: {deleted: {type: integer, format: int64}, prev: {$ref: "#/components/schemas/KeyValue"}}}
               range: {type: object, properties: {kvs: {type: array, items: {$ref: "#/components/schemas/KeyValue"}}, count: {type: integer, format: int64}, more: {type: boolean}}}
               error: {type: string}
+    TxnBatch:
+      type: object
+      required: [txns]
+      properties:
+        txns:
+          type: array
+          items:
+            type: object
+            required: [body]
+            properties:
+              body: {type: string, description: A Txn as JSON text}
+              idempotency_key: {type: string, description: Its header Idempotency-Key}
+              fence: {type: array, items: {type: string}, description: "Its parameters fence, each LOCK=TOKEN"}
+    BatchedResponse:
+      type: object
+      required: [index, status, body]
+      properties:
+        index: {type: integer, format: int64, description: "The position of the transaction in the request, from 0"}
+        status: {type: integer, format: int64, description: Its HTTP status}
+        body: {type: string, description: A TxnResult or an Error as JSON text}
+        next_idempotency_key: {type: string, description: Its header Next-Idempotency-Key}
     IssuedKey: {type: object, required: [key], properties: {key: {type: string}}}
     Latch: {type: object, required: [latch], properties: {latch: {type: string}}}
     Lease: {type: object, required: [lease, ttl_s], properties: {lease: {type: string}, ttl_s: {type: number}}}

@@ -221,7 +221,7 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 			}
 			want := slices.Concat(r.params, r.headers, []string{"timeout"})
 			want = slices.DeleteFunc(want, func(p string) bool { return r.hasName && p == "key" })
-			if method != http.MethodGet {
+			if r.hasHeader(idempotencyHeader) {
 				want = append(want, idempotencyHeader)
 			}
 

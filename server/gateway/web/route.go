@@ -50,9 +50,9 @@ func (r *route) hasParam(name string) bool {
 func (r *route) mayWait() bool { return r.isLongLived || slices.Contains(r.params, "wait") }
 
 // isTimed reports whether the route counts toward the latency metric: it neither scans nor waits. Several POST requests for
-// queues do either, so none counts.
+// queues do either, so none counts. The transactions of a batch count individually.
 func (r *route) isTimed() bool {
-	if r.method == http.MethodPost && r.path == queuesPath {
+	if r.method == http.MethodPost && (r.path == queuesPath || r.path == txnBatchPath) {
 		return false
 	}
 	isPointRequest := r.hasName || r.method == http.MethodPost

@@ -103,6 +103,13 @@ var routes = []route{
 	},
 	{
 		method:       http.MethodPost,
+		path:         txnBatchPath,
+		accessesData: true,
+		maxBody:      maxTxnBatchBody,
+		serve:        executeTxnBatch,
+	},
+	{
+		method:       http.MethodPost,
 		path:         issueKeyPath,
 		accessesData: true,
 		serve:        issueKey,

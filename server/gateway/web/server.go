@@ -145,6 +145,7 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	}
 	c := &call{
 		Exchange:     s.memory.NewExchange(w, r, slots),
+		server:       s,
 		memory:       s.memory,
 		consumers:    &s.consumers,
 		lockReads:    &s.lockReads,

@@ -54,6 +54,9 @@ func executeTxn(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	if err := c.checkBatchable(parsed); err != nil {
+		return err
+	}
 
 	txn.Latch = client.LatchHandle(c.textParam("latch"))
 	if c.hasParam("latch") && txn.Latch == "" {

@@ -24,6 +24,7 @@ type keyedRequest struct {
 	line                string // METHOD PATH [BODY]
 	certificate         *tls.Certificate
 	isRetry             bool     // send the header that says so
+	isBatched           bool     // see exchangeInBatch
 	book                *keyBook // if set, it replaces key; see also withEachKindOfKey
 }
 
@@ -45,6 +46,9 @@ func (r keyedRequest) send(ctx context.Context, c *Cluster, node string) (keyedR
 
 // exchange sends the request as it is, and also returns the key that the response offers.
 func (r keyedRequest) exchange(ctx context.Context, c *Cluster, node string) (_ keyedResponse, nextKey string, err error) {
+	if r.isBatched {
+		return r.exchangeInBatch(ctx, c, node)
+	}
 	method, rest, _ := strings.Cut(r.line, " ")
 	path, body, _ := strings.Cut(rest, " ")
 	host := c.Net.Host(keyedHost)

@@ -19,6 +19,7 @@ const (
 	idempotencyKeys    = "idempotency-keys"
 	pathReplayedHTTP   = "replayed HTTP response"
 	pathReplayedIssued = "replayed response to an issued key"
+	pathBatchedTxn     = "transaction in an HTTP batch"
 	keyedTTL           = 30 * time.Second
 )
 
@@ -26,7 +27,7 @@ var _ = registerFeatures(feature{
 	name:    idempotencyKeys,
 	percent: 25,
 	uses:    history.DedupeSpace | history.LeaseMemory,
-	paths:   []string{pathReplayedHTTP, pathReplayedIssued},
+	paths:   []string{pathReplayedHTTP, pathReplayedIssued, pathBatchedTxn},
 	start:   startIdempotencyKeys,
 })
 
@@ -129,6 +130,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 				shortAttempts++
 			}
 			attempt := req
+			// Its duplicate arrives alone, as the retry of a client does.
+			attempt.isBatched = i == 0 && c.workload == idempotencyKeys && strings.HasPrefix(line, "POST txn {")
 			if len(suffixes) > 0 {
 				attempt.line += oneOf(c.rng, suffixes...)
 			}
@@ -136,6 +139,9 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 				time.Sleep(delay)
 				if resp, err := attempt.send(s.deadline(timeout), s.cluster, node); err == nil {
 					responses[i] = resp
+					if attempt.isBatched && resp.status == http.StatusOK {
+						s.reached(pathBatchedTxn)
+					}
 				}
 			})
 		}

@@ -87,7 +87,11 @@ func TestOtherInputIsRejected(t *testing.T) {
 			}
 		}
 
-		accepted := slices.Concat(op.headers, writeHeaders)
+		takesKey := slices.Contains(op.headers, "Idempotency-Key")
+		accepted := op.headers
+		if takesKey {
+			accepted = slices.Concat(op.headers, writeHeaders)
+		}
 		if op.method == http.MethodGet {
 			accepted = slices.Concat(op.headers, readHeaders)
 		}
@@ -98,7 +102,7 @@ func TestOtherInputIsRejected(t *testing.T) {
 			}
 			wantRejected(name+": "+value, call(t, op.method, addr, path, "", name, value), name)
 		}
-		if op.method != http.MethodGet {
+		if takesKey {
 			wantRejected("a retry without a key", call(t, op.method, addr, path, "", "Idempotency-Retry", "1"), "requires")
 		}
 

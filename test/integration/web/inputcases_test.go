@@ -58,6 +58,9 @@ var inputCases = map[string]struct {
 		"fence": `txn||{"then":[{"delete":{"key":"a"}}]} -> txn?fence=held=1||{"then":[{"delete":{"key":"a"}}]}`,
 		"body":  `txn||{"then":[{"get":{"key":"a"}}]} -> txn||{"then":[{"get":{"key":"c"}}]}`,
 	}},
+	"executeTxnBatch": {`txn-batch?||{"txns":[{"body":"{\"then\":[{\"delete\":{\"key\":\"a\"}}]}"}]}`, map[string]string{
+		"body": `txn-batch||{"txns":[{"body":"{}"}]} -> txn-batch||{"txns":[{"body":"{\"then\":[{\"delete\":{\"key\":\"a\"}}]}"}]}`,
+	}},
 	"issueIdempotencyKey": {base: "idempotency-keys?"},
 	"acquireLatch":        {base: `latches?||{"if":[{"key":"$UNIQUE","version":0}],"then":[{"delete":{"key":"$UNIQUE"}}]}`},
 	"releaseLatch":        {base: "latches/$LATCH?"},

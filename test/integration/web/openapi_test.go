@@ -248,6 +248,7 @@ GET /history/{key}
 GET /watch initial=true
 POST /txn
 POST /txn
+POST /txn-batch
 POST /idempotency-keys
 POST /latches expected
 POST /txn latch
