@@ -10,12 +10,16 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/proxy"
 )
 
 const (
 	// drainHandlers is the number of concurrent jobs in all worker processes together.
 	drainHandlers = 100
+	// drainShards is the default layout of three nodes. A queue lives on one shard, so --shards does not apply.
+	drainShards = 1
 	// drainSources has the workers, relative to the root of the checkout.
 	drainSources = "test/bench/drainworker"
 	drainBinary  = "bin/drainworker"
@@ -27,6 +31,8 @@ type drainLoad struct {
 	jobs, bytes int
 	processes   int
 	named       bool
+	// transaction makes each handler store a result in a transaction with its ack.
+	transaction bool
 	handler     time.Duration
 	roundTrip   time.Duration
 	// aims has the lowest ratios for Go, TypeScript and Python, or zeros.
@@ -34,12 +40,13 @@ type drainLoad struct {
 }
 
 var drainLoads = []drainLoad{
-	{name: "empty", label: "empty jobs", jobs: 12_000, bytes: 128, processes: 1, aims: [3]float64{1.1, 1.25, 1.1}},
+	{name: "empty", label: "empty jobs", jobs: 12_000, bytes: 128, processes: 1, aims: [3]float64{1.1, 1.25, 1.5}},
 	{name: "20ms", label: "20 ms handlers", jobs: 5000, bytes: 128, processes: 1, handler: 20 * time.Millisecond, aims: [3]float64{1.1, 0.8, 0.8}},
-	{name: "named", label: "named jobs", jobs: 8000, bytes: 128, processes: 1, named: true},
+	{name: "named", label: "named jobs", jobs: 8000, bytes: 128, processes: 1, named: true, aims: [3]float64{1.2, 0, 0}},
+	{name: "transactions", label: "acks in transactions", jobs: 5000, bytes: 128, processes: 1, transaction: true},
 	{name: "processes", label: "ten processes", jobs: 6000, bytes: 128, processes: 10},
 	{name: "large", label: "1 MB jobs", jobs: 100, bytes: 1_000_000, processes: 1},
-	{name: "zones", label: "2 ms round trips", jobs: 8000, bytes: 128, processes: 1, roundTrip: 2 * time.Millisecond, aims: [3]float64{1, 1, 1}},
+	{name: "zones", label: "2 ms round trips", jobs: 8000, bytes: 128, processes: 1, roundTrip: 2 * time.Millisecond, aims: [3]float64{1, 1, 1.3}},
 }
 
 // drainSystem is a worker with its servers.
@@ -75,7 +82,7 @@ func startDrainServers(ctx context.Context, o options, roundTrip time.Duration) 
 	o.distance = s.distance
 	dir := func(name string) string { return filepath.Join(o.dir, fmt.Sprint(name, "-", roundTrip)) }
 
-	s.kvd, err = newKvd(o, dir(kvdName), o.shards)
+	s.kvd, err = newKvd(o, dir(kvdName), drainShards)
 	if err != nil {
 		return s, err
 	}
@@ -127,21 +134,29 @@ func (s *drainServers) check(ctx context.Context) error {
 	return errors.Join(processes.checkRunning(), s.postgres.checkQuorum(ctx), s.redis.checkReplicas(ctx))
 }
 
-func (s *drainServers) systems(aims [3]float64) []drainSystem {
-	const river, bullMQ = 0, 2
+func (s *drainServers) systems(load drainLoad) []drainSystem {
 	script := filepath.Join(drainSources, "worker.mjs")
 	riverGo := drainProgram{[]string{drainBinary, "river"}, []string{s.postgres.url}}
 	kvdGo := drainProgram{[]string{drainBinary, kvdName}, s.kvd.endpoints}
 	bullMQNode := drainProgram{[]string{"node", script, "bullmq"}, []string{s.redis.addr}}
 	kvdNode := drainProgram{[]string{"node", script, kvdName}, s.kvdURLs}
 	kvdPython := drainProgram{[]string{"python3", filepath.Join(drainSources, "worker.py"), kvdName}, s.kvdURLs}
-	return []drainSystem{
+
+	const river = 0
+	systems := []drainSystem{
 		{"River, Go", river, 0, s.postgres.processes, riverGo, riverGo, nil},
-		{"kvd, Go", river, aims[0], s.kvd.processes, kvdGo, kvdGo, s.kvd},
-		{"BullMQ, TypeScript", bullMQ, 0, s.redis.processes, bullMQNode, bullMQNode, nil},
-		{"kvd, TypeScript", bullMQ, aims[1], s.kvd.processes, kvdGo, kvdNode, s.kvd},
-		{"kvd, Python", bullMQ, aims[2], s.kvd.processes, kvdGo, kvdPython, s.kvd},
+		{"kvd, Go", river, load.aims[0], s.kvd.processes, kvdGo, kvdGo, s.kvd},
 	}
+	// BullMQ cannot complete a job in a transaction of the application.
+	peer := river
+	if !load.transaction {
+		peer = len(systems)
+		systems = append(systems, drainSystem{"BullMQ, TypeScript", peer, 0, s.redis.processes, bullMQNode, bullMQNode, nil})
+	}
+	return append(systems,
+		drainSystem{"kvd, TypeScript", peer, load.aims[1], s.kvd.processes, kvdGo, kvdNode, s.kvd},
+		drainSystem{"kvd, Python", peer, load.aims[2], s.kvd.processes, kvdGo, kvdPython, s.kvd},
+	)
 }
 
 // drainResult is a row of the report. CPU times are in microseconds per job.
@@ -203,7 +218,7 @@ func drainOnNewServers(ctx context.Context, o options, loads []drainLoad) (resul
 
 // compare interleaves the rounds of the systems, and returns a row for each.
 func (s *drainServers) compare(ctx context.Context, o options, load drainLoad) (rows []drainResult, err error) {
-	systems := s.systems(load.aims)
+	systems := s.systems(load)
 	samples := make([][]sample, len(systems))
 	for round := range o.rounds {
 		queue := func(system int) string { return fmt.Sprintf("%s-%d-%d", load.name, round, system) }
@@ -221,7 +236,7 @@ func (s *drainServers) compare(ctx context.Context, o options, load drainLoad) (
 			if err != nil {
 				return nil, fmt.Errorf("%s: %w", sys.name, err)
 			}
-			o.printProgress("%s, %s: %.0f jobs/s\n", sys.name, load.label, result.OpsPerSecond)
+			o.printProgress("%s, %s: %.0f jobs/s, %.0f µs of server CPU per job\n", sys.name, load.label, result.OpsPerSecond, result.ServerCPU)
 			samples[i] = append(samples[i], result)
 		}
 	}
@@ -276,22 +291,36 @@ func (sys drainSystem) measure(ctx context.Context, load drainLoad, queue string
 	s.ServerCPU = float64((after - before).Microseconds()) / jobs
 	s.ClientCPU = float64(window.used.Microseconds()) / jobs
 	if sys.kvd != nil {
-		err = sys.kvd.checkEmpty(ctx, queue)
+		err = sys.kvd.checkDrained(ctx, load, queue)
 	}
 	return s, err
 }
 
-// checkEmpty fails if a queue has messages. Unlike the workers of the peers, those of kvd report a job before its ack.
-func (k *kvd) checkEmpty(ctx context.Context, queue string) error {
-	q, err := k.newGoQueue(queue)
+// checkDrained fails if a queue has messages, or a job lacks its result. Unlike the workers of the peers, those of kvd report a job
+// before its ack.
+func (k *kvd) checkDrained(ctx context.Context, load drainLoad, queue string) (err error) {
+	c, err := client.New(client.Config{Endpoints: k.endpoints})
 	if err != nil {
 		return err
 	}
-	depth, err := q.queue.Depth(ctx)
-	if err == nil && depth.Waiting+depth.Delayed+depth.Taken+depth.Dead > 0 {
-		err = fmt.Errorf("the workers have stopped, but the queue still has the depth %+v", depth)
+	defer func() { err = errors.Join(err, c.Close()) }()
+
+	depth, err := concurrency.NewQueue(c, queue).Depth(ctx)
+	if err != nil {
+		return err
 	}
-	return errors.Join(err, q.close())
+	if depth.Waiting+depth.Delayed+depth.Taken+depth.Dead > 0 {
+		return fmt.Errorf("the workers have stopped, but the queue still has the depth %+v", depth)
+	}
+	if !load.transaction {
+		return nil
+	}
+
+	results, err := c.Count(ctx, client.Prefix("{"+queue+"}/results/"))
+	if err == nil && int(results.Count) != load.jobs {
+		err = fmt.Errorf("%d jobs have stored %d results", load.jobs, results.Count)
+	}
+	return err
 }
 
 func printDrainTable(w io.Writer, results []drainResult) error {

@@ -32,6 +32,7 @@ type drainSettings struct {
 	Jobs        int      `json:"jobs"`
 	Bytes       int      `json:"bytes"`
 	Named       bool     `json:"named"`
+	Transaction bool     `json:"transaction"`
 	Concurrency int      `json:"concurrency"`
 	HandlerMs   int64    `json:"handler_ms"`
 }
@@ -46,6 +47,7 @@ func (p drainProgram) newCommand(ctx context.Context, action string, load drainL
 		Jobs:        load.jobs,
 		Bytes:       load.bytes,
 		Named:       load.named,
+		Transaction: load.transaction,
 		Concurrency: drainHandlers / load.processes,
 		HandlerMs:   load.handler.Milliseconds(),
 	})

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -18,11 +19,7 @@ func connectKvd(s *settings) (system, error) {
 	if err != nil {
 		return nil, err
 	}
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		return nil, err
-	}
-	return kvdQueue{s, c, session.Queue(s.Queue)}, nil
+	return kvdQueue{s, c, concurrency.NewQueue(c, s.Queue)}, nil
 }
 
 func (k kvdQueue) fill(ctx context.Context) error {
@@ -45,9 +42,23 @@ func (k kvdQueue) fill(ctx context.Context) error {
 }
 
 func (k kvdQueue) work(ctx context.Context, report func([]byte)) error {
-	return k.queue.Work(ctx, func(_ context.Context, m concurrency.Message) error {
+	return k.queue.Work(ctx, func(ctx context.Context, m concurrency.Message) error {
 		k.handle()
+		if k.Transaction {
+			if err := k.complete(ctx, m); err != nil {
+				return err
+			}
+		}
 		report(m.Value)
 		return nil
 	}, concurrency.Concurrency(k.Concurrency))
+}
+
+// complete stores the result of a job with its ack, in the slot of the queue.
+func (k kvdQueue) complete(ctx context.Context, m concurrency.Message) error {
+	key := "{" + k.Queue + "}/results/" + string(m.Value[:numberDigits])
+	_, err := k.client.Transact(ctx, func(tx *client.Tx) error {
+		return errors.Join(tx.Put(key, []byte(result)), k.queue.AckTx(tx, m.ID))
+	})
+	return err
 }

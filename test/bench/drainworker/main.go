@@ -7,6 +7,8 @@
 //	       ready          it has loaded its code
 //	start  17 18 20 ...   the numbers of the jobs that have run, in lines
 //	stop   stopped        the servers have confirmed all of these jobs as done
+//
+// With the setting transaction, a handler stores a result under the number of its job, in one transaction with the ack.
 package main
 
 import (
@@ -25,6 +27,7 @@ import (
 
 const (
 	numberDigits   = 8
+	result         = "shipped"
 	reportInterval = 10 * time.Millisecond
 	// A fill writes batches of at most maxBatchJobs jobs and maxBatchBytes.
 	maxBatchJobs  = 500
@@ -38,6 +41,7 @@ type settings struct {
 	Jobs        int      `json:"jobs"`
 	Bytes       int      `json:"bytes"`
 	Named       bool     `json:"named"`
+	Transaction bool     `json:"transaction"`
 	Concurrency int      `json:"concurrency"`
 	HandlerMs   int      `json:"handler_ms"`
 }

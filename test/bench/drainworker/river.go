@@ -6,11 +6,15 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/riverqueue/river"
 	"github.com/riverqueue/river/riverdriver/riverpgxv5"
 	"github.com/riverqueue/river/rivermigrate"
 )
+
+// transactionConns replaces the default of 4 connections, because a transaction occupies one until it has committed.
+const transactionConns = 20
 
 type riverArgs struct{ Text string }
 
@@ -22,7 +26,14 @@ type riverQueue struct {
 }
 
 func connectRiver(ctx context.Context, s *settings) (system, error) {
-	pool, err := pgxpool.New(ctx, s.Endpoints[0])
+	config, err := pgxpool.ParseConfig(s.Endpoints[0])
+	if err != nil {
+		return nil, err
+	}
+	if s.Transaction {
+		config.MaxConns = transactionConns
+	}
+	pool, err := pgxpool.NewWithConfig(ctx, config)
 	return riverQueue{s, pool}, err
 }
 
@@ -36,7 +47,8 @@ func (r riverQueue) fill(ctx context.Context) error {
 	if _, err := migrator.Migrate(ctx, rivermigrate.DirectionUp, nil /* opts */); err != nil {
 		return err
 	}
-	if _, err := r.pool.Exec(ctx, "TRUNCATE river_job"); err != nil {
+	const reset = "CREATE TABLE IF NOT EXISTS results (job text PRIMARY KEY, result text NOT NULL); TRUNCATE river_job, results"
+	if _, err := r.pool.Exec(ctx, reset); err != nil {
 		return err
 	}
 
@@ -63,8 +75,11 @@ func (r riverQueue) fill(ctx context.Context) error {
 // work reports jobs only once they are stored as completed, so it need not wait for a shutdown.
 func (r riverQueue) work(ctx context.Context, report func([]byte)) error {
 	workers := river.NewWorkers()
-	river.AddWorker(workers, river.WorkFunc(func(context.Context, *river.Job[riverArgs]) error {
+	river.AddWorker(workers, river.WorkFunc(func(ctx context.Context, job *river.Job[riverArgs]) error {
 		r.handle()
+		if r.Transaction {
+			return r.complete(ctx, job)
+		}
 		return nil
 	}))
 	c, err := river.NewClient(riverpgxv5.New(r.pool), &river.Config{
@@ -91,4 +106,15 @@ func (r riverQueue) work(ctx context.Context, report func([]byte)) error {
 			return nil
 		}
 	}
+}
+
+// complete stores the result of a job with its completion.
+func (r riverQueue) complete(ctx context.Context, job *river.Job[riverArgs]) error {
+	return pgx.BeginFunc(ctx, r.pool, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, "INSERT INTO results VALUES ($1, $2)", job.Args.Text[:numberDigits], result); err != nil {
+			return err
+		}
+		_, err := river.JobCompleteTx[*riverpgxv5.Driver](ctx, tx, job)
+		return err
+	})
 }

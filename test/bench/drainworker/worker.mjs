@@ -4,6 +4,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const NUMBER_DIGITS = 8;
+const RESULT = "shipped";
 const REPORT_INTERVAL_MS = 10;
 const MAX_BATCH_JOBS = 500;
 const MAX_BATCH_BYTES = 4 << 20;
@@ -47,10 +48,16 @@ async function connectBullMQ() {
 async function connectKvd() {
   const { Client } = await import("../../../client/typescript/lib/kvd.js");
   const client = new Client(settings.endpoints);
+  const complete = (job) =>
+    client.transact((tx) => {
+      tx.put(`{${queue}}/results/${job.text.slice(0, NUMBER_DIGITS)}`, RESULT);
+      tx.ack(queue, job);
+    });
   return {
     work(signal, report) {
       const handler = async (job) => {
         if (settings.handler_ms) await sleep(settings.handler_ms);
+        if (settings.transaction) await complete(job);
         report(job.text);
       };
       return client.work(queue, handler, { signal, concurrency });

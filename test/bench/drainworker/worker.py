@@ -5,22 +5,33 @@ import sys
 import threading
 import time
 from collections import deque
+from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python"))
 import kvd  # noqa: E402
 
 NUMBER_DIGITS = 8
+RESULT = "shipped"
 REPORT_INTERVAL = 0.01
 
 settings = json.loads(sys.argv[3])
+client = kvd.Client(settings["endpoints"])
 numbers: deque[bytes] = deque()
 stop = threading.Event()
+
+
+def complete(job: kvd.Message, tx: kvd.Transaction) -> None:
+    queue = settings["queue"]
+    tx.put(f"{{{queue}}}/results/{job.value[:NUMBER_DIGITS].decode()}", RESULT)
+    tx.ack(queue, job)
 
 
 def handle(job: kvd.Message) -> None:
     if settings["handler_ms"]:
         time.sleep(settings["handler_ms"] / 1000)
+    if settings["transaction"]:
+        client.transact(partial(complete, job))
     numbers.append(job.value[:NUMBER_DIGITS])
 
 
@@ -40,7 +51,6 @@ def await_stop() -> None:
 
 
 def main() -> None:
-    client = kvd.Client(settings["endpoints"])
     print("ready", flush=True)
     sys.stdin.readline()
 
