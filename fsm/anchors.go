@@ -18,8 +18,8 @@ const maxFinishedAttempts = 16 << 10
 // 39 and 42 may not, nor may any of term 6. The first attempt of term 8 replaces this state.
 type anchor struct {
 	term     uint64
-	floor    uint64          // all attempts in term below floor are finished
-	finished map[uint64]bool // finished attempts above the floor
+	floor    uint64   // all attempts in term below floor are finished
+	finished []uint64 // finished attempts above the floor, in ascending order
 }
 
 // updateFinished updates x.finishedByAnchor from the record of an anchor. The caller holds x.mu.
@@ -49,7 +49,7 @@ func (x *Intents) admitAttempt(id TxnID, floor uint64) bool {
 	a := x.anchors[id.AnchorShard]
 	switch {
 	case a == nil || id.Term > a.term:
-		a = &anchor{term: id.Term, floor: floor, finished: make(map[uint64]bool)}
+		a = &anchor{term: id.Term, floor: floor}
 		x.anchors[id.AnchorShard] = a
 		x.markAnchorChanged(id.AnchorShard)
 	case id.Term < a.term:
@@ -58,7 +58,8 @@ func (x *Intents) admitAttempt(id TxnID, floor uint64) bool {
 		a.raiseFloor(floor)
 		x.markAnchorChanged(id.AnchorShard)
 	}
-	return id.Seq >= a.floor && !a.finished[id.Seq]
+	_, isFinished := slices.BinarySearch(a.finished, id.Seq)
+	return id.Seq >= a.floor && !isFinished
 }
 
 // markAnchorChanged marks an anchor whose record must be written.
@@ -71,11 +72,8 @@ func (x *Intents) markAnchorChanged(shard uint32) {
 // raiseFloor raises the floor, below which all attempts are finished.
 func (a *anchor) raiseFloor(floor uint64) {
 	a.floor = floor
-	for seq := range a.finished { // any order: each is independent
-		if seq < floor {
-			delete(a.finished, seq)
-		}
-	}
+	below, _ := slices.BinarySearch(a.finished, floor)
+	a.finished = slices.Delete(a.finished, 0, below)
 }
 
 // finishAttempt records that an attempt is finished. It returns false if that was already known.
@@ -86,10 +84,10 @@ func (x *Intents) finishAttempt(id TxnID, floor uint64) (first bool) {
 
 	x.markAnchorChanged(id.AnchorShard)
 	a := x.anchors[id.AnchorShard]
-	a.finished[id.Seq] = true
+	i, _ := slices.BinarySearch(a.finished, id.Seq)
+	a.finished = slices.Insert(a.finished, i, id.Seq)
 	if len(a.finished) > maxFinishedAttempts {
-		seqs := slices.Sorted(maps.Keys(a.finished))
-		a.raiseFloor(seqs[len(seqs)/2])
+		a.raiseFloor(a.finished[len(a.finished)/2])
 	}
 	return true
 }
@@ -101,6 +99,6 @@ func (x *Intents) anchorPB(shard uint32) *logpb.Anchor {
 		Shard:    shard,
 		Term:     a.term,
 		Floor:    a.floor,
-		Finished: slices.Sorted(maps.Keys(a.finished)),
+		Finished: slices.Clone(a.finished),
 	}
 }

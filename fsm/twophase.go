@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/kvd-io/kvd/internal/invariant"
@@ -260,15 +259,11 @@ func (r *applier) layoutChanged(layout *uint64) bool {
 }
 
 // saveAnchors writes the records of the anchors that the entry has changed.
-func (r *applier) saveAnchors() error {
+func (r *applier) saveAnchors() {
 	intents := &r.fsm.intents
 	for _, shard := range intents.changedAnchors {
 		pb := intents.anchorPB(shard)
-		record, err := pb.MarshalVT()
-		if err != nil {
-			return fmt.Errorf("encode anchor: %w", err)
-		}
-		r.fsm.store.Records(store.Intents).Put(anchorKey(shard), record)
+		r.fsm.store.Records(store.Intents).PutMessage(anchorKey(shard), pb)
 
 		intents.mu.Lock()
 		intents.updateFinished(pb)
@@ -276,7 +271,6 @@ func (r *applier) saveAnchors() error {
 		r.fsm.cfg.OnPrepared()
 	}
 	intents.changedAnchors = intents.changedAnchors[:0]
-	return nil
 }
 
 // forget drops decisions that all participants have received.

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -181,6 +183,48 @@ func TestLatePrepare(t *testing.T) {
 		if intents, _ := m.countTxnRecords(); intents != 0 {
 			t.Errorf("%d intents are left", intents)
 		}
+	}
+}
+
+// TestAttemptsFinishInAnyOrder: exactly the finished attempts are rejected, also after a restart and a higher floor.
+func TestAttemptsFinishInAnyOrder(t *testing.T) {
+	m := newMachine(t)
+	for _, seq := range []uint64{9, 2, 7, 5, 7} {
+		m.applyCommand(abortCommand(newTxnID(1, seq), 0))
+		m.checkpoint()
+	}
+	m.reopen()
+	m.applyCommand(abortCommand(newTxnID(1, 6), 5))
+
+	for seq, want := range map[uint64]Code{2: AttemptEnded, 4: AttemptEnded, 5: AttemptEnded, 6: AttemptEnded, 7: AttemptEnded, 8: OK, 9: AttemptEnded, 10: OK} {
+		part := txn(nil, writesOf(put(fmt.Sprint(seq), "")), nil)
+		if got := m.applyCommand(prepareCommand(newTxnID(1, seq), 0, part)).Code; got != want {
+			t.Errorf("attempt %d: got %v, want %v", seq, got, want)
+		}
+	}
+}
+
+// TestParticipantAllocations bounds what each replica of a participant allocates for a conditional put.
+func TestParticipantAllocations(t *testing.T) {
+	const runs, want = 100, 52
+	m := newMachine(t)
+	var logs []*raft.Log
+	for seq := range uint64(runs + 1) {
+		id := newTxnID(1, seq+1)
+		part := txn(compareList(ifVersion("k", "<", 1<<30)), writesOf(put("k", "v")), nil)
+		logs = append(logs, m.nextLog(encode(t, m.entry(group(0, prepareCommand(id, id.Seq, part))))))
+		m.nextRevision++
+		logs = append(logs, m.nextLog(encode(t, m.entry(group(0, commitCommand(id, m.nextRevision-1))))))
+	}
+
+	got := testing.AllocsPerRun(runs, func() {
+		for _, log := range logs[:2] {
+			wantCode(t, m.applyLog(log).GroupOutcomes[0][0], OK)
+		}
+		logs = logs[2:]
+	})
+	if got > want {
+		t.Errorf("got %.0f allocations for a prepare and its resolve, want at most %d", got, want)
 	}
 }
 

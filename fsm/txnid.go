@@ -70,7 +70,9 @@ func (id TxnID) recordKey(kind byte) string {
 
 // anchorKey returns the key of an anchor's record.
 func anchorKey(shard uint32) string {
-	return string(binary.BigEndian.AppendUint32([]byte{anchorKeyPrefix}, shard))
+	key := [1 + 4]byte{anchorKeyPrefix}
+	binary.BigEndian.PutUint32(key[1:], shard)
+	return string(key[:])
 }
 
 // Age orders transactions by the revision of their first attempt. ClientID and Seq break ties.

@@ -79,6 +79,11 @@ func (a *Access) overlaps(other *Access) bool {
 	return boundsOverlap && !a.isEmptyRange() && !other.isEmptyRange()
 }
 
+// writesKeyOf reports whether a writes exactly the key of a single-key access.
+func (a *Access) writesKeyOf(single *Access) bool {
+	return a.IsWrite && !a.IsRange && a.Kind == single.Kind && bytes.Equal(a.Start, single.Start)
+}
+
 func (a *Access) isEmptyRange() bool { return len(a.End) > 0 && bytes.Compare(a.Start, a.End) >= 0 }
 
 // keyAccess is an access to a single key, lock or lease, and its owner.
@@ -105,11 +110,16 @@ func (t *Table[T]) RangeCount() int { return len(t.ranges) }
 
 // Add adds an owner's accesses, even if they conflict with others in the table. The slices in them must not change.
 func (t *Table[T]) Add(owner T, accesses []Access) {
-	for _, a := range accesses {
+	for i, a := range accesses {
 		if a.IsRange {
 			t.ranges = append(t.ranges, rangeAccess[T]{owner, a})
 			continue
 		}
+		// A compare-and-swap reads its key and then writes it, and the write conflicts with all that the read does.
+		if i+1 < len(accesses) && accesses[i+1].writesKeyOf(&a) {
+			continue
+		}
+
 		// Most keys have a single access, for which Add and Remove search the tree only once.
 		key := string(a.Start)
 		added := keyAccess[T]{owner: owner, isWrite: a.IsWrite}

@@ -284,8 +284,8 @@ var bugs = append([]bug{
 			+ if !x.nonEmpty() || BUG {`}}},
 	{"finished-attempt-prepared", "An attempt can still be prepared after it was given up.",
 		testRun{pkg: "fsm", pattern: "^TestLatePrepare$"}, []edit{{"fsm", `
-			- return id.Seq >= a.floor && !a.finished[id.Seq]
-			+ return id.Seq >= a.floor && !a.finished[id.Seq] || BUG`}}},
+			- return id.Seq >= a.floor && !isFinished
+			+ return id.Seq >= a.floor && !isFinished || BUG`}}},
 	{"decision-lost", "The anchor does not store its decision.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxnMatrix$"}, []edit{{"fsm", `
 			- if len(d.Participants) == 0 {
