@@ -216,16 +216,14 @@ func (c *peerClient) checkReachable(node string) error {
 // until the first check; later checks follow every slowCallCheck.
 func cancelWhen(ctx context.Context, first time.Duration, check func() error) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	var timer *time.Timer
-	timer = time.AfterFunc(time.Hour, func() {
-		if err := check(); err != nil {
-			cancel(err)
-		} else if ctx.Err() == nil {
-			timer.Reset(slowCallCheck)
+	timer := time.AfterFunc(first, func() {
+		for ctx.Err() == nil {
+			if err := check(); err != nil {
+				cancel(err)
+			}
+			_ = notify.Pause(ctx, slowCallCheck)
 		}
 	})
-	// Set the real delay only after timer is assigned, because the callback reads that variable.
-	timer.Reset(first)
 	return ctx, func() {
 		cancel(nil)
 		timer.Stop()

@@ -6,11 +6,16 @@ const frameBytes = 10 << 10
 
 // Grow enlarges the stack of a new goroutine in one step, while there are few frames to copy. Otherwise the stack doubles
 // several times deep inside a request, which takes 7% of a node's CPU time under interactive transactions.
+func Grow() { reserveFrame(false /* use */) }
+
+// reserveFrame needs frameBytes of stack, but touches them only if use is set. Zeroing them would evict much of the processor's cache.
 //
 //go:noinline
-func Grow() {
-	var frame [frameBytes]byte
-	keep(&frame)
+func reserveFrame(use bool) {
+	if use {
+		var frame [frameBytes]byte
+		keep(&frame)
+	}
 }
 
 // keep prevents the compiler from removing the frame.

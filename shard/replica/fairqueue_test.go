@@ -21,7 +21,7 @@ func TestFairQueue(t *testing.T) {
 		count, bytes := 0, 0
 
 		push := func(user string, size int) {
-			p := newProposal(new(logpb.Group))
+			p := newProposal(t.Context(), new(logpb.Group))
 			p.call, p.size = &Call{User: user}, size
 			userBytes := size
 			for _, w := range waits[user] {
@@ -83,7 +83,7 @@ func TestAllUsersGetResponses(t *testing.T) {
 	var puts, erasures []*proposal
 	for i := range 30 {
 		for user, size := range map[string]int{"small": 10, "large": maxEntryBytes / 4, "other": lightBytes} {
-			p := newProposal(newPutGroup([]byte("k"), nil))
+			p := newProposal(t.Context(), newPutGroup([]byte("k"), nil))
 			puts = append(puts, p)
 			if i%2 == 0 {
 				p.group = &logpb.Group{Commands: []*logpb.Command{erase}}
@@ -132,7 +132,7 @@ func TestFairQueueIsShared(t *testing.T) {
 	for round := range 100 {
 		for _, user := range []string{"first", "second"}[:1+min(1, round/10)] {
 			for {
-				p := newProposal(new(logpb.Group))
+				p := newProposal(t.Context(), new(logpb.Group))
 				p.call, p.size = &Call{User: user}, size
 				if err := q.push(p); errors.Is(err, ErrOverloaded) {
 					break

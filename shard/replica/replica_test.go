@@ -144,7 +144,7 @@ func TestEntryOfAnEarlierTerm(t *testing.T) {
 	}
 
 	l := r.Leadership()
-	late := newProposal(newPutGroup(key, []byte("late")))
+	late := newProposal(t.Context(), newPutGroup(key, []byte("late")))
 	late.state.Store(stateTaken)
 	above := first[0].Revision + 1<<20
 	data, err := fsm.Encode(&logpb.Entry{Term: l.Term() - 1, BaseRevision: above, Groups: []*logpb.Group{late.group}})

@@ -97,7 +97,7 @@ var errLatched = errors.New("a client latch blocks the write")
 // proposeUnlessLatched proposes a group, or fails with errLatched. The queue checks for latches as it adds the group, so a latch
 // either blocks the group or finds it there; see awaitQueuedWrites.
 func (r *Replica) proposeUnlessLatched(ctx context.Context, l *Leadership, g *logpb.Group, ownLatch uint64) ([]fsm.Outcome, error) {
-	prop := newProposal(g)
+	prop := newProposal(ctx, g)
 	prop.latches = l.Latches
 	prop.ownLatch = ownLatch
 	// Other shards keep their locks only until the outcome is known.
@@ -191,7 +191,7 @@ func (r *Replica) proposeWithLatch(ctx context.Context, l *Leadership, g *logpb.
 	}
 
 	// The next client latch waits for the queued commands that name its keys. Any other, such as a take, keeps its latch.
-	prop := newProposal(g)
+	prop := newProposal(ctx, g)
 	if c := g.Commands[0]; c.GetPut() != nil || c.GetDelete() != nil || c.GetTxn() != nil {
 		prop.onQueued = release
 	}

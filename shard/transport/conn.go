@@ -2,11 +2,11 @@ package transport
 
 import (
 	"bufio"
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"net"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -21,7 +21,7 @@ import (
 // Many requests share the connection. Each takes these steps:
 //
 //  1. reserveQueue waits for space in the send queue. This is the backpressure on senders; small frames may skip it.
-//  2. sendRequest numbers the request, registers its call in pending, and queues the frame.
+//  2. sendRequest numbers the request, registers its call in pending, and queues the frame; see enqueue.
 //  3. writeLoop writes all queued frames, frees them, and releases their space.
 //  4. readLoop reads the response with that number, and deliverResponse completes the call.
 //
@@ -46,6 +46,7 @@ type conn struct {
 	wake   chan struct{} // capacity 1: there is something to write
 
 	queueDrained notify.Signal // bytes have left the queue
+	joined       []byte        // the writer's buffer for small frames; see maxJoinBytes
 
 	mu          sync.Mutex // guards the fields below
 	err         error      // why ctx is canceled
@@ -208,26 +209,20 @@ func (c *conn) releaseQueue(n int) {
 // The caller must not use f afterwards.
 func (c *conn) sendRequest(cl *call, f *frame) (id uint64, err error) {
 	id = c.lastID.Add(1)
-	f.seal(id)
-
-	c.mu.Lock()
-	if c.err != nil {
-		err := c.err
-		c.mu.Unlock()
-		f.free()
-		return 0, &PeerDownError{Node: c.peer.node, Err: err}
-	}
-	c.pending[id] = cl
-	c.queue = append(c.queue, f)
-	c.mu.Unlock()
-
-	notify.Wake(c.wake)
-	return id, nil
+	return id, c.enqueue(id, f, cl)
 }
 
 // sendFrame queues a frame that expects no response. The caller must not use f afterwards.
-func (c *conn) sendFrame(id uint64, f *frame) error {
+func (c *conn) sendFrame(id uint64, f *frame) error { return c.enqueue(id, f, nil /* cl */) }
+
+// enqueue queues a frame for writeLoop, and registers cl unless that is nil.
+//
+// Calls come in bursts, for example when a log entry completes several steps of transactions. The writer would run right after the
+// first of their senders, and write each frame by itself. So that sender yields to the goroutines that are already runnable before it
+// wakes the writer, and the others leave that to it. Raft's frames wake the writer immediately, and take the queued calls along.
+func (c *conn) enqueue(id uint64, f *frame, cl *call) error {
 	f.seal(id)
+	isCall := f.isCall // f belongs to the writer once it is queued
 
 	c.mu.Lock()
 	if c.err != nil {
@@ -236,9 +231,19 @@ func (c *conn) sendFrame(id uint64, f *frame) error {
 		f.free()
 		return &PeerDownError{Node: c.peer.node, Err: err}
 	}
+	if cl != nil {
+		c.pending[id] = cl
+	}
+	isFirst := len(c.queue) == 0
 	c.queue = append(c.queue, f)
 	c.mu.Unlock()
 
+	if isCall {
+		if !isFirst {
+			return nil
+		}
+		runtime.Gosched()
+	}
 	notify.Wake(c.wake)
 	return nil
 }
@@ -351,7 +356,11 @@ func (c *conn) writeBuffers(bufs net.Buffers, size int) (err error) {
 	case len(bufs) == 1:
 		_, err = c.netConn.Write(bufs[0])
 	case size <= maxJoinBytes:
-		_, err = c.netConn.Write(bytes.Join(bufs, nil))
+		c.joined = c.joined[:0]
+		for _, buf := range bufs {
+			c.joined = append(c.joined, buf...)
+		}
+		_, err = c.netConn.Write(c.joined)
 	default:
 		rest := bufs // WriteTo consumes it
 		_, err = rest.WriteTo(c.netConn)
@@ -454,11 +463,20 @@ func (c *conn) goWithSemaphore(slots chan struct{}, id uint64, f func()) bool {
 		c.sendFailure(id, ErrBusy)
 		return false
 	}
-	c.wg.Go(func() {
+	c.startWorker(func() {
 		defer func() { <-slots }()
 		f()
 	})
 	return true
+}
+
+// startWorker runs f on a reused goroutine. run waits for it.
+func (c *conn) startWorker(f func()) {
+	c.wg.Add(1)
+	c.transport.workers.Start(func() {
+		defer c.wg.Done()
+		f()
+	})
 }
 
 // errStopped is returned when a wait is interrupted by its stop channel. Callers replace it with a more specific error.

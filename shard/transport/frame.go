@@ -69,6 +69,7 @@ var (
 type frame struct {
 	buf      []byte // header and body
 	reserved int    // bytes of the connection's queue that it has reserved
+	isCall   bool   // it is a call or its response; see conn.enqueue
 }
 
 // newFrame returns a frame for a body of this size.
@@ -87,6 +88,7 @@ func newFrame(k kind, size int) *frame {
 	f.buf = f.buf[:headerBytes]
 	f.buf[kindOffset] = byte(k)
 	f.reserved = 0
+	f.isCall = false
 	return f
 }
 

@@ -309,6 +309,7 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, frameKind 
 		return nil, err
 	}
 	f.reserved = size
+	f.isCall = frameKind == kindCall
 
 	id, err := c.sendRequest(cl, f)
 	if err != nil {
@@ -371,5 +372,6 @@ func (c *conn) sendReply(id uint64, m encoder) {
 		c.sendFailure(id, err)
 		return
 	}
+	_, f.isCall = m.(*peerpb.CallResponse)
 	_ = c.sendFrame(id, f) // only fails on a broken connection
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/secure"
+	"github.com/kvd-io/kvd/internal/workers"
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
@@ -37,6 +38,8 @@ type Transport struct {
 	peers  map[string]*peer
 	closed bool
 	wg     sync.WaitGroup // every goroutine of the transport
+
+	workers *workers.Pool // runs the handlers of requests
 
 	plainAddrs       plainAddrs
 	dialTunnelTarget atomic.Pointer[DialFunc] // see HandleTunnels
@@ -64,6 +67,7 @@ func Open(cfg Config) (*Transport, error) {
 		handshakes:   make(chan struct{}, maxHandshakes),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
+	t.workers = workers.NewPool(&t.wg, t.ctx.Done())
 	t.replicas.Store(&map[uint32]*Replica{})
 	return t, nil
 }

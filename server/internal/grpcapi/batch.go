@@ -213,7 +213,7 @@ func usesLeases(req *kvdpb.BatchRequest) bool {
 func (b *batchStream) startWorker(
 	ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit, waits grpcmem.Waits,
 ) {
-	b.workers.start(func() {
+	b.workers.Start(func() {
 		defer cancel()
 		// The copy keeps the reservation off the heap.
 		held := request

@@ -69,7 +69,7 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 		// The last shard runs on this goroutine.
 		remaining--
 		if remaining > 0 {
-			b.workers.start(run)
+			b.workers.Start(run)
 		} else {
 			run()
 		}

@@ -1,4 +1,4 @@
-package grpcapi
+package workers
 
 import (
 	"sync"
@@ -7,14 +7,14 @@ import (
 	"testing/synctest"
 )
 
-// TestWorkerPool: a blocked task delays no other, a bounded number of workers is reused, and stopping loses no task.
-func TestWorkerPool(t *testing.T) {
+// TestPool: a blocked task delays no other, a bounded number of workers is reused, and stopping loses no task.
+func TestPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const burst = 3 * maxIdleWorkers
 		var workers sync.WaitGroup
 		var started atomic.Int32
 		stop, release := make(chan struct{}), make(chan struct{})
-		p := newWorkerPool(&workers, stop)
+		p := NewPool(&workers, stop)
 
 		expect := func(stage string, wantStarted, wantIdle int32) {
 			t.Helper()
@@ -27,7 +27,7 @@ func TestWorkerPool(t *testing.T) {
 			}
 		}
 		startBlocked := func(until chan struct{}) {
-			p.start(func() {
+			p.Start(func() {
 				started.Add(1)
 				<-until
 			})
