@@ -219,6 +219,28 @@ func TestFailuresWithoutRecords(t *testing.T) {
 	})
 }
 
+// TestAckInTransactionEndsFailures: an ack counts as a success on any route, also across shards, and if the job pushes its successor.
+func TestAckInTransactionEndsFailures(t *testing.T) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs")
+		for i := range 3 {
+			giveUpOnJob(t, q, fmt.Sprint(i), "declined")
+		}
+		pushNamed(t, q, "job", true)
+		m := popJob(t, q, "job")
+		wantQueueStatus(t, q, concurrency.QueueFailing)
+
+		noError(t, errorOf(s.Client().Transact(t.Context(), func(tx *client.Tx) error {
+			err := errors.Join(q.AckTx(tx, m.ID), errorOf(q.PushJobTx(tx, "job", nil)))
+			for i := range 10 { // enough keys to reach both shards
+				err = errors.Join(err, tx.Put(fmt.Sprint(i), nil))
+			}
+			return err
+		})))
+		wantQueueStatus(t, q, concurrency.QueueOK)
+	})
+}
+
 // TestLateQueuesAmongMany: older queues that are paused do not hide one that fails or has no worker, even if the shard does not count them.
 // The metrics show a last error only to those who may read it.
 func TestLateQueuesAmongMany(t *testing.T) {
