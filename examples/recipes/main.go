@@ -66,7 +66,9 @@ func (a *app) run() error {
 		func() error { return runWorker(ctx, a.client, process) },
 		func() error { return a.shop.timeouts.Work(ctx, a.expire) },
 		func() error { return runRecurring(ctx, a.client, a.ticks, 1, tick) },
-		func() error { return runInOrder(ctx, a.client, a.customers, logTask) },
+		func() error {
+			return runInOrder(ctx, a.client, a.customers, taskSteps{perform: announceTask, record: logTask})
+		},
 		func() error { return a.flows.runParts(ctx, processItem) },
 		func() error { return a.flows.runDeadParts(ctx) },
 		func() error { return a.flows.merges.Work(ctx, a.flows.merge) },
@@ -188,12 +190,16 @@ func (a *app) submitTask(ctx context.Context) (string, error) {
 	return fmt.Sprint("submitted ", a.tasks), submit(ctx, a.client, a.customers, a.name, fmt.Sprint(a.tasks))
 }
 
+func announceTask(context.Context, string, string) error {
+	_, err := fmt.Println("task")
+	return err
+}
+
 func logTask(tx *client.Tx, customer, task string) error {
 	earlier, err := tx.Get("app/log/" + customer)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
-	fmt.Println("task")
 	return tx.Put("app/log/"+customer, fmt.Appendf(nil, "%s %s", earlier.Value, task))
 }
 

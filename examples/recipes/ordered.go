@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"strconv"
 	"strings"
 
@@ -31,32 +32,45 @@ func submit(ctx context.Context, c *client.Client, customers *concurrency.Queue,
 	return err
 }
 
-// taskFunc gets a customer's oldest task. It may be called again, but its writes commit once.
-type taskFunc func(tx *client.Tx, customer, task string) error
+// taskSteps get a customer's oldest task.
+type taskSteps struct {
+	// perform has the effects outside kvd, which repeat only after a failure.
+	perform func(ctx context.Context, customer, task string) error
+	// record may be called again, but its writes commit once.
+	record func(tx *client.Tx, customer, task string) error
+}
 
-func runInOrder(ctx context.Context, c *client.Client, customers *concurrency.Queue, run taskFunc) error {
-	advance := func(tx *client.Tx, job concurrency.Message) error {
-		customer := string(job.Value)
-		var tasks []client.KeyValue
-		for kv, err := range tx.Range(client.Prefix(inbox(customer)), client.Limit(2)) {
-			if err != nil {
+func runInOrder(ctx context.Context, c *client.Client, customers *concurrency.Queue, steps taskSteps) error {
+	advance := func(tx *client.Tx, job concurrency.Message, done client.KeyValue) error {
+		if done.Key != "" {
+			if err := errors.Join(steps.record(tx, job.Name, string(done.Value)), tx.Delete(done.Key)); err != nil {
 				return err
 			}
-			tasks = append(tasks, kv)
 		}
-
-		if err := customers.AckTx(tx, job.ID); err != nil || len(tasks) == 0 {
+		next, err := first(tx.Range(client.Prefix(inbox(job.Name)), client.Limit(1)))
+		if err := errors.Join(err, customers.AckTx(tx, job.ID)); err != nil || next.Key == "" {
 			return err
 		}
-		if len(tasks) > 1 {
-			if _, err := customers.PushJobTx(tx, customer, job.Value); err != nil {
-				return err
-			}
-		}
-		return errors.Join(run(tx, customer, string(tasks[0].Value)), tx.Delete(tasks[0].Key))
+		_, err = customers.PushJobTx(tx, job.Name, job.Value)
+		return err
 	}
 	return customers.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
-		_, err := c.Transact(ctx, func(tx *client.Tx) error { return advance(tx, job) })
+		oldest, err := first(c.Range(ctx, client.Prefix(inbox(job.Name)), client.Limit(1)))
+		if err == nil && oldest.Key != "" {
+			err = steps.perform(ctx, job.Name, string(oldest.Value))
+		}
+		if err != nil {
+			return err
+		}
+		_, err = c.Transact(ctx, func(tx *client.Tx) error { return advance(tx, job, oldest) })
 		return err
 	})
+}
+
+// first returns the first key of a range, or the zero value.
+func first(keys iter.Seq2[client.KeyValue, error]) (client.KeyValue, error) {
+	for kv, err := range keys {
+		return kv, err
+	}
+	return client.KeyValue{}, nil
 }

@@ -18,17 +18,32 @@ def submit(client: kvd.Client, customer: str, task: str) -> None:
     client.transact(append)
 
 
-def run_in_order(client: kvd.Client, stop: threading.Event, run: Callable[[kvd.Transaction, str, str], None]) -> None:
-    """Calls run with a customer and its oldest task. It may be called again, but its writes commit once."""
+def run_in_order(
+    client: kvd.Client,
+    stop: threading.Event,
+    perform: Callable[[str, str], None],
+    record: Callable[[kvd.Transaction, str, str], None],
+) -> None:
+    """Calls perform and then record with a customer and its oldest task.
 
-    def advance(tx: kvd.Transaction, job: kvd.Job) -> None:
+    perform has the effects outside kvd, which repeat only after a failure. record may be called again, but its writes
+    commit once.
+    """
+
+    def handle(job: kvd.Job) -> None:
         customer = job.text
-        tasks = tx.list(inbox(customer), limit=2)
-        if tasks:
-            run(tx, customer, tasks[0].text)
-            tx.delete(tasks[0].key)
-        tx.ack("customers", job)
-        if len(tasks) > 1:
-            tx.push_job("customers", customer, customer)
+        oldest = client.list(inbox(customer), limit=1)
+        if oldest:
+            perform(customer, oldest[0].text)
 
-    client.work("customers", lambda job: client.transact(lambda tx: advance(tx, job)), stop=stop, visibility=10)
+        def advance(tx: kvd.Transaction) -> None:
+            if oldest:
+                record(tx, customer, oldest[0].text)
+                tx.delete(oldest[0].key)
+            tx.ack("customers", job)
+            if tx.list(inbox(customer), limit=1):
+                tx.push_job("customers", customer, customer)
+
+        client.transact(advance)
+
+    client.work("customers", handle, stop=stop, visibility=10)

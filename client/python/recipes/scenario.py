@@ -98,7 +98,6 @@ def submit_task() -> str:
 def log_task(tx: kvd.Transaction, customer: str, task: str) -> None:
     earlier = tx.get(f"app/log/{customer}")
     tx.put(f"app/log/{customer}", f"{earlier.text if earlier else ''} {task}")
-    report("task")
 
 
 def begin_batch() -> str:
@@ -155,7 +154,7 @@ def main() -> None:
             threads.submit(repeat, submit_task),
             threads.submit(lambda: client.work("timeouts", expire, stop=stop, visibility=10)),
             threads.submit(run_recurring, client, stop, "ticks", 1, tick),
-            threads.submit(run_in_order, client, stop, log_task),
+            threads.submit(run_in_order, client, stop, lambda *_: report("task"), log_task),
             threads.submit(repeat, begin_batch),
             threads.submit(run_parts, client, stop, process_item),
             threads.submit(run_dead_parts, client, stop),

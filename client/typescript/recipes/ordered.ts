@@ -1,6 +1,12 @@
 import type { Client, Job, Transaction, WorkOptions } from "kvd";
 
-type RunTask = (tx: Transaction, customer: string, task: string) => unknown;
+/** They get a customer's oldest task. */
+type TaskSteps = {
+  /** Has the effects outside kvd, which repeat only after a failure. */
+  perform(customer: string, task: string, signal: AbortSignal): unknown;
+  /** May be called again, but its writes commit once. */
+  record(tx: Transaction, customer: string, task: string): unknown;
+};
 
 const inbox = (customer: string) => `app/inbox/{${customer}}/`;
 
@@ -13,17 +19,21 @@ export function submit(client: Client, customer: string, task: string): Promise<
   });
 }
 
-/** Calls run with a customer and its oldest task. It may be called again, but its writes commit once. */
-export function runInOrder(client: Client, run: RunTask, options: WorkOptions): Promise<void> {
-  async function advance(tx: Transaction, job: Job): Promise<void> {
+export function runInOrder(client: Client, steps: TaskSteps, options: WorkOptions): Promise<void> {
+  async function handle(job: Job): Promise<void> {
     const customer = job.text ?? "";
-    const [oldest, next] = await tx.list(inbox(customer), { limit: 2 });
-    if (oldest) {
-      await run(tx, customer, oldest.text ?? "");
-      tx.delete(oldest.key);
-    }
-    tx.ack("customers", job);
-    if (next) tx.pushJob("customers", customer, customer);
+    const [oldest] = (await client.list(inbox(customer), { limit: 1 })).kvs;
+    if (oldest) await steps.perform(customer, oldest.text ?? "", job.signal);
+
+    await client.transact(async (tx) => {
+      if (oldest) {
+        await steps.record(tx, customer, oldest.text ?? "");
+        tx.delete(oldest.key);
+      }
+      tx.ack("customers", job);
+      const [next] = await tx.list(inbox(customer), { limit: 1 });
+      if (next) tx.pushJob("customers", customer, customer);
+    });
   }
-  return client.work("customers", (job) => client.transact((tx) => advance(tx, job)), options);
+  return client.work("customers", handle, options);
 }

@@ -76,7 +76,6 @@ function tick(tx: Transaction, due: number): void {
 async function logTask(tx: Transaction, customer: string, task: string): Promise<void> {
   const key = `app/log/${customer}`;
   tx.put(key, `${(await tx.get(key))?.text ?? ""} ${task}`);
-  console.log("task");
 }
 
 async function beginBatch(number: number): Promise<string> {
@@ -122,7 +121,7 @@ await Promise.all([
   client.work("timeouts", (job) => expireOrder(client, job).then(() => console.log("expired")), workOptions),
   runRecurring(client, { queue: "ticks", period: 1, run: tick }, workOptions),
   repeat((number) => submit(client, NAME, String(number)).then(() => `submitted ${number}`)),
-  runInOrder(client, logTask, workOptions),
+  runInOrder(client, { perform: () => console.log("task"), record: logTask }, workOptions),
   repeat(beginBatch),
   runParts(client, processItem, workOptions),
   runDeadParts(client, workOptions),
