@@ -41,7 +41,7 @@ func (e giveUpError) Unwrap() error { return e.cause }
 
 // presence is what Work or Do knows about a delivery that its handler may settle itself.
 type presence struct {
-	// mayBeGone is set if its absence is no news, for example because its handler has tried to settle it.
+	// mayBeGone is set once its handler has tried to settle it, so that its absence is no news.
 	mayBeGone atomic.Bool
 	// isSettled is set once the handler has succeeded in that. Another outcome would cost two transactions and a read.
 	isSettled atomic.Bool

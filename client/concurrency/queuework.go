@@ -55,10 +55,11 @@ func OnError(report func(Message, error)) WorkOption {
 //
 // That context has the values of ctx. It ends when the handler is aborted: at the Timeout, if the job was canceled or could not be renewed,
 // or at the end of the Grace. An aborted handler can no longer settle its job, and counts toward the Concurrency until it returns.
+// If the job has a name, no other run of that name starts before the handler has returned, or has had a visibility timeout to do so.
 //
 // When ctx ends, Work takes no more jobs, and releases those that fail from then on. After the Grace, it releases the rest, and returns nil
-// without waiting for their handlers. If the queue comes from a session, Session.Close has the same effect without a grace, and Work
-// then returns ErrSessionClosed.
+// without waiting for their handlers, apart from 3 s for those of named jobs. If the queue comes from a session, Session.Close has the
+// same effect without a grace, and Work then returns ErrSessionClosed.
 //
 // Work outlasts outages. It stops in the same way, and returns the error, only if a retry cannot help, as after client.ErrInvalid,
 // client.ErrDenied, client.ErrUnauthenticated and client.ErrClosed. That includes a handler that fails with ErrSessionLost, with

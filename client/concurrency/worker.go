@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"slices"
 	"sync"
 	"time"
@@ -17,53 +16,45 @@ import (
 // A worker is one call of Queue.Work. Its loop owns all state and never blocks on a request or a handler: these run in goroutines that
 // post their results to it. One pop and one settle are in flight, and each carries what has accumulated during the previous one.
 //
-//	pop ──▶ held ──▶ decided ──▶ settle ──▶ confirmed
+//	pop ──▶ held ──▶ unsent ──▶ settle ──▶ confirmed
 //	        renewed   has its outcome
 //
 // A job occupies a slot until its handler has returned and its outcome has been sent, so the next pop overlaps the settle.
+// workerjobs.go runs the handlers, workersettle.go sends the outcomes, and workerisolation.go admits the jobs that may crash it.
 
-var (
-	// errStopped aborts the handlers that are still running at the end of a shutdown.
-	errStopped       = errors.New("the worker has stopped")
-	errHandlerExited = errors.New("the handler panicked, or exited its goroutine")
-)
+// stopWait is how long a shutdown waits for the aborted handlers of named jobs. With DefaultGrace and cleanUpTimeout, it stays below
+// the 30 s after which Kubernetes kills a process.
+const stopWait = 3 * time.Second
 
-// heldJob is a delivery that a worker has received.
-type heldJob struct {
-	Message
-	cancel    context.CancelCauseFunc // nil unless its handler is running
-	renewedAt time.Time               // when its visibility timeout began at the earliest, by hostClock
-	gone      bool                    // a renewal has found it missing, so it needs no further request
-	outcome   Outcome                 // set once it is decided
-	presence
-}
+// errStopped aborts the handlers that are still running at the end of a shutdown.
+var errStopped = errors.New("the worker has stopped")
 
 type worker struct {
 	workOptions
-	source     *Queue // the caller's
-	queue      *Queue // the same for the worker's requests, whose lifetime ends if the cluster is replaced
-	disconnect func() // cancels the requests in flight, and discards their results
-	handle     func(context.Context, Message) error
+	source *Queue // the caller's
+	queue  *Queue // the same for the worker's requests; its lifetime ends if the cluster is replaced
+	handle func(context.Context, Message) error
 
-	held     map[*heldJob]struct{} // the jobs without an outcome
-	decided  []*heldJob            // the jobs whose outcome has to be sent
+	held     map[*heldJob]struct{} // the jobs that it renews
 	checkDue <-chan time.Time      // nil unless a check of the held jobs is scheduled
 
-	abortedHandlers int // that have not returned
-	errorReports    int // calls of OnError that have not returned
+	handlers     int // that have not returned, even if they were aborted
+	errorReports int // calls of OnError that have not returned
 
-	requests     sync.WaitGroup
-	popping      bool
-	queueEmpty   bool // the last pop has found no job
-	draining     bool // the last pop has returned a job that must run alone, so the next one waits until the worker is idle
-	settling     bool
-	settleFailed bool // the last settle has failed, so further jobs would only pile up
-	renewalsDue  bool
+	requests   sync.WaitGroup
+	disconnect func() // cancels the requests in flight, and discards their results
+	popping    bool
+	queueEmpty bool // the last pop has found no job
+	main       lane
+	inDoubt    lane
+	isolation  isolation
 
 	stopping    bool
 	stopWaiting context.CancelFunc // ends the wait for a job, but never a take, whose jobs would lose an attempt
 	graceOver   <-chan time.Time
+	abortsOver  <-chan time.Time
 	flushOver   <-chan time.Time
+	mustReturn  bool  // the caller has requested the shutdown
 	err         error // why it stops, unless its context has ended
 
 	mu     sync.Mutex // guards events
@@ -116,7 +107,6 @@ func (w *worker) run(ctx context.Context) error {
 
 	values := context.WithoutCancel(ctx)
 	stopped := ctx.Done()
-	mustReturn := false
 	var closing <-chan struct{}
 	if session := w.source.lifetime.session; session != nil {
 		closing = session.closing
@@ -126,29 +116,24 @@ func (w *worker) run(ctx context.Context) error {
 		events := w.takeEvents()
 		if isClosed(stopped) {
 			stopped = nil
-			mustReturn = true
+			w.mustReturn = true
 			w.stop(nil /* err */)
 		}
 		if isClosed(closing) {
 			closing = nil
-			mustReturn = true
+			w.mustReturn = true
 			w.stop(fmt.Errorf("queue %q: %w", w.source.name, ErrSessionClosed))
-			w.abortAll(ErrSessionClosed)
+			w.endGrace(ErrSessionClosed)
 		}
 		for _, event := range events {
 			event()
 		}
 
-		if w.stopping && len(w.held) == 0 {
-			if len(w.decided) == 0 && !w.popping && !w.settling && w.errorReports == 0 {
-				return w.err
-			}
-			// A session is lost in an outage. While the caller waits, the releases must outlast that, or their jobs would lose an attempt.
-			if w.flushOver == nil && mustReturn {
-				w.flushOver = time.After(cleanUpTimeout)
-			}
+		if w.hasStopped() {
+			return w.err
 		}
-		w.settle()
+		w.settle(&w.main)
+		w.settle(&w.inDoubt)
 		w.pop(waitCtx, values)
 		w.scheduleCheck()
 
@@ -160,9 +145,11 @@ func (w *worker) run(ctx context.Context) error {
 			w.checkDue = nil
 			w.checkHeld()
 		case <-w.graceOver:
-			w.abortAll(errStopped)
+			w.endGrace(errStopped)
+		case <-w.abortsOver:
+			w.abandonAll()
 		case <-w.flushOver:
-			if w.popping || w.settling {
+			if w.hasRequests() {
 				w.onError(Message{}, fmt.Errorf("queue %q: %w before the cluster responded: jobs may stay hidden for %v",
 					w.source.name, errStopped, w.source.visibility))
 			}
@@ -193,16 +180,37 @@ func (w *worker) stop(err error) {
 	w.graceOver = time.After(w.grace)
 }
 
+func (w *worker) endGrace(cause error) {
+	w.abortAll(cause)
+	if w.abortsOver == nil {
+		w.abortsOver = time.After(stopWait)
+	}
+}
+
+// hasStopped reports whether the shutdown is complete. Once only requests are left, it starts their deadline.
+func (w *worker) hasStopped() bool {
+	if !w.stopping || len(w.held) > 0 {
+		return false
+	}
+	// A session is lost in an outage. While the caller waits, the releases must outlast that, or their jobs would lose an attempt.
+	if w.flushOver == nil && w.mustReturn {
+		w.flushOver = time.After(cleanUpTimeout)
+	}
+	return !w.hasRequests() && w.errorReports == 0
+}
+
+func (w *worker) hasRequests() bool { return w.popping || w.main.isBusy() || w.inDoubt.isBusy() }
+
 // startOver continues in a cluster that has replaced the old one. It settles none of the old deliveries, whose IDs mean nothing there.
 func (w *worker) startOver() {
 	w.abortAll(client.ErrClusterReplaced)
 	w.disconnect()
 	w.connect()
 
-	w.decided = nil
+	clear(w.held)
 	w.popping = false
-	w.settling = false
-	w.settleFailed = false
+	w.main = lane{}
+	w.inDoubt = lane{}
 }
 
 // request calls send in a goroutine, and lets the loop run the event that it returns, unless the cluster has been replaced.
@@ -243,13 +251,12 @@ func (w *worker) report(m Message, err error) {
 
 // pop requests a job for each free slot.
 func (w *worker) pop(waitCtx, values context.Context) {
-	free := w.concurrency - len(w.held) - len(w.decided) - w.abortedHandlers - w.errorReports
-	if free <= 0 || w.popping || (w.draining && !w.isIdle()) || w.settleFailed || w.stopping {
+	free := w.concurrency - w.handlers - len(w.main.unsent) - w.errorReports
+	if w.isIsolating() || free <= 0 || w.popping || w.isBackedUp() || w.stopping {
 		return
 	}
 
 	w.popping = true
-	w.draining = false
 	mustWait := w.queueEmpty || w.queue.OthersIdle()
 	w.request(func(ctx context.Context, q *Queue) func() {
 		if mustWait && q.Wait(waitCtx) != nil {
@@ -280,197 +287,13 @@ func (w *worker) receive(values context.Context, messages []Message, receivedAt 
 	defer begun.Wait()
 
 	for _, m := range messages {
-		job := &heldJob{Message: m, renewedAt: receivedAt}
-		w.draining = m.Alone
-		// A job that waited here for the others would lose its last attempt if one of them crashed.
-		if w.stopping || (m.Alone && !w.isIdle()) {
-			job.outcome = releaseOf(m)
-			w.decided = append(w.decided, job)
+		job := &heldJob{Message: m, startedAt: receivedAt, renewedAt: receivedAt}
+		if release, mayStart := w.admit(m); !mayStart {
+			job.outcome = release
+			w.enqueue(job)
 			continue
 		}
-		w.held[job] = struct{}{}
 		begun.Add(1)
 		w.start(values, job, begun.Done)
-	}
-}
-
-// isIdle reports whether a crash would cost no job an attempt.
-func (w *worker) isIdle() bool { return len(w.held) == 0 && len(w.decided) == 0 && !w.settling }
-
-// start runs the handler of a job in a new goroutine, which calls begun first.
-func (w *worker) start(values context.Context, job *heldJob, begun func()) {
-	ctx, cancel := context.WithCancelCause(context.WithValue(values, presenceKey{job.ID}, &job.presence))
-	job.cancel = cancel
-
-	go func() {
-		if w.timeout > 0 {
-			// Unlike a deadline, this revokes the delivery before the handler can notice.
-			exceeded := func() { w.abort(job, fmt.Errorf("%w of %v", ErrTimeLimit, w.timeout)) }
-			defer time.AfterFunc(w.timeout, func() { w.post(exceeded) }).Stop()
-		}
-
-		err := errHandlerExited
-		defer func() {
-			if value := recover(); value != nil {
-				err = fmt.Errorf("the handler panicked: %v\n%s", value, debug.Stack())
-			}
-			if ctx.Err() != nil {
-				w.source.shared.revoked.Delete(job.ID) // the loop may have exited
-			}
-			cancel(nil)
-			w.post(func() { w.handlerReturned(job, err) })
-		}()
-		begun()
-		err = w.handle(ctx, job.Message)
-		if ctx.Err() != nil {
-			return
-		}
-		if fault := w.source.consumerFault(ctx, err); fault != nil {
-			w.post(func() { w.stop(fmt.Errorf("queue %q: %w", w.source.name, fault)) })
-		}
-	}()
-}
-
-func (w *worker) handlerReturned(job *heldJob, err error) {
-	job.cancel = nil
-	if _, isHeld := w.held[job]; isHeld {
-		w.decide(job, err)
-		return
-	}
-	w.abortedHandlers--
-	w.source.shared.revoked.Delete(job.ID)
-}
-
-// decide ends the renewals of a held job, and gives it the outcome for a handler's result.
-func (w *worker) decide(job *heldJob, err error) {
-	delete(w.held, job)
-	job.outcome = w.source.outcomeOf(job.Message, err, w.stopping)
-	if job.outcome.Action == ActionFail {
-		w.report(job.Message, err)
-	}
-	if !job.gone && !job.isSettled.Load() {
-		w.decided = append(w.decided, job)
-	}
-}
-
-// abort cancels the handler of a job and gives it the outcome for cause, unless it already has one.
-func (w *worker) abort(job *heldJob, cause error) {
-	if _, isHeld := w.held[job]; !isHeld {
-		return
-	}
-	// In this order: a handler that reacts to its context must already be unable to settle the job.
-	w.source.shared.revoked.Store(job.ID, struct{}{})
-	job.cancel(cause)
-	w.abortedHandlers++
-	job.mayBeGone.Store(true)
-	w.decide(job, cause)
-}
-
-func (w *worker) abortAll(cause error) {
-	for job := range w.held {
-		w.abort(job, cause)
-	}
-}
-
-// scheduleCheck keeps one timer running while jobs are held. It fires twice within the margin of a visibility timeout.
-func (w *worker) scheduleCheck() {
-	if w.checkDue == nil && len(w.held) > 0 {
-		w.checkDue = time.After(min(w.queue.visibility/marginFraction/2, clockCheckInterval))
-	}
-}
-
-// checkHeld aborts the jobs that other workers may soon receive, and lets the next settle look for due renewals.
-func (w *worker) checkHeld() {
-	w.renewalsDue = true
-	validFor := w.queue.visibility - w.queue.visibility/marginFraction
-	now := w.queue.shared.pollClock()
-	for job := range w.held {
-		if now.Sub(job.renewedAt) >= validFor && !job.gone {
-			w.abort(job, errors.New("the job could not be renewed within its visibility timeout"))
-		}
-	}
-}
-
-// settle sends the outcomes that are decided, and the renewals that are due.
-func (w *worker) settle() {
-	if w.settling {
-		return
-	}
-	sentAt := w.queue.shared.now()
-	jobs := w.decided
-	outcomes := make([]Outcome, 0, len(jobs))
-	for _, job := range jobs {
-		outcomes = append(outcomes, job.outcome)
-	}
-	if w.renewalsDue {
-		w.renewalsDue = false
-		for job := range w.held {
-			if sentAt.Sub(job.renewedAt) >= w.queue.visibility/renewalsPerTTL && !job.gone {
-				jobs = append(jobs, job)
-				outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
-			}
-		}
-	}
-	if len(jobs) == 0 {
-		w.settleFailed = false
-		return
-	}
-
-	w.decided = nil
-	w.settling = true
-	w.request(func(ctx context.Context, q *Queue) func() {
-		missing, err := q.settleAlone(ctx, outcomes)
-		if err != nil && !isPermanent(err) {
-			_ = notify.Pause(ctx, min(retryPause, q.visibility/marginFraction))
-		}
-		return func() {
-			w.settling = false
-			w.settleFailed = err != nil
-			if err != nil {
-				w.retry(jobs, outcomes, err)
-			} else {
-				w.confirm(jobs, outcomes, missing, sentAt)
-			}
-		}
-	})
-}
-
-// retry keeps the outcomes of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
-func (w *worker) retry(jobs []*heldJob, outcomes []Outcome, err error) {
-	w.requestFailed(err)
-	if isPermanent(err) {
-		return
-	}
-	w.renewalsDue = true
-	for i, job := range jobs {
-		// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
-		// Like an ack, the release of a job that must run alone only frees space.
-		action := outcomes[i].Action
-		if action == ActionAck || outcomes[i].Alone || (action != ActionRenew && !isRejection(err)) {
-			job.mayBeGone.Store(true)
-			w.decided = append(w.decided, job)
-		}
-	}
-}
-
-// confirm processes the response to a settle.
-func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, sentAt time.Time) {
-	slices.Sort(missing)
-	for i, job := range jobs {
-		_, isMissing := slices.BinarySearch(missing, job.ID)
-		isLost := isMissing && !job.mayBeGone.Load()
-		switch {
-		case outcomes[i].Action != ActionRenew:
-			if isLost {
-				w.report(job.Message, w.queue.notTaken(job.ID))
-			}
-		case isMissing:
-			job.gone = true
-			if isLost {
-				w.abort(job, w.queue.notTaken(job.ID))
-			}
-		default:
-			job.renewedAt = sentAt
-		}
 	}
 }

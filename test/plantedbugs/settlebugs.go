@@ -22,7 +22,7 @@ var settleBugs = []bug{
 	{"retried-batch-is-cut", "The retry of a pop returns only one of its messages.",
 		settleSwarm, []edit{{"client/concurrency", `
 			+ if BUG { messages = messages[:1] }
-			  return messages, q.addDetails(ctx, messages, revision)`}}},
+			  renewer := NewQueue(q.client, q.name, Worker(q.worker))`}}},
 	{"ack-leaves-last-error", "The last error of a job outlives its ack.",
 		settleSwarm, []edit{{"proto/queue", `
 			- if key := p.PossibleLastError(m.ID); key != "" {

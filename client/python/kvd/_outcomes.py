@@ -47,6 +47,11 @@ def _release(is_alone: bool) -> Json:
     return {**_RELEASE, "alone": True} if is_alone else _RELEASE
 
 
+def _hidden_release(seconds: float) -> Json:
+    """Returns the outcome that undoes a delivery, but leaves its job in flight for some time."""
+    return {**_release(is_alone=True), "delay": _duration_text("delay", seconds)}
+
+
 def _ungrouped(error: BaseException) -> BaseException:
     """A TaskGroup wraps even a single Snooze or GiveUp."""
     while len(members := _members(error)) == 1:

@@ -15,6 +15,8 @@ from ._blocking import _max_block, _ThreadBell
 from ._forks import _exit_child, _process
 from ._runtime import _CLEANUP_TIMEOUT, _Runtime, _run
 
+_STOP_WAIT = 3  # seconds for which a shutdown waits for the aborted handlers of named jobs
+
 _Work = Callable[[], Coroutine[Any, Any, None]]
 _Done = Callable[[BaseException | None], None]  # gets what the work has raised
 
@@ -248,7 +250,7 @@ class _ThreadRunner:
         except BaseException:  # from a signal handler, such as KeyboardInterrupt, or in a forked child
             if _process() == process:
                 loop.interrupt(waits_for_handlers=False)
-                _run(ended.wait(2 * _CLEANUP_TIMEOUT))
+                _run(ended.wait(_STOP_WAIT + 2 * _CLEANUP_TIMEOUT))
             raise
         if failures[0]:
             raise failures[0]

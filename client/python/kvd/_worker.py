@@ -8,18 +8,18 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
 from ._arguments import Duration, Json, _duration_text, _seconds
 from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _Batches
 from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
+from ._deliveries import _Delivery, _Lane, _Settlement
 from ._errors import Error
+from ._isolation import _Isolation
 from ._nodes import _log
-from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _release, _RetryPolicy, _ungrouped
-from ._request import _Request
+from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _hidden_release, _release, _RetryPolicy, _ungrouped
 from ._results import _message_fields
-from ._runners import _Aborted, _Execution, _ForeignExit, _Runner
+from ._runners import _STOP_WAIT, _Aborted, _ForeignExit, _Runner
 from ._runtime import _CLEANUP_TIMEOUT
 from ._scopes import _has_lost_lock
 from ._transport import _Transport
@@ -31,29 +31,6 @@ _START_WITHIN = 2 / 3  # an older job is renewed before it starts
 
 _LAST_SETTLE_TIMEOUT = 5  # seconds after the grace
 _CANCELED = (asyncio.CancelledError, _ForeignExit)  # how the end of asyncio.run shows in a request
-
-
-@dataclass(eq=False, slots=True)
-class _Delivery:
-    """A job that occupies a handler, from its pop until the handler has returned and its outcome has been sent."""
-
-    job: Job
-    renewed: float  # no later than the start of its visibility timeout
-    is_alone: bool
-    has_begun: bool = False  # its handler was called
-    limit: float = math.inf  # when its time limit ends
-    abort_at: float = math.inf  # at its time limit, or earlier unless it is renewed
-    execution: _Execution | None = None  # while its handler runs
-    outcome: Json | None = None
-
-
-@dataclass
-class _Settlement:
-    request: _Request
-    finished: list[_Delivery]
-    renewing: list[_Delivery]
-    sent: float = field(default_factory=lambda: time.monotonic())
-    result: Sequence[str] | Error | None = None  # see _Batches.settle
 
 
 class _Worker:
@@ -88,18 +65,18 @@ class _Worker:
         # share them. Only one pop is in flight, so the parts of a split batch would keep waiting for each other.
         self._starting: set[_Delivery] = set()
 
-        self._held: dict[str, _Delivery] = {}  # those that have no outcome yet, by ID
+        self._held: dict[str, _Delivery] = {}  # those that it renews, by ID
         self._unstarted: deque[_Delivery] = deque()
         self._running: set[_Delivery] = set()  # including aborted ones
-        self._unsent: dict[_Delivery, None] = {}  # those with an outcome, in order
         self._occupying: set[_Delivery] = set()
-
-        self._is_popping = False
-        self._is_draining = False  # after a job that must run alone, the next pop waits until the worker is idle
-        self._settlement: _Settlement | None = None  # in flight
-        self._has_settle_failed = False
-        self._renewal_due = math.inf  # no job needs a renewal earlier
         self._abort_due = math.inf  # no handler runs out of time earlier
+
+        # A settle waits while a transaction in doubt locks any of its jobs. So a job whose handler has begun its own
+        # ack changes to the second lane, where it occupies no handler.
+        self._lanes = self._main, self._in_doubt = _Lane(), _Lane()
+        self._is_popping = False
+        self._isolation = _Isolation(self._held.values(), self._main, self._visibility, retries.max_attempts)
+        self._pop_due = math.inf  # when a pause for a suspect ends
 
         self._grace_end = math.inf
         self._exit_due = math.inf
@@ -111,14 +88,14 @@ class _Worker:
         try:
             with _listening(self._transport.cancel, self._bell.ring):
                 while self._step():
-                    renewal_due = math.inf if self._settlement else self._renewal_due
-                    due = min(renewal_due, self._abort_due, self._grace_end, self._exit_due)
+                    renewal_due = min(self._main.next_check(), self._in_doubt.next_check())
+                    due = min(renewal_due, self._abort_due, self._pop_due, self._grace_end, self._exit_due)
                     await self._bell.wait(due - time.monotonic())
         finally:
             self._batches.end_pops.set()
 
         self._batches.end_settles.set()
-        if self._unsent or self._settlement:
+        if any(lane.unsent or lane.settlement for lane in self._lanes):
             _log.warning("queue %r: the last jobs could not be settled, so they may run again", self._queue)
         if self._failure and not self._is_interrupted:
             raise self._failure
@@ -136,9 +113,11 @@ class _Worker:
         if now >= self._grace_end:
             self._end_grace(now)
         self._start_handlers(now)
-        if not self._starting or now >= self._renewal_due or self._is_stopping:
-            self._send_settle(now)
-            self._send_pop()
+        self._pop_due = math.inf
+        if not self._starting or now >= min(self._main.renewal_due, self._in_doubt.renewal_due) or self._is_stopping:
+            for lane in self._lanes:
+                self._send_settle(lane, now)
+            self._send_pop(now)
 
         # The call cannot return while an aborted handler has its thread, so the end of the grace has to force it out.
         has_callers_thread = self._runner.uses_caller and self._running and self._grace_end < math.inf
@@ -146,7 +125,7 @@ class _Worker:
             return True
         if self._is_interrupted:
             self._exit_due = min(self._exit_due, now + _CLEANUP_TIMEOUT)
-        return bool(self._is_popping or self._settlement) and now < self._exit_due
+        return (self._is_popping or any(lane.settlement for lane in self._lanes)) and now < self._exit_due
 
     def _post(self, action: Callable[[], None]) -> None:
         self._posted.append(action)
@@ -175,21 +154,23 @@ class _Worker:
 
     def _end_grace(self, now: float) -> None:
         self._grace_end = math.inf
-        self._exit_due = min(self._exit_due, now + _LAST_SETTLE_TIMEOUT)
         for delivery in list(self._held.values()):
-            if delivery.execution and not self._is_interrupted:
+            if delivery.execution and not delivery.is_decided and not self._is_interrupted:
                 _log.warning("%s is aborted, because the grace period has ended", self._attempt_name(delivery.job))
-            self._decide(delivery, _RELEASE)
+            self._decide(delivery, _RELEASE, wait=_STOP_WAIT)
+        self._exit_due = min(self._exit_due, now + (_STOP_WAIT if self._held else 0) + _LAST_SETTLE_TIMEOUT)
         for delivery in self._running:
             self._abort(delivery, is_forced=True)
 
     # Popping.
 
-    def _send_pop(self) -> None:
-        if self._is_idle():
-            self._is_draining = False
+    def _send_pop(self, now: float) -> None:
+        if (pause_end := self._isolation.pause_end(now)) is not None:
+            self._pop_due = pause_end
+            return
         free = self._concurrency - len(self._occupying)
-        if free <= 0 or self._is_popping or self._is_stopping or self._is_draining or self._has_settle_failed:
+        is_backed_up = self._main.has_failed or len(self._in_doubt.unsent) >= _MAX_BATCH
+        if free <= 0 or self._is_popping or self._is_stopping or is_backed_up:
             return
 
         async def pop() -> None:
@@ -204,18 +185,18 @@ class _Worker:
             self._stop(error)
 
     def _receive(self, messages: Sequence[Json], taken: float) -> None:
-        queues = self._queue, self._batches.source
-        was_idle = self._is_idle()
+        queues, now = (self._queue, self._batches.source), time.monotonic()
         for message in messages:
-            delivery = _Delivery(Job(**_message_fields(message), _queues=queues), taken, bool(message.get("alone")))
-            self._held[delivery.job.id] = delivery
+            job = Job(**_message_fields(message), _queues=queues)
+            delivery = _Delivery(job, now, taken, bool(message.get("alone")), self._main)
+            release = self._isolation.admit(now) if delivery.is_alone and not self._is_stopping else None
+            self._held[job.id] = delivery
             self._occupying.add(delivery)
-            self._unstarted.append(delivery)
-            self._is_draining = delivery.is_alone
-            if delivery.is_alone and not was_idle:
-                # If it waited here for the others, a crash of one of them would cost it its last attempt.
-                self._decide(delivery, _RELEASE)
-        self._renewal_due = min(self._renewal_due, taken + self._visibility * _RENEW_AFTER)
+            if release:
+                self._decide(delivery, release)
+            else:
+                self._unstarted.append(delivery)
+        self._main.renewal_due = min(self._main.renewal_due, taken + self._visibility * _RENEW_AFTER)
 
     # Handling.
 
@@ -316,17 +297,36 @@ class _Worker:
         elif error is not None and not isinstance(error, (Exception, asyncio.CancelledError, _Aborted)):
             self._stop(error)
 
-    def _decide(self, delivery: _Delivery, outcome: Json | None) -> None:
-        """The first outcome counts. An empty one leaves the job as it is."""
+    def _decide(self, delivery: _Delivery, outcome: Json | None, wait: float | None = None) -> None:
+        """The first outcome counts. An empty one leaves the job as it is.
+
+        The outcome of a named job lets the next run of that name start. So it waits for an aborted handler to return,
+        by default for up to a visibility timeout.
+        """
         claim = delivery.job._claim
         claim.set()
-        if self._held.pop(delivery.job.id, None) and outcome and not claim.settled:
+        if not delivery.is_decided:
+            delivery.is_decided = True
             delivery.outcome = _release(delivery.is_alone) if outcome is _RELEASE else outcome
-            self._unsent[delivery] = None
+
+        if delivery.execution and delivery.job.name and delivery.outcome and not claim.settled:
+            delivery.send_by = min(delivery.send_by, time.monotonic() + (wait or self._visibility))
+            self._abort_due = min(self._abort_due, delivery.send_by)
+        else:
+            self._hand_over(delivery)
+
+    def _hand_over(self, delivery: _Delivery) -> None:
+        """Ends the renewals of a job and adds its outcome to the next settle, unless that has happened before."""
+        claim = delivery.job._claim
+        delivery.send_by = math.inf
+        if self._held.pop(delivery.job.id, None) and delivery.outcome and not claim.settled:
+            if claim.may_be_settled:
+                delivery.lane = self._in_doubt
+            delivery.lane.unsent[delivery] = None
         self._vacate(delivery)
 
     def _vacate(self, delivery: _Delivery) -> None:
-        if delivery not in self._running and delivery not in self._unsent:
+        if delivery not in self._running and delivery not in self._main.unsent:
             self._occupying.discard(delivery)
 
     # Aborting.
@@ -334,6 +334,11 @@ class _Worker:
     def _abort_overdue(self, now: float) -> None:
         self._abort_due = math.inf
         for delivery in self._running:
+            if now >= delivery.send_by:
+                if self._is_stopping:  # the cluster continues the wait
+                    delivery.outcome = _hidden_release(self._visibility)
+                self._hand_over(delivery)
+            self._abort_due = min(self._abort_due, delivery.send_by)
             if delivery.job._claim.settled:
                 continue
             if now >= delivery.abort_at:
@@ -347,7 +352,7 @@ class _Worker:
         job = delivery.job
         if not delivery.has_begun:
             self._decide(delivery, _RELEASE)
-        if job.id not in self._held:
+        if delivery.is_decided:
             return
         reason = "the job was not renewed in time"
         if now >= delivery.limit:
@@ -362,73 +367,79 @@ class _Worker:
 
     # Settling.
 
-    def _send_settle(self, now: float) -> None:
-        if self._settlement:
+    def _send_settle(self, lane: _Lane, now: float) -> None:
+        if lane.settlement:
             return
-        renewing = self._due_renewals(now) if now >= self._renewal_due else []
-        finished = self._next_outcomes(_MAX_BATCH - len(renewing))
+        renewing = self._due_renewals(lane, now) if now >= lane.renewal_due else []
+        finished = self._next_outcomes(lane, _MAX_BATCH - len(renewing))
         if not renewing and not finished:
-            self._has_settle_failed = False
+            lane.has_failed = False
             return
 
         outcomes = [{"id": delivery.job.id, **self._renewal} for delivery in renewing]
         for delivery in finished:
             outcomes.append({"id": delivery.job.id, **(delivery.outcome or {})})
-            del self._unsent[delivery]
+            del lane.unsent[delivery]
             self._vacate(delivery)
-        self._start_settle(_Settlement(self._batches.new_settle(outcomes), finished, renewing))
+        self._start_settle(lane, _Settlement(self._batches.new_settle(outcomes), finished, renewing, now))
 
-    def _is_idle(self) -> bool:
-        """Whether a crash would cost no job an attempt."""
-        return not (self._held or self._unsent or (self._settlement and self._settlement.finished))
-
-    def _next_outcomes(self, count: int) -> list[_Delivery]:
+    def _next_outcomes(self, lane: _Lane, count: int) -> list[_Delivery]:
         finished: list[_Delivery] = []
         chars = 0
-        for delivery in self._unsent:
+        for delivery in lane.unsent:
             if len(finished) == count or chars > _MAX_REASON_CHARS:
                 break
             finished.append(delivery)
             chars += len((delivery.outcome or {}).get("reason", ""))
         return finished
 
-    def _due_renewals(self, now: float) -> list[_Delivery]:
+    def _due_renewals(self, lane: _Lane, now: float) -> list[_Delivery]:
         held = [delivery for delivery in self._held.values() if not delivery.job._claim.settled]
-        held.sort(key=lambda delivery: delivery.renewed)
+        for delivery in held:
+            if delivery.job._claim.may_be_settled and delivery.lane is self._main:
+                delivery.lane = self._in_doubt
+                self._in_doubt.renewal_due = now
+
+        held = sorted((delivery for delivery in held if delivery.lane is lane), key=lambda delivery: delivery.renewed)
         due = []
         if held and now >= held[0].renewed + self._visibility * _RENEW_AFTER:
             due = [d for d in held[:_MAX_BATCH] if now >= d.renewed + self._visibility * _RENEW_ALONG_AFTER]
-        self._renewal_due = held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf
+        lane.renewal_due = held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf
         return due
 
-    def _start_settle(self, settlement: _Settlement) -> None:
+    def _start_settle(self, lane: _Lane, settlement: _Settlement) -> None:
         async def settle() -> None:
             settlement.result = await self._batches.settle(settlement.request)
 
-        self._settlement = settlement
-        self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, settlement, error)))
+        lane.settlement = settlement
+        self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, lane, settlement, error)))
 
-    def _end_settle(self, settlement: _Settlement, error: BaseException | None) -> None:
-        self._settlement = None
+    def _end_settle(self, lane: _Lane, settlement: _Settlement, error: BaseException | None) -> None:
+        lane.settlement = None
         result = settlement.result
-        self._has_settle_failed = result is None or isinstance(result, Error)
+        lane.has_failed = result is None or isinstance(result, Error)
         if isinstance(error, _CANCELED):
-            self._start_settle(settlement)
+            self._start_settle(lane, settlement)
         elif error:
             self._stop(error)
             for delivery in settlement.renewing:
                 self._lose(delivery, "its renewal was rejected")
         elif isinstance(result, Error):
-            self._retry(settlement.finished, result)
+            self._retry(lane, settlement.finished, result)
         else:
             self._confirm(settlement, set(result or ()))
 
-    def _retry(self, finished: list[_Delivery], error: Error) -> None:
+    def _retry(self, lane: _Lane, finished: list[_Delivery], error: Error) -> None:
         if error.reason == "over_quota":
             # A job that cannot be requeued must not keep the worker from draining the queue. It will expire.
+            # Like an ack, a release with alone and no delay only frees space.
+            for delivery in finished:
+                if delivery.outcome and delivery.outcome.get("alone"):
+                    delivery.outcome = _release(is_alone=True)
             finished = [delivery for delivery in finished if delivery.outcome in (_ACK, _release(is_alone=True))]
-        self._unsent = dict.fromkeys(finished) | self._unsent
-        self._occupying.update(finished)
+        lane.unsent = dict.fromkeys(finished) | lane.unsent
+        if lane is self._main:
+            self._occupying.update(finished)
 
     def _confirm(self, settlement: _Settlement, missing: set[str]) -> None:
         for delivery in settlement.renewing:
@@ -445,6 +456,10 @@ class _Worker:
     def _lose(self, delivery: _Delivery, cause: str) -> None:
         claim = delivery.job._claim
         if delivery.job.id not in self._held or claim.settled:
+            return
+        if delivery.is_decided:
+            delivery.outcome = None
+            self._hand_over(delivery)
             return
         if claim.may_be_settled:
             # The handler's own ack may have overtaken the renewal, so it continues, and is awaited at a stop.

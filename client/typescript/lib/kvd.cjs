@@ -2127,6 +2127,7 @@ class TakenJob {
     job;
     /** Whether it may have crashed its last worker. */
     isAlone;
+    receivedAt = performance.now();
     /** When the next renewal is due. */
     renewAt = 0;
     /** When another worker may be about to get the message. */
@@ -2135,6 +2136,8 @@ class TakenJob {
     isConfirmed = false;
     /** Whether the message has gone missing after its handler sent an ack, which may be the cause. */
     isLossInDoubt = false;
+    /** Whether it is held only until its aborted handler returns. */
+    isWindingDown = false;
     /** Why the handler must stop. */
     abortReason;
     /** Cancels the time limit. */
@@ -2177,9 +2180,22 @@ class TakenJob {
 }
 // Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
 // become due meanwhile.
+//
+// A request waits while a transaction in doubt locks any of its jobs. So a job whose handler has sent its own ack takes a
+// second lane, where it occupies no handler.
 const WORKER_RETRY_MS = 1_000;
 /** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
 const MAX_BATCH_LENGTH = 320 << 10;
+class Lane {
+    unsent = [];
+    outcomesInFlight = 0;
+    isSending = false;
+    /** Whether the last request has failed, and is being retried. */
+    hasFailed = false;
+    get hasOutcomes() {
+        return this.unsent.length + this.outcomesInFlight > 0;
+    }
+}
 /** Reports whether a request of a worker may succeed if it is sent again with a new idempotency key. */
 function isTransient(error) {
     const unknown = ["outcome_unknown", "answer_lost", "request_expired", "attempt_void"];
@@ -2198,10 +2214,8 @@ class Settler {
     #held = new Set();
     /** Those of them whose renewal is due, or in flight. */
     #due = new Set();
-    #unsent = [];
-    #outcomesInFlight = 0;
-    #isSending = false;
-    #hasFailed = false;
+    #main = new Lane();
+    #inDoubt = new Lane();
     #timerAt = Infinity;
     #cancelTimer = () => { };
     constructor(cluster, visibilityMs, outage, events) {
@@ -2211,15 +2225,22 @@ class Settler {
         this.#events = events;
         this.#renewal = { outcome: "renew", visibility: formatMs(visibilityMs) };
     }
+    get held() {
+        return this.#held;
+    }
+    /** Each of them occupies a handler. */
     get unsentOutcomes() {
-        return this.#unsent.length;
+        return this.#main.unsent.length;
     }
-    get unconfirmedOutcomes() {
-        return this.#unsent.length + this.#outcomesInFlight;
+    get hasMainOutcomes() {
+        return this.#main.hasOutcomes;
     }
-    /** Whether the last request has failed, and is being retried. */
-    get hasFailed() {
-        return this.#hasFailed;
+    get hasOutcomes() {
+        return this.#main.hasOutcomes || this.#inDoubt.hasOutcomes;
+    }
+    /** Whether the outcomes of further jobs would only pile up. */
+    get isBackedUp() {
+        return this.#main.hasFailed || this.#inDoubt.unsent.length >= MAX_BATCH;
     }
     isHeld(taken) {
         return this.#held.has(taken);
@@ -2243,8 +2264,9 @@ class Settler {
     finish(taken, outcome) {
         if (!this.#drop(taken) || taken.isSettled)
             return;
-        this.#unsent.push({ taken, outcome });
-        this.#startSending();
+        const lane = this.#laneOf(taken);
+        lane.unsent.push({ taken, outcome });
+        this.#startSending(lane);
     }
     /** Reports the loss of a job whose time is up. */
     checkClock(taken, now = performance.now()) {
@@ -2252,7 +2274,7 @@ class Settler {
             return;
         if (taken.isSettled)
             this.#drop(taken);
-        else if (now >= taken.lostAt)
+        else if (now >= lossTime(taken))
             this.#events.onLoss(taken, lossOf(taken, "was not renewed in time"), false);
     }
     /** Gives up. The jobs without a confirmed outcome return after their visibility timeout. */
@@ -2280,40 +2302,55 @@ class Settler {
         for (const taken of this.#held) {
             if (now >= taken.renewAt)
                 this.#due.add(taken);
-            next = Math.min(next, now >= taken.renewAt ? taken.lostAt : taken.renewAt);
+            next = Math.min(next, now >= taken.renewAt ? lossTime(taken) : taken.renewAt);
         }
         this.#timerAt = Infinity;
         this.#checkAt(next);
-        if (this.#due.size > 0)
-            this.#startSending();
+        this.#startRenewing();
     }
-    #startSending() {
-        if (this.#isSending)
+    #laneOf(taken) {
+        return taken.hasSentAck ? this.#inDoubt : this.#main;
+    }
+    #dueIn(lane) {
+        return [...this.#due].filter((taken) => this.#laneOf(taken) === lane);
+    }
+    #hasWork(lane) {
+        return lane.unsent.length > 0 || this.#dueIn(lane).length > 0;
+    }
+    #startRenewing() {
+        for (const taken of this.#due)
+            this.#startSending(this.#laneOf(taken));
+    }
+    #startSending(lane) {
+        if (lane.isSending)
             return;
-        this.#isSending = true;
+        lane.isSending = true;
         // The handlers that finish in this turn of the event loop share the request.
-        setImmediate(() => this.#sendAll());
+        setImmediate(() => this.#sendAll(lane));
     }
-    async #sendAll() {
-        while (this.#unsent.length + this.#due.size > 0) {
-            const { batch, body } = this.#nextBatch();
+    async #sendAll(lane) {
+        for (;;) {
+            this.#startRenewing(); // a job may have changed its lane since it became due
+            if (!this.#hasWork(lane))
+                break;
+            const { batch, body } = this.#nextBatch(lane);
             this.#events.onProgress();
-            await this.#send(batch, body);
-            this.#outcomesInFlight = 0;
-            if (this.#hasFailed)
+            await this.#send(lane, batch, body);
+            lane.outcomesInFlight = 0;
+            if (lane.hasFailed)
                 await pause(WORKER_RETRY_MS, this.#closed.signal);
         }
-        this.#isSending = false;
-        this.#hasFailed = false;
+        lane.isSending = false;
+        lane.hasFailed = false;
         this.#events.onProgress();
     }
     /** Renewals come first, because they have a deadline. */
-    #nextBatch() {
-        const renewals = [...this.#due].map((taken) => ({ taken, outcome: this.#renewal }));
+    #nextBatch(lane) {
+        const renewals = this.#dueIn(lane).map((taken) => ({ taken, outcome: this.#renewal }));
         const batch = [];
         const entries = [];
         let length = 0;
-        for (const settlement of [...renewals, ...this.#unsent]) {
+        for (const settlement of [...renewals, ...lane.unsent]) {
             if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH)
                 break;
             const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
@@ -2321,16 +2358,16 @@ class Settler {
             entries.push(entry);
             batch.push(settlement);
         }
-        this.#outcomesInFlight = Math.max(batch.length - renewals.length, 0);
-        this.#unsent.splice(0, this.#outcomesInFlight);
+        lane.outcomesInFlight = Math.max(batch.length - renewals.length, 0);
+        lane.unsent.splice(0, lane.outcomesInFlight);
         return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
     }
-    async #send(batch, body) {
+    async #send(lane, batch, body) {
         const call = {
             ...batchCall(this.#queue, "settle"),
             body,
             silenceMs: renewalSilenceMs(this.#visibilityMs),
-            isRepeatable: this.#outcomesInFlight === 0,
+            isRepeatable: lane.outcomesInFlight === 0,
             isRenewal: true,
         };
         const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
@@ -2342,9 +2379,9 @@ class Settler {
             missing = new Set((await this.#cluster.send(call, scope)).missing);
         }
         catch (error) {
-            return this.#recordFailure(batch, error);
+            return this.#recordFailure(lane, batch, error);
         }
-        this.#hasFailed = false;
+        lane.hasFailed = false;
         for (const { taken, outcome, mayBeApplied } of batch) {
             const isMissing = missing.has(taken.job.id);
             if (outcome === this.#renewal)
@@ -2369,7 +2406,7 @@ class Settler {
         this.#checkAt(taken.renewAt);
     }
     /** An ID names one delivery, so an outcome can be sent again. */
-    #recordFailure(batch, error) {
+    #recordFailure(lane, batch, error) {
         const isClosed = this.#closed.signal.aborted;
         if (isClosed)
             this.#due.clear();
@@ -2389,9 +2426,12 @@ class Settler {
             else
                 this.#events.onUnsettled(taken, error);
         }
-        this.#unsent = [...retries, ...this.#unsent];
-        this.#hasFailed = this.#unsent.length + this.#due.size > 0;
+        lane.unsent = [...retries, ...lane.unsent];
+        lane.hasFailed = this.#hasWork(lane);
     }
+}
+function lossTime(taken) {
+    return taken.isWindingDown ? Infinity : taken.lostAt;
 }
 function lossOf({ job }, cause) {
     return new KvdError("not_taken", `message ${job.id} ${cause}`);
@@ -2399,14 +2439,64 @@ function lossOf({ job }, cause) {
 function missingError(taken) {
     return lossOf(taken, "has been canceled, deleted or delivered again");
 }
+// When a worker runs a suspect: a job that may have crashed its last worker. The rules are those of
+// client/concurrency/workerisolation.go, which explains them.
+class Isolation {
+    probationMs;
+    #settler;
+    #visibilityMs;
+    #lastAttempt;
+    /** When the last pause for a suspect ended. */
+    #resumedAt = -Infinity;
+    /** Since when suspects have followed each other. */
+    #turnBegan = -Infinity;
+    constructor(settler, visibilityMs, maxAttempts) {
+        this.probationMs = visibilityMs / 2;
+        this.#settler = settler;
+        this.#visibilityMs = visibilityMs;
+        this.#lastAttempt = maxAttempts || Infinity;
+    }
+    /** Decides on a suspect that is not held yet. Unless it is postponed, the worker then pauses until it is quiet. */
+    admit() {
+        const now = performance.now();
+        if (now >= this.#resumedAt + this.probationMs)
+            this.#turnBegan = now;
+        if (now >= this.#turnBegan + this.#visibilityMs || this.#hasLongJobAtRisk(now))
+            return "postpone";
+        return this.isQuiet ? "start" : "release";
+    }
+    resume() {
+        this.#resumedAt = performance.now();
+    }
+    /** When no held job is on probation any more. */
+    get probationEnd() {
+        let latest = -Infinity;
+        for (const { receivedAt } of this.#settler.held)
+            latest = Math.max(latest, receivedAt);
+        return latest + this.probationMs;
+    }
+    /** Whether no job is on probation, and a crash would lose no outcome. */
+    get isQuiet() {
+        return !this.#settler.hasMainOutcomes && performance.now() >= this.probationEnd;
+    }
+    #hasLongJobAtRisk(now) {
+        return [...this.#settler.held].some(({ job, isAlone, receivedAt }) => (isAlone || job.attempts >= this.#lastAttempt) && now >= receivedAt + this.probationMs);
+    }
+}
 // Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
 /** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
 const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
+/** How long a shutdown waits for the aborted handlers of named jobs. */
+const STOP_WAIT_MS = 3_000;
 const ACK = { outcome: "ack" };
 const RELEASE = { outcome: "release" };
 /** The outcome that undoes a delivery. */
 function releaseOf({ isAlone }) {
     return isAlone ? { ...RELEASE, alone: true } : RELEASE;
+}
+/** The outcome that undoes a delivery, but leaves its job in flight for some time. */
+function hiddenRelease(delayMs) {
+    return { ...RELEASE, alone: true, delay: formatMs(delayMs) };
 }
 function workerSettings(queue, options) {
     const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
@@ -2452,6 +2542,7 @@ class QueueWorker {
     #settings;
     #outage;
     #settler;
+    #isolation;
     #stop = new AbortController();
     /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
     #fences = currentFences();
@@ -2459,6 +2550,8 @@ class QueueWorker {
     #running = 0;
     /** The jobs of those that were not aborted. */
     #active = new Set();
+    /** The named jobs of those that were aborted, with the outcomes that wait for them. */
+    #windingDown = new Map();
     /** What has ended the worker, if not its signal. */
     #failure;
     /** Makes #until check its condition again. */
@@ -2476,6 +2569,7 @@ class QueueWorker {
             onPermanentError: (error) => this.#fail(error),
             onProgress: () => this.#wake(),
         });
+        this.#isolation = new Isolation(this.#settler, this.#settings.visibilityMs, this.#settings.maxAttempts);
     }
     async run() {
         let cancelShutdown = () => { };
@@ -2484,7 +2578,7 @@ class QueueWorker {
         });
         const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
         while (!this.#isStopping) {
-            await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.hasFailed));
+            await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.isBackedUp));
             const batch = await this.#pop();
             if (batch)
                 await this.#dispatch(batch);
@@ -2502,9 +2596,8 @@ class QueueWorker {
     get #freeHandlers() {
         return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
     }
-    /** Whether a crash would cost no job an attempt. */
     get #isIdle() {
-        return this.#active.size === 0 && this.#settler.unconfirmedOutcomes === 0;
+        return this.#active.size === 0 && this.#windingDown.size === 0 && !this.#settler.hasOutcomes;
     }
     /** Only `run` waits, for one condition at a time. */
     async #until(condition) {
@@ -2546,12 +2639,15 @@ class QueueWorker {
         const settler = this.#settler;
         const checkClock = (taken) => settler.checkClock(taken);
         const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
+        const admission = isAlone && !this.#isStopping ? this.#isolation.admit() : "start";
         settler.hold(queue, jobs, since);
-        // A job that may have crashed its last worker must not take others with it. If it waited here for them, a crash of
-        // one of them would cost it its last attempt.
-        if (isAlone && !this.#isIdle)
-            for (const taken of jobs)
+        // If a suspect waited here for the other jobs, a crash of one of them would cost it its last attempt.
+        for (const taken of jobs) {
+            if (admission === "release")
                 settler.finish(taken, releaseOf(taken));
+            if (admission === "postpone")
+                settler.finish(taken, hiddenRelease(this.#isolation.probationMs));
+        }
         await this.#until(() => this.#isStopping || jobs.every((taken) => !settler.isHeld(taken) || taken.isConfirmed));
         for (const taken of jobs) {
             // An earlier handler may have stopped the worker, or blocked the event loop.
@@ -2565,8 +2661,14 @@ class QueueWorker {
         // keep waiting for each other. They return in this turn of the event loop, and the settler frees them in the next.
         await (0, promises_1.setImmediate)();
         await (0, promises_1.setImmediate)();
-        if (isAlone)
-            await this.#until(() => this.#isIdle);
+        if (isAlone && admission !== "postpone")
+            await this.#pauseUntilQuiet();
+    }
+    async #pauseUntilQuiet() {
+        const cancelTimer = atTime(this.#isolation.probationEnd, () => this.#wake());
+        await this.#until(() => this.#isStopping || this.#isolation.isQuiet);
+        cancelTimer();
+        this.#isolation.resume();
     }
     async #handle(taken) {
         const { timeoutMs } = this.#settings;
@@ -2590,6 +2692,7 @@ class QueueWorker {
         }
         taken.cancelTimer?.();
         this.#running--;
+        this.#endWindDown(taken);
         this.#wake();
         if (this.#active.delete(taken)) {
             if (failure)
@@ -2608,12 +2711,12 @@ class QueueWorker {
             this.#fail(error);
         const isSnooze = error instanceof Snooze;
         if (isSnooze || this.#isStopping) {
-            this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
+            this.#finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
             return;
         }
         const { backoffMs, maxBackoffMs, maxAttempts } = this.#settings;
         const longestMs = Math.min(1.5 * backoffMs * 2 ** Math.min(taken.job.attempts - 1, 64), maxBackoffMs);
-        this.#settler.finish(taken, {
+        this.#finish(taken, {
             outcome: "fail",
             delay: formatMs((longestMs * (2 + Math.random())) / 3),
             reason: describeFailure(error),
@@ -2621,8 +2724,33 @@ class QueueWorker {
         });
         this.#report(error, taken.job);
     }
+    /**
+     * The outcome of a named job lets the next run of that name start. So it waits for an aborted handler to return, for up
+     * to a visibility timeout.
+     */
+    #finish(taken, outcome) {
+        if (!taken.isWindingDown) {
+            this.#settler.finish(taken, outcome);
+            return;
+        }
+        const cancelTimer = atTime(performance.now() + this.#settings.visibilityMs, () => this.#endWindDown(taken));
+        this.#windingDown.set(taken, { outcome, cancelTimer });
+    }
+    /** Sends the outcome that a job has been waiting with, or another one. */
+    #endWindDown(taken, outcome) {
+        const waiting = this.#windingDown.get(taken);
+        if (!waiting)
+            return;
+        this.#windingDown.delete(taken);
+        waiting.cancelTimer();
+        this.#settler.finish(taken, outcome ?? waiting.outcome);
+        this.#wake();
+    }
     #recordLoss(taken, error, isMissing) {
-        if (!this.#active.has(taken)) {
+        if (taken.isWindingDown) {
+            this.#endWindDown(taken);
+        }
+        else if (!this.#active.has(taken)) {
             // No handler has seen the job, so it keeps its attempt.
             this.#settler.finish(taken, releaseOf(taken));
         }
@@ -2637,9 +2765,10 @@ class QueueWorker {
         }
         this.#wake();
     }
-    /** Fails a job without waiting for its handler. */
+    /** Fails a job whose handler is still running. */
     #abort(taken, error) {
         this.#active.delete(taken);
+        taken.isWindingDown = Boolean(taken.job.name) && this.#settler.isHeld(taken) && !taken.isSettled;
         this.#recordFailure(taken, error);
         withFences(this.#fences, () => taken.abort(error));
         this.#wake();
@@ -2647,17 +2776,27 @@ class QueueWorker {
     /** The result cancels the timers. */
     #beginShutdown() {
         const graceEnd = performance.now() + this.#settings.graceMs;
-        const cancelGrace = atTime(graceEnd, () => {
-            const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
-            for (const taken of this.#active)
-                this.#abort(taken, error);
-        });
-        const cancelClose = atTime(graceEnd + LAST_SETTLE_MS, () => this.#settler.close());
+        const timers = [
+            atTime(graceEnd, () => {
+                const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
+                for (const taken of this.#active)
+                    this.#abort(taken, error);
+                const waitEnd = graceEnd + (this.#windingDown.size > 0 ? STOP_WAIT_MS : 0);
+                timers.push(atTime(waitEnd, () => this.#abandonAll()));
+                timers.push(atTime(waitEnd + LAST_SETTLE_MS, () => this.#settler.close()));
+            }),
+        ];
         this.#wake();
         return () => {
-            cancelGrace();
-            cancelClose();
+            for (const cancel of timers)
+                cancel();
         };
+    }
+    /** Leaves it to the cluster to wait for the aborted handlers that outlive a shutdown. */
+    #abandonAll() {
+        const outcome = hiddenRelease(this.#settings.visibilityMs);
+        for (const taken of this.#windingDown.keys())
+            this.#endWindDown(taken, outcome);
     }
     #report(error, message) {
         try {

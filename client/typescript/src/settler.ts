@@ -1,5 +1,8 @@
 // Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
 // become due meanwhile.
+//
+// A request waits while a transaction in doubt locks any of its jobs. So a job whose handler has sent its own ack takes a
+// second lane, where it occupies no handler.
 
 import { formatMs } from "./arguments.js";
 import { LOST_AFTER, RENEW_AFTER, renewalSilenceMs } from "./claim.js";
@@ -24,6 +27,18 @@ export type Outcome = {
   alone?: boolean;
 };
 type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
+
+class Lane {
+  unsent: Settlement[] = [];
+  outcomesInFlight = 0;
+  isSending = false;
+  /** Whether the last request has failed, and is being retried. */
+  hasFailed = false;
+
+  get hasOutcomes(): boolean {
+    return this.unsent.length + this.outcomesInFlight > 0;
+  }
+}
 
 /** What a settler tells its worker. None of these may throw. */
 type SettlerEvents = {
@@ -56,10 +71,8 @@ export class Settler {
   readonly #held = new Set<TakenJob>();
   /** Those of them whose renewal is due, or in flight. */
   readonly #due = new Set<TakenJob>();
-  #unsent: Settlement[] = [];
-  #outcomesInFlight = 0;
-  #isSending = false;
-  #hasFailed = false;
+  readonly #main = new Lane();
+  readonly #inDoubt = new Lane();
   #timerAt = Infinity;
   #cancelTimer = () => {};
 
@@ -71,17 +84,26 @@ export class Settler {
     this.#renewal = { outcome: "renew", visibility: formatMs(visibilityMs) };
   }
 
+  get held(): ReadonlySet<TakenJob> {
+    return this.#held;
+  }
+
+  /** Each of them occupies a handler. */
   get unsentOutcomes(): number {
-    return this.#unsent.length;
+    return this.#main.unsent.length;
   }
 
-  get unconfirmedOutcomes(): number {
-    return this.#unsent.length + this.#outcomesInFlight;
+  get hasMainOutcomes(): boolean {
+    return this.#main.hasOutcomes;
   }
 
-  /** Whether the last request has failed, and is being retried. */
-  get hasFailed(): boolean {
-    return this.#hasFailed;
+  get hasOutcomes(): boolean {
+    return this.#main.hasOutcomes || this.#inDoubt.hasOutcomes;
+  }
+
+  /** Whether the outcomes of further jobs would only pile up. */
+  get isBackedUp(): boolean {
+    return this.#main.hasFailed || this.#inDoubt.unsent.length >= MAX_BATCH;
   }
 
   isHeld(taken: TakenJob): boolean {
@@ -107,15 +129,16 @@ export class Settler {
   /** Ends the renewals of a job and sends its outcome, unless it has been lost or settled before. */
   finish(taken: TakenJob, outcome: Outcome): void {
     if (!this.#drop(taken) || taken.isSettled) return;
-    this.#unsent.push({ taken, outcome });
-    this.#startSending();
+    const lane = this.#laneOf(taken);
+    lane.unsent.push({ taken, outcome });
+    this.#startSending(lane);
   }
 
   /** Reports the loss of a job whose time is up. */
   checkClock(taken: TakenJob, now = performance.now()): void {
     if (!this.#held.has(taken)) return;
     if (taken.isSettled) this.#drop(taken);
-    else if (now >= taken.lostAt) this.#events.onLoss(taken, lossOf(taken, "was not renewed in time"), false);
+    else if (now >= lossTime(taken)) this.#events.onLoss(taken, lossOf(taken, "was not renewed in time"), false);
   }
 
   /** Gives up. The jobs without a confirmed outcome return after their visibility timeout. */
@@ -144,40 +167,58 @@ export class Settler {
     let next = Infinity;
     for (const taken of this.#held) {
       if (now >= taken.renewAt) this.#due.add(taken);
-      next = Math.min(next, now >= taken.renewAt ? taken.lostAt : taken.renewAt);
+      next = Math.min(next, now >= taken.renewAt ? lossTime(taken) : taken.renewAt);
     }
     this.#timerAt = Infinity;
     this.#checkAt(next);
-    if (this.#due.size > 0) this.#startSending();
+    this.#startRenewing();
   }
 
-  #startSending(): void {
-    if (this.#isSending) return;
-    this.#isSending = true;
+  #laneOf(taken: TakenJob): Lane {
+    return taken.hasSentAck ? this.#inDoubt : this.#main;
+  }
+
+  #dueIn(lane: Lane): TakenJob[] {
+    return [...this.#due].filter((taken) => this.#laneOf(taken) === lane);
+  }
+
+  #hasWork(lane: Lane): boolean {
+    return lane.unsent.length > 0 || this.#dueIn(lane).length > 0;
+  }
+
+  #startRenewing(): void {
+    for (const taken of this.#due) this.#startSending(this.#laneOf(taken));
+  }
+
+  #startSending(lane: Lane): void {
+    if (lane.isSending) return;
+    lane.isSending = true;
     // The handlers that finish in this turn of the event loop share the request.
-    setImmediate(() => this.#sendAll());
+    setImmediate(() => this.#sendAll(lane));
   }
 
-  async #sendAll(): Promise<void> {
-    while (this.#unsent.length + this.#due.size > 0) {
-      const { batch, body } = this.#nextBatch();
+  async #sendAll(lane: Lane): Promise<void> {
+    for (;;) {
+      this.#startRenewing(); // a job may have changed its lane since it became due
+      if (!this.#hasWork(lane)) break;
+      const { batch, body } = this.#nextBatch(lane);
       this.#events.onProgress();
-      await this.#send(batch, body);
-      this.#outcomesInFlight = 0;
-      if (this.#hasFailed) await pause(WORKER_RETRY_MS, this.#closed.signal);
+      await this.#send(lane, batch, body);
+      lane.outcomesInFlight = 0;
+      if (lane.hasFailed) await pause(WORKER_RETRY_MS, this.#closed.signal);
     }
-    this.#isSending = false;
-    this.#hasFailed = false;
+    lane.isSending = false;
+    lane.hasFailed = false;
     this.#events.onProgress();
   }
 
   /** Renewals come first, because they have a deadline. */
-  #nextBatch(): { batch: Settlement[]; body: Buffer } {
-    const renewals = [...this.#due].map((taken) => ({ taken, outcome: this.#renewal }));
+  #nextBatch(lane: Lane): { batch: Settlement[]; body: Buffer } {
+    const renewals = this.#dueIn(lane).map((taken) => ({ taken, outcome: this.#renewal }));
     const batch: Settlement[] = [];
     const entries: string[] = [];
     let length = 0;
-    for (const settlement of [...renewals, ...this.#unsent]) {
+    for (const settlement of [...renewals, ...lane.unsent]) {
       if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH) break;
       const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
       length += entry.length;
@@ -185,17 +226,17 @@ export class Settler {
       batch.push(settlement);
     }
 
-    this.#outcomesInFlight = Math.max(batch.length - renewals.length, 0);
-    this.#unsent.splice(0, this.#outcomesInFlight);
+    lane.outcomesInFlight = Math.max(batch.length - renewals.length, 0);
+    lane.unsent.splice(0, lane.outcomesInFlight);
     return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
   }
 
-  async #send(batch: Settlement[], body: Buffer): Promise<void> {
+  async #send(lane: Lane, batch: Settlement[], body: Buffer): Promise<void> {
     const call = {
       ...batchCall(this.#queue, "settle"),
       body,
       silenceMs: renewalSilenceMs(this.#visibilityMs),
-      isRepeatable: this.#outcomesInFlight === 0,
+      isRepeatable: lane.outcomesInFlight === 0,
       isRenewal: true,
     };
     const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
@@ -207,10 +248,10 @@ export class Settler {
     try {
       missing = new Set((await this.#cluster.send<{ missing?: string[] }>(call, scope)).missing);
     } catch (error) {
-      return this.#recordFailure(batch, error);
+      return this.#recordFailure(lane, batch, error);
     }
 
-    this.#hasFailed = false;
+    lane.hasFailed = false;
     for (const { taken, outcome, mayBeApplied } of batch) {
       const isMissing = missing.has(taken.job.id);
       if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
@@ -236,7 +277,7 @@ export class Settler {
   }
 
   /** An ID names one delivery, so an outcome can be sent again. */
-  #recordFailure(batch: Settlement[], error: unknown): void {
+  #recordFailure(lane: Lane, batch: Settlement[], error: unknown): void {
     const isClosed = this.#closed.signal.aborted;
     if (isClosed) this.#due.clear();
     else if (isTransient(error)) this.#outage.report(error);
@@ -251,9 +292,13 @@ export class Settler {
       if (isRetried) retries.push({ taken, outcome, mayBeApplied: true });
       else this.#events.onUnsettled(taken, error);
     }
-    this.#unsent = [...retries, ...this.#unsent];
-    this.#hasFailed = this.#unsent.length + this.#due.size > 0;
+    lane.unsent = [...retries, ...lane.unsent];
+    lane.hasFailed = this.#hasWork(lane);
   }
+}
+
+function lossTime(taken: TakenJob): number {
+  return taken.isWindingDown ? Infinity : taken.lostAt;
 }
 
 function lossOf({ job }: TakenJob, cause: string): KvdError {

@@ -24,6 +24,7 @@ export class TakenJob {
   readonly job: Job;
   /** Whether it may have crashed its last worker. */
   readonly isAlone: boolean;
+  readonly receivedAt = performance.now();
   /** When the next renewal is due. */
   renewAt = 0;
   /** When another worker may be about to get the message. */
@@ -32,6 +33,8 @@ export class TakenJob {
   isConfirmed = false;
   /** Whether the message has gone missing after its handler sent an ack, which may be the cause. */
   isLossInDoubt = false;
+  /** Whether it is held only until its aborted handler returns. */
+  isWindingDown = false;
   /** Why the handler must stop. */
   abortReason?: KvdError;
   /** Cancels the time limit. */

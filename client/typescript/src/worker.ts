@@ -8,6 +8,7 @@ import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
 import { hasReason, KvdError } from "./errors.js";
 import { describeFailure, GiveUp, isError, Snooze } from "./failures.js";
 import { currentFences, withFences } from "./fences.js";
+import { Isolation } from "./isolation.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, onAbort, pause, Scope } from "./scope.js";
 import { isTransient, type Outcome, Settler, WORKER_RETRY_MS } from "./settler.js";
@@ -17,12 +18,19 @@ import { type Batch, MAX_BATCH, popBatch } from "./waits.js";
 
 /** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
 const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
+/** How long a shutdown waits for the aborted handlers of named jobs. */
+const STOP_WAIT_MS = 3_000;
 const ACK: Outcome = { outcome: "ack" };
 const RELEASE: Outcome = { outcome: "release" };
 
 /** The outcome that undoes a delivery. */
 function releaseOf({ isAlone }: TakenJob): Outcome {
   return isAlone ? { ...RELEASE, alone: true } : RELEASE;
+}
+
+/** The outcome that undoes a delivery, but leaves its job in flight for some time. */
+function hiddenRelease(delayMs: number): Outcome {
+  return { ...RELEASE, alone: true, delay: formatMs(delayMs) };
 }
 
 function workerSettings(queue: string, options: WorkOptions) {
@@ -68,6 +76,7 @@ export class QueueWorker {
   readonly #settings: ReturnType<typeof workerSettings>;
   readonly #outage: OutageReporter;
   readonly #settler: Settler;
+  readonly #isolation: Isolation;
   readonly #stop = new AbortController();
   /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
   readonly #fences = currentFences();
@@ -76,6 +85,8 @@ export class QueueWorker {
   #running = 0;
   /** The jobs of those that were not aborted. */
   readonly #active = new Set<TakenJob>();
+  /** The named jobs of those that were aborted, with the outcomes that wait for them. */
+  readonly #windingDown = new Map<TakenJob, { outcome: Outcome; cancelTimer(): void }>();
   /** What has ended the worker, if not its signal. */
   #failure?: { error: unknown };
   /** Makes #until check its condition again. */
@@ -94,6 +105,7 @@ export class QueueWorker {
       onPermanentError: (error) => this.#fail(error),
       onProgress: () => this.#wake(),
     });
+    this.#isolation = new Isolation(this.#settler, this.#settings.visibilityMs, this.#settings.maxAttempts);
   }
 
   async run(): Promise<void> {
@@ -104,7 +116,7 @@ export class QueueWorker {
     const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
 
     while (!this.#isStopping) {
-      await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.hasFailed));
+      await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.isBackedUp));
       const batch = await this.#pop();
       if (batch) await this.#dispatch(batch);
     }
@@ -124,9 +136,8 @@ export class QueueWorker {
     return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
   }
 
-  /** Whether a crash would cost no job an attempt. */
   get #isIdle(): boolean {
-    return this.#active.size === 0 && this.#settler.unconfirmedOutcomes === 0;
+    return this.#active.size === 0 && this.#windingDown.size === 0 && !this.#settler.hasOutcomes;
   }
 
   /** Only `run` waits, for one condition at a time. */
@@ -167,11 +178,14 @@ export class QueueWorker {
     const settler = this.#settler;
     const checkClock = (taken: TakenJob) => settler.checkClock(taken);
     const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
+    const admission = isAlone && !this.#isStopping ? this.#isolation.admit() : "start";
     settler.hold(queue, jobs, since);
 
-    // A job that may have crashed its last worker must not take others with it. If it waited here for them, a crash of
-    // one of them would cost it its last attempt.
-    if (isAlone && !this.#isIdle) for (const taken of jobs) settler.finish(taken, releaseOf(taken));
+    // If a suspect waited here for the other jobs, a crash of one of them would cost it its last attempt.
+    for (const taken of jobs) {
+      if (admission === "release") settler.finish(taken, releaseOf(taken));
+      if (admission === "postpone") settler.finish(taken, hiddenRelease(this.#isolation.probationMs));
+    }
     await this.#until(() => this.#isStopping || jobs.every((taken) => !settler.isHeld(taken) || taken.isConfirmed));
 
     for (const taken of jobs) {
@@ -185,7 +199,14 @@ export class QueueWorker {
     // keep waiting for each other. They return in this turn of the event loop, and the settler frees them in the next.
     await nextTurn();
     await nextTurn();
-    if (isAlone) await this.#until(() => this.#isIdle);
+    if (isAlone && admission !== "postpone") await this.#pauseUntilQuiet();
+  }
+
+  async #pauseUntilQuiet(): Promise<void> {
+    const cancelTimer = atTime(this.#isolation.probationEnd, () => this.#wake());
+    await this.#until(() => this.#isStopping || this.#isolation.isQuiet);
+    cancelTimer();
+    this.#isolation.resume();
   }
 
   async #handle(taken: TakenJob): Promise<void> {
@@ -209,6 +230,7 @@ export class QueueWorker {
 
     taken.cancelTimer?.();
     this.#running--;
+    this.#endWindDown(taken);
     this.#wake();
     if (this.#active.delete(taken)) {
       if (failure) this.#recordFailure(taken, failure.error);
@@ -225,13 +247,13 @@ export class QueueWorker {
 
     const isSnooze = error instanceof Snooze;
     if (isSnooze || this.#isStopping) {
-      this.#settler.finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
+      this.#finish(taken, isSnooze ? { ...RELEASE, delay: error.delay } : releaseOf(taken));
       return;
     }
 
     const { backoffMs, maxBackoffMs, maxAttempts } = this.#settings;
     const longestMs = Math.min(1.5 * backoffMs * 2 ** Math.min(taken.job.attempts - 1, 64), maxBackoffMs);
-    this.#settler.finish(taken, {
+    this.#finish(taken, {
       outcome: "fail",
       delay: formatMs((longestMs * (2 + Math.random())) / 3),
       reason: describeFailure(error),
@@ -240,8 +262,33 @@ export class QueueWorker {
     this.#report(error, taken.job);
   }
 
+  /**
+   * The outcome of a named job lets the next run of that name start. So it waits for an aborted handler to return, for up
+   * to a visibility timeout.
+   */
+  #finish(taken: TakenJob, outcome: Outcome): void {
+    if (!taken.isWindingDown) {
+      this.#settler.finish(taken, outcome);
+      return;
+    }
+    const cancelTimer = atTime(performance.now() + this.#settings.visibilityMs, () => this.#endWindDown(taken));
+    this.#windingDown.set(taken, { outcome, cancelTimer });
+  }
+
+  /** Sends the outcome that a job has been waiting with, or another one. */
+  #endWindDown(taken: TakenJob, outcome?: Outcome): void {
+    const waiting = this.#windingDown.get(taken);
+    if (!waiting) return;
+    this.#windingDown.delete(taken);
+    waiting.cancelTimer();
+    this.#settler.finish(taken, outcome ?? waiting.outcome);
+    this.#wake();
+  }
+
   #recordLoss(taken: TakenJob, error: KvdError, isMissing: boolean): void {
-    if (!this.#active.has(taken)) {
+    if (taken.isWindingDown) {
+      this.#endWindDown(taken);
+    } else if (!this.#active.has(taken)) {
       // No handler has seen the job, so it keeps its attempt.
       this.#settler.finish(taken, releaseOf(taken));
     } else if (isMissing && taken.hasSentAck) {
@@ -255,9 +302,10 @@ export class QueueWorker {
     this.#wake();
   }
 
-  /** Fails a job without waiting for its handler. */
+  /** Fails a job whose handler is still running. */
   #abort(taken: TakenJob, error: KvdError): void {
     this.#active.delete(taken);
+    taken.isWindingDown = Boolean(taken.job.name) && this.#settler.isHeld(taken) && !taken.isSettled;
     this.#recordFailure(taken, error);
     withFences(this.#fences, () => taken.abort(error));
     this.#wake();
@@ -266,16 +314,25 @@ export class QueueWorker {
   /** The result cancels the timers. */
   #beginShutdown(): () => void {
     const graceEnd = performance.now() + this.#settings.graceMs;
-    const cancelGrace = atTime(graceEnd, () => {
-      const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
-      for (const taken of this.#active) this.#abort(taken, error);
-    });
-    const cancelClose = atTime(graceEnd + LAST_SETTLE_MS, () => this.#settler.close());
+    const timers = [
+      atTime(graceEnd, () => {
+        const error = new KvdError("stopped", "the worker was stopped, and its grace period has ended");
+        for (const taken of this.#active) this.#abort(taken, error);
+        const waitEnd = graceEnd + (this.#windingDown.size > 0 ? STOP_WAIT_MS : 0);
+        timers.push(atTime(waitEnd, () => this.#abandonAll()));
+        timers.push(atTime(waitEnd + LAST_SETTLE_MS, () => this.#settler.close()));
+      }),
+    ];
     this.#wake();
     return () => {
-      cancelGrace();
-      cancelClose();
+      for (const cancel of timers) cancel();
     };
+  }
+
+  /** Leaves it to the cluster to wait for the aborted handlers that outlive a shutdown. */
+  #abandonAll(): void {
+    const outcome = hiddenRelease(this.#settings.visibilityMs);
+    for (const taken of this.#windingDown.keys()) this.#endWindDown(taken, outcome);
   }
 
   #report(error: unknown, message?: Message): void {

@@ -43,7 +43,13 @@ export async function startProxy(t: TestContext) {
   const url = `http://127.0.0.1:${port}`;
   /** Returns a client that starts at the proxy, and can fail over. */
   const first = () => new Client([url, ...ENDPOINTS], { randomize: false });
-  return Object.assign(state, { url, close, first, only: new Client([url]) });
+  return Object.assign(state, {
+    url,
+    close,
+    disconnect: () => server.closeAllConnections(),
+    first,
+    only: new Client([url]),
+  });
 }
 
 export async function until(condition: () => unknown): Promise<void> {

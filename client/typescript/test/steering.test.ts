@@ -5,7 +5,7 @@ import { hostname } from "node:os";
 import { json } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { Client, GiveUp, type Job, Snooze } from "kvd";
-import { client, fails, startMock, text, until } from "./helpers.js";
+import { client, fails, startMock, startProxy, text, until } from "./helpers.js";
 import { newManualHandler, startWorker } from "./workerhelpers.js";
 
 const WORKER = `${hostname()}:${process.pid}`;
@@ -20,6 +20,26 @@ async function bury(queue: string, name: string): Promise<void> {
 }
 
 describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
+  test("a put keeps the place of a waiting job", async (t) => {
+    await client.putJob(t.name, "hot", "old");
+    await client.push(t.name, "later");
+    await client.putJob(t.name, "hot", "newer");
+    await client.transact((tx) => void tx.putJob(t.name, "hot", "newest"));
+    assert.deepEqual([(await pop(t.name)).text, (await pop(t.name)).text], ["newest", "later"]);
+  });
+
+  test("a retried pop returns no canceled job", async (t) => {
+    await client.pushJob(t.name, "order", "refund");
+    const proxy = await startProxy(t);
+    proxy.hangs = true;
+    const popped = proxy.only.pop(t.name, { visibility: 600 });
+    await until(async () => (await client.depth(t.name)).taken);
+    await client.cancelJob(t.name, "order", { running: true });
+    proxy.hangs = false;
+    proxy.disconnect();
+    assert.equal(await popped, undefined);
+  });
+
   test("a put replaces a pending job, and runs once more after a taken one", async (t) => {
     const found = [await client.putJob(t.name, "n", "old", { delay: "1h" }), await client.putJob(t.name, "n", "first")];
     const handler = newManualHandler();

@@ -1094,7 +1094,7 @@ components:
         reason: {type: string, description: "For fail: why. The first 1,024 bytes are kept"}
         max_attempts: {type: integer, format: int64, minimum: 0, description: "For fail: dead-letters a message that has been delivered this many times"}
         visibility: {type: string, description: "For renew: the new timeout. The default is its current length, or 30 seconds if that is longer"}
-        alone: {type: boolean, description: "For release without a delay: set it if the delivery has it, so that the next one has it too"}
+        alone: {type: boolean, description: "For release: set it if the delivery has it, so that the next one has it too. During a delay, the message then counts as taken"}
     Outcomes: {type: object, required: [jobs], properties: {jobs: {type: array, description: "Up to 1,000", items: {$ref: "#/components/schemas/Outcome"}}}}
     Paused: {type: object, required: [paused], properties: {paused: {type: boolean}}}
     Settled: {type: object, required: [missing], properties: {missing: {type: array, items: {type: string}}}}

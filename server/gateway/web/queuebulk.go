@@ -29,7 +29,7 @@ func (c *call) cancelOptions() ([]concurrency.CancelOption, error) {
 }
 
 // cancelJobOrMessages cancels a named job, or the messages with the IDs in the body.
-func cancelJobOrMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func cancelJobOrMessages(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	if isEmptyBody(c.body) {
 		return cancelJob(ctx, c, q, id)
 	}
@@ -62,11 +62,11 @@ func cancelJobOrMessages(ctx context.Context, c *call, q concurrency.PriorityQue
 	return c.respond(jsonapi.NewCanceledMessages(res))
 }
 
-func retryDeadLetters(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func retryDeadLetters(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	return c.endDeadLetters(ctx, q.RetryDeadLetters, bulkRetryBytes, "retried")
 }
 
-func dropDeadLetters(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func dropDeadLetters(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	return c.endDeadLetters(ctx, q.DropDeadLetters, bulkBytes, "deleted")
 }
 

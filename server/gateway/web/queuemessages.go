@@ -68,7 +68,7 @@ func previewOf(m concurrency.ListedMessage, maxBytes int) listedMessage {
 
 // listMessages returns the handler that responds with a page of the messages in a state.
 func listMessages(state concurrency.MessageState) queueHandler {
-	return func(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+	return func(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 		limit, err := c.uintParam("limit", maxPageSize)
 		if err != nil {
 			return err
@@ -125,7 +125,7 @@ func filterMessages(page concurrency.MessagePage, text string, limit int) concur
 	return out
 }
 
-func showMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func showMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	convert, err := c.messageConverter()
 	if err != nil {
 		return err

@@ -33,7 +33,7 @@ func (c *call) splitQueuePath() (escapedName, rest string) {
 }
 
 // queueHandler handles a request for a queue. id is the message ID in the path, if the route has one.
-type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error
+type queueHandler func(ctx context.Context, c *call, q *concurrency.Queue, id string) error
 
 // queueRoute returns the route for a subpath of /v1/queues/NAME.
 func queueRoute(method, subpath string, handler queueHandler, params ...string) route {
@@ -84,7 +84,7 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 		if visibility != 0 {
 			opts = append(opts, concurrency.Visibility(visibility))
 		}
-		return handler(ctx, c, concurrency.PriorityQueue{Queue: concurrency.NewQueue(c.client, name, opts...)}, id)
+		return handler(ctx, c, concurrency.NewQueue(c.client, name, opts...), id)
 	}
 }
 
@@ -109,21 +109,21 @@ func (c *call) respondWithID(id string, err error) error {
 const rewriteBytes = 2 * client.MaxValueSize
 
 // rewriteMessage calls move, which reads a message and keeps it until it has been written to another key.
-func (c *call) rewriteMessage(ctx context.Context, q concurrency.PriorityQueue, move func(context.Context) error) error {
+func (c *call) rewriteMessage(ctx context.Context, q *concurrency.Queue, move func(context.Context) error) error {
 	if err := c.Reserve(ctx, rewriteBytes); err != nil {
 		return err
 	}
 	return c.moveMessageOnce(ctx, q, move)
 }
 
-func ackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func ackMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	if id == "" {
 		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
 	}
 	return c.respondWithID(id, q.Ack(c.once(ctx), id))
 }
 
-func nackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func nackMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	delay, err := c.durationParam("delay")
 	if err != nil {
 		return err
@@ -131,15 +131,15 @@ func nackMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id s
 	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return q.Fail(ctx, id, delay, string(c.body)) }))
 }
 
-func releaseMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func releaseMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return q.Release(ctx, id) }))
 }
 
-func renewMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func renewMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	return c.respondWithID(id, q.Renew(ctx, id))
 }
 
-func cancelMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func cancelMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	opts, err := c.cancelOptions()
 	if err != nil {
 		return err
@@ -147,11 +147,11 @@ func cancelMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id
 	return c.respondWithID(id, c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.Cancel(ctx, id, opts...) }))
 }
 
-func retryDeadLetter(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func retryDeadLetter(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	return c.respondWithID(id, c.rewriteMessage(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) }))
 }
 
-func dropDeadLetter(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func dropDeadLetter(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	return c.respondWithID(id, endDeadLetter(c.once(ctx), id, q.DropDead))
 }
 
@@ -171,7 +171,7 @@ func endDeadLetter(ctx context.Context, id string, end func(context.Context, ...
 	return nil
 }
 
-func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func pushMessage(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	opts, err := c.pushOptions()
 	if err != nil {
 		return err
@@ -188,7 +188,7 @@ func pushMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 }
 
 // popBatch has a route of its own, so that each response has one type in a generated client.
-func popBatch(ctx context.Context, c *call, q concurrency.PriorityQueue, id string) error {
+func popBatch(ctx context.Context, c *call, q *concurrency.Queue, id string) error {
 	if !c.hasParam("count") {
 		return badRequest("a batch requires count")
 	}
@@ -196,7 +196,7 @@ func popBatch(ctx context.Context, c *call, q concurrency.PriorityQueue, id stri
 }
 
 // popMessages responds with the next messages, or with status 204 if none arrives before the wait expires.
-func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func popMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	wait, err := c.waitParam()
 	if err != nil {
 		return err
@@ -208,7 +208,7 @@ func popMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ st
 
 	p := popper{call: c, queue: q, count: max(int(count), 1), arrived: time.Now()}
 	messages, err := p.popOnce(ctx, wait)
-	if errors.Is(err, concurrency.ErrQueueEmpty) {
+	if errors.Is(err, concurrency.ErrQueueEmpty) || errors.Is(err, concurrency.ErrNotTaken) {
 		c.statusSent = true
 		c.offerNextKey()
 		c.WriteHeader(http.StatusNoContent)
@@ -245,7 +245,7 @@ func (p *popper) respondWithMessages(messages []concurrency.Message) error {
 
 // abandonPop returns the error for a pop whose messages cannot be sent, because its caller has gone or the node has no memory. That
 // error invites a retry, so that the messages do not lose an attempt.
-func (c *call) abandonPop(ctx context.Context, q concurrency.PriorityQueue, messages []concurrency.Message, cause error) error {
+func (c *call) abandonPop(ctx context.Context, q *concurrency.Queue, messages []concurrency.Message, cause error) error {
 	retryable := client.ErrOutcomeUnknown // a retry with the idempotency key gets the same messages
 	if c.idempotent == nil {
 		releases := make([]concurrency.Outcome, len(messages))
@@ -264,14 +264,14 @@ func (c *call) abandonPop(ctx context.Context, q concurrency.PriorityQueue, mess
 	return fmt.Errorf("%w: the node has no memory for the messages", retryable)
 }
 
-func pauseQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func pauseQueue(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	if err := q.Pause(c.once(ctx)); err != nil {
 		return err
 	}
 	return c.respond(jsonapi.Paused{Paused: true})
 }
 
-func resumeQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func resumeQueue(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	if err := q.Resume(c.once(ctx)); err != nil {
 		return err
 	}

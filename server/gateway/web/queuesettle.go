@@ -12,7 +12,7 @@ import (
 const maxSettleBody = 8 << 20
 
 // settleMessages applies the outcomes in the body.
-func settleMessages(ctx context.Context, c *call, q concurrency.PriorityQueue, _ string) error {
+func settleMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
 	if _, err := c.ReserveJSON(ctx, c.body); err != nil {
 		return err
 	}

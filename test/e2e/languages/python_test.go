@@ -64,12 +64,15 @@ except ImportError as error:
 func TestInstalledPython(t *testing.T) {
 	python := installPython(t, example(t, "../client/python[asyncio]"))
 	dir := copyPython(t, "tests")
+	if err := os.CopyFS(dir, os.DirFS(example(t, "../client/python/recipes"))); err != nil {
+		t.Fatal(err)
+	}
 	run(t, dir, "mypy", "--strict", "--python-executable", python, ".")
 	startServers(t)
 
 	// The modules mostly wait, so they run side by side, each with a proxy of its own.
 	modules := []string{
-		"test_calls", "test_locks", "test_options", "test_waits", "test_asyncio",
+		"test_calls", "test_locks", "test_options", "test_waits", "test_asyncio", "test_turns", "test_recipes",
 		"test_event_loops", "test_failures", "test_slow", "test_transactions", "test_watches", "test_latches", "test_idempotency",
 		"test_quorum", "test_counters", "test_jobs", "test_results", "test_handlers", "test_inputs", "test_endpoints",
 		"test_bulk", "test_txjobs", "test_worker", "test_batches", "test_proxies", "test_steering", "test_fences", "test_forks",

@@ -57,6 +57,21 @@ func TestQueueWork(t *testing.T) {
 		wantEqual(t, "variables", reaction.readLine(t), "job/1,exit status 65: gone")
 	})
 
+	// A put keeps its place, and its next run waits for a command that is slow to exit, although a handler is free.
+	t.Run("runs of a name", func(t *testing.T) {
+		k.runOK(t, "queue", "put", "index", "old", "--name", "page")
+		push(t, "index", "later")
+		k.runOK(t, "queue", "put", "index", "slow", "--name", "page")
+		wantEqual(t, "waiting jobs", list(t, "index", "waiting"), "slow 0 <nil>;later 0 <nil>;")
+
+		const script = `case $KVD_QUEUE_VALUE in slow) trap 'sleep 1; echo ended; exit 1' TERM; echo slow; sleep 600 & wait;; new) echo new;; esac`
+		worker := k.start(t, "queue", "work", "index", "--concurrency", "2", "--visibility", "10m", "--time-limit", "3s", "--backoff", "1h",
+			"--", "sh", "-c", script)
+		wantEqual(t, "output", worker.readLine(t), "slow")
+		k.runOK(t, "queue", "put", "index", "new", "--name", "page")
+		wantEqual(t, "output", worker.readLine(t)+","+worker.readLine(t), "ended,new")
+	})
+
 	t.Run("cancel", func(t *testing.T) {
 		k.runOK(t, "queue", "push", "canceled", "v", "--name", "job")
 		const script = `trap 'echo terminated; exit 0' TERM; echo started; sleep 600 & wait`

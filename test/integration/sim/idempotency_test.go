@@ -64,7 +64,13 @@ func testIdempotentWrites(t *testing.T, useKeys func(*Cluster)) {
 		first[acquire] = acquire.want(t, c, "n1", http.StatusConflict) // a grant is replayed only while it lasts
 		write(200, "POST locks/l?ttl=1h")
 
-		pop := func() string { return write(200, "POST queues/q/pop?visibility=1h").field("id") }
+		pops := map[string]keyedRequest{} // by the ID of their delivery
+		pop := func() string {
+			req := keyedRequest{key: fmt.Sprint(len(first)), line: "POST queues/q/pop?visibility=1h"}
+			id := write(200, req.line).field("id")
+			pops[id] = req
+			return id
+		}
 		kill := func() string {
 			id := write(200, "POST queues/q/"+pop()+"/nack?max_attempts=1").field("id")
 			return id[strings.Index(id, "-")+1 : strings.Index(id, ".")]
@@ -83,6 +89,10 @@ func testIdempotentWrites(t *testing.T, useKeys func(*Cluster)) {
 		write(200, "POST queues/q/dead/"+kill()+"/retry")
 		write(200, "DELETE queues/q/dead/"+kill())
 		write(200, `POST txn {"then":[{"ack":{"queue":"q","id":"`+pop()+`"}},{"push":{"queue":"other","text":"next"}}]}`)
+		delete(pops, renewed)
+		for _, req := range pops {
+			first[req] = req.want(t, c, "n1", http.StatusNoContent) // a delivery is replayed only while it lasts
+		}
 		write(200, "POST queues/purged 1")
 		write(200, "POST queues/purged/purge")
 		write(200, "POST queues/purged 2")

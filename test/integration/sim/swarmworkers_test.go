@@ -38,7 +38,7 @@ type workRound struct {
 	feature string
 	number  int
 	rng     *rand.Rand
-	session *concurrency.Session
+	client  *client.Client
 	name    string
 	failed  atomic.Bool // a request has failed, so its jobs may stay hidden or lose an attempt
 }
@@ -46,10 +46,8 @@ type workRound struct {
 func workRounds(name string, play func(*workRound, context.Context)) func(*swarm) {
 	return func(s *swarm) {
 		s.runClients(name, clientsPerWorkload, func(ctx context.Context, cl *client.Client, number int, rng *rand.Rand) {
-			session := openSession(s.t, cl)
-			defer session.Close(s.t.Context())
 			for i := 0; sleepFor(ctx, durationBelow(rng, s.paced(2*time.Second))); i++ {
-				play(&workRound{swarm: s, feature: name, number: number, rng: rng, session: session, name: fmt.Sprint(name, number, "-", i)}, ctx)
+				play(&workRound{swarm: s, feature: name, number: number, rng: rng, client: cl, name: fmt.Sprint(name, number, "-", i)}, ctx)
 			}
 		})
 		s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
@@ -73,7 +71,7 @@ func (r *workRound) call(request func(context.Context) error) bool {
 // push pushes named jobs and unnamed ones, whose values are their numbers.
 func (r *workRound) push(q *concurrency.Queue, count int) bool {
 	return r.call(func(ctx context.Context) error {
-		_, err := r.session.Client().Transact(ctx, func(tx *client.Tx) (err error) {
+		_, err := r.client.Transact(ctx, func(tx *client.Tx) (err error) {
 			for i := 0; i < count && err == nil; i++ {
 				if value := fmt.Append(nil, i); i%2 == 0 {
 					_, err = q.PushJobTx(tx, string(value), value)
@@ -91,7 +89,7 @@ func (r *workRound) push(q *concurrency.Queue, count int) bool {
 func (r *workRound) depth(q *concurrency.Queue) (depth concurrency.Depth, certain bool) {
 	r.call(func(ctx context.Context) error {
 		// One request reads all keys, so no compaction can overtake it.
-		page, err := r.session.Client().RangePage(ctx, client.Prefix(concurrency.QueuePrefix(q.Name())), client.KeysOnly())
+		page, err := r.client.RangePage(ctx, client.Prefix(concurrency.QueuePrefix(q.Name())), client.KeysOnly())
 		var counts queue.Counts
 		for _, kv := range page.KVs {
 			if _, state, ok := queue.StateOf(kv.Key); ok {
@@ -134,7 +132,7 @@ func (r *workRound) work(ctx context.Context, q *concurrency.Queue, handle jobHa
 // an attempt, run again after its ack, or stay hidden.
 func (r *workRound) playStops(ctx context.Context) {
 	const jobs = 12
-	q := r.session.Queue(r.name, concurrency.Visibility(outlastingTTL))
+	q := concurrency.NewQueue(r.client, r.name, concurrency.Visibility(outlastingTTL))
 	if !r.push(q, jobs) {
 		return
 	}
@@ -174,14 +172,10 @@ func (r *workRound) playStops(ctx context.Context) {
 
 // playLateAcks lets a named job snooze or exceed its time limit, and acknowledges its old deliveries during the later ones.
 func (r *workRound) playLateAcks(ctx context.Context) {
-	q := r.session.Queue(r.name, concurrency.Visibility(outlastingTTL), concurrency.Backoff(0, 0))
+	q := concurrency.NewQueue(r.client, r.name, concurrency.Visibility(outlastingTTL), concurrency.Backoff(0, 0))
 	if !r.push(q, 1) {
 		return
 	}
-	// The worker knows only of its own session.
-	outsider := openSession(r.swarm.t, r.session.Client())
-	defer outsider.Close(r.swarm.t.Context())
-	late := outsider.Queue(r.name, concurrency.Visibility(outlastingTTL))
 
 	const snoozes, hangs = "snoozes", "hangs"
 	script := []string{oneOf(r.rng, snoozes, hangs), oneOf(r.rng, snoozes, hangs), snoozes, "succeeds"}
@@ -199,7 +193,7 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 			r.violation("the delivery ID %s has repeated", m.ID)
 		}
 		if len(ids) > 0 {
-			r.ackLate(late, ids[len(ids)-1], inTx)
+			r.ackLate(q, ids[len(ids)-1], inTx)
 			r.checkStillTaken(jobCtx, q)
 		}
 		ids = append(ids, m.ID)
@@ -223,7 +217,7 @@ func (r *workRound) playLateAcks(ctx context.Context) {
 func (r *workRound) ackLate(q *concurrency.Queue, id string, inTx bool) {
 	r.call(func(ctx context.Context) (err error) {
 		if inTx {
-			_, err = r.session.Client().Transact(ctx, func(tx *client.Tx) error { return q.AckTx(tx, id) })
+			_, err = r.client.Transact(ctx, func(tx *client.Tx) error { return q.AckTx(tx, id) })
 		} else {
 			err = q.Ack(ctx, id)
 		}
@@ -252,7 +246,7 @@ func (r *workRound) checkStillTaken(jobCtx context.Context, q *concurrency.Queue
 func (r *workRound) playCrashes(ctx context.Context) {
 	const jobs = 4
 	opts := []concurrency.QueueOption{concurrency.Visibility(r.swarm.shortTTL()), concurrency.MaxAttempts(oneOf(r.rng, 2, 3))}
-	q := r.session.Queue(r.name, opts...)
+	q := concurrency.NewQueue(r.client, r.name, opts...)
 	if !r.push(q, jobs) {
 		return
 	}
@@ -281,8 +275,6 @@ func (r *workRound) workUntilCrash(ctx context.Context, slots int, opts []concur
 	cfg.CloseTimeout = time.Nanosecond
 	cl := s.cluster.Connect(host, cfg)
 	defer cl.Close()
-	session := openSession(s.t, cl)
-	defer session.Close(s.t.Context())
 
 	workCtx, stop := context.WithTimeout(ctx, 3*s.shortTTL())
 	defer stop()
@@ -303,7 +295,8 @@ func (r *workRound) workUntilCrash(ctx context.Context, slots int, opts []concur
 			r.failed.Store(true)
 		}
 	}
-	err := session.Queue(r.name, opts...).Work(workCtx, handle, concurrency.Concurrency(slots), concurrency.Grace(0), concurrency.OnError(onError))
+	q := concurrency.NewQueue(cl, r.name, opts...)
+	err := q.Work(workCtx, handle, concurrency.Concurrency(slots), concurrency.Grace(0), concurrency.OnError(onError))
 	if err != nil && !crashed.Load() {
 		r.violation("the worker has ended with %v", err)
 	}

@@ -103,12 +103,12 @@ func TestWorkPermanentErrors(t *testing.T) {
 	})
 }
 
-// TestWorkAlone: the last attempt of a job that has expired waits for the worker's other jobs, and no job begins next to it.
+// TestWorkAlone: the last attempt of a job that has expired waits for the worker's short jobs, and no job begins next to it.
 func TestWorkAlone(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
-		q := s.Queue("jobs", concurrency.Visibility(2*time.Second), concurrency.MaxAttempts(2))
+		q := s.Queue("jobs", concurrency.MaxAttempts(2))
 		noError(t, q.Push(t.Context(), []byte("job")))
-		popFirstAttempt(t, q)
+		popFirstAttempt(t, s.Queue("jobs", concurrency.Visibility(2*time.Second)))
 		pushNumbered(t, s, q, 2)
 
 		var running, suspects atomic.Int64
@@ -137,8 +137,7 @@ func TestWorkAlone(t *testing.T) {
 // TestWorkAloneInOutage: a job that must run alone keeps its last attempt if the busy worker that got it loses its connection.
 func TestWorkAloneInOutage(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, admin *concurrency.Session) {
-		opts := []concurrency.QueueOption{concurrency.Visibility(2 * time.Second), concurrency.MaxAttempts(2)}
-		q := admin.Queue("jobs", opts...)
+		q := admin.Queue("jobs", concurrency.Visibility(2*time.Second), concurrency.MaxAttempts(2))
 		noError(t, q.Push(t.Context(), []byte("job")))
 		popFirstAttempt(t, q)
 		noError(t, q.Push(t.Context(), []byte("neighbor")))
@@ -146,7 +145,7 @@ func TestWorkAloneInOutage(t *testing.T) {
 		s := openSession(t, c.Connect("worker", client.Config{}))
 		defer s.Close(t.Context())
 		var suspectRuns atomic.Int64
-		w := startWorker(t, s.Queue("jobs", opts...), func(ctx context.Context, m concurrency.Message) error {
+		w := startWorker(t, s.Queue("jobs", concurrency.MaxAttempts(2)), func(ctx context.Context, m concurrency.Message) error {
 			if string(m.Value) == "job" {
 				suspectRuns.Add(1)
 			} else if m.Attempts == 1 {
@@ -158,7 +157,7 @@ func TestWorkAloneInOutage(t *testing.T) {
 		wantQueueDepth(t, q, concurrency.Depth{Taken: 2})
 
 		c.Net.Partition([]string{"worker"}, c.Names())
-		time.Sleep(5 * time.Second)
+		time.Sleep(time.Minute)
 		c.Net.Heal()
 		time.Sleep(time.Minute)
 		w.stop()
@@ -172,15 +171,14 @@ func TestWorkAloneInOutage(t *testing.T) {
 // TestWorkAloneAfterCrash: a job that must run alone survives the crash of a busy worker that got it, and still runs alone.
 func TestWorkAloneAfterCrash(t *testing.T) {
 	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, admin *concurrency.Session) {
-		opts := []concurrency.QueueOption{concurrency.Visibility(2 * time.Second), concurrency.MaxAttempts(2)}
-		q := admin.Queue("jobs", opts...)
+		q := admin.Queue("jobs", concurrency.Visibility(2*time.Second), concurrency.MaxAttempts(2))
 		noError(t, q.Push(t.Context(), []byte("job")))
 		popFirstAttempt(t, q)
 		noError(t, q.Push(t.Context(), []byte("poison")))
 
 		s := openSession(t, c.Connect("worker", client.Config{}))
 		defer s.Close(t.Context())
-		crashed := startWorker(t, s.Queue("jobs", opts...), func(ctx context.Context, _ concurrency.Message) error {
+		crashed := startWorker(t, s.Queue("jobs", concurrency.MaxAttempts(2)), func(ctx context.Context, _ concurrency.Message) error {
 			<-ctx.Done()
 			return nil
 		}, concurrency.Concurrency(2))

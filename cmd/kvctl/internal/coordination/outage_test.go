@@ -37,7 +37,7 @@ func (l *lines) take() string {
 
 var unlimitedWaits = map[string]func(*scene, *cli.App, *concurrency.Session) error{
 	"pop": func(s *scene, _ *cli.App, session *concurrency.Session) error {
-		_, err := popMessage(s.ctx, session.PriorityQueue("jobs"), time.Hour)
+		_, err := popMessage(s.ctx, session.Queue("jobs"), time.Hour)
 		return err
 	},
 	"lock": func(s *scene, a *cli.App, session *concurrency.Session) error {

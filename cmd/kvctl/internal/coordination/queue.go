@@ -38,10 +38,10 @@ func newQueue(a *cli.App) *cobra.Command {
 // withQueue runs do with the named queue. Messages that do pops stay in flight after kvctl exits.
 func withQueue(
 	a *cli.App, cmd *cobra.Command, name string, opts []concurrency.QueueOption,
-	do func(context.Context, concurrency.PriorityQueue) error,
+	do func(context.Context, *concurrency.Queue) error,
 ) error {
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-		return do(ctx, concurrency.PriorityQueue{Queue: concurrency.NewQueue(c, name, opts...)})
+		return do(ctx, concurrency.NewQueue(c, name, opts...))
 	})
 }
 
@@ -71,7 +71,7 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			}
 
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-				q := concurrency.PriorityQueue{Queue: concurrency.NewQueue(c, f.name, f.options()...)}
+				q := concurrency.NewQueue(c, f.name, f.options()...)
 				m, err := popMessage(ctx, q, wait)
 				switch {
 				case err != nil:
@@ -102,7 +102,7 @@ func checkVisibility(d time.Duration) error {
 
 // popMessage pops the next message, waiting up to wait if the queue is empty. The first attempt is exempt from that
 // deadline: if it were cut short, it could claim a message that kvctl never receives.
-func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Duration) (concurrency.Message, error) {
+func popMessage(ctx context.Context, q *concurrency.Queue, wait time.Duration) (concurrency.Message, error) {
 	m, err := q.TryPop(ctx)
 	if wait == 0 || !errors.Is(err, concurrency.ErrQueueEmpty) {
 		return m, err
@@ -125,7 +125,7 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 var errMessageLost = errors.New("lost the message: the command has acknowledged or requeued it, or it was redelivered after its visibility timeout")
 
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
-func runForMessage(ctx context.Context, a *cli.App, c *client.Client, q concurrency.PriorityQueue, m concurrency.Message, f *consumerFlags) error {
+func runForMessage(ctx context.Context, a *cli.App, c *client.Client, q *concurrency.Queue, m concurrency.Message, f *consumerFlags) error {
 	doCtx, reportShutdown := context.WithCancel(context.WithoutCancel(ctx))
 	defer reportShutdown()
 
@@ -167,7 +167,7 @@ func printMessage(a *cli.App, m *concurrency.Message) error {
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {
-	return newMessageEndCommand(a, "ack NAME ID", "Acknowledge and delete a message", "acknowledged", concurrency.PriorityQueue.Ack)
+	return newMessageEndCommand(a, "ack NAME ID", "Acknowledge and delete a message", "acknowledged", (*concurrency.Queue).Ack)
 }
 
 func newQueueNack(a *cli.App) *cobra.Command {
@@ -183,7 +183,7 @@ func newQueueNack(a *cli.App) *cobra.Command {
 		if maxAttempts > 0 && attemptsOf(args[1]) >= maxAttempts {
 			doneText = "dead-lettered"
 		}
-		fail := func(q concurrency.PriorityQueue, ctx context.Context, id string) error {
+		fail := func(q *concurrency.Queue, ctx context.Context, id string) error {
 			return q.Fail(ctx, id, delay, reason)
 		}
 		return withMessage(a, cmd, args, doneText, fail, concurrency.MaxAttempts(maxAttempts))
@@ -201,11 +201,11 @@ func attemptsOf(id string) int {
 }
 
 func newQueueRelease(a *cli.App) *cobra.Command {
-	return newMessageEndCommand(a, "release NAME ID", "Requeue a message without using up an attempt", "released", concurrency.PriorityQueue.Release)
+	return newMessageEndCommand(a, "release NAME ID", "Requeue a message without using up an attempt", "released", (*concurrency.Queue).Release)
 }
 
 // messageAction is a queue method, such as Ack, that acts on an in-flight message by ID.
-type messageAction func(concurrency.PriorityQueue, context.Context, string) error
+type messageAction func(*concurrency.Queue, context.Context, string) error
 
 // newMessageEndCommand returns a command that acknowledges or requeues an in-flight message.
 func newMessageEndCommand(a *cli.App, use, short, doneText string, end messageAction) *cobra.Command {
@@ -220,7 +220,7 @@ func newMessageEndCommand(a *cli.App, use, short, doneText string, end messageAc
 
 // withMessage calls do for the queue args[0] and the message ID args[1].
 func withMessage(a *cli.App, cmd *cobra.Command, args []string, doneText string, do messageAction, opts ...concurrency.QueueOption) error {
-	return withQueue(a, cmd, args[0], opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
+	return withQueue(a, cmd, args[0], opts, func(ctx context.Context, q *concurrency.Queue) error {
 		id := args[1]
 		if err := do(q, ctx, id); err != nil {
 			return err
@@ -240,12 +240,12 @@ func newQueueRenew(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("visibility") {
-				return withMessage(a, cmd, args, "renewed", concurrency.PriorityQueue.Renew)
+				return withMessage(a, cmd, args, "renewed", (*concurrency.Queue).Renew)
 			}
 			if err := checkVisibility(visibility); err != nil {
 				return err
 			}
-			return withMessage(a, cmd, args, "renewed", concurrency.PriorityQueue.Renew, concurrency.Visibility(visibility))
+			return withMessage(a, cmd, args, "renewed", (*concurrency.Queue).Renew, concurrency.Visibility(visibility))
 		},
 	}
 	cli.DurationVar(cmd.Flags(), &visibility, "visibility", 0, "the new timeout (default: the length of the current one, and at least 30s)")

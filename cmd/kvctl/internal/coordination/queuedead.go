@@ -20,8 +20,8 @@ func newQueueDead(a *cli.App) *cobra.Command {
 		Example: "  kvctl queue dead list jobs\n  kvctl queue dead retry jobs --all",
 	}
 	cli.AddCommands(cmd, newQueueDeadList(a),
-		newDeadLetterCommand(a, "retry", "Requeue dead letters and reset their attempt counts", "requeued", concurrency.PriorityQueue.RetryDeadLetters),
-		newDeadLetterCommand(a, "drop", "Delete dead letters", "dropped", concurrency.PriorityQueue.DropDeadLetters))
+		newDeadLetterCommand(a, "retry", "Requeue dead letters and reset their attempt counts", "requeued", (*concurrency.Queue).RetryDeadLetters),
+		newDeadLetterCommand(a, "drop", "Delete dead letters", "dropped", (*concurrency.Queue).DropDeadLetters))
 	return cmd
 }
 
@@ -40,7 +40,7 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 }
 
 // deadLetterAction retries or drops dead letters.
-type deadLetterAction func(concurrency.PriorityQueue, context.Context, concurrency.DeadSet) (concurrency.DeadResult, error)
+type deadLetterAction func(*concurrency.Queue, context.Context, concurrency.DeadSet) (concurrency.DeadResult, error)
 
 // newDeadLetterCommand returns a command that applies action to dead letters.
 func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadLetterAction) *cobra.Command {
@@ -63,7 +63,7 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 				return err
 			}
 
-			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 				res, err := action(q, ctx, letters)
 				out := bulkResult{
 					json:     jsonapi.NewEndedDeadLetters(res),

@@ -31,7 +31,7 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 			"  dead     dead-lettered after --max-attempts deliveries\n\n" + statusHelp,
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 				depth, err := q.Stats(ctx)
 				if err != nil {
 					return err
@@ -130,7 +130,7 @@ func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error 
 	if l.limit < 1 {
 		return cli.Usagef("invalid --limit %d: must be positive", l.limit)
 	}
-	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 		// Large messages fill a page before the limit does.
 		all := concurrency.MessagePage{NextToken: l.token}
 		for {

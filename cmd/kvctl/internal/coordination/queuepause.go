@@ -31,7 +31,7 @@ func newQueueResume(a *cli.App) *cobra.Command {
 }
 
 func setPaused(a *cli.App, cmd *cobra.Command, name string, paused bool) error {
-	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 		set, doneText := q.Resume, "resumed "
 		if paused {
 			set, doneText = q.Pause, "paused "

@@ -107,7 +107,7 @@ func newQueuePurge(a *cli.App) *cobra.Command {
 		Example: "  kvctl queue purge jobs",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 				n, err := q.Purge(ctx)
 				if err != nil && n > 0 {
 					fmt.Fprintf(a.Stderr, "kvctl: at least %d messages were deleted: purge again to delete the rest\n", n)

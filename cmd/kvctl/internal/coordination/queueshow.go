@@ -25,7 +25,7 @@ func newQueueShow(a *cli.App) *cobra.Command {
 			if !cmd.Flags().Changed("name") {
 				return cli.Usagef("--name is required: to see all jobs, use 'kvctl queue list NAME'")
 			}
-			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q *concurrency.Queue) error {
 				info, err := q.GetJob(ctx, job)
 				switch {
 				case err != nil:

@@ -124,7 +124,7 @@ func TestWaitsLeaveHungNode(t *testing.T) {
 		withHeldLock(t, 3, func(s *scene) {
 			locked := s.startLock(time.Hour)
 			popped := s.start(func(*cli.App) error {
-				_, err := popMessage(s.ctx, s.session.PriorityQueue("jobs"), time.Hour)
+				_, err := popMessage(s.ctx, s.session.Queue("jobs"), time.Hour)
 				return err
 			})
 			watched := s.start(func(*cli.App) error {
