@@ -10,6 +10,7 @@ import (
 	"strconv"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/cmd/kvctl/bench"
 )
 
@@ -65,11 +66,11 @@ func (s kvdShop) stock(ctx context.Context, count int) error {
 	for product := range keys {
 		keys[product] = s.stockKey(product)
 	}
-	return storeKeys(ctx, kvdTarget{bench.Client{KV: s.admin.session.Client()}}, keys, fmt.Append(nil, checkoutStock))
+	return storeKeys(ctx, kvdTarget{bench.Client{KV: s.admin.client}}, keys, fmt.Append(nil, checkoutStock))
 }
 
 func (s kvdShop) totals(ctx context.Context) (t shopTotals, err error) {
-	c := s.admin.session.Client()
+	c := s.admin.client
 	for kv, err := range c.Range(ctx, client.Prefix(s.stockPrefix())) {
 		if err != nil {
 			return t, err
@@ -86,7 +87,7 @@ func (s kvdShop) totals(ctx context.Context) (t shopTotals, err error) {
 		return t, err
 	}
 	t.orders = int64(orders.Count)
-	depth, err := s.admin.session.Queue(s.queue()).Depth(ctx)
+	depth, err := concurrency.NewQueue(s.admin.client, s.queue()).Depth(ctx)
 	t.jobs = int64(depth.Waiting)
 	return t, err
 }
@@ -107,7 +108,7 @@ func (s kvdShop) connectBuyer(context.Context, int) (buyer, error) {
 }
 
 func (b goBuyer) buy(ctx context.Context, cart []int, order string, details []byte) error {
-	_, err := b.session.Client().Transact(ctx, func(tx *client.Tx) error {
+	_, err := b.client.Transact(ctx, func(tx *client.Tx) error {
 		for _, product := range cart {
 			if err := tx.Increment(b.shop.stockKey(product), -1, client.Min(0)); err != nil {
 				return err

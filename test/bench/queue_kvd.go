@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"net/http"
 
 	"github.com/kvd-io/kvd/client"
@@ -12,8 +11,8 @@ import (
 
 // goQueue uses a queue of kvd through the Go client.
 type goQueue struct {
-	session *concurrency.Session
-	queue   *concurrency.Queue
+	client *client.Client
+	queue  *concurrency.Queue
 }
 
 func (k *kvd) connectQueue(_ context.Context, queue string, _ int) (queueClient, error) {
@@ -25,11 +24,7 @@ func (k *kvd) newGoQueue(queue string) (goQueue, error) {
 	if err != nil {
 		return goQueue{}, err
 	}
-	session, err := concurrency.NewSession(c)
-	if err != nil {
-		return goQueue{}, errors.Join(err, c.Close())
-	}
-	return goQueue{session, session.Queue(queue)}, nil
+	return goQueue{c, concurrency.NewQueue(c, queue)}, nil
 }
 
 func (q goQueue) push(ctx context.Context, value []byte) error { return q.queue.Push(ctx, value) }
@@ -40,7 +35,7 @@ func (q goQueue) pop(ctx context.Context) (func(context.Context) error, error) {
 }
 
 func (q goQueue) close() error {
-	return errors.Join(q.session.Close(context.Background()), q.session.Client().Close())
+	return q.client.Close()
 }
 
 // httpQueue uses a queue of kvd through the HTTP API of one node.
