@@ -261,6 +261,10 @@ func TestNamedJobsOverHTTP(t *testing.T) {
 			send("DELETE queues/jobs/"+send("POST queues/jobs/pop", `"text":"job"`).field("id"), `"id"`)
 
 			for req, want := range responses {
+				if strings.HasSuffix(req.line, "/pop") {
+					req.want(t, c, "n1", http.StatusNoContent) // its delivery is over
+					continue
+				}
 				if got := req.want(t, c, "n1", http.StatusOK).body; got != want {
 					t.Errorf("%s: the retry got %s, want %s", req.line, got, want)
 				}
