@@ -17,6 +17,10 @@ const (
 	// A leader stays busy if it has steadyRate commands and reads per second, in steadyWindows consecutive load windows.
 	steadyRate    = 10_000
 	steadyWindows = 5
+	// Among manyKeys, nearly every write dirties another page, and counts as scatteredWriteWeight requests. So the shard is
+	// split at a third of the rate at which its checkpoints throttle writes.
+	manyKeys             = 1_000_000
+	scatteredWriteWeight = 4
 )
 
 func isLarge(stats store.Stats, limits shrink.Divisor) bool {
@@ -25,8 +29,8 @@ func isLarge(stats store.Stats, limits shrink.Divisor) bool {
 
 // loadCounts are a leader's counters at the end of a load window.
 type loadCounts struct {
-	at                        time.Time
-	requests, multiSlot, keys uint64
+	at                                time.Time
+	requests, writes, multiSlot, keys uint64
 }
 
 // busyStreak counts the consecutive windows in which a leader was busy. A moving average would stretch a short peak.
@@ -36,13 +40,19 @@ type busyStreak struct {
 	steady  *peerpb.SteadyLoad // nil during the first steadyWindows
 }
 
-// add ends a window. Requests that have added keys do not count: a bulk load ends, or makes the shard large.
+// add ends a window. Writes that have added keys do not count: a bulk load ends, or makes the shard large.
 func (b *busyStreak) add(now loadCounts) {
 	before := b.last
 	b.last = now
 	requests := now.requests - before.requests
+	writes := now.writes - before.writes
 	addedKeys := now.keys - min(before.keys, now.keys)
-	rate := (float64(requests) - float64(addedKeys)) / now.at.Sub(before.at).Seconds()
+	overwrites := writes - min(addedKeys, writes)
+	if now.keys >= manyKeys {
+		overwrites *= scatteredWriteWeight
+	}
+
+	rate := float64(requests-min(writes, requests)+overwrites) / now.at.Sub(before.at).Seconds()
 	if before.at.IsZero() || rate < steadyRate {
 		b.windows = 0
 		b.steady = nil
@@ -51,6 +61,6 @@ func (b *busyStreak) add(now loadCounts) {
 
 	b.windows++
 	if b.windows >= steadyWindows {
-		b.steady = &peerpb.SteadyLoad{MultiSlotPercent: uint32(100 * (now.multiSlot - before.multiSlot) / requests)}
+		b.steady = &peerpb.SteadyLoad{MultiSlotPercent: uint32(100 * (now.multiSlot - before.multiSlot) / max(requests, 1))}
 	}
 }

@@ -9,26 +9,31 @@ import (
 )
 
 // TestBusyStreak: a leader stays busy only after five busy minutes in a row. A higher peak does not shorten that, and a bulk
-// load does not count.
+// load does not count. Among millions of keys, fewer writes suffice.
 func TestBusyStreak(t *testing.T) {
-	type minute struct{ requests, addedKeys uint64 } // per second
-	busy, peak, bulk := minute{12_000, 0}, minute{500_000, 0}, minute{50_000, 49_000}
+	type minute struct{ requests, writes, addedKeys uint64 } // per second
+	busy, peak, bulk, writing := minute{12_000, 0, 0}, minute{500_000, 0, 0}, minute{50_000, 50_000, 49_000}, minute{3000, 3000, 0}
 	for name, c := range map[string]struct {
+		keys    uint64
 		minutes []minute
 		want    bool
 	}{
-		"steady":      {slices.Repeat([]minute{busy}, 5), true},
-		"too short":   {slices.Repeat([]minute{busy}, 4), false},
-		"peak":        {[]minute{peak, peak, peak, peak, {}}, false},
-		"interrupted": {[]minute{busy, busy, busy, {}, busy, busy, busy}, false},
-		"bulk load":   {slices.Repeat([]minute{bulk}, 30), false},
+		"steady":                {0, slices.Repeat([]minute{busy}, 5), true},
+		"too short":             {0, slices.Repeat([]minute{busy}, 4), false},
+		"peak":                  {0, []minute{peak, peak, peak, peak, {}}, false},
+		"interrupted":           {0, []minute{busy, busy, busy, {}, busy, busy, busy}, false},
+		"bulk load":             {0, slices.Repeat([]minute{bulk}, 30), false},
+		"writes of few keys":    {100_000, slices.Repeat([]minute{writing}, 5), false},
+		"writes of many keys":   {2_000_000, slices.Repeat([]minute{writing}, 5), true},
+		"reads among many keys": {2_000_000, slices.Repeat([]minute{{requests: 3000}}, 5), false},
 	} {
 		var streak busyStreak
-		counts := loadCounts{at: time.Now()}
+		counts := loadCounts{at: time.Now(), keys: c.keys}
 		streak.add(counts)
 		for _, m := range c.minutes {
 			counts.at = counts.at.Add(time.Minute)
 			counts.requests += 60 * m.requests
+			counts.writes += 60 * m.writes
 			counts.multiSlot += 6 * m.requests
 			counts.keys += 60 * m.addedKeys
 			streak.add(counts)

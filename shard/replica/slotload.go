@@ -199,7 +199,13 @@ func (l *slotLoad) steadyLoad(keys func() uint64) *peerpb.SteadyLoad {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.leadership != nil && time.Since(l.streak.last.at) >= loadWindow {
-		l.streak.add(loadCounts{at: time.Now(), requests: l.total.Load(), multiSlot: l.multiSlot.Load(), keys: keys()})
+		l.streak.add(loadCounts{
+			at:        time.Now(),
+			requests:  l.total.Load(),
+			writes:    l.commands.Load(),
+			multiSlot: l.multiSlot.Load(),
+			keys:      keys(),
+		})
 	}
 	return l.streak.steady
 }
@@ -207,12 +213,13 @@ func (l *slotLoad) steadyLoad(keys func() uint64) *peerpb.SteadyLoad {
 // findBusySlots updates the busiest slots once in a loadWindow, and the most frequent tag of the first one.
 func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 	slots := l.slots.Load()
+	maySplit := l.streak.windows > 0
 	switch {
-	case slots == nil && l.rate >= minBusyLoad:
+	case slots == nil && (l.rate >= minBusyLoad || maySplit):
 		l.slots.Store(new(slotCounters))
 		l.halvedAt = now
 		return
-	case slots != nil && l.rate < minBusyLoad/2:
+	case slots != nil && l.rate < minBusyLoad/2 && !maySplit:
 		l.slots.Store(nil)
 		l.busySlots = nil
 		return
