@@ -102,6 +102,24 @@ func TestGatheringEnds(t *testing.T) {
 	}
 }
 
+// TestMoreContendedSlotsThanMarks: groups that do not fit into the map's marks together do not keep displacing each other,
+// which would keep all later rules of the plan from running.
+func TestMoreContendedSlotsThanMarks(t *testing.T) {
+	s := newContendedCluster(t)
+	var pairs [][2]uint16
+	for _, to := range []uint32{1, 3} {
+		stays := s.lastSlotsOf(to, 1)[0]
+		for _, slotID := range s.lastSlotsOf(to+1, maxGathered/2+8) {
+			pairs = append(pairs, [2]uint16{stays, slotID})
+		}
+	}
+
+	s.contend(pairs...)
+	if got := len(planFully(t, s.facts()).Moves); got != 2 {
+		t.Errorf("got %d moves, want one for each of the 2 groups", got)
+	}
+}
+
 // TestGatheringOverloadsNoShard: a shard gets no slots that would make it hot, or give it a quarter more than the mean. The
 // plan then says so.
 func TestGatheringOverloadsNoShard(t *testing.T) {
