@@ -118,6 +118,7 @@ func TestSplitOnlyShard(t *testing.T) {
 		{"large with spare nodes", Group{Large: true}, 6, 6, "is large"},
 		{"mostly single keys", busy(0.1, 10), 3, 3, "stays busy"},
 		{"one tag", busy(0, 19_000), 6, 1, "store no data"},
+		{"just over half on one tag", busy(0, 10_400), 3, 1, ""},
 		{"many transactions", busy(0.3, 10), 3, 1, ""},
 		{"many transactions while a node is replaced", busy(0.3, 10), 4, 1, "store no data"},
 		{"many transactions with spare nodes", busy(0.3, 10), 6, 6, "stays busy"},
