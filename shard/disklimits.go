@@ -31,6 +31,8 @@ const (
 	// defaultAllSlotsLogBytes is what four shards retain by default. Fewer shards retain as much together, or a follower would need
 	// a snapshot after a shorter outage, and a larger one.
 	defaultAllSlotsLogBytes = 256 << 20
+	// shardsAfterSplit is how many shards a node is expected to store once a cluster has split its only one.
+	shardsAfterSplit = 4
 )
 
 // diskLimitsFor computes the limits for a configuration and shard count from the size of the disk. If the log has a smaller disk of its own,
@@ -53,6 +55,11 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 	}
 	if _, logTotal, known := vfs.Space(cfg.FS, filepath.Join(cfg.Dir, raftlog.NodeLogDir)); known {
 		total = min(total, logTotal)
+	}
+
+	// The count is that of the bootstrap plan, also after a split, or on a node that joins a cluster with several shards.
+	if cfg.AutoShards {
+		shards = max(shards, shardsAfterSplit)
 	}
 
 	share := total / logDiskDivisor

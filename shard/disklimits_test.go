@@ -49,3 +49,13 @@ func TestAllSlotsLogFollowsTheDisk(t *testing.T) {
 		}
 	}
 }
+
+// TestLogsFitTheDiskAfterSplit: the limits follow from the shards at bootstrap, so they leave space for the shards that a default
+// cluster splits into.
+func TestLogsFitTheDiskAfterSplit(t *testing.T) {
+	const disk = 800 << 20
+	cfg := Config{FS: diskOf{vfs.OS, disk}, Retention: DefaultRetention, AutoShards: true}
+	if got, want := 4*diskLimitsFor(cfg, 1).retention.LogBytes, int64(disk/logDiskDivisor); got > want {
+		t.Errorf("four shards retain %d MiB of log, want at most %d", got>>20, want>>20)
+	}
+}
