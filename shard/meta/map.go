@@ -32,7 +32,7 @@ type Map struct {
 	// LayoutRevisionSum is the sum of the shards' layouts (see kvdpb.Header).
 	LayoutRevisionSum uint64
 	// ForClients returns the map without two things: the incarnations, by which nodes identify each other, and the
-	// owners of slots, which clients request separately. The result must not be modified.
+	// lists of slots. Clients request their owners separately. The result must not be modified.
 	ForClients func() *kvdpb.ClusterMap
 
 	slotOwners []uint32 // sorted ids of the shards that own slots
@@ -168,6 +168,7 @@ func forClients(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 	m.RemovedIds = nil
 	m.Owners = nil
 	m.Overrides = nil
+	m.Gathered = nil
 	for _, n := range m.Nodes {
 		n.Incarnation = 0
 	}

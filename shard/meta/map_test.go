@@ -47,6 +47,19 @@ func TestMapOwners(t *testing.T) {
 	}
 }
 
+// TestClientsGetNoListsOfSlots: every client fetches each new map, so it leaves out what only the planner needs.
+func TestClientsGetNoListsOfSlots(t *testing.T) {
+	m := NewMap(&kvdpb.ClusterMap{
+		Shards:    []*kvdpb.Shard{{Id: 1}, {Id: 2}},
+		Owners:    slices.Repeat([]uint32{2}, slot.Count),
+		Overrides: []*kvdpb.SlotOverride{{Slot: 7, Shard: 1}},
+		Gathered:  []uint32{7},
+	}).ForClients()
+	if got := len(m.Owners) + len(m.Overrides) + len(m.Gathered); got != 0 {
+		t.Errorf("the map for clients lists %d slots, want none", got)
+	}
+}
+
 // TestShardsOfRange: a range is on one shard if all of its keys begin with the same {tag}, or if it has one key at
 // most.
 func TestShardsOfRange(t *testing.T) {
