@@ -127,7 +127,10 @@ func (p Prefix) WaitingSince(read Reader, counts Counts, now time.Time) (oldest 
 		}
 
 		for _, m := range available {
-			since := revision.Time(m.ModRevision)
+			since, err := p.joinedAt(read, &m)
+			if err != nil {
+				return time.Time{}, err
+			}
 			if due := m.Due(); due.After(since) {
 				since = due
 			}
@@ -137,6 +140,29 @@ func (p Prefix) WaitingSince(read Reader, counts Counts, now time.Time) (oldest 
 		}
 	}
 	return oldest, nil
+}
+
+// joinedAt returns when a message entered its state. A put inherits that time with the place of the job that it replaces. Otherwise names
+// that are put often would stay at the head of a queue without a worker, and hide its age.
+func (p Prefix) joinedAt(read Reader, m *Message) (time.Time, error) {
+	written := revision.Time(m.ModRevision)
+	if m.Bucket() != "" || !MayHaveName(m.ID) {
+		return written, nil
+	}
+	place := RevisionOf(PositionOf(m.ID))
+	if !revision.Time(place).Before(written) {
+		return written, nil
+	}
+
+	// A job that was requeued has an old place too, but is newer than the record of its name.
+	name, err := read.Get(p.NameKey(m.ID))
+	if name.CreateRevision != m.ModRevision {
+		return written, err
+	}
+
+	// A producer that places its own push uses the shard's last revision, which can be much older than the use of the name.
+	location, err := read.Get(p.LocationKey(string(name.Value)))
+	return revision.Time(max(place, location.CreateRevision)), err
 }
 
 // firstAvailable samples the messages in a state, and returns those that no timer hides, or whose deadlines have passed.

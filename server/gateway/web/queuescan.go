@@ -79,7 +79,7 @@ func (s *queueScan) read(ctx context.Context, from string, limit int) (keys []qu
 		if err != nil {
 			return nil, err
 		}
-		keys = append(keys, queue.Entry{Key: kv.Key, ModRevision: kv.ModRevision, Lease: kv.Lease})
+		keys = append(keys, queue.Entry{Key: kv.Key, ModRevision: kv.ModRevision, Lease: kv.Lease, CreateRevision: kv.CreateRevision})
 	}
 	return keys, nil
 }

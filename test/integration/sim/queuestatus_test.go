@@ -366,3 +366,36 @@ func TestFailuresOfPreviousRelease(t *testing.T) {
 		}
 	})
 }
+
+// TestPutsDoNotHideLateQueue: names that are put often stay at the head of their queue, and keep their age with their place. Other jobs
+// count from when they last joined the waiting ones.
+func TestPutsDoNotHideLateQueue(t *testing.T) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1, SameDate: true}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		ctx := t.Context()
+		hot, nacked, retried := s.Queue("hot"), s.Queue("nacked", concurrency.Visibility(time.Hour)), s.Queue("retried", concurrency.MaxAttempts(1))
+		noError(t, errorOf(nacked.PutJob(ctx, "name", nil /* value */)))
+		noError(t, errorOf(retried.PutJob(ctx, "name", nil /* value */)))
+		running := popExactly(t, nacked, 1)[0]
+		noError(t, retried.Nack(ctx, popExactly(t, retried, 1)[0].ID))
+		for range 6 {
+			time.Sleep(20 * time.Second)
+			for i := range 10 {
+				noError(t, errorOf(hot.PutJob(ctx, fmt.Sprint("name", i), nil /* value */)))
+			}
+			enqueueJob(t, hot, "behind the names")
+		}
+		noError(t, nacked.Nack(ctx, running.ID))
+		noError(t, errorOf(retried.RetryDeadLetters(ctx, concurrency.DeadSet{All: true})))
+		wantStatusEverywhere(t, c, s, statusByQueue{"hot": concurrency.QueueNoWorker, "nacked": concurrency.QueueOK, "retried": concurrency.QueueOK})
+
+		// The client places this push itself, at the revision of a shard that has been idle.
+		time.Sleep(10 * time.Minute)
+		placed := s.Queue("placed")
+		_, err := concurrency.JobTxn{
+			Txn:      client.Txn{Then: []client.Op{client.OpGet(concurrency.QueuePrefix("placed") + "t/")}},
+			ThenJobs: []concurrency.JobOp{placed.PushJobOp("name", nil /* value */)},
+		}.Commit(ctx, s.Client())
+		noError(t, err)
+		wantQueueStatus(t, placed, concurrency.QueueOK)
+	})
+}
