@@ -20,6 +20,7 @@ func TestShardConfig(t *testing.T) {
 		"BootstrapVeto":     "depends on the ports that the server has opened",
 		"CheckStoredAccess": "a method of the node",
 		"ShrinkLimits":      "taken from the context of Open",
+		"FixedSlots":        "taken from the context of Open",
 		"Meter":             "shared with the memory budget by the server",
 	}
 

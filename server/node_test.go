@@ -375,6 +375,7 @@ func openNode(t *testing.T, cfg server.Config) *server.Node {
 func singleNodeConfig(dir string) server.Config {
 	return server.Config{
 		DataDir:      dir,
+		Shards:       server.DefaultShards,
 		ListenClient: "127.0.0.1:0",
 		ListenPeer:   "127.0.0.1:0",
 		ListenHTTP:   "127.0.0.1:0",
@@ -421,7 +422,7 @@ func TestRejectedStarts(t *testing.T) {
 		{"foreign directory", func(c *server.Config) { c.DataDir = foreign }, shard.ErrForeignDir, []string{"thesis.txt"}},
 		{"corrupt directory", func(c *server.Config) { c.DataDir = corrupt }, shard.ErrCorruptDir, []string{"node.json"}},
 		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = initialized, "n9" }, shard.ErrForeignDir, []string{"n9"}},
-		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "created with 1"}},
+		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "created with 4"}},
 		{"directory is a file", func(c *server.Config) { c.DataDir = filepath.Join(foreign, "thesis.txt") }, nil, []string{"thesis.txt"}},
 	} {
 		cfg := singleNodeConfig(filepath.Join(dir, "fresh"))

@@ -96,6 +96,9 @@ var flagCases = []flagCase{
 	{deadJobs, "queue dead list @", []string{"--limit 1", "--token x"}, nil},
 	{deadJobs, "queue dead retry @", []string{"--all"}, jobProbe},
 	{deadJobs, "queue dead drop @", []string{"--all"}, jobProbe},
+	{deadJobs, "queue dead retry @ --all", []string{"--up-to-revision 1"}, jobProbe},
+	{deadJobs, "queue dead drop @ --all", []string{"--up-to-revision 1"}, jobProbe},
+	{oneJob, "queue cancel @ --name job", []string{"--up-to-revision 1"}, jobProbe},
 
 	{[]string{"lease grant 1h"}, "lease keep-alive $1 -o table", []string{"--once"}, nil},
 	{[]string{"lease grant 1h", "lease grant 1h"}, "lease list --limit 1 -o json", []string{"--limit 2", "--token x"}, nil},

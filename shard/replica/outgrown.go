@@ -61,6 +61,6 @@ func (b *busyStreak) add(now loadCounts) {
 
 	b.windows++
 	if b.windows >= steadyWindows {
-		b.steady = &peerpb.SteadyLoad{MultiSlotPercent: uint32(100 * (now.multiSlot - before.multiSlot) / max(requests, 1))}
+		b.steady = &peerpb.SteadyLoad{MultiSlotPercent: uint32(min(100*(now.multiSlot-before.multiSlot)/max(requests, 1), 100))}
 	}
 }

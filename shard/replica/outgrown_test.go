@@ -48,13 +48,15 @@ func TestBusyStreak(t *testing.T) {
 }
 
 // TestMultiSlotTxns: a transaction counts as one that a split would spread if its writes or compares are in several slots.
+// So do the reads that it validates.
 func TestMultiSlotTxns(t *testing.T) {
 	put := func(key string) *logpb.Write {
 		return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: []byte(key)}}}
 	}
 	for want, txns := range [][]*logpb.Txn{
 		{{}, {Then: []*logpb.Write{put("a")}, Compares: []*logpb.Compare{{Key: []byte("a")}}}, {Then: []*logpb.Write{put("{t}/a"), put("{t}/b")}}},
-		{{Then: []*logpb.Write{put("a"), put("b")}}, {Then: []*logpb.Write{put("a")}, Compares: []*logpb.Compare{{Key: []byte("b")}}}},
+		{{Then: []*logpb.Write{put("a"), put("b")}}},
+		{{Then: []*logpb.Write{put("a")}, Compares: []*logpb.Compare{{Key: []byte("b")}}}},
 	} {
 		for _, txn := range txns {
 			var load slotLoad

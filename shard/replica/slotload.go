@@ -39,7 +39,7 @@ const (
 type slotLoad struct {
 	total     atomic.Uint64
 	commands  atomic.Uint64 // the part of total that is not reads
-	multiSlot atomic.Uint64 // the commands with keys in several slots, while slots is set
+	multiSlot atomic.Uint64 // the commands with keys in several slots and their reads, while slots is set
 	slots     atomic.Pointer[slotCounters]
 	wantedTag atomic.Uint32          // 1 + the slot whose tag should be captured, or 0 for none
 	tag       atomic.Pointer[[]byte] // the tag, once a key of that slot was counted
@@ -118,7 +118,7 @@ func (l *slotLoad) countTxn(counters *slotCounters, txn *logpb.Txn) {
 	case home == slot.Count:
 		counters[slot.Count].Add(1)
 	case isMultiSlot || slices.ContainsFunc(txn.Compares, isElsewhere):
-		l.multiSlot.Add(1)
+		l.multiSlot.Add(1 + uint64(len(txn.Compares))) // a compare usually validates an earlier read
 	}
 }
 
