@@ -66,7 +66,7 @@ var recordedMetrics = []recordedMetric{
 	{
 		name:        "seconds",
 		kind:        kindBuckets,
-		upperBounds: doublingBounds(50e-6, 18),
+		upperBounds: doublingBounds(200e-6, 16),
 		series: []series{
 			{requestMetric, "method", []string{"Batch", "Get", "Range", "History", "Put", "Delete", "DeleteRange", "Txn"}},
 		},
