@@ -300,12 +300,6 @@ func (w *Queues) failf(format string, args ...any) {
 	}
 }
 
-func (w *Queues) setErr(err error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.failf("%w", err)
-}
-
 // checkConsumers is how many messages Check takes at a time, because each takes several round trips.
 const checkConsumers = 8
 
