@@ -96,6 +96,7 @@ class TestOutages(Case):
         def reports(cause: str) -> list[str]:
             return sorted(r.getMessage().partition(":")[0] for r in logs.records if cause in r.getMessage())
 
+        events: list[object] = []
         subjects = [f"queue '{name}{n}'" for n in "123"]
         subjects = sorted([*subjects, f"lock '{name}'", f"observer of lock '{name}'", f"watch of '{name}'"])
         with self.assertLogs("kvd") as logs, ThreadPoolExecutor(6) as threads:
@@ -105,8 +106,11 @@ class TestOutages(Case):
                 threads.submit(client.pop, name + "3", math.inf)
                 threads.submit(client.lock, name, 600, math.inf)
                 threads.submit(lambda: list(client.observe(name)))
-                threads.submit(lambda: list(client.watch(name)))
-                until(lambda: self.proxy.count("/v1/") >= 8)
+                threads.submit(lambda: events.extend(client.watch(name)))
+                # Only a wait that has started outlasts an outage.
+                until(lambda: self.proxy.count("wait=") >= 5 and self.proxy.count("/v1/watch"))
+                self.client.put(name, "x")
+                until(lambda: events)
 
                 self.proxy.stop_listening()
                 self.proxy.disconnect()
