@@ -182,10 +182,7 @@ func TestRollWhileGathering(t *testing.T) {
 	})
 	roll(released)
 	setPaused(false)
-	if err := check.AwaitNoMoves(t.Context(), cl); err != nil {
-		t.Fatal(err)
-	}
-	t.Logf("the latest release has finished the move: %t", !isApart())
+	awaitGathered()
 
 	nextPair()
 	roll("")
