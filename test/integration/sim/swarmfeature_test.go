@@ -218,8 +218,9 @@ func dealFeatures(runs int) [][]string {
 	hands := make([][]string, runs)
 	hands[runs-1] = []string{noFaults}
 	hands[0] = []string{leaseLimits} // it excludes many workloads, so no hand would accept it later
+	hands[1] = withNeeds(keyFlood)   // and this one excludes all moves of slots
 	for i, name := range featureNames() {
-		for offset := 0; offset < runs && name != noFaults && name != leaseLimits; offset++ {
+		for offset := 0; offset < runs && name != noFaults && name != leaseLimits && name != keyFlood; offset++ {
 			hand := &hands[(i+offset)%runs]
 			if extended := slices.Concat(*hand, withNeeds(name)); compatible(extended) {
 				*hand = extended

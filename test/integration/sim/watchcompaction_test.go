@@ -131,8 +131,11 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 
 // TestIdleWatchMovesToCompactedShard: a watch follows its key from an idle shard to one whose history begins after the idle
 // shard's last write. The watch has missed nothing, so it must continue.
+//
+// The last report goes as far as the source's dispatcher has read. Syncs take time here, or the whole move could pass before
+// that goroutine runs.
 func TestIdleWatchMovesToCompactedShard(t *testing.T) {
-	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1, SyncDelay: time.Millisecond}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		// A new shard holds its history, so the compaction affects only shard 1.
 		_, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false)
 		noError(t, err)
