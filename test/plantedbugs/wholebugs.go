@@ -12,8 +12,8 @@ var wholeBugs = []bug{
 			  read := rangeOptions{limit: 1, keysOnly: true}`}}},
 	{"backup-starts-at-seen-revision", "A backup misses a write that another client has made on a shard whose clock is ahead.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBackupCoversAcknowledgedWrites$", wantMessage: "want between"}, []edit{{"client", `
-			+ if BUG { present = max(c.cluster.Revision(), 1) }
-			  read := rangeOptions{limit: 1, keysOnly: true}`}}},
+			  func (c *Client) tryClosePresent(ctx context.Context, sp span, awaitsShards bool) (present uint64, err error) {
+			+ if BUG { return max(c.cluster.Revision(), 1), nil }`}}},
 	{"rejection-forgotten", "A transaction commits its other writes if its function ignores a rejected one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestRejectedCallFailsTransaction$", wantMessage: "Put: TTL: got 2 committed keys"}, []edit{{"client", `
 			- if err == nil && tx.rejection != nil {
