@@ -57,7 +57,7 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 		total = min(total, logTotal)
 	}
 
-	// The count is that of the bootstrap plan, also after a split, or on a node that joins a cluster with several shards.
+	// The count comes from the bootstrap plan, also after a split, or on a node that joins a cluster with several shards.
 	if cfg.AutoShards {
 		shards = max(shards, shardsAfterSplit)
 	}

@@ -36,7 +36,7 @@ func (l revisionLimit) excludes(modRevision uint64) bool {
 
 func (l revisionLimit) check(q *Queue) error {
 	if l.upTo != nil && *l.upTo == 0 {
-		return fmt.Errorf("queue %q: %w: the revision to stop at is 0: pass that of a depth or a list", q.name, client.ErrInvalid)
+		return fmt.Errorf("queue %q: %w: the revision to stop at is 0: pass a depth's or a list's revision", q.name, client.ErrInvalid)
 	}
 	return nil
 }

@@ -58,7 +58,7 @@ func OnError(report func(Message, error)) WorkOption {
 // If the job has a name, no other run of that name starts before the handler has returned, or has had a visibility timeout to do so.
 //
 // When ctx ends, Work takes no more jobs, and releases those that fail from then on. After the Grace, it releases the rest, and returns nil
-// without waiting for their handlers, apart from 3 s for those of named jobs. If the queue comes from a session, Session.Close has the
+// without waiting for their handlers, apart from 3 s for named jobs' handlers. If the queue comes from a session, Session.Close has the
 // same effect without a grace, and Work then returns ErrSessionClosed.
 //
 // Work outlasts outages. It stops in the same way, and returns the error, only if a retry cannot help, as after client.ErrInvalid,

@@ -11,7 +11,7 @@ import "time"
 //     A job that has lost all its attempts to one poison job reaches its last attempt no earlier than that job, so it survives.
 //   - Suspects precede all other jobs. Once they have followed each other for a visibility timeout, the worker postpones them too.
 
-// isolation is the state of these rules. Its times are those of hostClock.
+// isolation is the state of these rules. Its times come from hostClock.
 type isolation struct {
 	isPaused  bool      // the worker pops only once it is quiet
 	resumedAt time.Time // when the last pause ended

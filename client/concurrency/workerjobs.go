@@ -15,7 +15,7 @@ import (
 
 var errHandlerExited = errors.New("the handler panicked, or exited its goroutine")
 
-// heldJob is a delivery that a worker has received. Its times are those of hostClock.
+// heldJob is a delivery that a worker has received. Its times come from hostClock.
 type heldJob struct {
 	Message
 	cancel    context.CancelCauseFunc // of its handler

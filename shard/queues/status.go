@@ -32,7 +32,7 @@ type Health struct {
 	NoWorkerSince time.Time     // only with StatusNoWorker
 	FailingFor    time.Duration // from the first to the latest failure; only with StatusFailing
 
-	// LastError is that of a job that will be retried. In a failing queue, it can also be the reason of a dead letter.
+	// LastError comes from a job that will be retried. In a failing queue, it can also be the reason of a dead letter.
 	LastError queue.Failure
 	FailedAt  time.Time // zero if there is no such error
 }

@@ -1126,7 +1126,7 @@ components:
         looked: {type: integer, format: int64, description: "The messages that the request has examined, with contains"}
         looked_bytes: {type: integer, format: int64, description: Their size}
         next_token: {type: string, description: Set if there are more messages}
-        revision: {type: integer, format: int64, description: "As up_to_revision, that of the first page limits a bulk operation to what the list shows"}
+        revision: {type: integer, format: int64, description: "As up_to_revision, the first page's revision limits a bulk operation to what the list shows"}
         more: {type: boolean}
     Pushed: {type: object, required: [pushed], properties: {pushed: {type: integer, format: int64}, push_id: {type: string, description: Identifies the message until it is deleted. Not set in a transaction}, found: {$ref: "#/components/schemas/JobState"}}}
     JobState: {type: string, enum: [none, pending, taken], description: "A pending job is waiting, delayed, or past its visibility timeout"}
