@@ -26,7 +26,7 @@ type Policy struct {
 	// cluster certificate can join or, without TLS, any node that can reach the others.
 	AskToJoin bool
 	// AutoShards makes the cluster add shards when more would help. It is enabled in new clusters that were
-	// started without --shards. Reducing the number of shards below the number of nodes disables it.
+	// started without --shards. Reducing the number of shards below the number of nodes, or to one, disables it.
 	AutoShards bool
 }
 
