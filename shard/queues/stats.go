@@ -73,6 +73,7 @@ func (qs *Queues) ReadStats(ctx context.Context) (stats []Stats, untracked queue
 	for prefix, oldestTaken := range behind {
 		s := Stats{Prefix: prefix, Counts: queue.Counts(tally.Groups[string(prefix)])}
 		s.readTimes(read, oldestTaken, now)
+		// Only reads can fail, and read has recorded the error.
 		s.Health, _ = qs.diagnose(&symptoms{prefix: prefix, read: read, now: now, paused: !s.PausedSince.IsZero(), waitingSince: s.WaitingSince})
 		stats = append(stats, s)
 	}
