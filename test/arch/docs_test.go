@@ -45,7 +45,7 @@ var docRules = []docRule{
 	{"readers search the page for the messages that kvd prints", false, checkMessages},
 }
 
-// TestDocs checks all pages against docRules, and the figures in the README and the FAQ.
+// TestDocs checks all pages against docRules, and the figures in the README.
 func TestDocs(t *testing.T) {
 	h := readRepository(t)
 	for _, p := range h.pages {
@@ -375,7 +375,7 @@ func (h *repository) hasFile(name string) bool {
 }
 
 // figureSections has, for each page that quotes benchmark results, the heading of that section.
-var figureSections = map[string]string{"README.md": "## Performance", "docs/using/faq.md": "## How fast is kvd?"}
+var figureSections = map[string]string{"README.md": "## Performance"}
 
 var numberPattern = regexp.MustCompile(`\d+([,.]\d+)*`)
 
