@@ -203,10 +203,12 @@ func startPairs(s *swarm) {
 		s.t.Fatal(err)
 	}
 
+	// A default cluster has only one shard yet, and takes the spare tag. Its split may then separate the two.
+	tags := append(slices.Sorted(maps.Values(check.KeyPerShard(m, "tag"))), "spare")
 	pairs := &workload.Pairs{
 		Recorder:    &s.recorder,
 		Bursts:      s.shared.registers,
-		Tags:        [2]string(slices.Sorted(maps.Values(check.KeyPerShard(m, "tag")))),
+		Tags:        [2]string(tags),
 		PerClient:   2,
 		CallTimeout: s.callTimeout(),
 	}
