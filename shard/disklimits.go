@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"math"
 	"path/filepath"
 
 	"github.com/kvd-io/kvd/shard/raftlog"
@@ -14,6 +15,7 @@ import (
 type diskLimits struct {
 	retention             Retention
 	allSlotsLogBytes      int64 // see consensus.LogRetention
+	totalLogBytes         int64 // what the shards of the node may retain together
 	memtableBytes         int64
 	uncheckpointedBytes   int64
 	memoryBytes           int64 // uncheckpointedBytes before scaling
@@ -41,6 +43,7 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 	memoryBytes := cmp.Or(cfg.UncheckpointedBytes, cfg.DefaultUncheckpointedBytes, store.DefaultNodeBytes)
 	limits := diskLimits{
 		retention:           cfg.Retention,
+		totalLogBytes:       math.MaxInt64,
 		memtableBytes:       cfg.MemtableBytes,
 		uncheckpointedBytes: memoryBytes,
 		memoryBytes:         memoryBytes,
@@ -57,13 +60,14 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 		total = min(total, logTotal)
 	}
 
-	// The count comes from the bootstrap plan, also after a split, or on a node that joins a cluster with several shards.
+	// The count comes from the bootstrap plan, and sizes the segments of the logs. Only maxLogBytes follows later changes.
 	if cfg.AutoShards {
 		shards = max(shards, shardsAfterSplit)
 	}
 
 	share := total / logDiskDivisor
-	if logBytes := max(share/int64(shards), minLogBytes); logBytes < limits.retention.LogBytes {
+	limits.totalLogBytes = share
+	if logBytes := limits.logBytesOfEach(shards); logBytes < limits.retention.LogBytes {
 		limits.retention.LogBytes = logBytes
 		limits.retention.LogMinEntries = min(limits.retention.LogMinEntries, minLogEntries)
 		limits.minFileBytesToRewrite = logBytes
@@ -78,4 +82,18 @@ func diskLimitsFor(cfg Config, shards int) diskLimits {
 		limits.memtableBytes = share / 2
 	}
 	return limits
+}
+
+// logBytesOfEach returns how much log each of a number of shards may retain.
+func (l *diskLimits) logBytesOfEach(shards int) int64 {
+	return max(l.totalLogBytes/int64(max(shards, 1)), minLogBytes)
+}
+
+// maxLogBytes is logBytesOfEach for the data shards that the node stores now. A cluster keeps its shards when it loses nodes.
+func (n *Node) maxLogBytes() int64 {
+	shards := len(n.Replicas())
+	if _, ok := n.Replica(MetaShard); ok {
+		shards--
+	}
+	return n.diskLimits.logBytesOfEach(shards)
 }

@@ -59,3 +59,13 @@ func TestLogsFitTheDiskAfterSplit(t *testing.T) {
 		t.Errorf("four shards retain %d MiB of log, want at most %d", got>>20, want>>20)
 	}
 }
+
+// TestLogsFitTheDiskWithManyShards: a default cluster that has grown and shrunk again has more shards per node than any plan says.
+func TestLogsFitTheDiskWithManyShards(t *testing.T) {
+	const disk, shards = 2 << 30, 9
+	cfg := Config{FS: diskOf{vfs.OS, disk}, Retention: DefaultRetention, AutoShards: true}
+	limits := diskLimitsFor(cfg, 1)
+	if got, want := limits.logBytesOfEach(shards), int64(disk/logDiskDivisor/shards); got != want {
+		t.Errorf("each shard may retain %d MiB of log, want %d", got>>20, want>>20)
+	}
+}

@@ -90,6 +90,9 @@ func (g *Group) trimOnce() error {
 // retainedBytes returns how much log the shard retains with the slots that it owns now.
 func (g *Group) retainedBytes() int64 {
 	keep := g.cfg.Retention
+	if keep.MaxBytes != nil {
+		keep.Bytes = min(keep.Bytes, keep.MaxBytes())
+	}
 	owned := g.cfg.Store.State().Slots
 	if owned == nil {
 		return keep.Bytes

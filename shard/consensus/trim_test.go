@@ -114,4 +114,9 @@ func TestRetainedBytes(t *testing.T) {
 			t.Errorf("one of %d shards: got %d bytes, want %d", c.shards, got, c.want)
 		}
 	}
+
+	g.cfg.Retention.MaxBytes = func() int64 { return 20 }
+	if got := g.retainedBytes(); got != 20 {
+		t.Errorf("on a disk with many shards: got %d bytes, want 20", got)
+	}
 }

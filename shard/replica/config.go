@@ -30,6 +30,7 @@ type Config struct {
 	Budget                *store.MemoryBudget
 	Retention             Retention
 	AllSlotsLogBytes      int64          // see consensus.LogRetention
+	MaxLogBytes           func() int64   // see consensus.LogRetention.MaxBytes
 	MinFileBytesToRewrite int64          // see store.Config; 0 selects the store's default
 	ShrinkLimits          shrink.Divisor // for tests
 	FixedSlots            bool           // for tests: report no contention
