@@ -30,6 +30,9 @@ type DeliveryEnd struct {
 	ID       string
 	Revision uint64
 	Result   DeliveryResult
+	// Placeholder is the ID under which a release has stored the message as an expired delivery. No consumer has that, so its end is
+	// no failure.
+	Placeholder string
 }
 
 // noteDeletedDelivery records the deletion of a key for Config.OnDeliveriesEnded, if it is a taken message.
@@ -71,6 +74,9 @@ func (r *applier) noteReturnedDelivery(revision uint64, key, value []byte) {
 		end.Result = DeliveryDied
 	case isRequeued, isRedelivered && attempt > 1:
 		end.Result = DeliveryFailed
+	case state == queue.StateTaken && m.Attempts < attempt:
+		end.Result = DeliveryReturned
+		end.Placeholder = m.ID
 	default:
 		end.Result = DeliveryReturned
 	}

@@ -19,6 +19,8 @@ const (
 	// A generation of the activity ends at this age or size, and the one before it is then dropped. A queue takes about 200 bytes.
 	generationLength    = time.Hour
 	maxGenerationQueues = 16_384
+	// maxPlaceholders limits activity.placeholders, each of which takes about 100 bytes.
+	maxPlaceholders = 16_384
 	// arrivalGrace is how long the workers of a queue have to show up after its slot has arrived.
 	arrivalGrace = 10 * time.Second
 )
@@ -46,6 +48,8 @@ type activity struct {
 	currentSince      uint64
 	// forgottenAt is when the last generation ended that was dropped for lack of space. Any unknown queue may have been in it.
 	forgottenAt uint64
+	// placeholders has each fsm.DeliveryEnd.Placeholder that still exists. To the state machine, its take looks like that of a timeout.
+	placeholders map[string]bool
 
 	slots    *slot.Set
 	arrivals []arrival
@@ -85,6 +89,19 @@ func (a *activity) noteEnd(prefix queue.Prefix, at uint64) *recentDeliveries {
 	return d
 }
 
+// notePlaceholders records the placeholder that the end of a delivery has left, and reports whether that delivery was one itself.
+func (a *activity) notePlaceholders(end *fsm.DeliveryEnd) (wasPlaceholder bool) {
+	wasPlaceholder = a.placeholders[end.ID]
+	delete(a.placeholders, end.ID)
+	if end.Placeholder != "" {
+		if a.placeholders == nil || len(a.placeholders) == maxPlaceholders {
+			a.placeholders = make(map[string]bool)
+		}
+		a.placeholders[end.Placeholder] = true
+	}
+	return wasPlaceholder
+}
+
 // hasJustArrived reports whether the shard has received the slot of a queue within arrivalGrace.
 func (a *activity) hasJustArrived(prefix queue.Prefix, now time.Time) bool {
 	s, _ := prefix.Slot()
@@ -113,11 +130,14 @@ func (qs *Queues) OnDeliveriesEnded(ends []fsm.DeliveryEnd) {
 
 	for _, end := range ends {
 		d := qs.activity.noteEnd(end.Prefix, end.Revision)
+		wasPlaceholder := qs.activity.notePlaceholders(&end)
 		switch end.Result {
 		case fsm.DeliveryDone:
 			*d = recentDeliveries{endedAt: d.endedAt, succeededAt: end.Revision}
 		case fsm.DeliveryFailed:
-			d.noteFailure(end.Revision, end.Prefix.LastErrorKey(end.ID))
+			if !wasPlaceholder {
+				d.noteFailure(end.Revision, end.Prefix.LastErrorKey(end.ID))
+			}
 		case fsm.DeliveryDied:
 			d.noteFailure(end.Revision, end.Prefix.Key(queue.Reasons, queue.PositionOf(end.ID)))
 		}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/revision"
 )
@@ -24,6 +25,13 @@ func TestActivityIsBounded(t *testing.T) {
 		if got := a.of(queue.PrefixOf(fmt.Sprint(i))).endedAt; got < first+uint64(i) {
 			t.Fatalf("queue %d: got the last delivery at %d, want at least %d", i, got, first+uint64(i))
 		}
+	}
+
+	for i := range 3 * maxPlaceholders {
+		a.notePlaceholders(&fsm.DeliveryEnd{Placeholder: fmt.Sprint(i)})
+	}
+	if got := len(a.placeholders); got > maxPlaceholders {
+		t.Errorf("it remembers %d placeholders, want at most %d", got, maxPlaceholders)
 	}
 
 	// Only the queues that remain in use outlast two generations.

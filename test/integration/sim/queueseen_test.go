@@ -125,6 +125,16 @@ func TestSeenLimitIsNeverIgnored(t *testing.T) {
 				t.Errorf("%s: got %v, want ErrInvalid", call, err)
 			}
 		}
+		for call, err := range map[string]error{
+			"DropDeadLetters":  errorOf(q.DropDeadLetters(ctx, concurrency.DeadSet{IDs: []string{id}, UpToRevision: new(uint64)})),
+			"RetryDeadLetters": errorOf(q.RetryDeadLetters(ctx, concurrency.DeadSet{All: true, UpToRevision: new(uint64)})),
+			"Cancel":           q.Cancel(ctx, id, concurrency.CancelUpTo(0)),
+			"CancelMany":       errorOf(q.CancelMany(ctx, []string{id}, concurrency.CancelUpTo(0))),
+		} {
+			if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "the revision to stop at is 0") {
+				t.Errorf("%s: got %v, want ErrInvalid for the revision 0", call, err)
+			}
+		}
 		wantQueueDepth(t, q, concurrency.Depth{Waiting: 1, Dead: 1})
 	})
 }

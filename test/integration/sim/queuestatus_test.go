@@ -133,7 +133,7 @@ func TestQueueSaysWhyItIsLate(t *testing.T) {
 			}
 			series := scrapeQueues(t, c, "" /* token */)
 			for name, least := range map[string]float64{
-				`last_error{prefix="card declined",queue="failing"}`: 1, `failing_seconds{queue="failing"}`: 60, `no_worker_seconds{queue="crashed"}`: 60,
+				`last_error{error="card declined",queue="failing"}`: 1, `failing_seconds{queue="failing"}`: 60, `no_worker_seconds{queue="crashed"}`: 60,
 			} {
 				if series[name] < least {
 					t.Errorf("%s is %v, want at least %v", name, series[name], least)
@@ -219,6 +219,28 @@ func TestFailuresWithoutRecords(t *testing.T) {
 	})
 }
 
+// TestPostponedSuspectIsNoFailure: the timeout of a suspect counts once, however often workers give it back.
+func TestPostponedSuspectIsNoFailure(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs", concurrency.Visibility(time.Second))
+		enqueueJob(t, q, "job")
+		m := popJob(t, q, "job")
+		for range 2 { // only the second timeout is a failure
+			m = popJob(t, q, "job")
+		}
+		for _, delay := range []time.Duration{0, 0, time.Second, time.Second} {
+			settleAll(t, q, []concurrency.Message{m}, concurrency.Outcome{Action: concurrency.ActionRelease, Alone: true, Delay: delay})
+			m = popJob(t, q, "job")
+			wantQueueStatus(t, q, concurrency.QueueOK)
+		}
+
+		for _, want := range []concurrency.QueueStatus{concurrency.QueueOK, concurrency.QueueFailing} {
+			popJob(t, q, "job")
+			wantQueueStatus(t, q, want)
+		}
+	})
+}
+
 // TestAckInTransactionEndsFailures: an ack counts as a success on any route, also across shards, and if the job pushes its successor.
 func TestAckInTransactionEndsFailures(t *testing.T) {
 	withQueueConfig(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
@@ -274,7 +296,7 @@ func TestLateQueuesAmongMany(t *testing.T) {
 		admin := c.EnableAccessControl(ctx)
 		for i, prefix := range []string{"queue/{failing}/t/", "queue/{failing}/"} {
 			series = scrapeQueues(t, c, tokenWithGrants(t, admin, fmt.Sprint("scraper", i), client.Permission{Kind: "read", Prefix: prefix}))
-			if got := series[`last_error{prefix="secret",queue="failing"}`]; got != float64(i) || series[`status{queue="failing",status="failing"}`] != 1 {
+			if got := series[`last_error{error="secret",queue="failing"}`]; got != float64(i) || series[`status{queue="failing",status="failing"}`] != 1 {
 				t.Errorf("with %s, got %v, want the status, and the error only with the dead letters", prefix, series)
 			}
 		}

@@ -63,9 +63,19 @@ type bulkResult struct {
 	json     any
 	doneText string
 	count    int
-	left     []string // the IDs that it has left alone, because of errLeft
-	errLeft  error
+	errLeft  error // nil unless it has left messages alone; see leftError
 	errNone  error // the error if it has found no message
+}
+
+// leftError returns the error for the IDs that an operation has left alone because of cause, or nil if there are none.
+func leftError(ids []string, cause error) error {
+	switch len(ids) {
+	case 0:
+		return nil
+	case 1:
+		return fmt.Errorf("%s: %w", ids[0], cause)
+	}
+	return fmt.Errorf("%s and %d more, which -o json lists: %w", ids[0], len(ids)-1, cause)
 }
 
 // report prints the result, and returns the command's error. err is that of the operation, which is not atomic.
@@ -80,13 +90,8 @@ func (r *bulkResult) report(a *cli.App, err error) error {
 	if err := a.PrintRow(r.json, []string{"COUNT"}, []any{r.count}, fmt.Sprint(r.doneText, " ", r.count)); err != nil {
 		return err
 	}
-	switch {
-	case len(r.left) > 1:
-		return fmt.Errorf("%s and %d more, which -o json lists: %w", r.left[0], len(r.left)-1, r.errLeft)
-	case len(r.left) == 1:
-		return fmt.Errorf("%s: %w", r.left[0], r.errLeft)
-	case r.count == 0:
+	if r.errLeft == nil && r.count == 0 {
 		return r.errNone
 	}
-	return nil
+	return r.errLeft
 }

@@ -69,8 +69,7 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 					json:     jsonapi.NewEndedDeadLetters(res),
 					doneText: doneText,
 					count:    res.Count,
-					left:     res.NameInUse,
-					errLeft:  concurrency.ErrNameInUse,
+					errLeft:  leftError(res.NameInUse, concurrency.ErrNameInUse),
 					errNone:  errNoDeadLetter,
 				}
 				return out.report(a, err)

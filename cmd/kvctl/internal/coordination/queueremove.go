@@ -2,6 +2,7 @@ package coordination
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -62,13 +63,8 @@ func newQueueCancel(a *cli.App) *cobra.Command {
 					json:     canceled,
 					doneText: "canceled",
 					count:    res.Canceled,
-					left:     res.InFlight,
-					errLeft:  concurrency.ErrInFlight,
+					errLeft:  errors.Join(leftError(res.InFlight, concurrency.ErrInFlight), leftError(res.Changed, concurrency.ErrChanged)),
 					errNone:  concurrency.ErrNoMessage,
-				}
-				if len(res.Changed) > 0 {
-					out.left = res.Changed
-					out.errLeft = concurrency.ErrChanged
 				}
 				return out.report(a, err)
 			})
