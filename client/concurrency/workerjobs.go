@@ -25,6 +25,9 @@ type heldJob struct {
 	outcome   Outcome   // set once it is decided
 	gone      bool      // it is known to be missing, so it needs no further request
 	isResent  bool      // a failed settle may have applied its outcome
+
+	isRenewing bool // a renewal is in flight
+	hasStalled bool // its last batch has; see lane
 	presence
 }
 

@@ -2,31 +2,40 @@ package concurrency
 
 import (
 	"context"
+	"math"
 	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// A settle is one transaction, which waits while a prepared transaction locks any of its deliveries. A handler's own ack can stay in
-// doubt for as long as another shard is unavailable. So a worker has two lanes: once a handler has tried to settle its job, the job's
-// renewals and outcome take the second, and occupy no slot.
+// A settle is one transaction, which waits while a prepared transaction locks any of its deliveries. That can stay in doubt for as long as
+// another shard is unavailable. So a worker has two lanes. The first sends one batch at a time. In the second, each job has requests of its
+// own, and occupies no slot. A job takes it once its handler has tried to settle it, or after its batch has stalled: a worker cannot
+// tell which job another client has locked.
 
-// lane has one settle in flight.
+const (
+	// stallTimeout is how long a worker waits for a settle of the first lane. It exceeds an election.
+	stallTimeout = 2 * time.Second
+	// maxSingleSettles limits the requests of the second lane, which all jobs take in an outage.
+	maxSingleSettles = 16
+)
+
+// lane has the settles of some of a worker's jobs.
 type lane struct {
 	unsent      []*heldJob // the jobs whose outcome has to be sent
 	renewalsDue bool
 
-	isSending        bool
+	requests         int  // in flight
 	outcomesInFlight int  // apart from renewals
 	hasFailed        bool // the last settle
 }
 
-func (l *lane) isBusy() bool      { return l.isSending || len(l.unsent) > 0 }
+func (l *lane) isBusy() bool      { return l.requests > 0 || len(l.unsent) > 0 }
 func (l *lane) hasOutcomes() bool { return l.outcomesInFlight > 0 || len(l.unsent) > 0 }
 
 func (w *worker) laneOf(job *heldJob) *lane {
-	if job.mayBeGone.Load() {
+	if job.mayBeGone.Load() || job.hasStalled {
 		return &w.inDoubt
 	}
 	return &w.main
@@ -43,76 +52,105 @@ func (w *worker) enqueue(job *heldJob) {
 
 // settle sends the outcomes of a lane, and its renewals that are due.
 func (w *worker) settle(l *lane) {
-	if l.isSending {
-		return
+	maxRequests, maxJobs := 1, math.MaxInt
+	if l == &w.inDoubt {
+		maxRequests, maxJobs = maxSingleSettles, 1
 	}
-	if len(l.unsent) == 0 && !l.renewalsDue {
-		l.hasFailed = false
-		return
+	for l.requests < maxRequests {
+		renewing := w.takeDueRenewals(l, maxJobs)
+		finished := l.unsent[:min(len(l.unsent), maxJobs-len(renewing))]
+		if len(finished)+len(renewing) == 0 {
+			l.hasFailed = false
+			return
+		}
+		l.unsent = slices.Clone(l.unsent[len(finished):])
+		w.send(l, finished, renewing)
 	}
+}
 
-	sentAt := w.queue.shared.now()
-	jobs := l.unsent
-	outcomes := make([]Outcome, 0, len(jobs))
-	for _, job := range jobs {
-		outcomes = append(outcomes, job.outcome)
+// takeDueRenewals returns up to limit jobs of a lane that the caller must renew.
+func (w *worker) takeDueRenewals(l *lane, limit int) (due []*heldJob) {
+	if !l.renewalsDue {
+		return nil
 	}
-	if l.renewalsDue {
-		l.renewalsDue = false
-		for job := range w.held {
-			if sentAt.Sub(job.renewedAt) >= w.queue.visibility/renewalsPerTTL && !job.gone && w.laneOf(job) == l {
-				jobs = append(jobs, job)
-				outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
-			}
+	now := w.queue.shared.now()
+	for job := range w.held {
+		if len(due) == limit {
+			return due
+		}
+		if now.Sub(job.renewedAt) >= w.queue.visibility/renewalsPerTTL && !job.gone && !job.isRenewing && w.laneOf(job) == l {
+			job.isRenewing = true
+			due = append(due, job)
 		}
 	}
-	if len(jobs) == 0 {
-		l.hasFailed = false
-		return
+	l.renewalsDue = false
+	return due
+}
+
+// send starts one settle.
+func (w *worker) send(l *lane, finished, renewing []*heldJob) {
+	jobs := slices.Concat(finished, renewing)
+	outcomes := make([]Outcome, 0, len(jobs))
+	for _, job := range finished {
+		outcomes = append(outcomes, job.outcome)
+	}
+	for _, job := range renewing {
+		outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
 	}
 
-	l.isSending = true
-	l.outcomesInFlight = len(l.unsent)
-	l.unsent = nil
+	sentAt, mayStall := w.queue.shared.now(), l == &w.main
+	l.requests++
+	l.outcomesInFlight += len(finished)
 	w.request(func(ctx context.Context, q *Queue) func() {
+		if mayStall {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithCancel(ctx)
+			defer cancel()
+			// Unlike a deadline, this does not make the client give up early.
+			defer time.AfterFunc(stallTimeout, cancel).Stop()
+		}
 		missing, err := q.settleAlone(ctx, outcomes)
+		hasStalled := err != nil && ctx.Err() != nil
 		if err != nil && !isPermanent(err) {
 			_ = notify.Pause(ctx, min(retryPause, q.visibility/marginFraction))
 		}
+
 		return func() {
-			l.isSending = false
-			l.outcomesInFlight = 0
-			l.hasFailed = err != nil
-			if err != nil {
-				w.retry(l, jobs, outcomes, err)
-			} else {
+			l.requests--
+			l.outcomesInFlight -= len(finished)
+			l.hasFailed = err != nil && !hasStalled
+			for _, job := range renewing {
+				job.isRenewing = false
+			}
+			switch {
+			case err == nil:
 				w.confirm(jobs, outcomes, missing, sentAt)
+			case hasStalled:
+				for _, job := range jobs {
+					job.hasStalled = true
+				}
+				w.retry(finished, err)
+			case isPermanent(err):
+				w.requestFailed(err)
+			default:
+				w.requestFailed(err)
+				w.retry(finished, err)
 			}
 		}
 	})
 }
 
 // retry keeps the outcomes of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
-func (w *worker) retry(l *lane, jobs []*heldJob, outcomes []Outcome, err error) {
-	w.requestFailed(err)
-	if isPermanent(err) {
-		return
-	}
-	l.renewalsDue = true
-	for i, job := range jobs {
+func (w *worker) retry(finished []*heldJob, err error) {
+	w.main.renewalsDue = true
+	w.inDoubt.renewalsDue = true
+	for _, job := range finished {
 		// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
-		// Like an ack, a release with Alone and no delay only frees space.
-		switch sent := outcomes[i]; {
-		case sent.Action == ActionRenew:
-			continue
-		case sent.Action == ActionAck || !isRejection(err):
-		case sent.Alone:
-			job.outcome.Delay = 0
-		default:
-			continue
+		// Like an ack, a release with Alone needs no space.
+		if job.outcome.Action == ActionAck || job.outcome.Alone || !isRejection(err) {
+			job.isResent = true
+			w.enqueue(job)
 		}
-		job.isResent = true
-		w.enqueue(job)
 	}
 }
 
@@ -134,6 +172,7 @@ func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, 
 			}
 		default:
 			job.renewedAt = sentAt
+			job.hasStalled = false
 		}
 	}
 }

@@ -48,6 +48,14 @@ var workerBugs = []bug{
 		jobTest("TestWorkWithAckInDoubt", "next to a free handler"), []edit{{"client/concurrency", `
 			- return &w.inDoubt
 			+ if !BUG { return &w.inDoubt }`}}},
+	{"locked-job-stalls-worker", "Another client's transaction in doubt holds up all acks and renewals of a worker.",
+		jobTest("TestWorkWithAckInDoubt", "next to a free handler"), []edit{{"client/concurrency", `
+			- job.hasStalled = true
+			+ job.hasStalled = !BUG`}}},
+	{"full-quota-loses-delay", "A release that keeps a name taken fails together with one that a quota rejects.",
+		jobTest("TestRejectedOutcomeSparesOthers", "has lost its delay"), []edit{{"client/concurrency", `
+			+ if BUG { return queue.StateWaiting }
+			  writes, _ := s.queue.movePuts(d)`}}},
 	{"aborted-name-overlaps", "The next run of a name begins while its aborted handler is still stopping.",
 		nameRunsSwarm, []edit{{"client/concurrency", `
 			- if job.Name == "" || job.gone {

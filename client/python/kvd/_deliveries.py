@@ -9,6 +9,7 @@ from ._claims import Job
 from ._errors import Error
 from ._request import _Request
 from ._runners import _Execution
+from ._wakeups import _Flag
 
 
 @dataclass(eq=False, slots=True)
@@ -24,31 +25,46 @@ class _Delivery:
     limit: float = math.inf  # when its time limit ends
     abort_at: float = math.inf  # at its time limit, or earlier unless it is renewed
     execution: _Execution | None = None  # while its handler runs
+    is_renewing: bool = False  # a renewal is in flight
+    is_resent: bool = False  # a failed settle may have applied its outcome
     is_decided: bool = False
     outcome: Json | None = None
     send_by: float = math.inf  # until when the outcome waits for an aborted handler
 
 
-@dataclass
+@dataclass(eq=False)
 class _Settlement:
     request: _Request
     finished: list[_Delivery]
     renewing: list[_Delivery]
     sent: float
+    stalled: _Flag = field(default_factory=_Flag)  # cancels the request
     result: Sequence[str] | Error | None = None  # see _Batches.settle
 
 
 @dataclass(eq=False)
 class _Lane:
-    """Has one settle in flight."""
+    """Has the settles of some of a worker's jobs."""
 
+    max_requests: int  # in flight
+    max_jobs: int  # per request
+    stall_timeout: float = math.inf
     unsent: dict[_Delivery, None] = field(default_factory=dict)  # those with an outcome, in order
-    settlement: _Settlement | None = None  # in flight
+    settlements: list[_Settlement] = field(default_factory=list)  # in flight
     has_failed: bool = False  # the last settle
     renewal_due: float = math.inf  # no job needs a renewal earlier
 
     def has_outcomes(self) -> bool:
-        return bool(self.unsent or (self.settlement and self.settlement.finished))
+        return bool(self.unsent) or any(settlement.finished for settlement in self.settlements)
+
+    def is_full(self) -> bool:
+        return len(self.settlements) == self.max_requests
+
+    def cancel_stalled(self, now: float) -> None:
+        for settlement in self.settlements:
+            if now >= settlement.sent + self.stall_timeout:
+                settlement.stalled.set()
 
     def next_check(self) -> float:
-        return math.inf if self.settlement else self.renewal_due
+        stalls = [s.sent + self.stall_timeout for s in self.settlements if not s.stalled.is_set()]
+        return min([*stalls, math.inf if self.is_full() else self.renewal_due])

@@ -52,6 +52,10 @@ def _hidden_release(seconds: float) -> Json:
     return {**_release(is_alone=True), "delay": _duration_text("delay", seconds)}
 
 
+def _is_hidden_release(outcome: Json | None) -> bool:
+    return outcome is not None and "alone" in outcome and "delay" in outcome
+
+
 def _ungrouped(error: BaseException) -> BaseException:
     """A TaskGroup wraps even a single Snooze or GiveUp."""
     while len(members := _members(error)) == 1:

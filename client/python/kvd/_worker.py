@@ -17,7 +17,8 @@ from ._deliveries import _Delivery, _Lane, _Settlement
 from ._errors import Error
 from ._isolation import _Isolation
 from ._nodes import _log
-from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _hidden_release, _release, _RetryPolicy, _ungrouped
+from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _hidden_release, _is_hidden_release, _release
+from ._outcomes import _RetryPolicy, _ungrouped
 from ._results import _message_fields
 from ._runners import _STOP_WAIT, _Aborted, _ForeignExit, _Runner
 from ._runtime import _CLEANUP_TIMEOUT
@@ -30,6 +31,8 @@ _RENEW_ALONG_AFTER = 1 / 4  # a job joins the renewal of others, so that stagger
 _START_WITHIN = 2 / 3  # an older job is renewed before it starts
 
 _LAST_SETTLE_TIMEOUT = 5  # seconds after the grace
+_STALL_TIMEOUT = 2  # seconds for a settle of the first lane
+_MAX_SINGLE_SETTLES = 16  # requests of the second lane
 _CANCELED = (asyncio.CancelledError, _ForeignExit)  # how the end of asyncio.run shows in a request
 
 
@@ -71,9 +74,11 @@ class _Worker:
         self._occupying: set[_Delivery] = set()
         self._abort_due = math.inf  # no handler runs out of time earlier
 
-        # A settle waits while a transaction in doubt locks any of its jobs. So a job whose handler has begun its own
-        # ack changes to the second lane, where it occupies no handler.
-        self._lanes = self._main, self._in_doubt = _Lane(), _Lane()
+        # A settle waits while a transaction in doubt locks any of its jobs. So a job changes to the second lane if its
+        # handler has begun its own ack, or its batch has stalled. There it has its own requests, and needs no handler.
+        self._main = _Lane(max_requests=1, max_jobs=_MAX_BATCH, stall_timeout=_STALL_TIMEOUT)
+        self._in_doubt = _Lane(max_requests=_MAX_SINGLE_SETTLES, max_jobs=1)
+        self._lanes = self._main, self._in_doubt
         self._is_popping = False
         self._isolation = _Isolation(self._held.values(), self._main, self._visibility, retries.max_attempts)
         self._pop_due = math.inf  # when a pause for a suspect ends
@@ -95,7 +100,7 @@ class _Worker:
             self._batches.end_pops.set()
 
         self._batches.end_settles.set()
-        if any(lane.unsent or lane.settlement for lane in self._lanes):
+        if any(lane.unsent or lane.settlements for lane in self._lanes):
             _log.warning("queue %r: the last jobs could not be settled, so they may run again", self._queue)
         if self._failure and not self._is_interrupted:
             raise self._failure
@@ -112,11 +117,12 @@ class _Worker:
             self._abort_overdue(now)
         if now >= self._grace_end:
             self._end_grace(now)
+        self._main.cancel_stalled(now)
         self._start_handlers(now)
         self._pop_due = math.inf
         if not self._starting or now >= min(self._main.renewal_due, self._in_doubt.renewal_due) or self._is_stopping:
             for lane in self._lanes:
-                self._send_settle(lane, now)
+                self._send_settles(lane, now)
             self._send_pop(now)
 
         # The call cannot return while an aborted handler has its thread, so the end of the grace has to force it out.
@@ -125,7 +131,7 @@ class _Worker:
             return True
         if self._is_interrupted:
             self._exit_due = min(self._exit_due, now + _CLEANUP_TIMEOUT)
-        return (self._is_popping or any(lane.settlement for lane in self._lanes)) and now < self._exit_due
+        return (self._is_popping or any(lane.settlements for lane in self._lanes)) and now < self._exit_due
 
     def _post(self, action: Callable[[], None]) -> None:
         self._posted.append(action)
@@ -367,21 +373,25 @@ class _Worker:
 
     # Settling.
 
-    def _send_settle(self, lane: _Lane, now: float) -> None:
-        if lane.settlement:
-            return
-        renewing = self._due_renewals(lane, now) if now >= lane.renewal_due else []
-        finished = self._next_outcomes(lane, _MAX_BATCH - len(renewing))
-        if not renewing and not finished:
-            lane.has_failed = False
-            return
+    def _send_settles(self, lane: _Lane, now: float) -> None:
+        while not lane.is_full():
+            renewing = self._due_renewals(lane, now) if now >= lane.renewal_due else []
+            finished = self._next_outcomes(lane, lane.max_jobs - len(renewing))
+            if not renewing and not finished:
+                lane.has_failed = False
+                return
 
-        outcomes = [{"id": delivery.job.id, **self._renewal} for delivery in renewing]
-        for delivery in finished:
-            outcomes.append({"id": delivery.job.id, **(delivery.outcome or {})})
-            del lane.unsent[delivery]
-            self._vacate(delivery)
-        self._start_settle(lane, _Settlement(self._batches.new_settle(outcomes), finished, renewing, now))
+            outcomes = []
+            for delivery in renewing:
+                outcomes.append({"id": delivery.job.id, **self._renewal})
+                delivery.is_renewing = True
+            for delivery in finished:
+                outcomes.append({"id": delivery.job.id, **(delivery.outcome or {})})
+                del lane.unsent[delivery]
+                self._vacate(delivery)
+            settlement = _Settlement(self._batches.new_settle(outcomes), finished, renewing, now)
+            lane.settlements.append(settlement)
+            self._start_settle(lane, settlement)
 
     def _next_outcomes(self, lane: _Lane, count: int) -> list[_Delivery]:
         finished: list[_Delivery] = []
@@ -400,43 +410,56 @@ class _Worker:
                 delivery.lane = self._in_doubt
                 self._in_doubt.renewal_due = now
 
-        held = sorted((delivery for delivery in held if delivery.lane is lane), key=lambda delivery: delivery.renewed)
+        held = sorted((d for d in held if d.lane is lane and not d.is_renewing), key=lambda delivery: delivery.renewed)
         due = []
         if held and now >= held[0].renewed + self._visibility * _RENEW_AFTER:
-            due = [d for d in held[:_MAX_BATCH] if now >= d.renewed + self._visibility * _RENEW_ALONG_AFTER]
+            due = [d for d in held[:lane.max_jobs] if now >= d.renewed + self._visibility * _RENEW_ALONG_AFTER]
         lane.renewal_due = held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf
         return due
 
     def _start_settle(self, lane: _Lane, settlement: _Settlement) -> None:
         async def settle() -> None:
-            settlement.result = await self._batches.settle(settlement.request)
+            has_hidden_release = any(_is_hidden_release(delivery.outcome) for delivery in settlement.finished)
+            settlement.result = await self._batches.settle(settlement.request, settlement.stalled, has_hidden_release)
 
-        lane.settlement = settlement
         self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, lane, settlement, error)))
 
     def _end_settle(self, lane: _Lane, settlement: _Settlement, error: BaseException | None) -> None:
-        lane.settlement = None
         result = settlement.result
         lane.has_failed = result is None or isinstance(result, Error)
         if isinstance(error, _CANCELED):
             self._start_settle(lane, settlement)
-        elif error:
+            return
+
+        lane.settlements.remove(settlement)
+        for delivery in settlement.renewing:
+            delivery.is_renewing = False
+            self._main.renewal_due = self._in_doubt.renewal_due = -math.inf  # it may change its lane
+        if error:
             self._stop(error)
             for delivery in settlement.renewing:
                 self._lose(delivery, "its renewal was rejected")
-        elif isinstance(result, Error):
-            self._retry(lane, settlement.finished, result)
-        else:
+        elif not isinstance(result, Error):
             self._confirm(settlement, set(result or ()))
+        elif settlement.stalled.is_set():
+            for delivery in settlement.renewing:
+                delivery.lane = self._in_doubt
+            self._retry(self._in_doubt, settlement.finished, result)
+        else:
+            self._retry(lane, settlement.finished, result)
 
     def _retry(self, lane: _Lane, finished: list[_Delivery], error: Error) -> None:
         if error.reason == "over_quota":
             # A job that cannot be requeued must not keep the worker from draining the queue. It will expire.
-            # Like an ack, a release with alone and no delay only frees space.
+            # Like an ack, a release with alone needs no space.
+            finished = [d for d in finished if d.outcome in (_ACK, self._renewal) or "alone" in (d.outcome or {})]
+        elif error.reason == "invalid":
+            # The nodes of 1.5 reject a hidden release. A renewal also keeps a name taken, but costs its job an attempt.
             for delivery in finished:
-                if delivery.outcome and delivery.outcome.get("alone"):
-                    delivery.outcome = _release(is_alone=True)
-            finished = [delivery for delivery in finished if delivery.outcome in (_ACK, _release(is_alone=True))]
+                if _is_hidden_release(delivery.outcome):
+                    delivery.outcome = self._renewal if delivery.execution else _release(delivery.is_alone)
+        for delivery in finished:
+            delivery.is_resent = True
         lane.unsent = dict.fromkeys(finished) | lane.unsent
         if lane is self._main:
             self._occupying.update(finished)
@@ -447,10 +470,11 @@ class _Worker:
                 self._lose(delivery, "it has expired or was canceled")
             else:
                 delivery.renewed = settlement.sent
+                delivery.lane = self._main
                 if delivery.execution and delivery.job.id in self._held:
                     self._extend_claim(delivery)
         for delivery in settlement.finished:
-            if delivery.job.id in missing and delivery.outcome is _ACK:
+            if delivery.job.id in missing and delivery.outcome is _ACK and not delivery.is_resent:
                 _log.warning("%s has succeeded, but is not in flight any more", self._attempt_name(delivery.job))
 
     def _lose(self, delivery: _Delivery, cause: str) -> None:

@@ -5,7 +5,7 @@ import threading
 import time
 
 import kvd
-from mock_node import MockNode, Request, Response
+from mock_node import MockNode, Request, Response, failure
 from scripted import ScriptedCase
 from support import PROXY, Case, until
 
@@ -111,6 +111,61 @@ class TestBlocking(ScriptedCase):
                 self.deliver(job_id)
             until(lambda: len(self.outcomes("ack")) == 3)
             resolved.set()
+
+    def test_job_that_another_client_has_locked_delays_no_other_job(self) -> None:
+        def serve(request: Request) -> Response:
+            if request.path.endswith("/settle") and b'"locked"' in request.body:
+                resolved.wait()
+            return self.serve(request)
+
+        resolved = threading.Event()
+        self.addCleanup(resolved.set)
+        self.node = MockNode(self, serve)
+        self.finished.add("short")
+        self.deliver("locked", "long")
+        with self.working(self.connect(self.node), "q", self.run_until_finished, concurrency=3, visibility=600):
+            until(lambda: len(self.started) == 2)
+            self.pass_time(200, "long")
+            self.deliver("short")
+            self.pass_time(2, "long")
+            until(lambda: "short" in self.outcomes("ack"))
+            self.pass_time(200, "long")
+            self.finished.update(self.started)
+            until(lambda: "long" in self.outcomes("ack"))
+            resolved.set()
+
+    def shut_down_with_hung_handler(self, rejection: Response) -> list[kvd.Json]:
+        self.settle_failures = [rejection]
+        self.deliver("hung", name="page")
+        with self.working(self.client, "q", self.ignore_aborts, concurrency=2, visibility=600, grace=0):
+            until(lambda: self.started)
+            self.stop.set()
+            until(lambda: self.logs)
+            time.sleep(0.3)
+            self.clock.advance(3)
+            until(lambda: len(self.sent()) == 2)
+            self.finished.add("hung")
+        return self.sent()
+
+    def test_full_quota_does_not_shorten_a_delay(self) -> None:
+        self.assertEqual(self.shut_down_with_hung_handler(failure(507, "over_quota")), [postponed("hung", 600)] * 2)
+
+    def test_previous_release_keeps_a_name_taken_by_a_renewal(self) -> None:
+        renewal = {"id": "hung", "outcome": "renew", "visibility": "600000ms"}
+        self.assertEqual(self.shut_down_with_hung_handler(failure(400, "invalid")), [postponed("hung", 600), renewal])
+
+    def test_previous_release_gets_a_suspect_back_without_a_delay(self) -> None:
+        self.deliver("last", attempts=3)
+        options = {"concurrency": 5, "visibility": 600, "max_attempts": 3}
+        with self.working(self.client, "q", self.run_until_finished, **options):
+            until(lambda: self.started)
+            self.pass_time(300, "last")
+            self.settle_failures = [failure(400, "invalid")]
+            self.deliver("suspect", alone=True)
+            until(lambda: {"id": "suspect", "outcome": "release", "alone": True} in self.sent())
+            self.deliver("short")
+            until(lambda: "short" in self.started)
+            self.finished.update(self.started)
 
     def test_named_job_fails_only_when_its_aborted_handler_has_returned(self) -> None:
         self.deliver("slow", "hung", name="page")

@@ -1,8 +1,8 @@
 // Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
 // become due meanwhile.
 //
-// A request waits while a transaction in doubt locks any of its jobs. So a job whose handler has sent its own ack takes a
-// second lane, where it occupies no handler.
+// A request waits while a transaction in doubt locks any of its jobs. So a job takes a second lane if its handler has
+// sent its own ack, or its batch has stalled. There it has requests of its own, and occupies no handler.
 
 import { formatMs } from "./arguments.js";
 import { LOST_AFTER, RENEW_AFTER, renewalSilenceMs } from "./claim.js";
@@ -14,6 +14,10 @@ import type { TakenJob } from "./taken.js";
 import { batchCall, MAX_BATCH } from "./waits.js";
 
 export const WORKER_RETRY_MS = 1_000;
+/** How long a request of the first lane may take. */
+const STALL_MS = 2_000;
+/** Limits the requests of the second lane. */
+const MAX_SINGLE_SETTLES = 16;
 /** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
 const MAX_BATCH_LENGTH = 320 << 10;
 
@@ -29,11 +33,19 @@ export type Outcome = {
 type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
 
 class Lane {
+  readonly maxSenders: number;
+  readonly maxJobs: number;
   unsent: Settlement[] = [];
   outcomesInFlight = 0;
-  isSending = false;
+  /** Each has one request in flight. */
+  senders = 0;
   /** Whether the last request has failed, and is being retried. */
   hasFailed = false;
+
+  constructor(maxSenders: number, maxJobs: number) {
+    this.maxSenders = maxSenders;
+    this.maxJobs = maxJobs;
+  }
 
   get hasOutcomes(): boolean {
     return this.unsent.length + this.outcomesInFlight > 0;
@@ -71,8 +83,10 @@ export class Settler {
   readonly #held = new Set<TakenJob>();
   /** Those of them whose renewal is due, or in flight. */
   readonly #due = new Set<TakenJob>();
-  readonly #main = new Lane();
-  readonly #inDoubt = new Lane();
+  /** The jobs whose renewal is in flight. */
+  readonly #renewing = new Set<TakenJob>();
+  readonly #main = new Lane(1, MAX_BATCH);
+  readonly #inDoubt = new Lane(MAX_SINGLE_SETTLES, 1);
   #timerAt = Infinity;
   #cancelTimer = () => {};
 
@@ -128,10 +142,7 @@ export class Settler {
 
   /** Ends the renewals of a job and sends its outcome, unless it has been lost or settled before. */
   finish(taken: TakenJob, outcome: Outcome): void {
-    if (!this.#drop(taken) || taken.isSettled) return;
-    const lane = this.#laneOf(taken);
-    lane.unsent.push({ taken, outcome });
-    this.#startSending(lane);
+    if (this.#drop(taken) && !taken.isSettled) this.#enqueue({ taken, outcome });
   }
 
   /** Reports the loss of a job whose time is up. */
@@ -175,11 +186,17 @@ export class Settler {
   }
 
   #laneOf(taken: TakenJob): Lane {
-    return taken.hasSentAck ? this.#inDoubt : this.#main;
+    return taken.hasSentAck || taken.hasStalled ? this.#inDoubt : this.#main;
+  }
+
+  #enqueue(settlement: Settlement): void {
+    const lane = this.#laneOf(settlement.taken);
+    lane.unsent.push(settlement);
+    this.#startSending(lane);
   }
 
   #dueIn(lane: Lane): TakenJob[] {
-    return [...this.#due].filter((taken) => this.#laneOf(taken) === lane);
+    return [...this.#due].filter((taken) => this.#laneOf(taken) === lane && !this.#renewing.has(taken));
   }
 
   #hasWork(lane: Lane): boolean {
@@ -187,12 +204,12 @@ export class Settler {
   }
 
   #startRenewing(): void {
-    for (const taken of this.#due) this.#startSending(this.#laneOf(taken));
+    for (const taken of this.#due) if (!this.#renewing.has(taken)) this.#startSending(this.#laneOf(taken));
   }
 
   #startSending(lane: Lane): void {
-    if (lane.isSending) return;
-    lane.isSending = true;
+    if (lane.senders === lane.maxSenders) return;
+    lane.senders++;
     // The handlers that finish in this turn of the event loop share the request.
     setImmediate(() => this.#sendAll(lane));
   }
@@ -202,12 +219,14 @@ export class Settler {
       this.#startRenewing(); // a job may have changed its lane since it became due
       if (!this.#hasWork(lane)) break;
       const { batch, body } = this.#nextBatch(lane);
+      const outcomes = batch.filter(({ outcome }) => outcome !== this.#renewal).length;
+      lane.outcomesInFlight += outcomes;
       this.#events.onProgress();
-      await this.#send(lane, batch, body);
-      lane.outcomesInFlight = 0;
+      await this.#send(lane, batch, body, outcomes === 0);
+      lane.outcomesInFlight -= outcomes;
       if (lane.hasFailed) await pause(WORKER_RETRY_MS, this.#closed.signal);
     }
-    lane.isSending = false;
+    lane.senders--;
     lane.hasFailed = false;
     this.#events.onProgress();
   }
@@ -219,39 +238,46 @@ export class Settler {
     const entries: string[] = [];
     let length = 0;
     for (const settlement of [...renewals, ...lane.unsent]) {
-      if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH) break;
+      if (batch.length === lane.maxJobs || length > MAX_BATCH_LENGTH) break;
       const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
       length += entry.length;
       entries.push(entry);
       batch.push(settlement);
+      if (settlement.outcome === this.#renewal) this.#renewing.add(settlement.taken);
     }
 
-    lane.outcomesInFlight = Math.max(batch.length - renewals.length, 0);
-    lane.unsent.splice(0, lane.outcomesInFlight);
+    lane.unsent.splice(0, Math.max(batch.length - renewals.length, 0));
     return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
   }
 
-  async #send(lane: Lane, batch: Settlement[], body: Buffer): Promise<void> {
+  async #send(lane: Lane, batch: Settlement[], body: Buffer, isRepeatable: boolean): Promise<void> {
     const call = {
       ...batchCall(this.#queue, "settle"),
       body,
       silenceMs: renewalSilenceMs(this.#visibilityMs),
-      isRepeatable: lane.outcomesInFlight === 0,
+      isRepeatable,
       isRenewal: true,
     };
-    const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
+    const scope = new Scope(lane === this.#main ? STALL_MS : RETRY_WINDOW_MS, this.#closed.signal);
     scope.outage = this.#outage;
     scope.outlastsOutages = true;
 
     const started = performance.now();
-    let missing: Set<string>;
+    const renewals = batch.filter(({ outcome }) => outcome === this.#renewal);
+    let missing = new Set<string>();
+    let failure: { error: unknown } | undefined;
     try {
       missing = new Set((await this.#cluster.send<{ missing?: string[] }>(call, scope)).missing);
     } catch (error) {
-      return this.#recordFailure(lane, batch, error);
+      failure = { error };
     }
 
+    for (const { taken } of renewals) this.#renewing.delete(taken);
     lane.hasFailed = false;
+    if (failure) {
+      const hasStalled = lane === this.#main && scope.leftMs === 0 && isTransient(failure.error);
+      return hasStalled ? this.#recordStall(batch) : this.#recordFailure(lane, batch, failure.error);
+    }
     for (const { taken, outcome, mayBeApplied } of batch) {
       const isMissing = missing.has(taken.job.id);
       if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
@@ -273,12 +299,27 @@ export class Settler {
     taken.renewAt = started + this.#visibilityMs * RENEW_AFTER;
     taken.lostAt = started + this.#visibilityMs * LOST_AFTER;
     taken.isConfirmed = true;
+    taken.hasStalled = false;
     this.#checkAt(taken.renewAt);
+  }
+
+  /** Another client may have locked any of the jobs. */
+  #recordStall(batch: Settlement[]): void {
+    for (const { taken, outcome } of batch) {
+      taken.hasStalled = true;
+      if (outcome !== this.#renewal) this.#enqueue({ taken, outcome, mayBeApplied: true });
+    }
   }
 
   /** An ID names one delivery, so an outcome can be sent again. */
   #recordFailure(lane: Lane, batch: Settlement[], error: unknown): void {
     const isClosed = this.#closed.signal.aborted;
+    if (!isClosed && hasReason(error, "invalid") && batch.some(isHiddenRelease)) {
+      const finished = batch.filter(({ outcome }) => outcome !== this.#renewal);
+      lane.unsent = [...finished.map((settlement) => this.#forPreviousRelease(settlement)), ...lane.unsent];
+      lane.hasFailed = true;
+      return;
+    }
     if (isClosed) this.#due.clear();
     else if (isTransient(error)) this.#outage.report(error);
     else this.#events.onPermanentError(error);
@@ -295,6 +336,17 @@ export class Settler {
     lane.unsent = [...retries, ...lane.unsent];
     lane.hasFailed = this.#hasWork(lane);
   }
+
+  /** The nodes of 1.5 reject a hidden release. A renewal also keeps a name taken, but costs its job an attempt. */
+  #forPreviousRelease(settlement: Settlement): Settlement {
+    if (!isHiddenRelease(settlement)) return settlement;
+    const { taken } = settlement;
+    return { taken, outcome: taken.isWindingDown ? { ...this.#renewal } : { outcome: "release", alone: true } };
+  }
+}
+
+function isHiddenRelease({ outcome }: Settlement): boolean {
+  return outcome.alone === true && outcome.delay !== undefined;
 }
 
 function lossTime(taken: TakenJob): number {

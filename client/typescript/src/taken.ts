@@ -35,6 +35,8 @@ export class TakenJob {
   isLossInDoubt = false;
   /** Whether it is held only until its aborted handler returns. */
   isWindingDown = false;
+  /** Whether its last batch has stalled, so that it needs a request of its own. */
+  hasStalled = false;
   /** Why the handler must stop. */
   abortReason?: KvdError;
   /** Cancels the time limit. */

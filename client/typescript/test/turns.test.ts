@@ -94,6 +94,64 @@ describe("turns", { timeout: 240_000 }, () => {
     await worker.stop();
   });
 
+  test("a job that another client has locked delays no other job", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 3, grace: 0 });
+    (await node.pop()).deliver(["locked", "long"]);
+    await node.clock.idle();
+    await node.clock.advance(10_000);
+    assert.deepEqual((await node.settle()).outcomes, ["renew locked", "renew long"]);
+    (await node.pop()).deliver(["short"]);
+    (await handler.started("short")).resolve();
+    await node.clock.advance(2000);
+
+    const requests = [await node.settle(), await node.settle(), await node.settle()];
+    const byOutcomes = new Map(requests.map((request) => [request.outcomes.join(), request]));
+    assert.deepEqual([...byOutcomes.keys()].sort(), ["ack short", "renew locked", "renew long"]);
+    byOutcomes.get("ack short")?.reply();
+    byOutcomes.get("renew long")?.reply();
+    await node.clock.idle();
+    handler.runs.get("long")?.resolve();
+    assert.deepEqual((await node.confirm()).outcomes, ["ack long"]);
+    byOutcomes.get("renew locked")?.reply();
+    await stop(node, worker);
+  });
+
+  for (const [reason, status, retry] of [
+    ["over_quota", 507, postponed("hung", 30)],
+    ["invalid", 400, { id: "hung", outcome: "renew", visibility: "30000ms" }], // from a node of 1.5
+  ] as const) {
+    test(`a shutdown keeps a name taken after the error ${reason}`, async (t) => {
+      const node = await startScriptedNode(t);
+      const worker = startWorker(t, node.client, newManualHandler().handle, { grace: 0 });
+      (await node.pop()).deliver(["hung"], { name: "page" });
+      await node.clock.idle();
+      const stopped = worker.stop();
+      await pass(node, 2);
+      await node.clock.advance(1000);
+      (await node.settle()).reply({ error: { reason } }, status);
+      await node.clock.idle();
+      await node.clock.advance(1000);
+      assert.deepEqual((await node.confirm()).entries, [retry]);
+      await stopped;
+    });
+  }
+
+  test("a node of 1.5 gets a suspect back without a delay", async (t) => {
+    const node = await startScriptedNode(t);
+    const handler = newManualHandler();
+    const worker = startWorker(t, node.client, handler.handle, { concurrency: 9, grace: 0, maxAttempts: 3 });
+    (await node.pop()).deliver(["last"], { attempts: 3 });
+    await pass(node, 15);
+    (await node.pop()).deliver(["suspect"], { alone: true }, 15_000);
+    (await node.settle()).reply({ error: { reason: "invalid" } }, 400);
+    assert.deepEqual(await pass(node, 1), [{ id: "suspect", outcome: "release", alone: true }]);
+    (await node.pop()).deliver(["short"], {}, 1000);
+    await handler.started("short");
+    await stop(node, worker);
+  });
+
   test("a named job fails only when its aborted handler has returned", async (t) => {
     const node = await startScriptedNode(t);
     const handler = newManualHandler();

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // These tests check that a name gets its turn, and has one run at a time.
@@ -136,6 +138,79 @@ func TestAbandonedJobKeepsAttempt(t *testing.T) {
 		m := popFirstAttempt(t, q)
 		noError(t, q.Ack(t.Context(), m.ID))
 		wantQueueKeys(t, s.Client(), "jobs")
+	})
+}
+
+// fillWaitingQuota makes the queue "jobs" reject further waiting messages. It must have one.
+func fillWaitingQuota(t *testing.T, s *concurrency.Session) {
+	t.Helper()
+	limit := client.QuotaChange{Prefix: concurrency.QueuePrefix("jobs") + queue.Waiting, Keys: new(uint64(1))}
+	noError(t, errorOf(s.Client().Admin().SetQuota(t.Context(), limit)))
+	time.Sleep(time.Minute)
+	if err := s.Queue("jobs").Push(t.Context(), nil); !errors.Is(err, client.ErrQuota) {
+		t.Fatalf("got %v, want ErrQuota", err)
+	}
+}
+
+// TestAbandonedJobInFullQuota: a name stays taken after a shutdown, even if its release shares a settle with one that a quota rejects.
+func TestAbandonedJobInFullQuota(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		// The worker pauses for a second after the first rejection, so the other two releases share a settle.
+		windDowns := map[string]time.Duration{"first": 2500 * time.Millisecond, "second": 2800 * time.Millisecond, "hung": time.Hour}
+		q := s.Queue("jobs")
+		for _, name := range []string{"first", "second", "hung", "waiting"} {
+			pushNamed(t, q, name, true)
+		}
+		w := startWorker(t, q, func(ctx context.Context, m concurrency.Message) error {
+			<-ctx.Done()
+			sleepFor(t.Context(), windDowns[m.Name])
+			return ctx.Err()
+		}, concurrency.Concurrency(3), concurrency.Grace(0))
+		fillWaitingQuota(t, s)
+		w.stop()
+
+		time.Sleep(concurrency.DefaultVisibility - 2*time.Second)
+		if info, err := q.GetJob(t.Context(), "hung"); info.State != concurrency.JobTaken || info.Attempts != 0 || err != nil {
+			t.Errorf("got %+v and %v, want a job that is still taken, and has kept its attempt", info, err)
+		}
+	})
+}
+
+// TestRejectedOutcomeSparesOthers: a settle applies all outcomes for which there is space, with their delays.
+func TestRejectedOutcomeSparesOthers(t *testing.T) {
+	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs", concurrency.Visibility(5*time.Minute))
+		for _, name := range []string{"released", "hidden", "snoozed", "dead", "done", "waiting"} {
+			pushNamed(t, q, name, true)
+		}
+		m := popExactly(t, q, 5)
+		fillWaitingQuota(t, s)
+
+		settle := keyedRequest{key: "settle", line: fmt.Sprintf(`POST queues/jobs/settle {"jobs": [{"id": %q, "outcome": "release"},
+			{"id": %q, "outcome": "release", "alone": true, "delay": "1h"}, {"id": %q, "outcome": "release", "delay": "1h"},
+			{"id": %q, "outcome": "fail", "max_attempts": 1}, {"id": %q, "outcome": "ack"}]}`, m[0].ID, m[1].ID, m[2].ID, m[3].ID, m[4].ID)}
+		for range 2 {
+			settle.want(t, c, "n1", http.StatusInsufficientStorage)
+		}
+
+		time.Sleep(50 * time.Minute)
+		if info, err := q.GetJob(t.Context(), "hidden"); info.State != concurrency.JobTaken || err != nil {
+			t.Errorf("the release has lost its delay: got %+v and %v, want a taken job", info, err)
+		}
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 1, Taken: 2, Delayed: 1, Dead: 1})
+	})
+}
+
+// TestNameStaysTakenOnFullDisks: full disks accept the release with which a shutdown leaves a job in flight.
+func TestNameStaysTakenOnFullDisks(t *testing.T) {
+	onFullDisks(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, fill func()) {
+		q := concurrency.NewQueue(c.Connect("app", client.Config{}), "jobs")
+		pushNamed(t, q, "job", true)
+		taken := popExactly(t, q, 1)
+		fill()
+		settleAll(t, q, taken, concurrency.Outcome{Action: concurrency.ActionRelease, Alone: true, Delay: time.Hour})
+		time.Sleep(2 * time.Minute)
+		cancelNamed(t, q, "job", concurrency.JobTaken)
 	})
 }
 

@@ -139,8 +139,13 @@ func TestWorkSuspectSparesLastAttempt(t *testing.T) {
 }
 
 // TestWorkWithAckInDoubt: the transaction of one job stays in doubt, because the shard of its result has lost its quorum. Its worker
-// keeps renewing and running the others.
+// keeps renewing and running the others, whether the handler or another client has begun that transaction.
 func TestWorkWithAckInDoubt(t *testing.T) {
+	t.Run("own", func(t *testing.T) { testAckInDoubt(t, true /* isOwn */) })
+	t.Run("of another client", func(t *testing.T) { testAckInDoubt(t, false /* isOwn */) })
+}
+
+func testAckInDoubt(t *testing.T, isOwn bool) {
 	var isArmed, isPartitioned atomic.Bool
 	cfg := Config{Nodes: 5, Shards: 5, SameDate: true}
 	cfg.OnTxnStep = func(_ string, step shard.TxnStep) {
@@ -164,11 +169,20 @@ func TestWorkWithAckInDoubt(t *testing.T) {
 
 		cl, jobs := c.Connect("worker", client.Config{}), newTimedJobs()
 		source, q := concurrency.NewQueue(cl, "jobs"), concurrency.NewQueue(admin, "jobs")
+		var otherClient sync.WaitGroup
+		defer otherClient.Wait()
 		w := startWorker(t, source, func(ctx context.Context, job concurrency.Message) error {
 			if string(job.Value) != "with a result" {
 				return jobs.handle(ctx, job)
 			}
-			return errorOf(cl.Transact(ctx, func(tx *client.Tx) error { return errors.Join(tx.Put(result, nil), source.AckTx(tx, job.ID)) }))
+			if isOwn {
+				return errorOf(cl.Transact(ctx, func(tx *client.Tx) error { return errors.Join(tx.Put(result, nil), source.AckTx(tx, job.ID)) }))
+			}
+			otherClient.Go(func() {
+				_, _ = admin.Transact(t.Context(), func(tx *client.Tx) error { return errors.Join(tx.Put(result, nil), q.AckTx(tx, job.ID)) })
+			})
+			sleepFor(ctx, 20*time.Second) // its renewal shares a settle with that of the long job
+			return nil
 		}, concurrency.Concurrency(2))
 		defer w.stop()
 
