@@ -103,11 +103,11 @@ func statusMetrics(all []queueSeries, caller *authz.Caller) []prometheus.Collect
 		Name: "kvd_queue_status",
 		Help: "Queues that are late, by the cause: paused, no_worker, failing or behind. A named queue has 1 for its status, or no series.",
 	}, []string{"queue", "status"})
-	// kvctl debug zip hides the labels queue and error.
+	// The error's label must be named prefix: kvctl debug zip of 1.5 hides only the labels prefix and queue, and errors can contain secrets.
 	lastErrors := prometheus.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "kvd_queue_last_error",
 		Help: "Failing queues, by the first 200 bytes of their last error. A node names up to 10, if the scraper may read their dead letters.",
-	}, []string{"queue", "error"})
+	}, []string{"queue", "prefix"})
 
 	late := []queue.Status{queue.StatusPaused, queue.StatusNoWorker, queue.StatusFailing, queue.StatusBehind}
 	for _, status := range late {

@@ -133,7 +133,7 @@ func TestQueueSaysWhyItIsLate(t *testing.T) {
 			}
 			series := scrapeQueues(t, c, "" /* token */)
 			for name, least := range map[string]float64{
-				`last_error{error="card declined",queue="failing"}`: 1, `failing_seconds{queue="failing"}`: 60, `no_worker_seconds{queue="crashed"}`: 60,
+				`last_error{prefix="card declined",queue="failing"}`: 1, `failing_seconds{queue="failing"}`: 60, `no_worker_seconds{queue="crashed"}`: 60,
 			} {
 				if series[name] < least {
 					t.Errorf("%s is %v, want at least %v", name, series[name], least)
@@ -296,7 +296,7 @@ func TestLateQueuesAmongMany(t *testing.T) {
 		admin := c.EnableAccessControl(ctx)
 		for i, prefix := range []string{"queue/{failing}/t/", "queue/{failing}/"} {
 			series = scrapeQueues(t, c, tokenWithGrants(t, admin, fmt.Sprint("scraper", i), client.Permission{Kind: "read", Prefix: prefix}))
-			if got := series[`last_error{error="secret",queue="failing"}`]; got != float64(i) || series[`status{queue="failing",status="failing"}`] != 1 {
+			if got := series[`last_error{prefix="secret",queue="failing"}`]; got != float64(i) || series[`status{queue="failing",status="failing"}`] != 1 {
 				t.Errorf("with %s, got %v, want the status, and the error only with the dead letters", prefix, series)
 			}
 		}

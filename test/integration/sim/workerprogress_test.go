@@ -205,3 +205,27 @@ func testAckInDoubt(t *testing.T, isOwn bool) {
 		wantQueueDepth(t, q, concurrency.Depth{})
 	})
 }
+
+// TestWorkOnSlowCluster: if every settle takes so long that it seems locked, a worker still renews and acks all its jobs in time.
+func TestWorkOnSlowCluster(t *testing.T) {
+	const count = 300
+	withQueueCluster(t, 1, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		q, jobs := concurrency.NewQueue(s.Client(), "jobs"), newTimedJobs()
+		for i := range count {
+			noError(t, q.Push(t.Context(), fmt.Append(nil, "90s job", i)))
+		}
+		w := startWorker(t, q, jobs.handle, concurrency.Concurrency(count))
+		time.Sleep(time.Second)
+		c.Disk("n1").SetSyncDelay(2100 * time.Millisecond)
+		time.Sleep(2 * time.Minute)
+		c.Disk("n1").SetSyncDelay(0)
+
+		if errs := w.stop(); len(errs) > 0 {
+			t.Errorf("got %d errors, want none; the first is: %v", len(errs), errs[0])
+		}
+		for i := range count {
+			jobs.onlyRun(t, fmt.Sprint("90s job", i))
+		}
+		wantQueueDepth(t, q, concurrency.Depth{})
+	})
+}

@@ -7,12 +7,12 @@ import (
 )
 
 // Keys reach the files of 'kvctl debug zip' in two ways: errors and advice name them in quotes, and some metrics have a
-// prefix, queue or error label. They are removed here rather than on the nodes, because operators need them and nodes may be older.
+// prefix or queue label. They are removed here rather than on the nodes, because operators need them and nodes may be older.
 
 var (
 	// A quote that is not closed, as in a truncated message, extends to the end of the line.
 	quotedRE      = regexp.MustCompile(`"(?:[^"\\\n]|\\.)*"?`)
-	prefixLabelRE = regexp.MustCompile(`([{,](?:prefix|queue|error)=)(` + quotedRE.String() + `)`)
+	prefixLabelRE = regexp.MustCompile(`([{,](?:prefix|queue)=)(` + quotedRE.String() + `)`)
 )
 
 // hideQuoted redacts all quoted text.
@@ -32,7 +32,7 @@ func hideQuotedInJSON(document []byte) []byte {
 	})
 }
 
-// hidePrefixLabels replaces each key prefix, queue name and job error in Prometheus metrics with a number, so that the series stay distinct.
+// hidePrefixLabels replaces each key prefix and queue name in Prometheus metrics with a number, so that the series stay distinct.
 func hidePrefixLabels(metrics []byte) []byte {
 	numbers := map[string]int{}
 	return prefixLabelRE.ReplaceAllFunc(metrics, func(label []byte) []byte {

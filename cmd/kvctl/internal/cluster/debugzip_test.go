@@ -65,7 +65,6 @@ requests{op="range",prefix=%s} 2
 watches{prefix="(others)"} 3
 watches{prefix=%[1]s} 4
 messages{queue=%[1]s,state="dead"} 5
-last_error{error=%[2]s,queue=%[1]s} 1
 `
 	pages := map[string]string{
 		"/version": `{"node":"n1"}`,
