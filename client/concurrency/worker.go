@@ -45,6 +45,7 @@ type worker struct {
 	disconnect func() // cancels the requests in flight, and discards their results
 	popping    bool
 	queueEmpty bool // the last pop has found no job
+	popFailed  bool // the cluster has not responded since
 	main       lane
 	inDoubt    lane
 	isolation  isolation
@@ -257,6 +258,10 @@ func (w *worker) pop(waitCtx, values context.Context) {
 	}
 
 	w.popping = true
+	if w.popFailed && w.inDoubt.hasOutcomes() {
+		w.yieldToOutcomes(waitCtx)
+		return
+	}
 	mustWait := w.queueEmpty || w.queue.OthersIdle()
 	w.request(func(ctx context.Context, q *Queue) func() {
 		if mustWait && q.Wait(waitCtx) != nil {
@@ -272,10 +277,24 @@ func (w *worker) pop(waitCtx, values context.Context) {
 		return func() {
 			w.popping = false
 			w.queueEmpty = isEmpty
-			if err != nil && !isEmpty {
+			w.popFailed = err != nil && !isEmpty
+			if w.popFailed {
 				w.requestFailed(err)
 			}
 			w.receive(values, messages, receivedAt)
+		}
+	})
+}
+
+// yieldToOutcomes replaces a pop in an outage. When that ends, the outcomes of the second lane get a head start, or the worker would take
+// their expired jobs again. It cannot wait for them to be confirmed, because they may be locked.
+func (w *worker) yieldToOutcomes(waitCtx context.Context) {
+	w.request(func(_ context.Context, q *Queue) func() {
+		_, err := q.readKeys(waitCtx, []string{q.anchorKey()}, 0 /* revision */)
+		_ = notify.Pause(waitCtx, stallTimeout)
+		return func() {
+			w.popping = false
+			w.popFailed = err != nil // the settles report it
 		}
 	})
 }

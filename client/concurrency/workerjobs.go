@@ -27,7 +27,7 @@ type heldJob struct {
 	isResent  bool      // a failed settle may have applied its outcome
 
 	isRenewing bool // a renewal is in flight
-	hasStalled bool // its last batch has; see lane
+	hasStalled bool // its last batch has stalled; see workersettle.go
 	presence
 }
 

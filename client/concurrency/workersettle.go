@@ -13,9 +13,12 @@ import (
 // another shard is unavailable. So a worker has two lanes. The first sends one batch at a time. In the second, each job has requests of its
 // own, and occupies no slot. A job takes it once its handler has tried to settle it, or after its batch has stalled: a worker cannot
 // tell which job another client has locked.
+//
+// Nor can it tell a lock from a slow cluster, in which the second lane would not keep up. So a stalled batch stays in flight until its
+// request times out, and its success makes the remaining single requests unnecessary. At most one batch stalls per stallTimeout.
 
 const (
-	// stallTimeout is how long a worker waits for a settle of the first lane. It exceeds an election.
+	// stallTimeout is how long a settle occupies the first lane. It exceeds an election.
 	stallTimeout = 2 * time.Second
 	// maxSingleSettles limits the requests of the second lane, which all jobs take in an outage.
 	maxSingleSettles = 16
@@ -98,52 +101,84 @@ func (w *worker) send(l *lane, finished, renewing []*heldJob) {
 		outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
 	}
 
-	sentAt, mayStall := w.queue.shared.now(), l == &w.main
+	sentAt := w.queue.shared.now()
 	l.requests++
 	l.outcomesInFlight += len(finished)
-	w.request(func(ctx context.Context, q *Queue) func() {
-		if mayStall {
-			var cancel context.CancelFunc
-			ctx, cancel = context.WithCancel(ctx)
-			defer cancel()
-			// Unlike a deadline, this does not make the client give up early.
-			defer time.AfterFunc(stallTimeout, cancel).Stop()
+	isInLane := true // until it ends or stalls; only the loop uses this
+	leaveLane := func() {
+		isInLane = false
+		l.requests--
+		l.outcomesInFlight -= len(finished)
+		for _, job := range renewing {
+			job.isRenewing = false
 		}
+	}
+
+	w.request(func(ctx context.Context, q *Queue) func() {
+		stall := time.AfterFunc(stallTimeout, func() {
+			w.post(func() {
+				if isInLane && l == &w.main && q.lifetime.err() == nil {
+					leaveLane()
+					w.resendSingly(finished, jobs)
+				}
+			})
+		})
 		missing, err := q.settleAlone(ctx, outcomes)
-		hasStalled := err != nil && ctx.Err() != nil
+		stall.Stop()
 		if err != nil && !isPermanent(err) {
 			_ = notify.Pause(ctx, min(retryPause, q.visibility/marginFraction))
 		}
 
 		return func() {
-			l.requests--
-			l.outcomesInFlight -= len(finished)
-			l.hasFailed = err != nil && !hasStalled
-			for _, job := range renewing {
-				job.isRenewing = false
-			}
-			switch {
-			case err == nil:
-				w.confirm(jobs, outcomes, missing, sentAt)
-			case hasStalled:
-				for _, job := range jobs {
-					job.hasStalled = true
+			if !isInLane {
+				if err == nil {
+					w.confirm(jobs, outcomes, missing, sentAt)
+					w.withdraw(finished)
 				}
-				w.retry(finished, err)
-			case isPermanent(err):
-				w.requestFailed(err)
-			default:
-				w.requestFailed(err)
-				w.retry(finished, err)
+				return
+			}
+
+			leaveLane()
+			l.hasFailed = err != nil
+			if err != nil {
+				w.retry(l, finished, err)
+			} else {
+				w.confirm(jobs, outcomes, missing, sentAt)
 			}
 		}
 	})
 }
 
-// retry keeps the outcomes of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
-func (w *worker) retry(finished []*heldJob, err error) {
-	w.main.renewalsDue = true
+// resendSingly moves all jobs of a stalled batch to the second lane.
+func (w *worker) resendSingly(finished, all []*heldJob) {
+	for _, job := range all {
+		job.hasStalled = true
+	}
+	for _, job := range finished {
+		job.isResent = true
+		w.enqueue(job)
+	}
 	w.inDoubt.renewalsDue = true
+}
+
+// withdraw removes the outcomes that a stalled batch has applied from the second lane. The jobs that it has renewed return to the first.
+func (w *worker) withdraw(applied []*heldJob) {
+	unsent := w.inDoubt.unsent
+	w.inDoubt.unsent = nil
+	for _, job := range unsent {
+		if !slices.Contains(applied, job) {
+			w.enqueue(job)
+		}
+	}
+}
+
+// retry keeps the outcomes of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
+func (w *worker) retry(l *lane, finished []*heldJob, err error) {
+	w.requestFailed(err)
+	if isPermanent(err) {
+		return
+	}
+	l.renewalsDue = true
 	for _, job := range finished {
 		// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
 		// Like an ack, a release with Alone needs no space.
@@ -170,7 +205,7 @@ func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, 
 			if isLost || job.isAborted() {
 				w.abort(job, w.queue.notTaken(job.ID))
 			}
-		default:
+		case sentAt.After(job.renewedAt): // a stalled batch can be overtaken
 			job.renewedAt = sentAt
 			job.hasStalled = false
 		}

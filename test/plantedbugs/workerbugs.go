@@ -52,6 +52,10 @@ var workerBugs = []bug{
 		jobTest("TestWorkWithAckInDoubt", "next to a free handler"), []edit{{"client/concurrency", `
 			- job.hasStalled = true
 			+ job.hasStalled = !BUG`}}},
+	{"slow-batch-is-ignored", "In a slow cluster, a worker renews its jobs one by one, and loses them.",
+		jobTest("TestWorkOnSlowCluster", "could not be renewed"), []edit{{"client/concurrency", `
+			+ if BUG && !isInLane { return }
+			  if !isInLane {`}}},
 	{"full-quota-loses-delay", "A release that keeps a name taken fails together with one that a quota rejects.",
 		jobTest("TestRejectedOutcomeSparesOthers", "has lost its delay"), []edit{{"client/concurrency", `
 			+ if BUG { return queue.StateWaiting }

@@ -75,16 +75,15 @@ class _Batches:
         request = _Request("POST", _path("queues", self.source, "settle"), body, worker=self._worker)
         return request.renewal() if all(outcome["outcome"] == "renew" for outcome in outcomes) else request
 
-    async def settle(self, request: _Request, cancel: _Flag, has_hidden_release: bool) -> Sequence[str] | Error:
+    async def settle(self, request: _Request, has_hidden_release: bool) -> Sequence[str] | Error:
         """Returns the deliveries that were not taken any more, or an error that is not permanent."""
-        transport = self._settles.with_options(cancel=cancel)
         try:
-            return list((await transport.send(request)).get("missing") or ())
+            return list((await self._settles.send(request)).get("missing") or ())
         except Error as error:
             if has_hidden_release and error.reason == "invalid":  # see _Worker._retry
-                await transport.sleep(_OUTAGE_PAUSE)
+                await self._settles.sleep(_OUTAGE_PAUSE)
             else:
-                await self._outlast(transport, error)
+                await self._outlast(self._settles, error)
             return error
 
     async def _outlast(self, transport: _Transport, error: Error) -> None:

@@ -9,7 +9,6 @@ from ._claims import Job
 from ._errors import Error
 from ._request import _Request
 from ._runners import _Execution
-from ._wakeups import _Flag
 
 
 @dataclass(eq=False, slots=True)
@@ -38,7 +37,6 @@ class _Settlement:
     finished: list[_Delivery]
     renewing: list[_Delivery]
     sent: float
-    stalled: _Flag = field(default_factory=_Flag)  # cancels the request
     result: Sequence[str] | Error | None = None  # see _Batches.settle
 
 
@@ -50,7 +48,7 @@ class _Lane:
     max_jobs: int  # per request
     stall_timeout: float = math.inf
     unsent: dict[_Delivery, None] = field(default_factory=dict)  # those with an outcome, in order
-    settlements: list[_Settlement] = field(default_factory=list)  # in flight
+    settlements: list[_Settlement] = field(default_factory=list)  # in flight, unless they have stalled
     has_failed: bool = False  # the last settle
     renewal_due: float = math.inf  # no job needs a renewal earlier
 
@@ -60,11 +58,9 @@ class _Lane:
     def is_full(self) -> bool:
         return len(self.settlements) == self.max_requests
 
-    def cancel_stalled(self, now: float) -> None:
-        for settlement in self.settlements:
-            if now >= settlement.sent + self.stall_timeout:
-                settlement.stalled.set()
+    def stalled(self, now: float) -> list[_Settlement]:
+        return [settlement for settlement in self.settlements if now >= settlement.sent + self.stall_timeout]
 
     def next_check(self) -> float:
-        stalls = [s.sent + self.stall_timeout for s in self.settlements if not s.stalled.is_set()]
+        stalls = [settlement.sent + self.stall_timeout for settlement in self.settlements]
         return min([*stalls, math.inf if self.is_full() else self.renewal_due])

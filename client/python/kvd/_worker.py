@@ -117,7 +117,8 @@ class _Worker:
             self._abort_overdue(now)
         if now >= self._grace_end:
             self._end_grace(now)
-        self._main.cancel_stalled(now)
+        for settlement in self._main.stalled(now):
+            self._resend_singly(settlement)
         self._start_handlers(now)
         self._pop_due = math.inf
         if not self._starting or now >= min(self._main.renewal_due, self._in_doubt.renewal_due) or self._is_stopping:
@@ -420,33 +421,55 @@ class _Worker:
     def _start_settle(self, lane: _Lane, settlement: _Settlement) -> None:
         async def settle() -> None:
             has_hidden_release = any(_is_hidden_release(delivery.outcome) for delivery in settlement.finished)
-            settlement.result = await self._batches.settle(settlement.request, settlement.stalled, has_hidden_release)
+            settlement.result = await self._batches.settle(settlement.request, has_hidden_release)
 
         self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, lane, settlement, error)))
 
     def _end_settle(self, lane: _Lane, settlement: _Settlement, error: BaseException | None) -> None:
         result = settlement.result
+        if settlement not in lane.settlements:
+            if result is not None and not isinstance(result, Error):
+                self._confirm_stalled(settlement, set(result))
+            return
         lane.has_failed = result is None or isinstance(result, Error)
         if isinstance(error, _CANCELED):
             self._start_settle(lane, settlement)
             return
 
-        lane.settlements.remove(settlement)
-        for delivery in settlement.renewing:
-            delivery.is_renewing = False
-            self._main.renewal_due = self._in_doubt.renewal_due = -math.inf  # it may change its lane
+        self._leave_lane(lane, settlement)
         if error:
             self._stop(error)
             for delivery in settlement.renewing:
                 self._lose(delivery, "its renewal was rejected")
-        elif not isinstance(result, Error):
-            self._confirm(settlement, set(result or ()))
-        elif settlement.stalled.is_set():
-            for delivery in settlement.renewing:
-                delivery.lane = self._in_doubt
-            self._retry(self._in_doubt, settlement.finished, result)
-        else:
+        elif isinstance(result, Error):
             self._retry(lane, settlement.finished, result)
+        else:
+            self._confirm(settlement, set(result or ()))
+
+    def _leave_lane(self, lane: _Lane, settlement: _Settlement) -> None:
+        lane.settlements.remove(settlement)
+        for delivery in settlement.renewing:
+            delivery.is_renewing = False
+            self._main.renewal_due = self._in_doubt.renewal_due = -math.inf  # it may change its lane
+
+    def _resend_singly(self, stalled: _Settlement) -> None:
+        """The batch stays in flight, because the cluster may only be slow. The second lane would then not keep up."""
+        self._leave_lane(self._main, stalled)
+        for delivery in stalled.renewing:
+            delivery.lane = self._in_doubt
+        for delivery in stalled.finished:
+            delivery.is_resent = True
+            self._in_doubt.unsent[delivery] = None
+
+    def _confirm_stalled(self, stalled: _Settlement, missing: set[str]) -> None:
+        self._confirm(stalled, missing)
+        for delivery in stalled.finished:
+            self._in_doubt.unsent.pop(delivery, None)
+        for delivery in stalled.renewing:
+            self._main.renewal_due = -math.inf
+            if delivery in self._in_doubt.unsent and not delivery.job._claim.may_be_settled:
+                self._main.unsent[delivery] = self._in_doubt.unsent.pop(delivery)
+                self._occupying.add(delivery)
 
     def _retry(self, lane: _Lane, finished: list[_Delivery], error: Error) -> None:
         if error.reason == "over_quota":
@@ -468,7 +491,7 @@ class _Worker:
         for delivery in settlement.renewing:
             if delivery.job.id in missing:
                 self._lose(delivery, "it has expired or was canceled")
-            else:
+            elif settlement.sent >= delivery.renewed:  # a stalled batch can be overtaken
                 delivery.renewed = settlement.sent
                 delivery.lane = self._main
                 if delivery.execution and delivery.job.id in self._held:

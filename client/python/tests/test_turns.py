@@ -134,6 +134,29 @@ class TestBlocking(ScriptedCase):
             until(lambda: "long" in self.outcomes("ack"))
             resolved.set()
 
+    def test_slow_batch_makes_single_requests_unnecessary(self) -> None:
+        def serve(request: Request) -> Response:
+            if request.path.endswith("/settle"):
+                (batch_ends if request.body.count(b'"id"') > 1 else singles_end).wait()
+            return self.serve(request)
+
+        batch_ends, singles_end = threading.Event(), threading.Event()
+        self.addCleanup(batch_ends.set)
+        self.addCleanup(singles_end.set)
+        self.node = MockNode(self, serve)
+        ids = [f"job{i}" for i in range(20)]
+        self.deliver(*ids)
+        with self.working(self.connect(self.node), "q", self.run_until_finished, concurrency=20, visibility=600):
+            until(lambda: len(self.started) == 20)
+            self.pass_time(200, "job0")
+            self.clock.advance(2)
+            until(lambda: len(self.settles()) == 17)
+            for event in batch_ends, singles_end:
+                event.set()
+                time.sleep(0.3)
+            self.assertEqual([len(jobs) for jobs in self.settles()], [20] + [1] * 16)
+            self.finished.update(ids)
+
     def shut_down_with_hung_handler(self, rejection: Response) -> list[kvd.Json]:
         self.settle_failures = [rejection]
         self.deliver("hung", name="page")

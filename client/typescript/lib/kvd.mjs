@@ -2129,6 +2129,8 @@ class TakenJob {
     isLossInDoubt = false;
     /** Whether it is held only until its aborted handler returns. */
     isWindingDown = false;
+    /** Whether its last batch has stalled, so that it needs a request of its own. */
+    hasStalled = false;
     /** Why the handler must stop. */
     abortReason;
     /** Cancels the time limit. */
@@ -2172,17 +2174,29 @@ class TakenJob {
 // Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
 // become due meanwhile.
 //
-// A request waits while a transaction in doubt locks any of its jobs. So a job whose handler has sent its own ack takes a
-// second lane, where it occupies no handler.
+// A request waits while a transaction in doubt locks any of its jobs. So a job takes a second lane if its handler has
+// sent its own ack, or its batch has stalled. There it has requests of its own, and occupies no handler.
+// A stalled batch stays in flight, because the cluster may only be slow. The second lane would then not keep up.
 const WORKER_RETRY_MS = 1_000;
+/** How long a request occupies the first lane. */
+const STALL_MS = 2_000;
+/** Limits the requests of the second lane. */
+const MAX_SINGLE_SETTLES = 16;
 /** With one more entry, a request stays below the 1 MiB that nginx accepts by default, at 3 bytes per code unit. */
 const MAX_BATCH_LENGTH = 320 << 10;
 class Lane {
+    maxSenders;
+    maxJobs;
     unsent = [];
     outcomesInFlight = 0;
-    isSending = false;
+    /** Each has one request in flight. */
+    senders = 0;
     /** Whether the last request has failed, and is being retried. */
     hasFailed = false;
+    constructor(maxSenders, maxJobs) {
+        this.maxSenders = maxSenders;
+        this.maxJobs = maxJobs;
+    }
     get hasOutcomes() {
         return this.unsent.length + this.outcomesInFlight > 0;
     }
@@ -2205,8 +2219,10 @@ class Settler {
     #held = new Set();
     /** Those of them whose renewal is due, or in flight. */
     #due = new Set();
-    #main = new Lane();
-    #inDoubt = new Lane();
+    /** The jobs whose renewal is in flight. */
+    #renewing = new Set();
+    #main = new Lane(1, MAX_BATCH);
+    #inDoubt = new Lane(MAX_SINGLE_SETTLES, 1);
     #timerAt = Infinity;
     #cancelTimer = () => { };
     constructor(cluster, visibilityMs, outage, events) {
@@ -2253,11 +2269,8 @@ class Settler {
     }
     /** Ends the renewals of a job and sends its outcome, unless it has been lost or settled before. */
     finish(taken, outcome) {
-        if (!this.#drop(taken) || taken.isSettled)
-            return;
-        const lane = this.#laneOf(taken);
-        lane.unsent.push({ taken, outcome });
-        this.#startSending(lane);
+        if (this.#drop(taken) && !taken.isSettled)
+            this.#enqueue({ taken, outcome });
     }
     /** Reports the loss of a job whose time is up. */
     checkClock(taken, now = performance.now()) {
@@ -2300,22 +2313,28 @@ class Settler {
         this.#startRenewing();
     }
     #laneOf(taken) {
-        return taken.hasSentAck ? this.#inDoubt : this.#main;
+        return taken.hasSentAck || taken.hasStalled ? this.#inDoubt : this.#main;
+    }
+    #enqueue(settlement) {
+        const lane = this.#laneOf(settlement.taken);
+        lane.unsent.push(settlement);
+        this.#startSending(lane);
     }
     #dueIn(lane) {
-        return [...this.#due].filter((taken) => this.#laneOf(taken) === lane);
+        return [...this.#due].filter((taken) => this.#laneOf(taken) === lane && !this.#renewing.has(taken));
     }
     #hasWork(lane) {
         return lane.unsent.length > 0 || this.#dueIn(lane).length > 0;
     }
     #startRenewing() {
         for (const taken of this.#due)
-            this.#startSending(this.#laneOf(taken));
+            if (!this.#renewing.has(taken))
+                this.#startSending(this.#laneOf(taken));
     }
     #startSending(lane) {
-        if (lane.isSending)
+        if (lane.senders === lane.maxSenders)
             return;
-        lane.isSending = true;
+        lane.senders++;
         // The handlers that finish in this turn of the event loop share the request.
         setImmediate(() => this.#sendAll(lane));
     }
@@ -2325,13 +2344,15 @@ class Settler {
             if (!this.#hasWork(lane))
                 break;
             const { batch, body } = this.#nextBatch(lane);
+            const outcomes = batch.filter(({ outcome }) => outcome !== this.#renewal).length;
+            lane.outcomesInFlight += outcomes;
             this.#events.onProgress();
-            await this.#send(lane, batch, body);
-            lane.outcomesInFlight = 0;
+            await this.#send(lane, batch, body, outcomes === 0);
+            lane.outcomesInFlight -= outcomes;
             if (lane.hasFailed)
                 await pause(WORKER_RETRY_MS, this.#closed.signal);
         }
-        lane.isSending = false;
+        lane.senders--;
         lane.hasFailed = false;
         this.#events.onProgress();
     }
@@ -2342,37 +2363,46 @@ class Settler {
         const entries = [];
         let length = 0;
         for (const settlement of [...renewals, ...lane.unsent]) {
-            if (batch.length === MAX_BATCH || length > MAX_BATCH_LENGTH)
+            if (batch.length === lane.maxJobs || length > MAX_BATCH_LENGTH)
                 break;
             const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
             length += entry.length;
             entries.push(entry);
             batch.push(settlement);
+            if (settlement.outcome === this.#renewal)
+                this.#renewing.add(settlement.taken);
         }
-        lane.outcomesInFlight = Math.max(batch.length - renewals.length, 0);
-        lane.unsent.splice(0, lane.outcomesInFlight);
+        lane.unsent.splice(0, Math.max(batch.length - renewals.length, 0));
         return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
     }
-    async #send(lane, batch, body) {
+    async #send(lane, batch, body, isRepeatable) {
         const call = {
             ...batchCall(this.#queue, "settle"),
             body,
             silenceMs: renewalSilenceMs(this.#visibilityMs),
-            isRepeatable: lane.outcomesInFlight === 0,
+            isRepeatable,
             isRenewal: true,
         };
         const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
         scope.outage = this.#outage;
         scope.outlastsOutages = true;
         const started = performance.now();
-        let missing;
-        try {
-            missing = new Set((await this.#cluster.send(call, scope)).missing);
-        }
-        catch (error) {
-            return this.#recordFailure(lane, batch, error);
-        }
+        const response = this.#cluster.send(call, scope).then(({ missing }) => new Set(missing), (error) => ({ error }));
+        const result = await (lane === this.#main ? unlessStalled(response) : response);
+        for (const { taken, outcome } of batch)
+            if (outcome === this.#renewal)
+                this.#renewing.delete(taken);
         lane.hasFailed = false;
+        if (result instanceof Set)
+            this.#recordSuccess(batch, started, result);
+        else if (result)
+            this.#recordFailure(lane, batch, result.error);
+        else {
+            this.#resendSingly(batch);
+            response.then((late) => late instanceof Set && this.#recordLateSuccess(batch, started, late));
+        }
+    }
+    #recordSuccess(batch, started, missing) {
         for (const { taken, outcome, mayBeApplied } of batch) {
             const isMissing = missing.has(taken.job.id);
             if (outcome === this.#renewal)
@@ -2384,21 +2414,51 @@ class Settler {
     #recordRenewal(taken, started, isMissing) {
         // A renewal that succeeds too late does not undo a loss.
         this.checkClock(taken);
-        if (!this.#due.delete(taken))
+        const renewAt = started + this.#visibilityMs * RENEW_AFTER;
+        const isOvertaken = renewAt < taken.renewAt;
+        if (isOvertaken || !this.#due.delete(taken))
             return;
         if (isMissing) {
             this.#drop(taken);
             this.#events.onLoss(taken, missingError(taken), true);
             return;
         }
-        taken.renewAt = started + this.#visibilityMs * RENEW_AFTER;
+        taken.renewAt = renewAt;
         taken.lostAt = started + this.#visibilityMs * LOST_AFTER;
         taken.isConfirmed = true;
+        taken.hasStalled = false;
         this.#checkAt(taken.renewAt);
+    }
+    /** Another client may have locked any of the jobs. */
+    #resendSingly(stalled) {
+        for (const settlement of stalled) {
+            settlement.taken.hasStalled = true;
+            settlement.mayBeApplied = true;
+            if (settlement.outcome !== this.#renewal)
+                this.#enqueue(settlement);
+        }
+    }
+    /** Withdraws the outcomes that a stalled batch has applied. The jobs that it has renewed return to the first lane. */
+    #recordLateSuccess(stalled, started, missing) {
+        this.#recordSuccess(stalled, started, missing);
+        for (const { taken, outcome } of stalled)
+            if (outcome === this.#renewal)
+                taken.hasStalled = false;
+        const applied = new Set(stalled);
+        for (const settlement of this.#inDoubt.unsent.splice(0))
+            if (!applied.has(settlement))
+                this.#enqueue(settlement);
+        this.#events.onProgress();
     }
     /** An ID names one delivery, so an outcome can be sent again. */
     #recordFailure(lane, batch, error) {
         const isClosed = this.#closed.signal.aborted;
+        if (!isClosed && hasReason(error, "invalid") && batch.some(isHiddenRelease)) {
+            const finished = batch.filter(({ outcome }) => outcome !== this.#renewal);
+            lane.unsent = [...finished.map((settlement) => this.#forPreviousRelease(settlement)), ...lane.unsent];
+            lane.hasFailed = true;
+            return;
+        }
         if (isClosed)
             this.#due.clear();
         else if (isTransient(error))
@@ -2420,6 +2480,23 @@ class Settler {
         lane.unsent = [...retries, ...lane.unsent];
         lane.hasFailed = this.#hasWork(lane);
     }
+    /** The nodes of 1.5 reject a hidden release. A renewal also keeps a name taken, but costs its job an attempt. */
+    #forPreviousRelease(settlement) {
+        if (!isHiddenRelease(settlement))
+            return settlement;
+        const { taken } = settlement;
+        return { taken, outcome: taken.isWindingDown ? { ...this.#renewal } : { outcome: "release", alone: true } };
+    }
+}
+/** Resolves to undefined if the response takes longer than STALL_MS. */
+function unlessStalled(response) {
+    return new Promise((resolve) => {
+        const cancel = atTime(performance.now() + STALL_MS, () => resolve(undefined));
+        response.then(resolve).then(cancel);
+    });
+}
+function isHiddenRelease({ outcome }) {
+    return outcome.alone === true && outcome.delay !== undefined;
 }
 function lossTime(taken) {
     return taken.isWindingDown ? Infinity : taken.lostAt;

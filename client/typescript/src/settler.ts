@@ -3,6 +3,7 @@
 //
 // A request waits while a transaction in doubt locks any of its jobs. So a job takes a second lane if its handler has
 // sent its own ack, or its batch has stalled. There it has requests of its own, and occupies no handler.
+// A stalled batch stays in flight, because the cluster may only be slow. The second lane would then not keep up.
 
 import { formatMs } from "./arguments.js";
 import { LOST_AFTER, RENEW_AFTER, renewalSilenceMs } from "./claim.js";
@@ -14,7 +15,7 @@ import type { TakenJob } from "./taken.js";
 import { batchCall, MAX_BATCH } from "./waits.js";
 
 export const WORKER_RETRY_MS = 1_000;
-/** How long a request of the first lane may take. */
+/** How long a request occupies the first lane. */
 const STALL_MS = 2_000;
 /** Limits the requests of the second lane. */
 const MAX_SINGLE_SETTLES = 16;
@@ -258,26 +259,28 @@ export class Settler {
       isRepeatable,
       isRenewal: true,
     };
-    const scope = new Scope(lane === this.#main ? STALL_MS : RETRY_WINDOW_MS, this.#closed.signal);
+    const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
     scope.outage = this.#outage;
     scope.outlastsOutages = true;
 
     const started = performance.now();
-    const renewals = batch.filter(({ outcome }) => outcome === this.#renewal);
-    let missing = new Set<string>();
-    let failure: { error: unknown } | undefined;
-    try {
-      missing = new Set((await this.#cluster.send<{ missing?: string[] }>(call, scope)).missing);
-    } catch (error) {
-      failure = { error };
-    }
+    const response = this.#cluster.send<{ missing?: string[] }>(call, scope).then(
+      ({ missing }) => new Set(missing),
+      (error: unknown) => ({ error }),
+    );
+    const result = await (lane === this.#main ? unlessStalled(response) : response);
 
-    for (const { taken } of renewals) this.#renewing.delete(taken);
+    for (const { taken, outcome } of batch) if (outcome === this.#renewal) this.#renewing.delete(taken);
     lane.hasFailed = false;
-    if (failure) {
-      const hasStalled = lane === this.#main && scope.leftMs === 0 && isTransient(failure.error);
-      return hasStalled ? this.#recordStall(batch) : this.#recordFailure(lane, batch, failure.error);
+    if (result instanceof Set) this.#recordSuccess(batch, started, result);
+    else if (result) this.#recordFailure(lane, batch, result.error);
+    else {
+      this.#resendSingly(batch);
+      response.then((late) => late instanceof Set && this.#recordLateSuccess(batch, started, late));
     }
+  }
+
+  #recordSuccess(batch: Settlement[], started: number, missing: Set<string>): void {
     for (const { taken, outcome, mayBeApplied } of batch) {
       const isMissing = missing.has(taken.job.id);
       if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
@@ -289,14 +292,16 @@ export class Settler {
   #recordRenewal(taken: TakenJob, started: number, isMissing: boolean): void {
     // A renewal that succeeds too late does not undo a loss.
     this.checkClock(taken);
-    if (!this.#due.delete(taken)) return;
+    const renewAt = started + this.#visibilityMs * RENEW_AFTER;
+    const isOvertaken = renewAt < taken.renewAt;
+    if (isOvertaken || !this.#due.delete(taken)) return;
     if (isMissing) {
       this.#drop(taken);
       this.#events.onLoss(taken, missingError(taken), true);
       return;
     }
 
-    taken.renewAt = started + this.#visibilityMs * RENEW_AFTER;
+    taken.renewAt = renewAt;
     taken.lostAt = started + this.#visibilityMs * LOST_AFTER;
     taken.isConfirmed = true;
     taken.hasStalled = false;
@@ -304,11 +309,21 @@ export class Settler {
   }
 
   /** Another client may have locked any of the jobs. */
-  #recordStall(batch: Settlement[]): void {
-    for (const { taken, outcome } of batch) {
-      taken.hasStalled = true;
-      if (outcome !== this.#renewal) this.#enqueue({ taken, outcome, mayBeApplied: true });
+  #resendSingly(stalled: Settlement[]): void {
+    for (const settlement of stalled) {
+      settlement.taken.hasStalled = true;
+      settlement.mayBeApplied = true;
+      if (settlement.outcome !== this.#renewal) this.#enqueue(settlement);
     }
+  }
+
+  /** Withdraws the outcomes that a stalled batch has applied. The jobs that it has renewed return to the first lane. */
+  #recordLateSuccess(stalled: Settlement[], started: number, missing: Set<string>): void {
+    this.#recordSuccess(stalled, started, missing);
+    for (const { taken, outcome } of stalled) if (outcome === this.#renewal) taken.hasStalled = false;
+    const applied = new Set(stalled);
+    for (const settlement of this.#inDoubt.unsent.splice(0)) if (!applied.has(settlement)) this.#enqueue(settlement);
+    this.#events.onProgress();
   }
 
   /** An ID names one delivery, so an outcome can be sent again. */
@@ -343,6 +358,14 @@ export class Settler {
     const { taken } = settlement;
     return { taken, outcome: taken.isWindingDown ? { ...this.#renewal } : { outcome: "release", alone: true } };
   }
+}
+
+/** Resolves to undefined if the response takes longer than STALL_MS. */
+function unlessStalled<T>(response: Promise<T>): Promise<T | undefined> {
+  return new Promise((resolve) => {
+    const cancel = atTime(performance.now() + STALL_MS, () => resolve(undefined));
+    response.then(resolve).then(cancel);
+  });
 }
 
 function isHiddenRelease({ outcome }: Settlement): boolean {

@@ -118,6 +118,24 @@ describe("turns", { timeout: 240_000 }, () => {
     await stop(node, worker);
   });
 
+  test("a slow batch makes single requests unnecessary", async (t) => {
+    const node = await startScriptedNode(t);
+    const worker = startWorker(t, node.client, () => {}, { concurrency: 20, grace: 0 });
+    (await node.pop()).deliver(Array.from({ length: 20 }, (_, i) => `job${i}`));
+    const batch = await node.settle();
+    assert.equal(batch.entries.length, 20);
+    await node.clock.advance(2000);
+    await node.clock.idle();
+    assert.equal(node.settles.length, 16);
+
+    batch.reply();
+    await node.clock.idle();
+    for (const single of node.settles.splice(0)) single.reply({ missing: single.entries.map(({ id }) => id) });
+    await node.clock.idle();
+    assert.deepEqual([node.settles, worker.errors], [[], []]);
+    await stop(node, worker);
+  });
+
   for (const [reason, status, retry] of [
     ["over_quota", 507, postponed("hung", 30)],
     ["invalid", 400, { id: "hung", outcome: "renew", visibility: "30000ms" }], // from a node of 1.5
