@@ -102,7 +102,7 @@ describe("turns", { timeout: 240_000 }, () => {
     await node.clock.idle();
     await node.clock.advance(10_000);
     assert.deepEqual((await node.settle()).outcomes, ["renew locked", "renew long"]);
-    (await node.pop()).deliver(["short"]);
+    (await node.pop()).deliver(["short"], {}, 10_000);
     (await handler.started("short")).resolve();
     await node.clock.advance(2000);
 
