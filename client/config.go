@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -235,9 +236,19 @@ func (c Config) clusterConfig() cluster.Config {
 	}
 }
 
-// FromContext returns the configuration of the named kvctl context (see 'kvctl context'), or of the current context if
-// the name is empty. It reads the file named by KVCTL_CONFIG, which defaults to ~/.config/kvctl/config.yaml.
+// FromContext returns the configuration of the named kvctl context (see 'kvctl context'). It reads the file named by KVCTL_CONFIG,
+// which defaults to ~/.config/kvctl/config.yaml.
+//
+// If the name is empty, it selects the context as kvctl does: the one in KVCTL_CONTEXT, or else the current one. A command that
+// kvctl runs, as with 'kvctl lock', has an empty KVCTL_CONTEXT, and gets the endpoints and credentials of that kvctl.
 func FromContext(name string) (Config, error) {
+	if selected, isSet := os.LookupEnv("KVCTL_CONTEXT"); isSet && name == "" {
+		if selected == "" {
+			return fromKvctlVariables()
+		}
+		name = selected
+	}
+
 	if path, isSet := os.LookupEnv("KVCTL_CONFIG"); isSet && path == "" {
 		return Config{}, &explainedError{Kind: ErrInvalid, Message: "KVCTL_CONFIG is empty: set a value or unset it"}
 	}
@@ -251,6 +262,27 @@ func FromContext(name string) (Config, error) {
 	}
 	c, err := file.Context(name)
 	return Config{Endpoints: c.Endpoints, TLSDir: c.TLSDir + c.CA, TokenFile: c.TokenFile}, err
+}
+
+// fromKvctlVariables returns the configuration that kvctl uses without a context.
+func fromKvctlVariables() (Config, error) {
+	endpoints := os.Getenv("KVCTL_ENDPOINTS")
+	if endpoints == "" {
+		return Config{}, &explainedError{Kind: ErrInvalid, Message: "KVCTL_CONTEXT is empty: set a value or unset it"}
+	}
+
+	cfg := Config{TLSDir: cmp.Or(os.Getenv("KVCTL_TLS_DIR"), os.Getenv("KVCTL_CA")), Token: os.Getenv("KVCTL_TOKEN")}
+	if cfg.Token == "" {
+		cfg.TokenFile = os.Getenv("KVCTL_TOKEN_FILE")
+	}
+	for text := range strings.SplitSeq(endpoints, ",") {
+		endpoint, err := contexts.ParseEndpoint(text)
+		if err != nil {
+			return Config{}, &explainedError{Kind: ErrInvalid, Message: "KVCTL_ENDPOINTS: " + err.Error()}
+		}
+		cfg.Endpoints = append(cfg.Endpoints, endpoint)
+	}
+	return cfg, nil
 }
 
 // ReadPolicy selects the replica that serves a read (see Config.ReadFrom). If that replica fails, the client tries
