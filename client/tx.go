@@ -61,6 +61,7 @@ type Tx struct {
 	writeOrder  []string            // keys of writes, in call order: without increments, the first one chooses the anchor
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges  []txRange
+	rangeKeys   rangeKeys
 	fences      []Fence
 	assumptions []Compare   // see AssumeMissing and Guess
 	rejection   error       // see Reject
@@ -168,8 +169,9 @@ func (tx *Tx) Reject(err error) error {
 	return err
 }
 
-// Get reads a key. If the transaction itself has written the key, the result has only Key, Value and Lease. It returns the
-// same errors as Client.Get, and those of an earlier Increment.
+// Get reads a key. If the transaction itself has written the key, the result has only Key, Value and Lease. It needs no request
+// if the transaction has already read the key's value, also in a range. It returns the same errors as Client.Get, and those of an
+// earlier Increment.
 func (tx *Tx) Get(key string) (KeyValue, error) { return tx.getOrReject(key, true /* needsValue */) }
 
 func (tx *Tx) getOrReject(key string, needsValue bool) (KeyValue, error) {
@@ -209,13 +211,12 @@ func (tx *Tx) get(key string, needsValue bool) (KeyValue, error) {
 
 // storedKey returns a key without the transaction's own writes, and records the read. ModRevision is 0 if it does not exist.
 func (tx *Tx) storedKey(key string, needsValue bool) (KeyValue, error) {
-	early, isPrefetched := tx.prefetched[key]
-	if isPrefetched && (early.hasValue || !needsValue) {
-		tx.readKeys[key] = early.kv
-		return early.kv, nil
+	if kv, ok := tx.rangeKeys.byKey[key]; ok {
+		return kv, nil // the validation of its range covers it
 	}
-	if kv, ok := tx.readKeys[key]; ok && !isPrefetched {
-		return kv, nil
+	if known, ok := tx.knownKey(key, needsValue); ok {
+		tx.readKeys[key] = known
+		return known, nil
 	}
 
 	kv, err := tx.readKey(key)

@@ -1,15 +1,80 @@
 package client
 
 import (
+	"errors"
+	"fmt"
 	"slices"
+
+	"github.com/kvd-io/kvd/proto/limits"
 )
 
-// This file spares a Tx the separate reads of many queue operations: it either reads their keys together, or guesses them.
+// This file spares a Tx the separate reads of many keys: it either reads them together, or guesses them.
 
 // prefetchedKey is a key at the transaction's revision. It becomes a read of the transaction only when it is used.
 type prefetchedKey struct {
 	kv       KeyValue // ModRevision is 0 if the key does not exist
 	hasValue bool
+}
+
+// knownKey returns a stored key if that needs no request. It records no read.
+func (tx *Tx) knownKey(key string, needsValue bool) (KeyValue, bool) {
+	if kv, ok := tx.rangeKeys.byKey[key]; ok {
+		return kv, true
+	}
+	if early, ok := tx.prefetched[key]; ok {
+		return early.kv, early.hasValue || !needsValue
+	}
+	kv, ok := tx.readKeys[key]
+	return kv, ok
+}
+
+// GetMany is Get for up to 10,000 keys, on any shards, which it reads together. The result omits the missing keys. The transaction
+// runs again if any of the keys changes or is created. It returns the same errors as Client.GetMany, and those of an earlier Increment.
+func (tx *Tx) GetMany(keys []string) (map[string]KeyValue, error) {
+	if err := tx.calls.begin(); err != nil {
+		return nil, &Error{Op: "get many", Err: err}
+	}
+	defer tx.calls.end()
+
+	if err := tx.prefetchValues(keys); err != nil {
+		return nil, tx.Reject(err)
+	}
+	found := make(map[string]KeyValue, len(keys))
+	for _, key := range keys {
+		switch kv, err := tx.Get(key); {
+		case err == nil:
+			found[key] = kv
+		case !errors.Is(err, ErrNotFound):
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// prefetchValues makes the requests that a Get of each key would need.
+func (tx *Tx) prefetchValues(keys []string) error {
+	if len(keys) > limits.MaxGetManyKeys {
+		message := fmt.Sprintf("%d keys, the limit is %d", len(keys), limits.MaxGetManyKeys)
+		return &Error{Op: "get many", Err: &explainedError{Kind: ErrMessageTooLarge, Message: message}}
+	}
+	stored := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+		op, isWritten := tx.writes[key]
+		return isWritten && !op.isIncrement()
+	})
+	if tx.readRevision != 0 || len(stored) == 0 {
+		return tx.prefetch(stored, func(string) bool { return true })
+	}
+
+	// As the first read, it is linearizable, and chooses the revision.
+	res, err := tx.client.GetMany(tx.ctx, stored)
+	if err != nil {
+		return err
+	}
+	tx.readRevision = res.Revision
+	for _, key := range stored {
+		tx.readKeys[key] = res.KVs[key]
+	}
+	return nil
 }
 
 // Prefetch reads keys together, so that later reads of the transaction need no request. It returns the stored keys, without the
@@ -25,7 +90,7 @@ func (Internal) Prefetch(tx *Tx, keys []string, needsValue func(key string) bool
 	}
 	found := make(map[string]KeyValue, len(keys))
 	for _, key := range keys {
-		if kv := tx.prefetched[key].kv; kv.ModRevision != 0 {
+		if kv, _ := tx.knownKey(key, false /* needsValue */); kv.ModRevision != 0 {
 			found[key] = kv
 		}
 	}
@@ -34,8 +99,8 @@ func (Internal) Prefetch(tx *Tx, keys []string, needsValue func(key string) bool
 
 func (tx *Tx) prefetch(keys []string, needsValue func(key string) bool) error {
 	unread := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-		known, ok := tx.prefetched[key]
-		return ok && (known.hasValue || !needsValue(key))
+		_, isKnown := tx.knownKey(key, needsValue(key))
+		return isKnown
 	})
 	if len(unread) == 0 {
 		return nil
@@ -91,10 +156,9 @@ func (Internal) Guess(tx *Tx, key string, exists bool, alternatives ...string) (
 		return false, tx.Reject(err)
 	}
 
-	_, isPrefetched := tx.prefetched[key]
-	_, isRead := tx.readKeys[key]
+	_, isKnown := tx.knownKey(key, false /* needsValue */)
 	_, isWritten := tx.writes[key]
-	if isPrefetched || isRead || isWritten {
+	if isKnown || isWritten {
 		return false, nil
 	}
 	tx.guesses = append(tx.guesses, guess{key, exists})
@@ -115,7 +179,7 @@ func (tx *Tx) checkGuesses() error {
 		return err
 	}
 	for _, g := range tx.guesses {
-		kv := tx.prefetched[g.key].kv
+		kv, _ := tx.knownKey(g.key, false /* needsValue */)
 		tx.readKeys[g.key] = kv
 		isWrong := g.exists != (kv.ModRevision != 0)
 		tx.hasConflict = tx.hasConflict || isWrong

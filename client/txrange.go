@@ -5,6 +5,8 @@ import (
 	"iter"
 	"math"
 	"slices"
+
+	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Range returns the keys that the options select, in byte order, or with Reverse in descending order. Besides the
@@ -12,7 +14,8 @@ import (
 // loop ends early, only the part up to the last key counts. An error ends the iteration. It returns the same errors as
 // Client.Range.
 //
-// The range includes the transaction's writes from before the loop, but none that are made within it.
+// The range includes the transaction's writes from before the loop, but none that are made within it. Without KeysOnly, Get and
+// GetMany need no request for a key that it has returned. The transaction remembers up to 32 MiB of such keys, and then starts over.
 func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
 	return func(yield func(KeyValue, error) bool) {
@@ -96,6 +99,35 @@ func (tx *Tx) ownKeysIn(o *rangeOptions) (keys []string) {
 	return keys
 }
 
+const (
+	// maxRangeKeyBytes limits the memory of rangeKeys, because a read-only transaction can stream a range of any size.
+	maxRangeKeyBytes = 32 << 20
+	// rangeKeyOverhead is about the size of a map entry without its key and value.
+	rangeKeyOverhead = 128
+)
+
+// rangeKeys has the stored keys that ranges have returned with their values. Each lies in the part of its range that is validated.
+type rangeKeys struct {
+	byKey map[string]KeyValue
+	bytes int
+}
+
+// add remembers a key. If that needs space, it forgets the earlier ones, so that a loop can always get its current key.
+func (r *rangeKeys) add(kv KeyValue) {
+	// The gateways read the keys of the other APIs, within a memory budget that does not cover a second copy.
+	if _, isKnown := r.byKey[kv.Key]; isKnown || slot.RequiresOneShard([]byte(kv.Key)) {
+		return
+	}
+	size := rangeKeyOverhead + len(kv.Key) + len(kv.Value)
+	if r.byKey == nil || r.bytes+size > maxRangeKeyBytes {
+		*r = rangeKeys{byKey: make(map[string]KeyValue)}
+	}
+
+	kv.Value = slices.Clone(kv.Value) // the caller of Range may modify it
+	r.byKey[kv.Key] = kv
+	r.bytes += size
+}
+
 // txMerge merges the keys of a range with those that the transaction itself has written.
 type txMerge struct {
 	tx        *Tx
@@ -132,6 +164,9 @@ func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
 
 	m.lastKey = kv.Key
 	m.clusterKeyCount++
+	if !m.options.keysOnly {
+		m.tx.rangeKeys.add(kv)
+	}
 	if len(m.ownKeys) > 0 && m.ownKeys[0] == kv.Key {
 		return m.yieldOwnKey()
 	}

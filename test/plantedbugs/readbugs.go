@@ -45,6 +45,14 @@ var readBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxRangeIgnoresWritesInLoop$"}, []edit{{"client", `
 			  m.ownWrites[key] = tx.writes[key]
 			+ if BUG { m.ownWrites = tx.writes }`}}},
+	{"range-key-beyond-limit", "A transaction gets a key from a range that does not validate it.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxSparedReadsAreValidated$", wantMessage: "limit: the transaction has copied"}, []edit{{"client", `
+			  func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
+			+ if BUG && !m.options.keysOnly { m.tx.rangeKeys.add(kv) }`}}},
+	{"range-key-without-value", "A transaction gets an empty value for a key that a keys-only range has returned.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestTxSparedReadsAreValidated$", wantMessage: "keys only: the transaction"}, []edit{{"client", `
+			- if !m.options.keysOnly {
+			+ if !m.options.keysOnly || BUG {`}}},
 	{"mark-after-first-read", "A later read of a Transact is validated against a mark that is newer than the first read.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTransactReadOrder$", wantMessage: "first write"}, []edit{{"client", `
 			+ if BUG { return sh, sh.ReadMark() }

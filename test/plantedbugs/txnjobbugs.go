@@ -12,8 +12,8 @@ var txnJobBugs = []bug{
 			+ tx.hasConflict = tx.hasConflict || isWrong && !BUG`}}},
 	{"prefetched-key-unvalidated", "A transaction commits although a prefetched job has changed.",
 		jobTest("TestPrefetchIsValidated", "the attempts found"), []edit{{"client", `
-			- tx.readKeys[key] = early.kv
-			+ if !BUG { tx.readKeys[key] = early.kv }`}}},
+			- tx.readKeys[key] = known
+			+ if !BUG { tx.readKeys[key] = known }`}}},
 	{"push-reads-placeholder", "A node executes a push whose reads miss the final keys of its messages.",
 		jobTest("TestPushThatReadsItself", "want a rejection"), []edit{{"server/internal/grpcapi", `
 			- if err := checkPushedKeys(t.req); err != nil {

@@ -34,6 +34,10 @@ class _SharedReads(Generic[_Item, _T]):
         self._found: dict[_Item, _T] = {}
         self._failure: Exception | None = None  # it fails the attempt, so no other read repeats the request
 
+    def remember(self, item: _Item, found: _T) -> None:
+        """Adds an item that the caller has read and validates itself."""
+        self._found.setdefault(item, found)
+
     async def read(self, items: Sequence[_Item]) -> list[_T]:
         self._wanted.update(dict.fromkeys(items))
         async with self._turn:

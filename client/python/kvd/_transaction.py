@@ -152,7 +152,14 @@ class _TransactionState:
         else:
             count = await self.keys.count(start=start, end=end, revision=listing.revision)
         self.compares.append({"start": start, "end": end, "none_newer": listing.revision, "count": count})
-        return [replace(kv, value=b"") for kv in found] if keys_only else found
+        if keys_only:
+            return [replace(kv, value=b"") for kv in found]
+
+        # The comparison covers only this part of the listing.
+        for kv in listing.kvs:
+            if kv.key in read:
+                self._stored.remember(kv.key, kv)
+        return found
 
     def add_job_op(self, job: _JobName, kind: str, fields: Json) -> int:
         """Returns the index of the operation."""
@@ -419,7 +426,10 @@ class Transaction(_Writes):
         self, prefix: str = "", *, start: str | None = None, end: str | None = None,
         limit: int | None = None, reverse: bool = False, keys_only: bool = False,
     ) -> Sequence[KeyValue]:
-        """Returns the keys with a prefix, from start to before end. Keys beyond the limit cannot cause a conflict."""
+        """Returns the keys with a prefix, from start to before end. Keys beyond the limit cannot cause a conflict.
+
+        Without keys_only, a later get of a returned key needs no request.
+        """
         tx = AsyncTransaction(self._state)
         return _run(tx.list(prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=keys_only))
 

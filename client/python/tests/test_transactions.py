@@ -132,6 +132,48 @@ class TestList(Case):
         self.assertEqual(attempts(put["g"], limit=4), 2)
         self.assertEqual([attempts(put[name], start=prefix + "c", end=prefix + "e") for name in "ace"], [1, 2, 1])
 
+    def test_listed_keys_need_no_request(self) -> None:
+        keys = [f"{self.name}/{name}" for name in "abcd"]
+        self.client.txn([{"put": {"key": key, "text": "1", "ttl": "1h"}} for key in keys])
+
+        def read(tx: kvd.Transaction) -> None:
+            tx.list(self.name)
+            requests = self.proxy.count("/v1/")
+            tx.put(keys[1], "own")
+            tx.delete(keys[2])
+            tx.increment(keys[3], 2)
+            found = tx.get_many(keys)
+            self.assertEqual({key[-1]: kv.text for key, kv in found.items()}, {"a": "1", "b": "own", "d": "3"})
+            self.assertEqual((found[keys[0]].version, found[keys[0]].ttl), (1, 3600))
+            self.assertEqual(self.proxy.count("/v1/"), requests)
+
+        async def read_async(tx: kvd.AsyncTransaction) -> None:
+            listed = await tx.list(self.name)
+            requests = self.proxy.count("/v1/")
+            self.assertEqual(await asyncio.gather(*(tx.get(kv.key) for kv in listed)), listed)
+            self.assertEqual(self.proxy.count("/v1/"), requests)
+
+        self.proxied.transact(read)
+        asyncio.run(kvd.AsyncClient([PROXY]).transact(read_async))
+
+    def test_a_get_after_a_list_is_validated(self) -> None:
+        first, second = f"{self.name}/a", f"{self.name}/b"
+
+        def copy(options: dict[str, Any], changes: list[str], tx: kvd.Transaction) -> None:
+            tx.delete(self.name + "/")  # makes the list fetch a key beyond its limit
+            tx.list(self.name + "/", **options)
+            kv = tx.get(second)
+            tx.put(self.name, kv.value if kv else "missing")
+            if changes:
+                self.client.put(second, changes.pop())
+
+        cases: list[dict[str, Any]] = [{}, {"limit": 1}, {"limit": 1, "reverse": True}, {"keys_only": True}]
+        for options in cases:
+            with self.subTest(options):
+                self.client.txn([{"put": {"key": key, "text": "old"}} for key in (first, second)])
+                self.client.transact(partial(copy, options, ["new"]))
+                self.assertEqual(self.value(self.name), b"new")
+
     def test_reads_no_more_than_its_limit(self) -> None:
         self.proxied.transact(lambda tx: tx.list(self.name, limit=1, reverse=True))
         self.assertEqual((self.proxy.count("/v1/"), self.proxy.count("limit=1&")), (1, 1), self.proxy.requests)

@@ -3205,7 +3205,10 @@ function ownKeyValue(key, value) {
     const text = (0, node_buffer_1.isUtf8)(value) ? value.toString() : undefined;
     return { key, value: Buffer.from(value), text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
 }
-/** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
+/**
+ * Returns the keys as the transaction sees them, a comparison that covers the range up to the last of them, and the
+ * stored keys that it covers.
+ */
 async function readMerged(cluster, bounds, options, writes, scope) {
     const limit = Number(options.limit) || Infinity;
     const order = (a, b) => (options.reverse ? -1 : 1) * compareKeys(a.key, b.key);
@@ -3222,8 +3225,8 @@ async function readMerged(cluster, bounds, options, writes, scope) {
     const last = kvs[limit - 1];
     const edge = last && [last, ...stored].find((kv) => order(kv, last) >= 0 && isWellFormed(kv.key));
     const cut = edge && (options.reverse ? { start: edge.key } : { end: `${edge.key}\0` });
-    const count = edge ? stored.filter((kv) => order(kv, edge) <= 0).length : stored.length;
-    return { kvs, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count } };
+    const compared = edge ? stored.filter((kv) => order(kv, edge) <= 0) : stored;
+    return { kvs, compared, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count: compared.length } };
 }
 /** Reads until the range ends, or until it has enough keys and the last one is UTF-8. */
 async function readAtLeast(cluster, params, count, scope) {
@@ -3427,6 +3430,11 @@ class SharedReads {
     #batch;
     constructor(fetch) {
         this.#fetch = fetch;
+    }
+    /** Adds an item that the caller has read and validates itself. */
+    remember(item, found) {
+        if (!this.#reads.has(item))
+            this.#reads.set(item, Promise.resolve(found));
     }
     read(item) {
         const read = this.#reads.get(item) ?? this.#enqueue(item);
@@ -3689,8 +3697,12 @@ class TransactionRun {
         const own = new Map(this.#writes);
         const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
         await Promise.all(increments.map(async (sum) => own.set(sum.key, { value: await this.#sumOf(sum) })));
-        const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
+        const { kvs, compare, compared } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
         this.compares.push(compare);
+        // A later get has a copy, because the caller may modify what it has listed.
+        if (!params.keys_only)
+            for (const kv of compared)
+                this.#reads.remember(kv.key, { ...kv, value: Buffer.from(kv.value) });
         return kvs;
     }
     async getJob(queue, name, ...extra) {

@@ -12,6 +12,11 @@ export class SharedReads<T> {
     this.#fetch = fetch;
   }
 
+  /** Adds an item that the caller has read and validates itself. */
+  remember(item: string, found: T): void {
+    if (!this.#reads.has(item)) this.#reads.set(item, Promise.resolve(found));
+  }
+
   read(item: string): Promise<T> {
     const read = this.#reads.get(item) ?? this.#enqueue(item);
     this.#reads.set(item, read);

@@ -212,8 +212,11 @@ export class TransactionRun implements Transaction {
     const own = new Map(this.#writes);
     const increments = this.#sentIncrements.filter(({ key }) => isWithin(bounds, key));
     await Promise.all(increments.map(async (sum) => own.set(sum.key, { value: await this.#sumOf(sum) })));
-    const { kvs, compare } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
+    const { kvs, compare, compared } = await this.#track(readMerged(this.#cluster, bounds, params, own, this.#scope));
     this.compares.push(compare);
+    // A later get has a copy, because the caller may modify what it has listed.
+    if (!params.keys_only)
+      for (const kv of compared) this.#reads.remember(kv.key, { ...kv, value: Buffer.from(kv.value) });
     return kvs;
   }
 

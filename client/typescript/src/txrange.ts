@@ -18,14 +18,17 @@ export function ownKeyValue(key: string, value: Buffer): KeyValue {
   return { key, value: Buffer.from(value), text, value_base64: value.toString("base64"), mod_revision: 0, version: 0 };
 }
 
-/** Returns the keys as the transaction sees them, and a comparison that covers the range up to the last of them. */
+/**
+ * Returns the keys as the transaction sees them, a comparison that covers the range up to the last of them, and the
+ * stored keys that it covers.
+ */
 export async function readMerged(
   cluster: Cluster,
   bounds: Bounds,
   options: Params,
   writes: OwnWrites,
   scope: Scope,
-): Promise<{ kvs: KeyValue[]; compare: Compare }> {
+): Promise<{ kvs: KeyValue[]; compare: Compare; compared: KeyValue[] }> {
   const limit = Number(options.limit) || Infinity;
   const order = (a: KeyValue, b: KeyValue) => (options.reverse ? -1 : 1) * compareKeys(a.key, b.key);
   const own = new Map([...writes].filter(([key]) => isWithin(bounds, key)));
@@ -43,8 +46,8 @@ export async function readMerged(
   const last = kvs[limit - 1];
   const edge = last && [last, ...stored].find((kv) => order(kv, last) >= 0 && isWellFormed(kv.key));
   const cut = edge && (options.reverse ? { start: edge.key } : { end: `${edge.key}\0` });
-  const count = edge ? stored.filter((kv) => order(kv, edge) <= 0).length : stored.length;
-  return { kvs, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count } };
+  const compared = edge ? stored.filter((kv) => order(kv, edge) <= 0) : stored;
+  return { kvs, compared, compare: { prefix: "", ...bounds, ...cut, none_newer: revision, count: compared.length } };
 }
 
 /** Reads until the range ends, or until it has enough keys and the last one is UTF-8. */

@@ -144,6 +144,40 @@ describe("transactions", { concurrency: 4, timeout: 240_000 }, () => {
     assert.equal(await conflicts({ start: `${name}/c`, end: `${name}/e` }, {}, put("e")), false);
   });
 
+  test("a listed key needs no request", async (t) => {
+    const keys = [`${t.name}/a`, `${t.name}/b`, `${t.name}/c`, `${t.name}/d`] as const;
+    await putAll([...keys], "1");
+    const proxy = await startProxy(t);
+    await proxy.only.transact(async (tx) => {
+      for (const kv of await tx.list(t.name)) kv.value.fill(0);
+      const requests = proxy.requests.length;
+      tx.put(keys[1], "own");
+      tx.delete(keys[2]);
+      tx.increment(keys[3], 2);
+      const found = [...(await tx.getMany(keys)).values()];
+      assert.deepEqual(
+        found.map((kv) => `${kv.value} ${kv.text}`),
+        ["1 1", "own own", "3 3"],
+      );
+      assert.equal(proxy.requests.length, requests);
+    });
+  });
+
+  test("a get after a list is validated", async ({ name }) => {
+    const [first, second] = [`${name}/a`, `${name}/b`];
+    for (const options of [{}, { limit: 1 }, { limit: 1, reverse: true }, { keysOnly: true }]) {
+      await putAll([first, second], "old");
+      let runs = 0;
+      await client.transact(async (tx) => {
+        tx.delete(`${name}/`); // makes the list fetch a key beyond its limit
+        await tx.list(`${name}/`, options);
+        tx.put(name, (await tx.get(second))?.text ?? "missing");
+        if (++runs === 1) await client.put(second, "new");
+      });
+      assert.equal(await text(name), "new", JSON.stringify(options));
+    }
+  });
+
   test("a transaction reads the newest of 10,001 keys", async () => {
     const keys = Array.from({ length: 10_001 }, (_, i) => `audit/{app}/${100_000 + i}`);
     for (let i = 0; i < keys.length; i += 2000) await putAll(keys.slice(i, i + 2000));

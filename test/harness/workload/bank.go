@@ -82,7 +82,16 @@ func (w *Bank) transfer(ctx context.Context, cl *client.Client, rng *rand.Rand) 
 		return nil
 	}
 
+	readAhead := rng.IntN(4)
 	_, err := cl.Transact(ctx, func(tx *client.Tx) error {
+		// The gets below then need no request, and only this read validates them. An error fails the attempt.
+		switch readAhead {
+		case 0:
+			_, _ = tx.GetMany([]string{from, to})
+		case 1:
+			_, _ = collectAll(tx.Range(client.From(from), client.To(from+"\x00")))
+		}
+
 		fromBalance, err := balance(tx.Get(from))
 		if err != nil {
 			return err
