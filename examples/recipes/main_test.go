@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/manual"
 )
 
-// TestPages: each recipe has a page, which shows it in every language as it is tested.
+// TestPages: each recipe has a page, which shows it in each of its languages as it is tested.
 func TestPages(t *testing.T) {
 	read := func(path string) string {
 		data, err := os.ReadFile(path)
@@ -30,13 +30,17 @@ func TestPages(t *testing.T) {
 		t.Fatalf("got the recipes %v (%v), want some", files, err)
 	}
 
-	for _, file := range files {
+	const onlyInGo = "table"
+	for _, file := range append(files, onlyInGo) {
 		name := strings.TrimSuffix(filepath.Base(file), ".py")
 		if name == "scenario" {
 			continue
 		}
 		_, goCode, _ := strings.Cut(read(name+".go"), "\n)\n\n")
-		want := []string{goCode, read(file), read("../../client/typescript/recipes/" + name + ".ts")}
+		want := []string{goCode}
+		if name != onlyInGo {
+			want = append(want, read(file), read("../../client/typescript/recipes/"+name+".ts"))
+		}
 		page := "docs/using/recipes/" + name + ".md"
 		if got := manual.CodeBlocks(read("../../"+page), "go", "python", "ts"); !slices.Equal(got, want) {
 			t.Errorf("%s has the listings\n%s\nwant\n%s", page, strings.Join(got, "\n"), strings.Join(want, "\n"))
