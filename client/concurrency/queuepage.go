@@ -66,6 +66,9 @@ func QueuePage(ctx context.Context, c *client.Client, limit int, token string, o
 	keyPrefixes := []string{queue.Root + p.namePrefix, queue.Root + "{" + p.namePrefix}
 	slices.Sort(keyPrefixes)
 	for _, keyPrefix := range keyPrefixes {
+		if !p.readable.Overlaps(keyPrefix) { // a permission for a prefix of names usually covers only one of the two
+			continue
+		}
 		more, err := p.add(ctx, keyPrefix)
 		if err != nil {
 			return nil, "", err

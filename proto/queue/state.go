@@ -41,10 +41,12 @@ func StateOf(key string) (p Prefix, s State, ok bool) {
 	return p, StateTaken, true
 }
 
-// Name is the inverse of PrefixOf.
+// Name is the inverse of PrefixOf. Of the two names of a queue, it returns "x" and not "{x}", but "{x}/{y}" and not "x}/{y".
 func (p Prefix) Name() string {
 	name := strings.TrimSuffix(strings.TrimPrefix(string(p), Root), "/")
-	if inner := strings.TrimSuffix(strings.TrimPrefix(name, "{"), "}"); PrefixOf(inner) == p {
+	inner := strings.TrimSuffix(strings.TrimPrefix(name, "{"), "}")
+	hasTwoTags := strings.Contains(inner, "}") && strings.Contains(inner, "{") && PrefixOf(name) == p
+	if !hasTwoTags && PrefixOf(inner) == p {
 		return inner
 	}
 	return name
