@@ -49,6 +49,8 @@ var writingCases = []struct {
 	{oneJob, "queue put @ w --name job", ""},
 	{oneJob, "queue cancel @ --name job", ""},
 	{oneJob, "queue purge @", ""},
+	{oneJob, "del --prefix @ --queues", ""},
+	{[]string{"queue push @ v", "backup create DIR", "queue purge @"}, "backup restore DIR --prefix @ --queues", ""},
 	{oneJob, "queue pause @", ""},
 	{[]string{"queue pause @"}, "queue resume @", ""},
 	{deadLetter, "queue dead retry @ --all", ""},

@@ -52,6 +52,7 @@ var flagCases = []flagCase{
 	{someKeys, "del @", []string{"--recursive"}, keyProbe},
 	{someKeys, "del --prefix @/", []string{"--start @", "--end @", "--all", "--recursive", "--if-revision 1", "--prev", "--fence l=1"}, keyProbe},
 	{oneJob, "del --start queue/{@ --end queue/{@~", []string{"--internal"}, jobProbe},
+	{oneJob, "del --prefix @", []string{"--queues", "--queues=false"}, jobProbe},
 	{oneJob, "range --prefix queue/{@} --count-only", []string{"--internal"}, nil},
 	{someKeys, "range --prefix @/", slices.Concat(readFlags, []string{
 		"--prefix @/a", "--start @/b", "--end @/b", "--limit 1", "--reverse", "--keys-only", "--count-only", "--token x",

@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/backup"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cluster"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/coordination"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/keys"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/test/harness/refpage"
 )
@@ -28,7 +29,7 @@ var jsonResponses = []struct {
 	{"Keys", []jsonResponse{
 		{"get", "", jsonapi.KeyValue{}},
 		{"put", "", jsonapi.PutResponse{}},
-		{"del", "", jsonapi.DeleteResponse{}},
+		{"del", "", keys.DeletedJSON{}},
 		{"incr", "", jsonapi.IncrementResponse{}},
 		{"ttl", "", jsonapi.KeyValue{}},
 		{"ttl", "KEY DURATION", jsonapi.PutResponse{}},

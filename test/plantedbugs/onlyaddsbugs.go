@@ -17,6 +17,21 @@ var onlyAddsBugs = []bug{
 		[]edit{{"cmd/kvctl/internal/backup", `
 			  func selects(prefix, key string, internal bool) bool {
 			+ if BUG { return true }`}}},
+	{"import-doubles-moved-job", "An import adds a job again that has moved to another key.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestImportDoublesNoJob$", wantMessage: "added 0 jobs"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			- if pushIDs[pushID] {
+			+ if pushIDs[pushID] && !BUG {`}}},
+	{"import-revives-finished-job", "A repeated import adds the jobs that have finished, without --requeue.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestImportDoublesNoJob$", wantMessage: "lacks 2 jobs"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			- return jobs.plan(ctx, len(existing) > 0)
+			+ return jobs.plan(ctx, len(existing) > 0 && !BUG)`}}},
+	{"import-delivers-early", "Workers take the jobs of an import that may still be interrupted and rerun.",
+		testRun{pkg: "cmd/kvctl/internal/backup", pattern: "^TestInterruptedImportOfJobs$", wantMessage: "has delivered"},
+		[]edit{{"cmd/kvctl/internal/backup", `
+			  l.holds[p] = value
+			+ if BUG { continue }`}}},
 	{"restore-discards-compacted-write", "A full restore overlooks a newer value that was written before the history begins.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreKeepsNewerHistory$", wantMessage: "compacted true"},
 		[]edit{{"internal/archive", `

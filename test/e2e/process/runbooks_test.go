@@ -26,6 +26,7 @@ type runbook struct {
 	blocks []string // the code blocks that are marked as sh
 	dir    string
 	env    []string
+	socket string // the admin socket
 }
 
 func startRunbook(t *testing.T, page, heading string, wantBlocks int) *runbook {
@@ -45,6 +46,7 @@ func startRunbook(t *testing.T, page, heading string, wantBlocks int) *runbook {
 		"PATH=" + filepath.Dir(cluster.Build(t)) + string(os.PathListSeparator) + os.Getenv("PATH"),
 		"KVCTL_ENDPOINTS=" + strings.Join(c.Endpoints(), ","),
 	}}
+	r.socket = adminSocket(c)
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
 		r.blocks = append(r.blocks, block[1])
 	}
@@ -191,5 +193,61 @@ func TestPoisonJobsRunbook(t *testing.T) {
 	}
 	if depth, err := mail.Stats(ctx); err != nil || depth.Depth != (concurrency.Depth{Taken: uint64(len(want))}) {
 		t.Errorf("got the messages %+v and error %v, want only the good ones", depth, err)
+	}
+}
+
+// TestRemoveTenantRunbook: the runbook leaves nothing of a tenant whose jobs keep pushing others, spares its neighbor, and can be undone.
+func TestRemoveTenantRunbook(t *testing.T) {
+	t.Parallel()
+	r := startRunbook(t, "docs/operations/queues.md", "Remove a tenant", 6)
+	token := r.run("kvctl --endpoints " + r.socket + " user add root --role admin --token 2>/dev/null")
+	r.env = append(r.env, "KVCTL_TOKEN="+strings.TrimSpace(token))
+	for _, tenant := range []string{"acme", "acme2"} {
+		r.run(strings.ReplaceAll(`
+			kvctl put '{T}/open' yes
+			kvctl put '{T}/users/1' ann
+			kvctl queue push '{T}/hooks' event
+			kvctl queue push '{T}/mail' reminder --name ann --delay 1h
+			kvctl queue pause '{T}/mail'
+			kvctl quota set '{T}/' --keys 1000
+			kvctl quota set 'queue/{T}' --keys 1000
+			kvctl role grant T read,write '{T}/' read,write 'queue/{T}'
+			kvctl user add T --role T`, "T", tenant))
+	}
+
+	ctx, stop := context.WithCancel(t.Context())
+	hooks, stopped := concurrency.NewQueue(r.client, "{acme}/hooks"), make(chan error)
+	go func() {
+		stopped <- hooks.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
+			_, err := r.client.Transact(ctx, func(tx *client.Tx) error {
+				if _, err := tx.Get("{acme}/open"); err != nil {
+					return err
+				}
+				return errors.Join(tx.Increment("{acme}/sent", 1), hooks.AckTx(tx, job.ID), hooks.PushTx(tx, nil))
+			})
+			return err
+		})
+	}()
+	defer func() {
+		stop()
+		<-stopped
+	}()
+
+	r.run(r.blocks[:3]...)
+	if out := r.run(r.blocks[3]); !strings.HasPrefix(out, "0\n") || strings.Contains(out, "{acme}") {
+		t.Errorf("the check has printed %q, want no keys and no queues", out)
+	}
+	r.run(r.blocks[4])
+
+	left := r.run("kvctl range --internal --keys-only", "kvctl quota list", "kvctl role list", "kvctl user list")
+	if strings.Contains(strings.ReplaceAll(left, "acme2", ""), "acme") {
+		t.Errorf("the tenant has left traces:\n%s", left)
+	}
+	if out := r.run("kvctl queue list"); strings.Count(out, "{acme2}/") != 2 {
+		t.Errorf("got the queues\n%s\nwant both of the neighbor", out)
+	}
+
+	if out := r.run(r.blocks[5], "kvctl get '{acme}/users/1'"); !strings.Contains(out, "added 2 jobs in 2 queues") || !strings.HasSuffix(out, "ann") {
+		t.Errorf("the undo has printed %q, want both jobs and the user", out)
 	}
 }

@@ -37,8 +37,14 @@ type prefixFlags struct {
 	dryRun      bool
 	withDeletes bool
 	withLeased  bool
+	queues      cli.QueueFlag
+	requeue     bool
+
+	internalIsSet bool // --internal was given, even if as false
 
 	leases follow.Leases // the backup's leases; if nil, the cluster's are listed on demand
+	// readQueues returns the keys with a prefix in queue/ at the restore point. They need values only with --queues.
+	readQueues func(prefix string) iter.Seq2[*line.KeyVersion, error]
 }
 
 // prefixResult counts the changes that a prefix restore made, or would make with --dry-run.
@@ -51,6 +57,9 @@ type prefixResult struct {
 	Kept          uint64 `json:"kept"`     // modified after the restore point, and kept because of --missing or a concurrent write
 	SkippedLeased uint64 `json:"left_out"` // have expired, or belonged to sessions
 	Time          string `json:"time"`     // the keys are restored as of this time
+
+	QueuesLeftOut int        `json:"queues_left_out,omitzero"`
+	Jobs          *jobResult `json:"jobs,omitempty"` // set only with --queues
 
 	Keys []plannedKey `json:"keys,omitzero"` // set only with --dry-run
 }
@@ -83,43 +92,84 @@ func restorePrefix(
 		flags.withDeletes = false
 	}
 
-	bar := cli.NewProgressBar(a.Stderr, "restoring "+cli.KeyField(f.prefix))
-	defer bar.Clear()
 	diff := newPrefixDiff(flags)
 	result := &diff.result
 	result.Time = client.TimeOf(revision).UTC().Format(cli.TimeFormat)
 	plan := restorePlan{App: a}
-	writer := &loader{
-		app:    a,
-		client: c,
-		flags:  &importFlags{createOnly: flags.onlyMissing},
-		result: new(importResult),
-	}
 
 	// Print this before the first write: a relative time resolves differently when the command is rerun.
-	printResumeFlag := sync.OnceFunc(func() { a.PrintNotice("if interrupted, resume with " + resumeFlag) })
-	err := diff.walk(ctx, c, old, func(pair mirror.Pair, change keyChange) error {
+	beforeWrite := sync.OnceFunc(func() {
 		if !f.dryRun {
-			printResumeFlag()
+			a.PrintNotice("if interrupted, resume with " + resumeFlag)
 		}
-		// In a dry run on a terminal, the list of keys shows the progress.
-		if !f.dryRun || !a.Terminal {
-			bar.Show(-1 /* fraction */, cli.CountText(result.Same+result.Changed+result.Added, "key"))
-		}
-		if f.dryRun {
-			return plan.add(pair.Key, change)
-		}
-		return writeChange(ctx, writer, pair)
 	})
-	if err == nil && !f.dryRun {
-		err = finishWrites(ctx, writer, diff)
+
+	var jobs *jobLoader
+	if f.queues.Include {
+		var err error
+		jobs, err = f.planJobs(ctx, a, c, beforeWrite)
+		if err != nil {
+			return err
+		}
+		result.Jobs = &jobs.result
+		beforeWrite()
 	}
-	if err != nil {
+	if err := jobs.load(ctx, f.oldQueueKeys(), func() error { return restoreKeys(ctx, c, diff, old, &plan, beforeWrite) }); err != nil {
 		return err
 	}
 
-	bar.Clear()
+	if diff.skipped && !f.internalIsSet {
+		a.NoteSkippedKeysAt(f.prefix, true /* hasInternalFlag */)
+	}
+	if f.queues.CountsLeftOut() {
+		result.QueuesLeftOut = f.countLeftOut(a)
+	}
 	return printPrefix(a, result, f, resumeFlag, &plan)
+}
+
+// restoreKeys makes the changes of a walk, or in a dry run adds them to plan.
+func restoreKeys(
+	ctx context.Context, c *client.Client, diff *prefixDiff, old iter.Seq2[*line.KeyVersion, error], plan *restorePlan, beforeWrite func(),
+) error {
+	a, f, result := plan.App, &diff.flags, &diff.result
+	bar := cli.NewProgressBar(a.Stderr, "restoring "+cli.KeyField(f.prefix))
+	defer bar.Clear()
+	writer := &loader{
+		app:    a,
+		client: c,
+		flags:  &importFlags{createOnly: f.onlyMissing},
+		result: new(importResult),
+	}
+	deletes := &txnBatch{app: a, client: c, onElse: func(kept client.Txn) {
+		result.Deleted -= uint64(len(kept.Then))
+		result.Kept += uint64(len(kept.Then))
+	}}
+
+	err := diff.walk(ctx, c, old, func(pair mirror.Pair, change keyChange) error {
+		beforeWrite()
+		// In a dry run on a terminal, the list of keys shows the progress.
+		if !f.dryRun || !a.Terminal {
+			bar.Show(-1 /* fraction */, cli.CountText(result.Same+result.Changed+result.Added+result.Deleted, "key"))
+		}
+		switch {
+		case f.dryRun:
+			return plan.add(pair.Key, change)
+		case change == deleteKey:
+			return addDelete(ctx, deletes, pair, &diff.gateways)
+		}
+		entry := keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, Replaces: pair.Have != nil}
+		if pair.Want.Expiry != nil {
+			entry.Expires = pair.Want.Expiry.At
+		}
+		return writer.add(ctx, entry)
+	})
+	if err != nil || f.dryRun {
+		return err
+	}
+	if err := deletes.flush(ctx); err != nil {
+		return err
+	}
+	return finishWrites(ctx, writer, diff)
 }
 
 // needsCheck reports whether the user has left open what happens to keys that have changed.
@@ -142,25 +192,18 @@ func checkOnlyAdds(ctx context.Context, c *client.Client, f prefixFlags, old ite
 	return fmt.Errorf("%w: it would overwrite or delete %s, such as %.100q", errNewerKeys, cli.CountText(count, "key"), first)
 }
 
-// writeChange deletes a key, or adds it to the writer's batch.
-func writeChange(ctx context.Context, writer *loader, pair mirror.Pair) error {
-	if pair.Want != nil {
-		entry := keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, Replaces: pair.Have != nil}
-		if pair.Want.Expiry != nil {
-			entry.Expires = pair.Want.Expiry.At
-		}
-		return writer.add(ctx, entry)
-	}
-
-	var opts []client.DeleteOption
+// addDelete adds the delete of a key to a batch. The walk deletes the records of a Consul key or a znode on the assumption that
+// their owner is gone, so they share its transaction.
+func addDelete(ctx context.Context, deletes *txnBatch, pair mirror.Pair, gateways *gatewayState) error {
+	txn := client.Txn{Then: []client.Op{client.OpDelete(pair.Key)}}
 	if isConsulKV(pair.Key) { // a session may have locked the key since it was read
-		opts = append(opts, client.IfRevision(pair.Have.ModRevision))
+		txn.If = []client.Compare{client.IfModRevision(pair.Key, client.Equal, pair.Have.ModRevision)}
 	}
-	_, err := writer.client.Delete(ctx, pair.Key, opts...)
-	if errors.Is(err, client.ErrConditionFailed) {
-		return errKeyKept
+	if isRecord := isConsulKV(pair.Key) || internalkeys.IsCounter(pair.Key); isRecord && gateways.ownerWasDeleted(pair.Key) {
+		deletes.extendLast(txn)
+		return nil
 	}
-	return err
+	return deletes.add(ctx, txn, len(pair.Key))
 }
 
 // finishWrites writes what a walk has left pending, and corrects its result.
@@ -201,7 +244,6 @@ func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag st
 	if result.SkippedLeased > 0 {
 		text += skippedText(result.SkippedLeased)
 	}
-	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", result.Time, resumeFlag)
 
 	if f.dryRun {
 		if err := plan.printSummary(result); err != nil || a.Output == cli.OutputJSON {
@@ -212,6 +254,8 @@ func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag st
 	cells := []any{
 		result.Added, result.Changed, result.Same, result.Deleted, result.Newer, result.SkippedLeased, result.Time, result.Kept,
 	}
+	headers, cells, text = result.Jobs.describe(f.dryRun, headers, cells, text)
+	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", result.Time, resumeFlag)
 	return a.PrintRow(result, headers, cells, text)
 }
 
@@ -233,9 +277,10 @@ func holdHistory(ctx context.Context, c *client.Client, since uint64) (release f
 }
 
 // historicKeys yields all keys with a prefix as of a revision, read from the cluster's own history.
-func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
+func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64, opts ...client.RangeOption) iter.Seq2[*line.KeyVersion, error] {
+	opts = append(opts, client.Prefix(prefix), client.IncludeReserved(), client.AtRevision(revision))
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.IncludeReserved(), client.AtRevision(revision)) {
+		for kv, err := range c.Range(ctx, opts...) {
 			if !yield(line.FromKeyValue(kv), err) || err != nil {
 				return
 			}

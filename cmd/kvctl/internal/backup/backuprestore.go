@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"strconv"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/internal/archive"
+	"github.com/kvd-io/kvd/internal/archive/line"
 	"github.com/kvd-io/kvd/internal/follow"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/internal/secure"
@@ -62,18 +64,21 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
 			"With --prefix, deleted keys are restored into a live cluster using regular writes. If any key has been modified since\n" +
 			"the restore point, nothing is written, unless you pass --missing to keep such keys or --overwrite to roll them back.\n" +
-			"Queues and other reserved keys are restored only by a prefix within them, or with --internal. To undo a deletion that\n" +
-			"'kvctl backup follow' has already saved, set --as-of to an earlier time. Use --dry-run to preview the effect on each\n" +
-			"key.\n\n" +
+			"To undo a deletion that 'kvctl backup follow' has already saved, set --as-of to an earlier time. Use --dry-run to\n" +
+			"preview the effect on each key.\n\n" +
+			"The queues whose names begin with the prefix are counted but left out, unless you pass --queues. That adds their\n" +
+			"missing jobs as 'kvctl import --queues' does, and with --delete, it purges them first. Otherwise, reserved keys are\n" +
+			"restored only by a prefix within them, or with --internal.\n\n" +
 			"With --from-history, no backup is needed: keys are restored from the cluster's MVCC history, which covers the last\n" +
 			"few minutes (see 'kvd start --history').",
 		Example: "  kvctl backup restore /backups/kvd\n  kvctl backup restore /backups/kvd --as-of \"2026-12-20 14:03\"\n" +
 			"  kvctl backup restore --from-history 5m --prefix users/ --missing --dry-run",
 		Args: cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := cmp.Or(cli.RejectEmptyPrefix(cmd), f.check(args)); err != nil {
+			if err := cmp.Or(cli.RejectEmptyPrefix(cmd), f.check(args), checkQueueFlags(f.queues.Include, f.requeue, f.into)); err != nil {
 				return err
 			}
+			f.internalIsSet = cmd.Flags().Changed("internal")
 
 			if f.initial {
 				return restoreInitial(a, cmd, f, args[0])
@@ -102,7 +107,9 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.overwrite, "overwrite", false,
 		"allow the restore to destroy newer data: modified keys with --prefix, and otherwise the history of deleted keys")
 	flags.BoolVar(&f.internal, "internal", false,
-		"with --prefix or --missing, also restore queues and other reserved keys; finished jobs then run again")
+		"with --prefix or --missing, also restore the reserved keys under the prefix as plain keys; finished jobs then run again")
+	f.queues.AddFlag(cmd, "with --prefix or --missing, also restore the queues whose names begin with the prefix")
+	flags.BoolVar(&f.requeue, "requeue", false, requeueUsage)
 	flags.BoolVar(&f.withAccess, "access", false,
 		"restore only users, roles, tokens, quotas, keyspaces and the replication policy; "+
 			"if the cluster has no administrator, use --endpoints unix:DATA_DIR/admin.sock")
@@ -117,7 +124,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 
 func (f *restoreFlags) check(args []string) error {
 	intoLiveCluster := f.prefix != "" || f.onlyMissing
-	needsLiveCluster := f.fromHistory.IsSet() || f.dryRun || f.internal
+	needsLiveCluster := f.fromHistory.IsSet() || f.dryRun || f.internal || f.queues.Include
 	needsPrefix := f.into != "" || f.withDeletes
 	isPartial := f.withAccess || f.keysOnly || intoLiveCluster
 	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf.IsSet()
@@ -136,7 +143,9 @@ func (f *restoreFlags) check(args []string) error {
 	case needsPrefix && f.prefix == "":
 		return cli.Usagef("--into and --delete require --prefix")
 	case needsLiveCluster && !intoLiveCluster:
-		return cli.Usagef("--from-history, --dry-run and --internal require --prefix or --missing")
+		return cli.Usagef("--from-history, --dry-run, --internal and --queues require --prefix or --missing")
+	case f.withDeletes && f.queues.Include && !f.overwrite:
+		return cli.Usagef("--delete with --queues purges the queues before it restores their jobs, and so requires --overwrite")
 	case f.onlyMissing && f.withDeletes:
 		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
 	case f.fromHistory.IsSet() && selectsBackup:
@@ -155,6 +164,12 @@ func restoreFromHistory(a *cli.App, cmd *cobra.Command, f *restoreFlags) error {
 		defer release()
 
 		resumeFlag := "--from-history " + pointText(revision)
+		f.readQueues = func(prefix string) iter.Seq2[*line.KeyVersion, error] {
+			if f.queues.Include {
+				return historicKeys(ctx, c, prefix, revision)
+			}
+			return historicKeys(ctx, c, prefix, revision, client.KeysOnly())
+		}
 		keys := historicKeys(ctx, c, f.prefix, revision)
 		return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 	})
@@ -278,8 +293,11 @@ func (f *restoreFlags) restoreLive(
 	if f.asOf.IsSet() || revision > manifest.Revision {
 		resumeFlag = "--as-of " + pointText(revision)
 	}
-	keys := source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, f.prefix)
-	return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
+	read := func(prefix string) iter.Seq2[*line.KeyVersion, error] {
+		return source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, prefix)
+	}
+	f.readQueues = read
+	return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, read(f.prefix))
 }
 
 // pointText returns the value of a flag that selects exactly this revision: its time if possible.

@@ -27,8 +27,14 @@ var outcomes = []cli.Outcome{
 	{
 		Matches: cli.MatchesAny(errReservedKeys),
 		Status:  cli.ExitConditionFailed,
-		Advice:  "pass --internal to import them, which delivers their jobs again, or --internal=false to skip them",
+		Advice:  "pass --queues to import the jobs, --internal to import all as plain keys, or --internal=false to skip them",
 	},
+	{
+		Matches: cli.MatchesAny(errJobsMayHaveRun),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: pass --requeue to add them anyway, which runs the finished ones again",
+	},
+	{Matches: cli.MatchesAny(errPauseChanged), Status: cli.ExitConditionFailed, Advice: "rerun the command"},
 	{
 		Matches: cli.MatchesAny(errBecomesReserved),
 		Status:  cli.ExitConditionFailed,

@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 type importFlags struct {
@@ -27,6 +28,8 @@ type importFlags struct {
 	withLeased    bool
 	internal      bool
 	skipsReserved bool // --internal=false was given explicitly
+	queues        bool
+	requeue       bool
 }
 
 // onlyAdds reports whether the user has left open what happens to keys that differ.
@@ -52,6 +55,8 @@ type importResult struct {
 	Same          uint64   `json:"same"`              // existed with the same value, and were not written
 	Reserved      uint64   `json:"reserved,omitzero"` // skipped because of --internal=false
 	Notes         []string `json:"notes,omitempty"`
+
+	Jobs *jobResult `json:"jobs,omitempty"` // set only with --queues
 }
 
 func newImport(a *cli.App) *cobra.Command {
@@ -69,17 +74,24 @@ func newImport(a *cli.App) *cobra.Command {
 			"once, the last value wins.\n\n" +
 			"An import only adds keys. If one exists with a different value, nothing is written, unless you pass --overwrite or\n" +
 			"--create-only. From stdin, the missing keys are still written, and the command fails at the end.\n\n" +
-			"A file with queues or other reserved keys is rejected, unless --into is within a reserved prefix. Pass --internal to\n" +
-			"import them, or --internal=false to skip them.\n\n" +
+			"With --queues, the jobs in the file are added to their queues, which are paused meanwhile. A job that its queue still\n" +
+			"has is not added again, but one that has finished looks like a missing one. So if the cluster has some of the file's\n" +
+			"keys, or any job in these queues, adding jobs requires --requeue.\n\n" +
+			"A file with other reserved keys, or with queues but without --queues, is rejected, unless --into is within a reserved\n" +
+			"prefix. Pass --internal to import them as plain keys, or --internal=false to skip them.\n\n" +
 			"Keys keep the TTLs that the file has. In CSV, use a column named ttl (3600, 90m or 7d) or expires\n" +
 			"(a time in RFC 3339). Expired keys, and keys with a lease but no TTL, are counted and skipped.",
 		Example: "  kvctl import users.csv --dry-run\n" +
+			"  kvctl import acme.jsonl.gz --queues\n" +
 			"  kvctl import snapshot.db --into '{etcd/default/1}k'\n" +
 			"  consul kv export | kvctl import -",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.overwrite && f.createOnly {
 				return cli.Usagef("--overwrite and --create-only are mutually exclusive")
+			}
+			if err := checkQueueFlags(f.queues, f.requeue, f.into); err != nil {
+				return err
 			}
 			f.skipsReserved = cmd.Flags().Changed("internal") && !f.internal
 
@@ -90,6 +102,10 @@ func newImport(a *cli.App) *cobra.Command {
 			}
 			if err != nil {
 				return &cli.UsageError{Err: err}
+			}
+
+			if f.queues && !file.Rereadable() {
+				return cli.Usagef("--queues checks all jobs before it adds any, so it cannot read a pipe: save the input to a file")
 			}
 
 			file.WrapPipe(func(pipe io.Reader) io.Reader { return cli.Interruptible(a, pipe) })
@@ -106,7 +122,9 @@ func newImport(a *cli.App) *cobra.Command {
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "keep existing keys that differ")
 	cmd.Flags().BoolVar(&f.overwrite, "overwrite", false, "replace existing keys that differ")
 	cmd.Flags().BoolVar(&f.internal, "internal", false,
-		"import queues and other reserved keys, which runs finished jobs again; --internal=false skips them")
+		"import reserved keys as plain keys, which can double the jobs of a queue in use; --internal=false skips them")
+	cmd.Flags().BoolVar(&f.queues, "queues", false, "add the jobs in the file to their queues")
+	cmd.Flags().BoolVar(&f.requeue, "requeue", false, requeueUsage)
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
 	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "import all keys with a TTL or lease as permanent keys, even expired ones")
 	return cmd
@@ -115,11 +133,15 @@ func newImport(a *cli.App) *cobra.Command {
 func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, file *keyfile.File, f *importFlags) error {
 	result := importResult{File: name}
 
+	var jobs *jobLoader
+	if f.queues {
+		jobs = &jobLoader{app: a, client: c, requeue: f.requeue, dryRun: f.dryRun}
+		result.Jobs = &jobs.result
+	}
+
 	// If possible, validate the whole file before writing anything.
 	if file.Rereadable() {
-		checker := newLoader(a, c, f, new(importResult))
-		checker.checksOnly = true
-		if err := checker.load(ctx, file, "checking"); err != nil {
+		if err := checkFile(ctx, a, c, file, f, jobs); err != nil {
 			return cmp.Or(ctx.Err(), result.withImportedCount(err))
 		}
 	}
@@ -128,12 +150,29 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	if f.dryRun {
 		label = "comparing"
 	}
-	err := newLoader(a, c, f, &result).load(ctx, file, label)
+	err := jobs.load(ctx, file.Entries(), func() error { return newLoader(a, c, f, &result).load(ctx, file, label) })
 	result.Notes = file.Notes()
 	if err != nil {
 		return result.withImportedCount(err)
 	}
 	return printImported(a, &result, f)
+}
+
+// checkFile is the first pass over a file. It also plans the jobs, unless that loader is nil.
+func checkFile(ctx context.Context, a *cli.App, c *client.Client, file *keyfile.File, f *importFlags, jobs *jobLoader) error {
+	checker := newLoader(a, c, f, new(importResult))
+	checker.checksOnly = true
+	checker.jobs = jobs
+	if err := checker.load(ctx, file, "checking"); err != nil || jobs == nil {
+		return err
+	}
+
+	// A user who may not read the keys can still add them.
+	existing, err := c.Internal().GetEach(ctx, checker.sample, 0 /* revision */, func(string) bool { return false })
+	if err != nil && !errors.Is(err, client.ErrDenied) {
+		return err
+	}
+	return jobs.plan(ctx, len(existing) > 0)
 }
 
 // newLoader returns the loader for one pass of an import.
@@ -149,6 +188,10 @@ func newLoader(a *cli.App, c *client.Client, f *importFlags, result *importResul
 func (l *loader) load(ctx context.Context, file *keyfile.File, label string) error {
 	f := l.flags
 	err := eachEntry(ctx, l.app, file, label, f, func(e keyfile.Entry) error {
+		if owner, ok := cli.QueueOf(e.Key); ok && f.queues {
+			return l.scanQueueKey(owner, e)
+		}
+
 		switch selected := selects(f.into, e.Key, f.internal); {
 		case !selected && !f.skipsReserved:
 			return fmt.Errorf("%w, such as %.100q", errReservedKeys, e.Key)
@@ -157,6 +200,9 @@ func (l *loader) load(ctx context.Context, file *keyfile.File, label string) err
 			return nil
 		}
 
+		if l.jobs != nil && len(l.sample) < maxBatchKeys {
+			l.sample = append(l.sample, e.Key)
+		}
 		err := l.checkEntry(e)
 		onlyValidates := l.checksOnly && l.diff == nil
 		if err != nil || onlyValidates {
@@ -172,6 +218,20 @@ func (l *loader) load(ctx context.Context, file *keyfile.File, label string) err
 		return err
 	}
 	return l.diff.err()
+}
+
+// scanQueueKey passes a key of a queue to the loader of the jobs, if this pass has one.
+func (l *loader) scanQueueKey(owner queue.Prefix, e keyfile.Entry) error {
+	if l.jobs == nil {
+		return nil
+	}
+	if err := l.checkEntry(e); err != nil {
+		return err
+	}
+	if err := l.jobs.scan(owner, e); err != nil {
+		return &badFileError{fmt.Errorf("line %d: %w", e.Line, err)}
+	}
+	return nil
 }
 
 // withImportedCount annotates err with the number of keys written so far.
@@ -213,6 +273,7 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 	}
 	headers := []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED", "RESERVED"}
 	cells := []any{result.File, result.Keys, result.Existing, result.SkippedLeased, result.Added, result.Changed, result.Same, result.Reserved}
+	headers, cells, text = result.Jobs.describe(f.dryRun, headers, cells, text)
 	return a.PrintRow(result, headers, cells, text)
 }
 

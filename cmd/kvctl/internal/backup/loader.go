@@ -42,6 +42,10 @@ type loader struct {
 	diff        *importDiff // nil unless an import only adds
 	checksOnly  bool        // this is the first pass of such an import
 	notReplaced uint64      // entries in result.Existing that have Replaces set
+
+	// These are set only in the first pass of an import with --queues.
+	jobs   *jobLoader
+	sample []string // the first maxBatchKeys keys that belong to no queue
 }
 
 // skipsLeased reports whether an entry is skipped because it has expired or belongs to a session.
@@ -173,16 +177,16 @@ func (l *loader) writeAll(ctx context.Context, writes []keyWrite) (kept []keyfil
 			return nil
 		})
 	}
-	err := l.awaitWrites(writeCtx, group)
+	err := awaitWrites(writeCtx, l.app, l.client, group)
 	return kept, err
 }
 
 // awaitWrites waits for a batch's writes. If they are slow, it shows which shards have no leader.
-func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error {
+func awaitWrites(ctx context.Context, a *cli.App, c *client.Client, writes *errgroup.Group) error {
 	done := make(chan error, 1)
 	go func() { done <- writes.Wait() }()
 
-	progress := cli.NewProgress(l.app.Stderr)
+	progress := cli.NewProgress(a.Stderr)
 	defer progress.Clear()
 	for {
 		select {
@@ -192,7 +196,7 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 		}
 
 		statusCtx, cancel := context.WithTimeout(ctx, cli.DefaultTimeout)
-		st, _ := l.client.Admin().Status(statusCtx)
+		st, _ := c.Admin().Status(statusCtx)
 		cancel()
 		var leaderless []string
 		for _, s := range st.Shards {
@@ -201,7 +205,7 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 			}
 		}
 		if len(leaderless) > 0 {
-			cli.NewProgressBar(l.app.Stderr, "").Clear() // the message replaces the bar of the import
+			cli.NewProgressBar(a.Stderr, "").Clear() // the message replaces the bar of the import
 			progress.ShowMessage("waiting for shard " + strings.Join(leaderless, ", ") + " to elect a leader: see 'kvctl check health'")
 		}
 	}
@@ -242,8 +246,7 @@ func (l *loader) put(ctx context.Context, w keyWrite) (revision uint64, err erro
 
 	opts := []client.PutOption{client.AllowReserved()} // the import has checked which keys it may write
 	if !w.Expires.IsZero() {
-		ttl := min(max(time.Until(w.Expires), client.MinLeaseTTL), client.MaxLeaseTTL)
-		opts = append(opts, client.WithTTL(ttl))
+		opts = append(opts, withTTLUntil(w.Expires))
 	}
 	if onlyCreates {
 		opts = append(opts, client.CreateOnly())
@@ -252,6 +255,10 @@ func (l *loader) put(ctx context.Context, w keyWrite) (revision uint64, err erro
 	}
 	res, err := l.client.Put(ctx, w.Key, w.Value, opts...)
 	return res.Revision, err
+}
+
+func withTTLUntil(expires time.Time) client.PutOption {
+	return client.WithTTL(min(max(time.Until(expires), client.MinLeaseTTL), client.MaxLeaseTTL))
 }
 
 // writeIf executes a transaction, and returns ErrConditionFailed unless its conditions hold.

@@ -44,25 +44,28 @@ type prefixDiff struct {
 	flags    prefixFlags
 	gateways gatewayState
 	result   prefixResult
+	// skipped is set once a key under the prefix has been left out because it is reserved.
+	skipped bool
 }
 
 func newPrefixDiff(f prefixFlags) *prefixDiff {
 	return &prefixDiff{flags: f, gateways: gatewayState{prefix: f.into}}
 }
 
-// errKeyKept is how the visitor of a prefixDiff reports that it has not deleted a key after all.
-var errKeyKept = errors.New("the key was modified concurrently")
-
 // walk counts all keys, and calls visit for each that needs a write.
 func (d *prefixDiff) walk(
 	ctx context.Context, c *client.Client, old iter.Seq2[*line.KeyVersion, error], visit func(mirror.Pair, keyChange) error,
 ) error {
 	f := &d.flags
-	for pair, err := range mirror.PairKeys(f.wantedKeys(ctx, c, old), c.Range(ctx, selection(f.into, f.internal)...)) {
+	for pair, err := range mirror.PairKeys(d.wantedKeys(ctx, c, old), c.Range(ctx, selection(f.into, f.internal)...)) {
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
 		}
-		if !selects(f.into, pair.Key, f.internal) || !d.gateways.adjust(f, &pair) {
+		if !selects(f.into, pair.Key, f.internal) {
+			d.skipped = true
+			continue
+		}
+		if f.isLoadedAsJob(pair.Key) || !d.gateways.adjust(f, &pair) {
 			continue
 		}
 		change := d.result.countKey(f, pair)
@@ -70,13 +73,10 @@ func (d *prefixDiff) walk(
 			continue
 		}
 
-		switch err := visit(pair, change); {
-		case errors.Is(err, errKeyKept):
-			d.result.Deleted--
-			d.result.Kept++
-		case err != nil:
+		if err := visit(pair, change); err != nil {
 			return err
-		case change == deleteKey:
+		}
+		if change == deleteKey {
 			d.gateways.lastDeleted = pair.Key
 		}
 	}
@@ -144,13 +144,15 @@ func (f *prefixFlags) skipsLeased(kv *client.KeyValue) bool {
 var errBecomesReserved = errors.New("--into leads to a reserved key")
 
 // wantedKeys yields the old keys with f.into in place of f.prefix. They have an Expiry only if they are restored with a TTL.
-func (f *prefixFlags) wantedKeys(
+func (d *prefixDiff) wantedKeys(
 	ctx context.Context, c *client.Client, old iter.Seq2[*line.KeyVersion, error],
 ) iter.Seq2[client.KeyValue, error] {
+	f := &d.flags
 	return func(yield func(client.KeyValue, error) bool) {
 		ttls := ttlFinder{client: c, leases: f.leases}
 		for version, err := range old {
 			if err == nil && !selects(f.prefix, version.Key, f.internal) {
+				d.skipped = true
 				continue
 			}
 

@@ -22,9 +22,16 @@ type delFlags struct {
 	allKeys    bool
 	folder     bool
 	internal   bool
+	queues     cli.QueueFlag
 	ifRevision uint64
 	prev       bool
 	fences     fenceFlags
+}
+
+// DeletedJSON is the JSON output of del.
+type DeletedJSON struct {
+	jsonapi.DeleteResponse
+	cli.QueueCounts
 }
 
 func newDel(a *cli.App) *cobra.Command {
@@ -38,8 +45,10 @@ func newDel(a *cli.App) *cobra.Command {
 			"'kvctl del -r users' deletes the key users and everything under users/, but not users2 (see 'kvctl ls').\n\n" +
 			"kvd also stores internal data, such as queues, as keys. A range spares these keys, unless you pass\n" +
 			"--internal or the range lies inside a reserved prefix.\n\n" +
+			"The queues whose names begin with a --prefix or DIR/ are counted but left out. With --queues, they are purged after\n" +
+			"the keys are deleted, and their pauses end.\n\n" +
 			"A delete of up to 10,000 keys is atomic. A larger one may proceed in batches, which spare newer keys.",
-		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users",
+		Example:           "  kvctl del greeting\n  kvctl del --prefix users/\n  kvctl rm -r users\n  kvctl del --prefix '{acme}/' --queues",
 		Args:              cli.UsageArgs(rejectSecondKey),
 		ValidArgsFunction: a.CompleteKeys,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -59,6 +68,7 @@ func newDel(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&f.end, "end", "", "delete all keys before `E`, in byte order")
 	cmd.Flags().BoolVar(&f.allKeys, "all", false, "delete all keys in the cluster, including internal keys")
 	cmd.Flags().BoolVar(&f.internal, internalFlag, false, "also delete kvd's internal keys")
+	f.queues.AddFlag(cmd, "with --prefix or -r, also delete the queues whose names begin with the prefix")
 	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "delete KEY only if its mod revision is `R`")
 	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the deleted value (including metadata with -o json)")
 	f.fences.addFlags(cmd)
@@ -104,6 +114,8 @@ func (f *delFlags) check(cmd *cobra.Command, args []string) error {
 		return cli.Usagef("the range is empty: end %q must sort after start %q", f.end, f.start)
 	case f.folder && !hasName:
 		return cli.Usagef("specify a directory, or use --all to delete all keys")
+	case f.queues.Include && f.prefix == "" && !f.folder:
+		return cli.Usagef("--queues requires --prefix or -r (for one queue, use 'kvctl queue purge')")
 	case needsSingleKey && !singleKey:
 		return cli.Usagef("--if-revision, --prev and --fence require a single KEY (for multiple keys, use 'kvctl txn')")
 	}
@@ -136,14 +148,25 @@ func delKey(a *cli.App, cmd *cobra.Command, key string, f delFlags) error {
 }
 
 func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
+	if f.folder {
+		f.prefix = folderOf(args[0])
+	}
+	queues := cli.QueueSet(f.prefix)
+	a.NoteSkippedKeys(cmd, cli.Selection{Prefix: f.prefix, Start: f.start, End: f.end})
+
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+		if f.queues.Include {
+			if err := queues.RequireAll(ctx, c); err != nil {
+				return err
+			}
+		}
+
 		var res client.DeleteResult
 		var err error
 		switch {
 		case f.allKeys:
 			res, err = c.DeleteAll(ctx)
 		case f.folder:
-			f.prefix = folderOf(args[0])
 			res, err = delFolder(ctx, c, args[0], f.selection())
 		default:
 			res, err = c.DeleteKeys(ctx, f.selection()...)
@@ -154,8 +177,28 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 		if err != nil {
 			return err
 		}
-		return printDel(a, res, false /* withPrev */)
+
+		// The queues go last, because a handler that still finds its keys may push further jobs.
+		var counts cli.QueueCounts
+		if f.queues.Include {
+			counts, err = queues.Delete(ctx, c)
+			if err != nil {
+				return fmt.Errorf("%w (%s and %s were already deleted)", err, cli.CountText(res.Deleted, "key"), cli.CountText(counts.Jobs, "job"))
+			}
+		} else if f.prefix != "" && f.queues.CountsLeftOut() {
+			counts.LeftOut = a.CountLeftOut(ctx, c, queues, f.internal)
+		}
+		return printDelMany(a, res, counts, f.queues.Include)
 	})
+}
+
+func printDelMany(a *cli.App, res client.DeleteResult, counts cli.QueueCounts, withQueues bool) error {
+	if !withQueues && a.Output != cli.OutputJSON {
+		return printDel(a, res, false /* withPrev */)
+	}
+	asJSON := DeletedJSON{DeleteResponse: jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision}, QueueCounts: counts}
+	return a.PrintRow(asJSON, []string{"DELETED", "REVISION", "JOBS"}, []any{res.Deleted, res.Revision, counts.Jobs},
+		fmt.Sprintf("deleted %s and %s", cli.CountText(res.Deleted, "key"), counts.Text()))
 }
 
 // selection returns the options for the flags that are set.

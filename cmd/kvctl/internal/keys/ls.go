@@ -42,7 +42,7 @@ func newLs(a *cli.App) *cobra.Command {
 				return cli.Usagef("invalid --limit %d: must not be negative", limit)
 			}
 			return space.withClient(a, cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				return ls(ctx, a, c, &space, strings.Join(args, ""), limit, internal)
+				return ls(ctx, a, c, &space, strings.Join(args, ""), limit, internal, !cmd.Flags().Changed(internalFlag))
 			})
 		},
 	}
@@ -53,7 +53,7 @@ func newLs(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, showInternal bool) error {
+func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, showInternal, notesHidden bool) error {
 	keys, err := c.Internal().Readable(ctx)
 	if err != nil {
 		return err
@@ -107,7 +107,7 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 			return err
 		}
 	}
-	if len(hidden) > 0 {
+	if len(hidden) > 0 && notesHidden && !a.NoteSkippedKeysAt(folderOf(name), true /* hasInternalFlag */) {
 		a.PrintHint("internal keys are hidden: use --%s to show them", internalFlag)
 	}
 

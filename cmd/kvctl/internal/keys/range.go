@@ -46,6 +46,9 @@ func newRange(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
+			if f.space.api == "" {
+				a.NoteSkippedKeys(cmd, cli.Selection{Prefix: f.prefix, Start: f.start, End: f.end})
+			}
 			return f.space.withClient(a, cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 				if f.countOnly {
 					return count(ctx, a, c, f)

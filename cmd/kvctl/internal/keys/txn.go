@@ -1,10 +1,12 @@
 package keys
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -87,6 +89,14 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *jsonapi.Txn, fences fenceFlags
 		return &cli.UsageError{Err: err}
 	}
 	txn.Fences = append(txn.Fences, fences...)
+	for _, op := range slices.Concat(spec.Then, spec.Else) {
+		if op.Delete != nil {
+			a.NoteSkippedKeys(cmd, selectionOf(op.Delete.Keys))
+		}
+		if op.Range != nil {
+			a.NoteSkippedKeys(cmd, selectionOf(op.Range.Keys))
+		}
+	}
 
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		resolved, err := spec.ResolveQueueOps(ctx, c, txn)
@@ -129,6 +139,11 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *jsonapi.Txn, fences fenceFlags
 		}
 		return nil
 	})
+}
+
+func selectionOf(keys jsonapi.Keys) cli.Selection {
+	text := func(field *string) string { return *cmp.Or(field, new("")) }
+	return cli.Selection{Prefix: text(keys.Prefix), Start: text(keys.Start), End: text(keys.End)}
 }
 
 // checkComplete returns an error if the result of an executed operation is missing, or is a range that ends before its limit.

@@ -61,6 +61,9 @@ func newWatch(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args, a.Output); err != nil {
 				return err
 			}
+			if f.space.api == "" {
+				a.NoteSkippedKeys(cmd, cli.Selection{Prefix: f.prefix, Start: f.start, End: f.end})
+			}
 			return f.space.withClient(a, cmd, 0 /* timeout */, func(ctx context.Context, c *client.Client) error {
 				return watch(ctx, a, c, &f)
 			})
